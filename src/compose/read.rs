@@ -325,6 +325,10 @@ pub(super) fn read_shared_networks(reader: &mut Reader<'_>, services: &Map) {
             let reason = format!("{name} has the network of {other}, and so its ports");
             reader.notes.refuse(place, reason, &format!("Move `ports` to {other}"));
         }
+        if service.cloud_metadata {
+            let reason = format!("{name} has the network of {other}, and reaches what that does");
+            reader.notes.refuse(place, reason, &format!("Move `cloud_metadata` to {other}"));
+        }
         service.expose.clear();
         // A new task of the other service has a new network.
         service.depends_on.entry(other.clone()).or_default().restart = true;
@@ -363,7 +367,9 @@ pub(super) fn read_seed(reader: &mut Reader<'_>) {
             spec.command = arguments.and_then(|node| notes.command(node));
         }
         Some("process" | "bash") => {
-            spec.runtime = Runtime::Process;
+            (spec.runtime, spec.drops_root) = (Runtime::Process, true);
+            let user = param("user").and_then(|node| notes.text(node));
+            spec.engine_options.extend(user.map(|user| format!("--user={user}")));
             spec.command = shell_command(&param, notes);
             if spec.command.is_none() {
                 notes.refuse(place, "the process has no command", "Add it to `params`");

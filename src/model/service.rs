@@ -49,6 +49,10 @@ pub struct ServiceSpec {
     /// In a fixed order.
     #[serde(skip_serializing_if = "is_default")]
     pub engine_options: Vec<String>,
+    /// Whether a process without a [`Self::user`] runs as `nobody` where its agent is root. Older revisions
+    /// lack it, and stay root.
+    #[serde(skip_serializing_if = "is_default")]
+    pub drops_root: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
 
@@ -86,6 +90,9 @@ pub struct ServiceSpec {
     /// By the key of a network, the names that lead to it only there.
     #[serde(skip_serializing_if = "is_default")]
     pub network_aliases: BTreeMap<String, BTreeSet<String>>,
+    /// Whether its networks reach the cloud's metadata service on the members where it runs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub cloud_metadata: bool,
 
     #[serde(skip_serializing_if = "is_default")]
     pub mounts: Vec<Mount>,
@@ -349,6 +356,12 @@ impl ServiceSpec {
     /// Whether its tasks write to a volume or a folder of the machine. Then they stay where their data is.
     pub fn has_local_data(&self) -> bool {
         self.mounts.iter().any(Mount::is_local_data)
+    }
+
+    /// `USER` or `USER:GROUP`, by name or number, if the file says so.
+    pub fn user(&self) -> Option<&str> {
+        let mut options = self.engine_options.iter().rev();
+        options.find_map(|option| option.strip_prefix("--user=")).filter(|user| !user.is_empty())
     }
 
     pub fn http_routes(&self) -> impl Iterator<Item = &HttpRoute> {

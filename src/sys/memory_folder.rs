@@ -1,9 +1,9 @@
 //! A private folder that is in memory, behind a link on the disk. The link gives it the same path after a
 //! boot.
 
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, symlink};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
@@ -44,7 +44,9 @@ pub fn create(link: &Path) -> io::Result<()> {
     }
     let mut error = io::Error::from(io::ErrorKind::NotFound);
     for folder in places.into_iter().map(|place| place.join(&name)) {
-        match DirBuilder::new().mode(0o700).create(&folder) {
+        // Tasks of other users pass through it to their own folders.
+        let open = |()| fs::set_permissions(&folder, Permissions::from_mode(0o711));
+        match DirBuilder::new().mode(0o700).create(&folder).and_then(open) {
             Ok(()) => {
                 let _ = fs::remove_file(link);
                 return symlink(folder, link);

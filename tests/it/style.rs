@@ -290,7 +290,7 @@ fn tests_that_the_security_document_names_exist() {
     let (_, document) = files.iter().find(|(path, _)| path.ends_with("docs/security.md")).unwrap();
     let brackets = document.split("(`").skip(1).filter_map(|rest| rest.split_once("`)"));
     let names =
-        named.flat_map(|(names, _)| names.split('`')).filter(|it| it.matches('_').count() > 2);
+        brackets.flat_map(|(names, _)| names.split('`')).filter(|it| it.matches('_').count() > 2);
     let exists = |name: &&str| files.iter().any(|(_, text)| text.contains(&format!("fn {name}(")));
     assert_none(&names.filter(|name| !exists(name)).map(str::to_owned).collect::<Vec<_>>());
 }

@@ -6,6 +6,7 @@
 
 mod app;
 mod boot_marker;
+mod cloud_metadata;
 mod coordinator;
 pub(crate) mod data_guard;
 mod data_records;
@@ -14,6 +15,7 @@ mod firewall;
 mod foreign_containers;
 mod gateway;
 mod handle;
+mod hidden_home;
 mod hooks;
 mod hosts_file;
 mod jobs;

@@ -11,13 +11,14 @@ use raptor_api::error::chain;
 use raptor_model::service::{Runtime, SECRET_REFERENCE, ServiceSpec};
 use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
 use raptor_runtime::process::TaskFolder;
-use raptor_sys::files::{FileError, create_folder};
+use raptor_sys::files::{FileError, create_folder, outermost_home};
 use raptor_sys::memory_folder;
 use raptor_sys::sync::lock;
 
 use crate::images::RegistryLogin;
 use crate::secrets::Vault;
 use crate::services::file_work::FileWork;
+use crate::services::hidden_home;
 use crate::services::known_task::KnownTask;
 use crate::services::project_folder::ProjectFolders;
 
@@ -37,11 +38,13 @@ impl TaskPreparer {
     /// Writes the task's secrets and returns what its runtime needs, but for its hosts and its files. Blocks.
     /// The error is for people.
     pub(super) fn prepare(&self, task: &KnownTask, app: &AppSpec) -> Result<TaskSpec, String> {
-        let service = app.services.get(task.id.service()).cloned().unwrap_or_default();
+        let mut service = app.services.get(task.id.service()).cloned().unwrap_or_default();
         if let Some(name) = &service.sealed {
             self.vault.open_for(&app.name, name)?;
             return Err(format!("the secret {name} lacks values of the service; deploy it again"));
         }
+        let home = outermost_home(self.folder.parent().unwrap_or(&self.folder));
+        hidden_home::hide(home, app, &mut service);
         Ok(TaskSpec {
             id: task.id.clone(),
             cluster: self.cluster,
@@ -227,9 +230,8 @@ pub(super) fn give_secrets(folder: &Path, service: &ServiceSpec) -> Result<(), F
 
 /// The numbers in `--user=UID:GID`, if the service says so.
 fn user_of(service: &ServiceSpec) -> (Option<u32>, Option<u32>) {
-    let options = service.engine_options.iter();
-    let user = options.filter_map(|option| option.strip_prefix("--user=")).next_back();
-    let (user, group) = user.map_or(("", ""), |user| user.split_once(':').unwrap_or((user, "")));
+    let user = service.user().unwrap_or_default();
+    let (user, group) = user.split_once(':').unwrap_or((user, ""));
     (user.parse().ok(), group.parse().ok())
 }
 

@@ -434,7 +434,12 @@ fn folder_for(runtime: Option<PathBuf>) -> PathBuf {
             let runtime = folder.parent().and_then(|runtime| fs::metadata(runtime).ok());
             runtime.is_some_and(|runtime| runtime.is_dir() && runtime.uid() == user)
         })
-        .unwrap_or_else(|| folder_in(Path::new("/tmp"), user))
+        .unwrap_or_else(|| {
+            // The agent's sandbox cannot write there, and has a `/tmp` of its own.
+            let may_write_run =
+                user == 0 && rustix::fs::access("/run", rustix::fs::Access::WRITE_OK).is_ok();
+            folder_in(Path::new(if may_write_run { "/run" } else { "/tmp" }), user)
+        })
 }
 
 /// The folder of `user` in one that all users share. If another has taken its name, it gets a random end.
@@ -521,6 +526,12 @@ mod tests {
         let folder = folder_in(shared, user);
         prepare(&folder).unwrap();
         assert_eq!(folder_in(shared, user), folder);
+    }
+
+    #[test]
+    fn other_users_cannot_take_the_control_folder_of_root() {
+        let is_root = rustix::process::geteuid().is_root();
+        assert_eq!(folder_for(None).starts_with("/run"), is_root && cfg!(target_os = "linux"));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::OFlags;
 use rustix::io::{Errno, Result};
 use rustix::net::{RecvFlags, SendFlags};
-use rustix::process::Pid;
+use rustix::process::{Gid, Pid, Uid};
 
 pub use rustix::fs::fchown;
 
@@ -56,11 +56,27 @@ pub fn pidfd_open(_pid: Pid) -> Result<OwnedFd> {
     Err(Errno::NOSYS)
 }
 
+pub fn clock_change_timer() -> Result<OwnedFd> {
+    Err(Errno::NOSYS)
+}
+
 pub fn enter_network_namespace(_namespace: &File) -> Result<()> {
     Err(Errno::NOSYS)
 }
 
+pub fn set_thread_user(_user: Uid, _group: Gid, _groups: &[Gid]) -> Result<()> {
+    Err(Errno::NOSYS)
+}
+
+pub fn allow_search(_folder: &File, _user: Uid) -> io::Result<()> {
+    Err(Errno::NOSYS.into())
+}
+
 pub fn keep_only_file_capabilities() -> Result<()> {
+    Err(Errno::NOSYS)
+}
+
+pub fn keep_only_network_capabilities(_id: u32) -> Result<()> {
     Err(Errno::NOSYS)
 }
 

@@ -21,6 +21,7 @@ const APP: &str = "
   far:
     <<: *base
     hostname: distant
+    x-raptor: {cloud_metadata: true}
     environment: {WORD: far}
     ports:
       - 8080:8000
@@ -30,7 +31,11 @@ const APP: &str = "
     networks: {back: {aliases: [behind]}, default: {}}
     x-machines: [two]
   near: {<<: *base, environment: {WORD: near}, networks: [default, front], x-machines: [one]}
-  apart: {<<: *base, networks: [back], x-machines: [one]}
+  apart:
+    <<: *base
+    networks: [back]
+    volumes: ['./net.pl:/net.pl:ro', '/:/host:ro']
+    x-machines: [one]
 networks: {back: {internal: true}, front: {name: front}}
 ";
 
@@ -138,6 +143,57 @@ fn check_forged_container_address(site: &Site, one: &Container, stranger: &Conta
     assert!(!ports.contains(":1111 "), "{ports}");
 }
 
+/// `one` is the cloud of `two`. Only `far` asks for the metadata, and `wiki` runs beside it.
+fn check_cloud_metadata(site: &Site, one: &Container, two: &Container) {
+    const METADATA: &str = "169.254.169.254";
+    let ask = |service: &str, port: &str| perl(site, service, &["/net.pl", "ask", METADATA, port]);
+    // `direct` listens in the network of `one`.
+    one.sh(&format!("ip address add {METADATA}/32 dev lo"));
+    two.sh(&format!("ip route add {METADATA} via {}", one.address(&site.network)));
+    assert_eq!(ask("net/far", "8000"), "port 8000");
+    assert_eq!(ask("later/wiki", "8000"), "no answer");
+    one.sh(&format!(
+        "cat >/tmp/net.pl <<'END'\n{NET}END\nperl /tmp/net.pl serve 53 >/dev/null 2>&1 &"
+    ));
+    wait_until(CONVERGENCE_LIMIT, "the cloud's name server", || {
+        let answer = ask("later/wiki", "53");
+        if answer == "port 53" { Ok(()) } else { Err(answer) }
+    });
+    two.nft("delete table ip raptor_metadata");
+    wait_until(CONVERGENCE_LIMIT, "the rules after a flush", || {
+        let answer = ask("later/wiki", "8000");
+        if answer == "no answer" { Ok(()) } else { Err(answer) }
+    });
+}
+
+/// After a refused request for a stream, the agent must not read the next one.
+const PIPELINE: &str = r#"use IO::Socket::UNIX; alarm 60;
+my $agent = IO::Socket::UNIX->new(Peer => '/var/lib/raptor/agent/agent.sock') or die $!;
+print $agent "GET /v1/gateways/none HTTP/1.1\r\nhost: raptor\r\nconnection: upgrade, close\r\n",
+    "upgrade: raptor-stream\r\n\r\nGET /v1/status HTTP/1.1\r\nhost: raptor\r\n\r\n";
+print scalar grep m{HTTP/1.1 \d}, <$agent>;
+"#;
+
+fn check_rights_of_the_gateway(site: &Site, one: &Container, two: &Container) {
+    let process = |words: &str| {
+        let found = one.sh(&format!("grep -la '{words}' /proc/[0-9]*/cmdline | cut -d/ -f3"));
+        found.trim().to_owned()
+    };
+    let gateway = process("agent.gatewa[y]");
+    let rights = one.sh(&format!(
+        "grep -hE '^(Uid|Gid|CapPrm|NoNewPrivs)' /proc/{gateway}/task/*/status | sort -u | tr -s '\\t' ' '"
+    ));
+    let id = "65529 65529 65529 65529";
+    assert_eq!(rights, format!("CapPrm: 0000000000001400\nGid: {id}\nNoNewPrivs: 1\nUid: {id}\n"));
+    assert_eq!(one.input(&["perl", "-"], PIPELINE.as_bytes()), "1");
+    one.sh(&format!("kill -9 {}", process("gateway-helpe[r]")));
+    wait_until(CONVERGENCE_LIMIT, "a gateway with a helper", || {
+        let found = process("agent.gatewa[y]");
+        if found.is_empty() || found.contains(&gateway) { Err(found) } else { Ok(()) }
+    });
+    check_client_addresses(site, [two, one]);
+}
+
 /// What holds with and without `raptor0`.
 fn deploy_and_check(site: &Site, one: &Container, two: &Container) {
     add(site, &[one, two]);
@@ -181,6 +237,11 @@ fn containers_see_their_clients_and_reach_each_other_over_streams() {
     let (one, two) = (host(&site, "one"), host(&site, "two"));
     deploy_and_check(&site, &one, &two);
     check_forged_container_address(&site, &one, &two);
+    check_cloud_metadata(&site, &one, &two);
+    check_rights_of_the_gateway(&site, &one, &two);
+    let list =
+        "print for glob '/host/var/lib/raptor /host/var/lib/raptor/*'; -d '/host/etc' or die";
+    assert_eq!(perl(&site, "net/apart", &["-e", list]), "/host/var/lib/raptor");
     // As when the bridges are made again.
     one.sh("cd /sys/class/net; for it in rp-*; do ip link set $it nomaster; done");
     wait_until(CONVERGENCE_LIMIT, "an answer after the repair", || {

@@ -95,6 +95,21 @@ fn plant(shop: &Shop, more: &str) {
     sandbox.wait_for_value("local-1", "user.last", &json!(1));
 }
 
+fn assert_document_is_the_owners(sandbox: &Sandbox) {
+    let document: Value =
+        serde_json::from_str(&ask(sandbox, "local-1", "GET", "").unwrap()).unwrap();
+    let machines = document["machines"].to_string();
+    assert!(!machines.contains("2999-") && !machines.contains("planted"), "{machines}");
+    let names: Vec<Value> = sandbox.members().iter().map(|member| member["name"].clone()).collect();
+    assert_eq!(names, ["local-1"]);
+    let settings =
+        sandbox.raptor(["config", "show", "--layer", "document"]).success().stdout_json();
+    assert_eq!(
+        (&settings["user"], &settings["hooks"], &settings["backup"]),
+        (&json!({"word": "own"}), &Value::Null, &Value::Null)
+    );
+}
+
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn thief_loses_every_way_back_in_that_was_planted() {
@@ -126,17 +141,7 @@ fn thief_loses_every_way_back_in_that_was_planted() {
         .success()
         .stderr_contains("only reinstalling");
 
-    let document: Value =
-        serde_json::from_str(&ask(sandbox, "local-1", "GET", "").unwrap()).unwrap();
-    let machines = document["machines"].to_string();
-    assert!(!machines.contains("2999-") && !machines.contains("planted"), "{machines}");
-    let names: Vec<Value> = sandbox.members().iter().map(|member| member["name"].clone()).collect();
-    assert_eq!(names, ["local-1"]);
-    let settings = owner(&["config", "show", "--layer", "document"]).success().stdout_json();
-    assert_eq!(
-        (&settings["user"], &settings["hooks"], &settings["backup"]),
-        (&json!({"word": "own"}), &Value::Null, &Value::Null)
-    );
+    assert_document_is_the_owners(sandbox);
     assert_ne!(join(sandbox, &newcomer(sandbox, "late"), &copied).limit(LIMIT).run().code(), 0);
     wait_until(LIMIT, "the owner's revision, and no other app", || {
         let (answer, apps) =
