@@ -122,7 +122,6 @@ pub enum AgentFailure {
 pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, AgentFailure> {
     let (key, mut file) = initialise::load(&home)?;
     let (lock, is_original, genesis) = lock_home(&home, &mut file)?;
-    let (epoch, seed) = (random_number()?, random_number()?);
     let OpenedStore { store, document, notes } = open_document(&home, &genesis, &key)?;
     let (storage, stored) = Storage::start(store, home.clone()).map_err(AgentFailure::System)?;
     let mut socket = bind(&home, &mut file, settings.network.as_deref())?;
@@ -133,7 +132,7 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
     let (handle, commands) = AgentHandle::new();
     let (inbox, reports) = mpsc::channel(INBOX_CAPACITY);
     let (moved, mapping, mapped) = map_port(settings.maps_port, &socket);
-    let (cluster, random) = (genesis.cluster_id(), clock::random()?);
+    let (cluster, random, seed) = (genesis.cluster_id(), clock::random()?, random_number()?);
     let mesh = Mesh::new(key.clone(), cluster, settings.mesh, random, clock.now(), started_at)
         .with_entropy(|| clock::random().ok());
     let interface = interface(&settings.interface, &file, &mesh, &mut socket, clock);
@@ -171,7 +170,7 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
         handle,
         clock,
         seed,
-        instance: AgentInstance::new(epoch, is_original),
+        instance: AgentInstance::new(random_number()?, is_original),
         repairs: repairs(&notes),
     };
     Ok(StartedAgent {

@@ -32,7 +32,9 @@ fn wait_for_row(sandbox: &Sandbox, name: &str, key: &str, expected: &Value) {
 /// Files in the home that contain `needle`.
 pub(super) fn files_with(sandbox: &Sandbox, needle: &str) -> Vec<String> {
     let holds = |file: &Path| {
-        let content = fs::read(sandbox.home().join(file)).unwrap_or_default();
+        // Reading the pipe of a task would never end.
+        let path = Some(sandbox.home().join(file)).filter(|path| path.is_file());
+        let content = path.and_then(|path| fs::read(path).ok()).unwrap_or_default();
         content.windows(needle.len()).any(|window| window == needle.as_bytes())
     };
     let files = sandbox.files();
