@@ -493,13 +493,36 @@ pub async fn follow(
         DeployOutcome::of(status, attempt)
     });
     if let Waited::Done(outcome) = waiting.await? {
-        return Ok((outcome, effects));
+        return Ok((confirm_taken_ports(client, attempt, outcome, interrupt).await?, effects));
     }
     let undo = if has_earlier { "rollback" } else { "rm" };
     Err(CliError::interrupted().with_hint(format!(
         "the members go on with the deploy: `raptor services` shows it, `raptor service {undo} {app}` \
          takes it back"
     )))
+}
+
+/// Members try a taken port again only every few seconds. So one that is open on some may be free on all.
+async fn confirm_taken_ports(
+    client: &ApiClient,
+    attempt: &Attempt,
+    outcome: DeployOutcome,
+    interrupt: &Interrupt,
+) -> Result<DeployOutcome, CliError> {
+    const PATIENCE: Duration = Duration::from_secs(20);
+    let is_taken =
+        |it: &DeployOutcome| it.clone().checking_ports().result == DeployResult::PortTaken;
+    let Some(status) = outcome.status.as_ref().filter(|_| is_taken(&outcome)) else {
+        return Ok(outcome);
+    };
+    if status.services.iter().any(|it| it.published.is_empty() && !it.unpublished.is_empty()) {
+        return Ok(outcome);
+    }
+    let waited = wait_until(client, interrupt, PATIENCE, |apps| {
+        let status = apps.iter().find(|known| known.app == status.app);
+        DeployOutcome::of(status, attempt).filter(|later| !is_taken(later))
+    });
+    Ok(if let Waited::Done(later) = waited.await? { later } else { outcome })
 }
 
 /// Shows each service whose state has changed.

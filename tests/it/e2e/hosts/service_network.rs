@@ -155,7 +155,15 @@ fn service_answers_at_every_member_and_outlives_its_machine() {
     let places = hosts.each_ref().map(|host| site.destination(host));
     site.slave(&places.each_ref().map(String::as_str)).success();
     wait_for_agreement(&hosts.each_ref(), 3);
-    deploy(&hosts[0], "first", 1);
+    // A user of one member has the port first.
+    write(&hosts[2], SERVER, "/srv/thief.pl");
+    let thief = hosts[2]
+        .sh("setpriv --reuid 77 perl /srv/thief.pl 8080 >/dev/null 2>&1 </dev/null & echo $!");
+    wait_until(WORK_LIMIT, "the user's server", || ask(&hosts[2]));
+    write_app(&hosts[0], "first", 1, "");
+    let failed = hosts[0].sh("! raptor deploy /root/shop/compose.yaml 2>&1");
+    assert!(failed.contains("port 8080 is taken"), "{failed}");
+    hosts[2].sh(&format!("kill {thief}"));
     let home = text(&web(&hosts[0])["nodes"][0]);
     for host in &hosts {
         wait_until(WORK_LIMIT, "an answer", || {
