@@ -45,6 +45,8 @@ fn own_keys(sandbox: &Sandbox) -> [String; 4] {
 fn plant(shop: &Shop, more: &str) {
     let (sandbox, file) = (&shop.sandbox, shop.sandbox.path().join("shop/compose.yaml"));
     let file = file.to_str().unwrap();
+    shop.write_web("planted", 1, more);
+    as_thief(sandbox, &["deploy", file]).success();
     let mut admitter = sandbox.machine("local-2");
     for name in ["friend", "far-friend"] {
         let ticket = sandbox
@@ -64,8 +66,6 @@ fn plant(shop: &Shop, more: &str) {
     {
         as_thief(sandbox, &["config", "set", path, value]).success();
     }
-    shop.write_web("planted", 1, more);
-    as_thief(sandbox, &["deploy", file]).success();
     shop.write(
         "door.yaml",
         "name: door\nservices: {a: {provider: {type: process, options: {command: sleep 999}}}}",

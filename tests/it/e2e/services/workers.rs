@@ -106,7 +106,8 @@ fn own_file_refuses_commands_hooks_and_tasks_and_a_ticket_gives_its_role() {
         let run = sandbox.raptor(words).run();
         assert!(run.code() != 0 && format!("{run:?}").contains("accept.commands"), "{run:?}");
     }
-    shop.write_web("hello", 3, "");
+    let web = "{provider: {type: process, options: {command: sleep 999}}, scale: 3}";
+    shop.write("compose.yaml", &format!("services: {{web: {web}}}"));
     shop.deploy(&[]).success();
     let tasks = shop.service("web")["tasks"].clone();
     assert!(tasks.as_array().unwrap().iter().all(|task| task["node"] == "local-1"), "{tasks}");
