@@ -35,7 +35,7 @@ impl Core {
                     ProblemKind::Theft,
                     message,
                     &command,
-                    "lists it and undoes it",
+                    "offers to undo it; `--since TIME` accepts what is older",
                 )
             }));
         }

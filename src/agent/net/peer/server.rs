@@ -42,6 +42,9 @@ use crate::{AgentContext, http};
 
 const REQUESTS_MAX: usize = 512;
 
+const ROLE_TIMEOUT: Duration = Duration::from_secs(5);
+const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// Limit of parallel requests of one member, so that it cannot block the others.
 const REQUESTS_OF_ONE_MAX: usize = 128;
 
@@ -162,6 +165,7 @@ impl PeerServer {
         let header = within(HEADER_TIMEOUT, read(&mut receive, HEADER_SIZE_MAX)).await?;
         let request: PeerRequest = serde_json::from_slice(&header)
             .map_err(|error| AgentError::Invalid(format!("an unknown request: {error}")))?;
+        self.wait_for_role(node, &request).await;
         let is_worker = self.directory.role(node).is_none_or(Role::is_worker);
         let is_stranger = self.directory.role(node).is_none();
         let refusal = if is_stranger || (is_worker && request.needs_full_role()) {
@@ -222,6 +226,22 @@ impl PeerServer {
                 allow_service_streams(connection);
                 self.serve_gateway(worker, send, receive).await
             }
+        }
+    }
+
+    /// A member that has just joined gives its peers the least rights, until it has read the document.
+    async fn wait_for_role(&self, node: NodeId, request: &PeerRequest) {
+        use PeerRequest::{Exchange, PullEvents, Push, Sync};
+        let is_provisional = || {
+            self.directory.role(node) == Some(Role::Worker)
+                && !self.agent.apps().grants.borrow().contains_key(&node)
+        };
+        let deadline = tokio::time::Instant::now() + ROLE_TIMEOUT;
+        while !matches!(request, Exchange | Sync { .. } | Push | PullEvents { .. })
+            && is_provisional()
+            && tokio::time::Instant::now() < deadline
+        {
+            tokio::time::sleep(ROLE_POLL_INTERVAL).await;
         }
     }
 

@@ -17,6 +17,13 @@ fn as_thief(sandbox: &Sandbox, words: &[&str]) -> Invocation {
     sandbox.raptor(["--home", sandbox.machine("local-2").to_str().unwrap()]).args(words)
 }
 
+/// The thief must not be the founder, all of whose work may be the owner's.
+fn found_and_add(sandbox: &Sandbox, count: usize) {
+    sandbox.spawn(1);
+    sandbox.raptor(["spawn", "--count", &count.to_string()]).success();
+    sandbox.wait_for_alive(1 + count);
+}
+
 fn wait_for_thefts(sandbox: &Sandbox, member: &str, expected: &[&str]) {
     wait_until(LIMIT, &format!("{expected:?}"), || {
         let status = sandbox.raptor_at(member, ["status", "-o", "json"]).run().stdout_json();
@@ -113,8 +120,10 @@ fn assert_document_is_the_owners(sandbox: &Sandbox) {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
 fn thief_loses_every_way_back_in_that_was_planted() {
-    let shop = Shop::new(2);
+    let shop = Shop::new(1);
     let sandbox = &shop.sandbox;
+    sandbox.raptor(["spawn"]).success();
+    sandbox.wait_for_alive(2);
     let owner = |words: &[&str]| sandbox.raptor_at("local-1", words);
     let ports = json!({"http_port": free_port(), "https_port": free_port(), "issuer": "internal"});
     owner(&["config", "set", "certificates", &ports.to_string()]).success();
@@ -187,15 +196,17 @@ fn thief_loses_every_way_back_in_that_was_planted() {
 #[ignore = "end to end: run by ./runtests.sh"]
 fn change_of_a_thief_that_arrives_through_another_member_is_a_problem_until_it_is_undone() {
     let sandbox = Sandbox::new();
-    sandbox.spawn(3);
+    found_and_add(&sandbox, 2);
     let agent = |verb: &str, name: &str| {
         sandbox
             .raptor(["--home", sandbox.machine(name).to_str().unwrap(), "agent", verb])
             .success();
     };
-    for name in ["local-2", "local-3"] {
-        sandbox.wait_for_view(name, 3);
-    }
+    wait_until(LIMIT, "local-3 has saved where the others are", || {
+        let peers = fs::read_to_string(sandbox.machine("local-3").join("agent/peers.json"))
+            .unwrap_or_default();
+        if peers.matches(r#""endpoints":[""#).count() == 3 { Ok(()) } else { Err(peers) }
+    });
     agent("stop", "local-2");
     agent("stop", "local-3");
     let evict = ["evict", "--stolen", "local-2", "--yes"];
@@ -222,7 +233,7 @@ fn change_of_a_thief_that_arrives_through_another_member_is_a_problem_until_it_i
 #[ignore = "end to end: run by ./runtests.sh"]
 fn thief_cannot_hide_behind_a_damaged_record() {
     let sandbox = Sandbox::new();
-    sandbox.spawn(2);
+    found_and_add(&sandbox, 1);
     let thief = text(&as_thief(&sandbox, &["status", "-o", "json"]).run().stdout_json()["node"]);
     let changes = ["config.user.planted".to_owned(), format!("members.{thief}.role")]
         .map(|path| json!({"change": "set", "path": path, "value": 7}));
@@ -231,4 +242,21 @@ fn thief_cannot_hide_behind_a_damaged_record() {
     sandbox.raptor_at("local-1", ["evict", "--stolen", "local-2", "--yes"]).success();
     wait_for_thefts(&sandbox, "local-1", &[]);
     sandbox.wait_for_value("local-1", "user.planted", &Value::Null);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn theft_of_the_founder_keeps_the_machines_and_settings_of_the_owner() {
+    let sandbox = Sandbox::new();
+    found_and_add(&sandbox, 2);
+    sandbox.raptor_at("local-1", ["config", "set", "user.word", "own"]).success();
+    sandbox.wait_for_value("local-2", "user.word", &json!("own"));
+    let evict = || sandbox.raptor_at("local-2", ["evict", "--stolen", "local-1", "--yes"]);
+    evict().success().stdout_contains("not done: evict local-3");
+    wait_for_thefts(&sandbox, "local-2", &["nobody has reviewed"]);
+    evict().args(["--since", "1ms"]).success();
+    wait_for_thefts(&sandbox, "local-2", &[]);
+    sandbox.raptor(["spawn"]).success();
+    sandbox.wait_for_alive(3);
+    sandbox.wait_for_value("local-3", "user.word", &json!("own"));
 }
