@@ -13,6 +13,7 @@ use raptor_machines::cluster_key::CLUSTER_KEY;
 use raptor_machines::config::module::installed_files;
 use raptor_machines::config::{ConfigError, Home};
 use raptor_machines::recovery_key::{self, RecoveryKeyError};
+use raptor_model::secret::STOLEN_REASON;
 use raptor_model::{BUILD, FieldPath, Name, NodeId, SecretExposure, SecretRecord, Timestamp};
 use raptor_store::backup::{
     AncestorClusters, Archive, ArchiveContent, ArchiveError, ArchiveHeader,
@@ -225,6 +226,11 @@ fn secret(
         let exposure = SecretExposure { name, value: id.clone(), reason: LOST.to_owned(), at: now };
         current.exposed.insert(*holder, exposure);
     }
+    for (holder, exposure) in &mut current.exposed {
+        if document[MEMBERS][holder.to_string()]["stolen"] == true {
+            STOLEN_REASON.clone_into(&mut exposure.reason);
+        }
+    }
     current.keys.retain(|holder, _| place.members.contains(holder));
     let sealed = seal_key(&value_key, AgeRecipient::of(place.writer), &seed)?;
     current.keys.insert(place.writer, sealed);
@@ -310,7 +316,8 @@ mod tests {
             json!({"values": {"a": value.unwrap()}})
         };
         let secrets = json!({"token": sealed("t"), CLUSTER_KEY: sealed("k")});
-        let document = json!({ "secrets": secrets });
+        let thief = json!({node(2).to_string(): {"name": "laptop", "stolen": true}});
+        let document = json!({"secrets": secrets, "members": thief});
         let rotate = |place: &RestoreTarget| {
             let restored = restored(&document, &key, place, now).unwrap();
             let written = restored.batches.concat();
@@ -322,13 +329,16 @@ mod tests {
             assert_eq!(path, "secrets.token");
             assert!(!written.iter().any(|change| super::tests::path(change).contains(CLUSTER_KEY)));
             let record: SecretRecord = serde_json::from_value(value.clone()).unwrap();
-            record.to_rotate().into_keys().collect::<Vec<_>>()
+            let mut records = [("token".parse().unwrap(), record)].into();
+            raptor_model::secret::mark_stolen(&mut records, &BTreeMap::new());
+            let record = records.into_values().next().unwrap();
+            (record.to_rotate().into_keys().collect::<Vec<_>>(), record.stolen_by)
         };
         let living =
             RestoreTarget { writer: node(1), members: [node(1), node(2)].into(), ancestors: None };
-        assert_eq!(rotate(&living), []);
+        assert_eq!(rotate(&living), (Vec::new(), None));
         let mut before = vec![node(1), node(2)];
         before.sort();
-        assert_eq!(rotate(&founded(5)), before);
+        assert_eq!(rotate(&founded(5)), (before, "laptop".parse().ok()));
     }
 }

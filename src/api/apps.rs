@@ -343,6 +343,12 @@ pub struct MemberReport {
     /// Its gateway may not change the machine's network: tasks do not see their clients' addresses.
     #[serde(default)]
     pub is_unprivileged: bool,
+    /// Its gateway reads the internet as root.
+    #[serde(default)]
+    pub is_gateway_root: bool,
+    /// Why its containers are not kept from a cloud's metadata service.
+    #[serde(default)]
+    pub metadata_problem: Option<String>,
     #[serde(default)]
     pub blocked_ports: Vec<BlockedPort>,
     /// Its architecture, as Docker names it.

@@ -592,6 +592,7 @@ impl State {
         GatewayStatus {
             build: BUILD.to_owned(),
             pid: std::process::id(),
+            is_root: rustix::process::geteuid().is_root(),
             backends: backends.collect(),
             routes: routes.collect(),
         }

@@ -365,6 +365,9 @@ pub enum ListenerError {
 pub struct GatewayStatus {
     pub build: String,
     pub pid: u32,
+    /// It has not been able to give root up.
+    #[serde(default)]
+    pub is_root: bool,
     /// Every backend that is in the table or still has something open.
     pub backends: Vec<BackendCounts>,
     /// Every route of the table.

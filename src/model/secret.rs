@@ -87,14 +87,18 @@ pub const APP_NOTE: &str = "of the app ";
 /// Ends the note of a secret that the members make and replace themselves.
 pub const MANAGED_NOTE: &str = "; managed by the members";
 
+/// The reason of an exposure that counts as a theft without the member's record, as in a restored cluster.
+pub const STOLEN_REASON: &str = "it was stolen";
+
 /// Also marks a value that somebody has encrypted for a stolen member without knowing of the theft.
 pub fn mark_stolen(secrets: &mut SecretRecords, stolen: &BTreeMap<NodeId, Name>) {
-    for record in secrets.values_mut().filter(|_| !stolen.is_empty()) {
+    for record in secrets.values_mut() {
         let holders =
             record.current().into_iter().flat_map(|(_, value)| value.keys.keys().copied());
-        let thief =
-            holders.chain(record.to_rotate().into_keys()).find_map(|node| stolen.get(&node));
-        record.stolen_by = thief.cloned();
+        let exposures = record.to_rotate();
+        let thief = holders.chain(exposures.keys().copied()).find_map(|node| stolen.get(&node));
+        let earlier = exposures.into_values().find(|it| it.reason == STOLEN_REASON);
+        record.stolen_by = thief.or(earlier.map(|it| &it.name)).cloned();
     }
 }
 

@@ -91,7 +91,11 @@ impl Core {
                         knows(&format!("the variables and commands of {app}/{service}")),
                         format!("change its passwords and deploy it; if it has none, run `raptor {rotate}`"),
                     ),
-                    None if spec.files_key.as_deref() == Some(name.as_str()) => continue,
+                    None if spec.files_key.as_deref() == Some(name.as_str()) => Problem::new(
+                        ProblemKind::Theft,
+                        knows(&format!("the project files of {app}")),
+                        format!("change and deploy the passwords in them, if any; then run `raptor {rotate}`"),
+                    ),
                     None if !spec.secrets().contains(name.as_str()) => continue,
                     None => Problem::new(ProblemKind::Theft, message, format!("change it, and deploy {app}")),
                 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use raptor_mesh::tun::metadata_filter;
 use raptor_model::gateway::GatewayMachine;
 use raptor_runtime::{TaskError, TaskRuntime};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::sleep;
 
 /// How often to look for tasks that have gone, and for rules that a firewall has flushed.
@@ -20,6 +20,7 @@ pub(super) struct MetadataGuard {
     machine: watch::Receiver<GatewayMachine>,
     /// The bridges of the last update. The lock keeps an older list from replacing a newer one.
     closed: Arc<Mutex<BTreeSet<String>>>,
+    problem: watch::Sender<Option<String>>,
 }
 
 impl MetadataGuard {
@@ -27,7 +28,12 @@ impl MetadataGuard {
         docker: Arc<dyn TaskRuntime>,
         machine: watch::Receiver<GatewayMachine>,
     ) -> Self {
-        Self { docker, machine, closed: Arc::default() }
+        Self { docker, machine, closed: Arc::default(), problem: watch::Sender::default() }
+    }
+
+    /// See [`raptor_api::MemberReport::metadata_problem`].
+    pub(super) fn problem(&self) -> Option<String> {
+        self.problem.borrow().clone()
     }
 
     /// Call it between the creation of a container and its start.
@@ -37,23 +43,23 @@ impl MetadataGuard {
         }
         let mut closed = self.closed.lock().await;
         let bridges = self.docker.bridges_without_metadata().await?;
-        let is_new = bridges != *closed;
-        if (is_new || !metadata_filter::is_intact(&bridges))
-            && let Err(error) = metadata_filter::close(&bridges)
-            && is_new
-        {
-            tracing::warn!(%error, "containers reach the cloud's metadata: nftables does not work");
-        }
+        let is_kept = bridges == *closed && metadata_filter::is_intact(&bridges);
+        let error = if is_kept { None } else { metadata_filter::close(&bridges).err() };
+        self.problem.send_replace(error.filter(|_| !bridges.is_empty()).map(|it| it.to_string()));
         *closed = bridges;
         Ok(())
     }
 
     /// Updates for ever. A machine without containers is left alone: it may have no engine.
-    pub(super) async fn keep(self, has_containers: impl Fn() -> bool) {
+    pub(super) async fn keep(self, has_containers: impl Fn() -> bool, wake: Arc<Notify>) {
         loop {
+            let before = self.problem();
             if has_containers() || !self.closed.lock().await.is_empty() {
                 // Others report an engine that does not answer.
                 let _ = self.update().await;
+            }
+            if self.problem() != before {
+                wake.notify_one();
             }
             sleep(CHECK_INTERVAL).await;
         }

@@ -44,7 +44,7 @@ use crate::services::jobs;
 use crate::services::known_task::Serials;
 use crate::services::member_link::{ClusterMember, MemberLink, Membership};
 use crate::services::member_trouble::{
-    firewall_warning, gateway_problem, name_member, note_full_members, privilege_warnings,
+    firewall_warning, gateway_problem, name_member, note_full_members, privilege_warnings, protection_warnings,
 };
 use crate::services::spare_images::SpareImages;
 use crate::services::worker_reports::{self, WorkerTasks};
@@ -409,6 +409,7 @@ impl Coordinator {
             let report = term.known[name].report(name, plan, members, wall_clock());
             let mut report = AppReport { log, ..report };
             report.problems.extend(silent.iter().cloned().chain(gateways).chain(spares));
+            report.problems.extend(members.values().flat_map(protection_warnings));
             if let Some(app) = term.known[name].target_spec() {
                 report.problems.extend(members.values().flat_map(|it| privilege_warnings(app, it)));
                 report.problems.extend(members.values().filter_map(|it| firewall_warning(app, it)));

@@ -109,6 +109,7 @@ pub(super) struct GatewayLink {
     wanted: watch::Sender<(u64, Table)>,
     published: watch::Sender<Arc<Published>>,
     problem: watch::Sender<Option<String>>,
+    is_root: watch::Sender<bool>,
 }
 
 impl GatewayLink {
@@ -118,6 +119,7 @@ impl GatewayLink {
             wanted: watch::Sender::default(),
             published: watch::Sender::default(),
             problem: watch::Sender::default(),
+            is_root: watch::Sender::default(),
         }
     }
 
@@ -142,6 +144,11 @@ impl GatewayLink {
         self.problem.borrow().clone()
     }
 
+    /// See [`raptor_api::MemberReport::is_gateway_root`].
+    pub(super) fn is_root(&self) -> bool {
+        *self.is_root.borrow()
+    }
+
     /// Asks the gateway for ever while this member has listeners, and notifies `wake` of a new problem or
     /// its end. A gateway that hangs keeps its sockets, so nothing else shows it.
     pub(super) async fn ping(self, wake: Arc<Notify>) {
@@ -149,20 +156,19 @@ impl GatewayLink {
         loop {
             sleep(PING_INTERVAL).await;
             let is_needed = !self.wanted.borrow().1.listeners.is_empty();
-            let error = if is_needed { self.failure().await } else { None };
+            let status = if is_needed { Some(self.gateway.status().await) } else { None };
+            let is_root = matches!(status, Some(Ok(GatewayStatus { is_root: true, .. })));
+            let error = status.and_then(|status| match status {
+                Ok(_) => self.published().error.clone(),
+                Err(error) => Some(chain(&error)),
+            });
             failing_since = error.is_some().then(|| failing_since.unwrap_or_else(Instant::now));
             let is_lasting = failing_since.is_some_and(|since| since.elapsed() >= FAILING_TIME);
             let problem = error.filter(|_| is_lasting);
-            if self.problem.send_replace(problem.clone()) != problem {
+            let was = (self.problem.send_replace(problem.clone()), self.is_root.send_replace(is_root));
+            if was != (problem, is_root) {
                 wake.notify_one();
             }
-        }
-    }
-
-    async fn failure(&self) -> Option<String> {
-        match self.gateway.status().await {
-            Ok(_) => self.published().error.clone(),
-            Err(error) => Some(chain(&error)),
         }
     }
 

@@ -222,7 +222,7 @@ impl TaskManager {
                     Listing::Listed { tasks, .. } => !tasks.is_empty(),
                     _ => false,
                 };
-                watchers.spawn(metadata.clone().keep(has_containers));
+                watchers.spawn(metadata.clone().keep(has_containers, Arc::clone(wake)));
             }
         }
         watchers.spawn(gateway.clone().run(Arc::clone(wake)));
@@ -685,6 +685,8 @@ impl TaskManager {
                 blocked_ports: self.firewall.blocked(published.outcomes()),
                 gateway_problem: self.context.gateway.problem(),
                 is_unprivileged: !self.apps.machine.borrow().may_change_network,
+                is_gateway_root: self.context.gateway.is_root(),
+                metadata_problem: self.context.metadata.problem(),
                 tasks,
                 listeners: published.reports.clone().unwrap_or_default(),
                 network: self.apps.network.borrow().clone(),

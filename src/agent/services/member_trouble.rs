@@ -50,6 +50,24 @@ pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Pr
     ))
 }
 
+/// The protections that `member` could not set up. Its services work without them.
+pub(super) fn protection_warnings(member: &KnownReport) -> Vec<Problem> {
+    let KnownReport { name, report, .. } = member;
+    let root = report.is_gateway_root.then(|| {
+        warning(
+            format!("the gateway of {name} reads the internet as root: it cannot change its user"),
+            "run raptor where the user id 65529 exists; `gateway/gateway.log` in its home has the cause",
+        )
+    });
+    let metadata = report.metadata_problem.as_ref().map(|why| {
+        warning(
+            format!("containers on {name} are not kept from a cloud's metadata service: {why}"),
+            "use a kernel with nftables, or block 169.254.169.254 yourself; outside a cloud this does no harm",
+        )
+    });
+    root.into_iter().chain(metadata).collect()
+}
+
 fn warning(message: String, remedy: &str) -> Problem {
     Problem { severity: Severity::Warning, ..Problem::new(ProblemKind::Port, message, remedy) }
 }
@@ -107,6 +125,23 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
+
+    #[test]
+    fn protection_that_a_member_lacks_is_a_warning() {
+        let warnings = |report| {
+            let (name, report) = ("vps".parse().unwrap(), from_value(report).unwrap());
+            let found = protection_warnings(&KnownReport { name, report, age: std::time::Duration::ZERO });
+            found.into_iter().filter(Problem::is_warning).map(|it| it.message).collect::<Vec<_>>()
+        };
+        assert!(warnings(json!({})).is_empty());
+        assert_eq!(
+            warnings(json!({"is_gateway_root": true, "metadata_problem": "not supported"})),
+            [
+                "the gateway of vps reads the internet as root: it cannot change its user",
+                "containers on vps are not kept from a cloud's metadata service: not supported"
+            ]
+        );
+    }
 
     #[test]
     fn member_without_root_is_named_for_what_its_tasks_lack() {

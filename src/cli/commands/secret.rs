@@ -13,7 +13,7 @@ use raptor_machines::config::Home;
 use raptor_machines::recovery_key;
 use raptor_model::text_decoding::is_quoted;
 use raptor_model::{
-    FieldPath, Name, NodeId, SecretRecord, SecretRecords, Selector, Status, Timestamp,
+    FieldPath, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Selector, Status, Timestamp,
 };
 use raptor_store::document::{MEMBERS, SECRETS};
 use raptor_store::secrets::{Decryptor, PROOF_SECRET, VALUE_SIZE_MAX};
@@ -352,16 +352,36 @@ fn set<'a>(
     Outcome::change(plan, async move {
         // A stolen member is cut off, and does not know why.
         warn_if_cut_off(globals, &connection);
+        let old = secrets::open(globals, &document, connection.status.cluster_id)
+            .ok()
+            .and_then(|open| open(name.as_str()).ok());
+        let mut is_same = false;
         let ask = || {
             let text = terminal::ask_text(&format!("value of {name}: "), VALUE_SIZE_MAX)?;
+            is_same = old.as_ref() == Some(&text);
             if is_quoted(&text) {
                 globals.note("the value is in quotes, and they are stored with it");
             }
             Ok(text)
         };
-        let change = sealed(globals, &connection, &document, &name, record, ask).await?;
-        write(connection, WriteRequest { note, changes: vec![change] }, Some(name)).await
+        let mut record =
+            secrets::with_value(globals, &connection, &document, &name, record, ask).await?;
+        if let Some(old) = secrets::records(&document).get(&name).filter(|_| is_same) {
+            keep_exposures(globals, old, &mut record);
+        }
+        let changes = vec![secrets::change(&name, &record)];
+        write(connection, WriteRequest { note, changes }, Some(name)).await
     })
+}
+
+/// Whoever knew a value still knows it when it is stored again.
+fn keep_exposures(globals: &GlobalOptions, old: &SecretRecord, new: &mut SecretRecord) {
+    for (node, exposure) in old.to_rotate() {
+        globals.note(format!("the value is the same as before, so {} still knows it", exposure.name));
+        for (id, value) in &mut new.values {
+            value.exposed.insert(node, SecretExposure { value: id.clone(), ..exposure.clone() });
+        }
+    }
 }
 
 async fn write<'a>(

@@ -31,9 +31,26 @@ pub async fn sealed(
     connection: &Connection,
     document: &Value,
     name: &Name,
-    mut record: SecretRecord,
+    record: SecretRecord,
     text: impl FnOnce() -> Result<zeroize::Zeroizing<String>, CliError>,
 ) -> Result<DocumentChange, CliError> {
+    Ok(change(name, &with_value(globals, connection, document, name, record, text).await?))
+}
+
+pub fn change(name: &Name, record: &SecretRecord) -> DocumentChange {
+    let path = FieldPath::root().join(SECRETS).join(name.as_str()).to_string();
+    DocumentChange::Set { path, value: json!(record) }
+}
+
+/// `record` with `text` as its only value.
+pub async fn with_value(
+    globals: &GlobalOptions,
+    connection: &Connection,
+    document: &Value,
+    name: &Name,
+    mut record: SecretRecord,
+    text: impl FnOnce() -> Result<zeroize::Zeroizing<String>, CliError>,
+) -> Result<SecretRecord, CliError> {
     let members = connection.client.members().await?;
     let holders = holders(&members, name, &record.select);
     let recovery = recipients(document)?;
@@ -54,8 +71,7 @@ pub async fn sealed(
         .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
     let id = clock::value_id().map_err(random)?;
     record.values = [(id, value)].into();
-    let path = FieldPath::root().join(SECRETS).join(name.as_str()).to_string();
-    Ok(DocumentChange::Set { path, value: json!(record) })
+    Ok(record)
 }
 
 /// The full members that may read a secret with this selector, as far as is known. They add the workers.

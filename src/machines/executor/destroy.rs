@@ -378,7 +378,7 @@ impl MachineExecutor {
         cluster: ClusterId,
         client: Option<&ApiClient>,
     ) -> Result<String> {
-        let (name, summary) = (job.name.as_str(), job.summary().to_owned());
+        let (name, mut summary) = (job.name.as_str(), job.summary().to_owned());
         self.evict(job, client, job.destroy.is_some()).await?;
         self.forget(job, client).await?;
         let Some((request_id, compute_type)) = &job.destroy else { return Ok(summary) };
@@ -387,7 +387,11 @@ impl MachineExecutor {
         let destroyed = destroy_instance(compute.as_ref(), *request_id, Some(cluster)).await;
         match destroyed.context("destroy it")? {
             DestroyResult::Destroyed => close_ports(job).await,
-            DestroyResult::NotFound => {}
+            DestroyResult::NotFound => {
+                if let Some(MachineAccess::Local { home }) = job.record.as_ref().and_then(|it| it.access.as_ref()) {
+                    summary = format!("evicted; this computer does not have its folder {}", home.display());
+                }
+            }
             DestroyResult::OfOtherCluster(other) => {
                 let why = format!("it belongs to cluster {other}, not to this one");
                 return Err(anyhow!(why).context("destroy it"));

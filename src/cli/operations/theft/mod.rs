@@ -13,7 +13,7 @@ use raptor_machines::cluster_key;
 use raptor_machines::config::Home;
 use raptor_machines::executor::login_keys::{USER, revocation};
 use raptor_machines::executor::spawned_key_file;
-use raptor_model::secret::{CLUSTER_KEY, PROOF_SECRET, mark_stolen};
+use raptor_model::secret::{CLUSTER_KEY, PROOF_SECRET, STOLEN_REASON, mark_stolen};
 use raptor_model::{EventKind, FieldPath, Name, NodeId, SecretExposure, SecretRecords, Timestamp};
 use raptor_store::document::{
     Authorship, CONFIG, MEMBERS, MemberRecord, RECOVERY, SECRETS, SSH_KEYS, TICKETS,
@@ -358,7 +358,7 @@ impl<'g> Lockout<'g> {
             secrets::records(&self.document).iter().filter(|it| is_known(it.0.as_str()))
         {
             let Some((id, value)) = record.current() else { continue };
-            let (name, reason) = (name.as_str(), "it was stolen".to_owned());
+            let (name, reason) = (name.as_str(), STOLEN_REASON.to_owned());
             changes.push(if record.is_managed() && value.set_at > now.after(CLOCK_SKEW_MAX) {
                 DocumentChange::Unset { path: path(&[SECRETS, name]) }
             } else {

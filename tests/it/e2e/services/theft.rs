@@ -91,11 +91,12 @@ fn plant(shop: &Shop, more: &str) {
     let (machine, _) = machines.find(|(_, record)| record["name"] == "local-1").unwrap();
     let [end, label] = [("expires_at", "2999-01-01T00:00:00Z"), ("labels.zone", "planted")]
         .map(|(field, value)| json!({"change": "set", "path": format!("machines.{machine}.{field}"), "value": value}));
+    let data = json!({"change": "set", "path": "apps.shop.volumes.shop_planted", "value": thief});
     ask(
         sandbox,
         "local-2",
         "POST",
-        &json!({"note": "", "changes": [mark, end, label]}).to_string(),
+        &json!({"note": "", "changes": [mark, end, label, data]}).to_string(),
     )
     .unwrap();
     as_thief(sandbox, &["config", "set", "user.last", "1"]).success();
@@ -107,6 +108,7 @@ fn assert_document_is_the_owners(sandbox: &Sandbox) {
         serde_json::from_str(&ask(sandbox, "local-1", "GET", "").unwrap()).unwrap();
     let machines = document["machines"].to_string();
     assert!(!machines.contains("2999-") && !machines.contains("planted"), "{machines}");
+    assert!(!document["apps"].to_string().contains("shop_planted"));
     let names: Vec<Value> = sandbox.members().iter().map(|member| member["name"].clone()).collect();
     assert_eq!(names, ["local-1"]);
     let settings =
@@ -115,6 +117,22 @@ fn assert_document_is_the_owners(sandbox: &Sandbox) {
         (&settings["user"], &settings["hooks"], &settings["backup"]),
         (&json!({"word": "own"}), &Value::Null, &Value::Null)
     );
+}
+
+fn change_what_the_thief_knows(shop: &Shop, more: &str) {
+    let owner = |words: &[&str]| shop.sandbox.raptor_at("local-1", words);
+    owner(&["secret", "rotate", "token"]).stdin("first").success().stderr_contains("local-2 still knows");
+    owner(&["status"]).run().stdout_contains("knows the secret token");
+    for name in ["token", "gone"] {
+        owner(&["secret", "rotate", name]).stdin("second").success();
+    }
+    shop.write_web("changed", 1, more);
+    owner(&["deploy"]).arg(shop.sandbox.path().join("shop/compose.yaml")).success();
+    wait_for_thefts(&shop.sandbox, "local-1", &["project files of shop"]);
+    let status = owner(&["status"]).run().stdout;
+    let key = status.split([' ', '`']).find(|word| word.starts_with("shop-files-")).unwrap();
+    owner(&["secret", "rotate", key]).success();
+    wait_for_thefts(&shop.sandbox, "local-1", &[]);
 }
 
 #[test]
@@ -164,7 +182,7 @@ fn thief_loses_every_way_back_in_that_was_planted() {
     wait_for_thefts(
         sandbox,
         "local-1",
-        &["the secret token", "the secret gone", "variables and commands of shop/web"],
+        &["the secret token", "the secret gone", "variables and commands of shop/web", "project files of shop"],
     );
     for (old, new) in old_keys.iter().zip(own_keys(sandbox)) {
         assert_ne!(*old, new);
@@ -180,12 +198,7 @@ fn thief_loses_every_way_back_in_that_was_planted() {
     );
     sandbox.raptor(["secret", "get", "token"]).success().stdout_is("first\n");
 
-    for name in ["token", "gone"] {
-        owner(&["secret", "rotate", name]).stdin("second").success();
-    }
-    shop.write_web("changed", 1, more);
-    owner(&["deploy", file]).success();
-    wait_for_thefts(sandbox, "local-1", &[]);
+    change_what_the_thief_knows(&shop, more);
     as_thief(sandbox, &["config", "set", "user.word", "third"]).run();
     as_thief(sandbox, &["secret", "get", "token"]).run().status(1);
     assert_ne!(as_thief(sandbox, &["exec", "--on", "local-1", "--", "true"]).run().code(), 0);
