@@ -14,6 +14,8 @@ use crate::{project_paths, resources};
 const SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 /// Where an agent that runs as root has its files.
 const HOME: &str = "/var/lib/raptor";
+/// Has the variables of all containers, and what they have mounted.
+const ENGINE_FOLDER: &str = "/var/lib/docker";
 /// With Compose's labels, `docker compose down` would remove raptor's containers.
 const SOCKET_ADVICE: &str = "They lack their `container_name` and the labels `com.docker.compose.*`: find \
                              them by `raptor.app` and `raptor.service`";
@@ -40,25 +42,33 @@ enum Kind {
 }
 
 pub(super) fn read(reader: &mut Reader<'_>, map: &Map, spec: &mut ServiceSpec) {
-    let is_process = spec.runtime == Runtime::Process;
     if let Some(node) = map.get("volumes") {
         for item in node.items() {
             let written =
                 if item.map().is_some() { long(reader, item) } else { short(reader, item) };
             let Some(mut written) = written else { continue };
-            if !is_process {
-                written.target = join("/", &written.target);
-            }
+            written.target = target_in(spec, &written.target);
             add(&mut spec.mounts, resolve(reader, written, item.place));
         }
     }
     if let Some(node) = map.get("tmpfs") {
         for text in reader.notes.strings(node) {
-            add(&mut spec.mounts, tmpfs(&text));
+            let mount = tmpfs(&text);
+            let target = target_in(spec, &mount.target);
+            add(&mut spec.mounts, Mount { target, ..mount });
         }
     }
     resources::read_configs(reader, map, spec);
     resources::read_secrets(reader, map, spec);
+}
+
+/// A relative target is below `/` of a container, and in the working folder of a process.
+pub(super) fn target_in(spec: &ServiceSpec, written: &str) -> String {
+    if spec.runtime == Runtime::Process {
+        written.trim_start_matches("./").trim_end_matches('/').to_owned()
+    } else {
+        join("/", written)
+    }
 }
 
 pub(super) fn add(mounts: &mut Vec<Mount>, mount: Mount) {
@@ -194,7 +204,7 @@ fn tmpfs(text: &str) -> Mount {
         }
     }
     let source = MountSource::Tmpfs { size_bytes, mode };
-    Mount { target: join("/", target), source, read_only: false, options: others }
+    Mount { target: target.to_owned(), source, read_only: false, options: others }
 }
 
 /// Decides what a mount is: a volume, a path of the machine, or one of the project folder.
@@ -207,6 +217,13 @@ fn resolve(reader: &mut Reader<'_>, written: Written, place: Place) -> Mount {
                 let reason = format!("the volume {} is not declared", written.source);
                 let advice = "Add it below `volumes:` at the top level";
                 reader.notes.refuse(place, reason, advice);
+            }
+            let volume = reader.reading.app.volumes.get(&written.source);
+            let options = volume.map(|it| &it.driver_options);
+            let is_bind = |it: &String| it.split(',').any(|word| ["bind", "rbind"].contains(&word));
+            let bound = options.filter(|it| it.get("o").is_some_and(is_bind));
+            if let Some(path) = bound.and_then(|it| it.get("device")).filter(|it| it.starts_with('/')) {
+                warn_of_rights(&join("/", path), &written, place, &mut reader.notes);
             }
             MountSource::Volume { name: written.source.clone(), subpath: written.subpath.clone() }
         }
@@ -260,6 +277,8 @@ fn warn_of_rights(path: &str, written: &Written, place: Place, notes: &mut Notes
         "the Docker socket"
     } else if paths_overlap(path, &format!("{HOME}/agent")) && !is_home_hidden {
         "the agent's socket"
+    } else if is_above(ENGINE_FOLDER) {
+        "Docker's own folder"
     } else {
         return;
     };

@@ -181,7 +181,7 @@ pub(super) fn read_configs(reader: &mut Reader<'_>, service: &Map, spec: &mut Se
             }
             continue;
         };
-        let target = join("/", grant.target.as_ref().unwrap_or(&grant.key));
+        let target = mounts::target_in(spec, grant.target.as_ref().unwrap_or(&grant.key));
         let mount = Mount { target, source, read_only: true, options: Vec::new() };
         mounts::add(&mut spec.mounts, mount);
     }
@@ -216,6 +216,13 @@ pub(super) fn read_secrets(reader: &mut Reader<'_>, service: &Map, spec: &mut Se
     for grant in grants(reader, service, "secrets") {
         let (is_external, name) = external(reader, grant.declared);
         let target = join("/run/secrets", grant.target.as_ref().unwrap_or(&grant.key));
+        if let Some((folder, name)) = target.rsplit_once('/')
+            && folder != "/run/secrets"
+            && spec.runtime == Runtime::Process
+        {
+            let reason = format!("a process finds {target} at $CREDENTIALS_DIRECTORY/{name}");
+            reader.notes.warn(grant.place, reason, "");
+        }
         let mut mount = SecretMount {
             secret: secret_name(&name.unwrap_or_else(|| grant.key.clone())),
             target,

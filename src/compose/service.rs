@@ -83,6 +83,9 @@ pub(super) fn read(reader: &mut Reader<'_>, name: &str, node: &Node) -> ServiceS
     if spec.runtime == Runtime::Process {
         drop_engine_options(&mut spec, node.place, &mut reader.notes);
         warn_of_default_user(&spec, node.place, &mut reader.notes);
+        if let Some((mount, why)) = spec.misplaced_process_mount() {
+            reader.notes.refuse(node.place, format!("the mount at {:?}: {why}", mount.target), "");
+        }
     }
     warn_of_privileges(node, &spec, &mut reader.notes);
     leave_own_ports(node, &mut spec, &mut reader.notes);
@@ -109,6 +112,7 @@ fn drop_engine_options(spec: &mut ServiceSpec, place: Place, notes: &mut Notes) 
     for command in spec.pre_start.iter_mut().chain(&mut spec.post_start).chain(&mut spec.pre_stop) {
         flags.append(&mut command.engine_options);
     }
+    flags.dedup();
     if !flags.is_empty() {
         notes.warn(place, format!("a process ignores {}", flags.join(" ")), "");
     }
@@ -201,7 +205,7 @@ fn environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, String> {
         None => BTreeMap::new(),
     };
     for (key, (value, place)) in own {
-        if value.as_ref().is_some_and(|value| value.starts_with(SECRET_REFERENCE)) {
+        if value.as_ref().is_some_and(|value| value.starts_with(SECRET_REFERENCE)) && !map.contains_key("provider") {
             let reason = format!("the secret in {key} is visible in `docker inspect`");
             reader.notes.warn(place, reason, "Use `secrets:` if the program can read files");
         }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::path::{Component, Path};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -50,7 +51,7 @@ pub struct ServiceSpec {
     #[serde(skip_serializing_if = "is_default")]
     pub engine_options: Vec<String>,
     /// Whether a process without a [`Self::user`] runs as `nobody` where its agent is root. Older revisions
-    /// lack it, and stay root.
+    /// lack it: they stay root, and keep the names of their [secrets' files](Self::secret_files).
     #[serde(skip_serializing_if = "is_default")]
     pub drops_root: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -441,10 +442,39 @@ impl ServiceSpec {
 
     /// Its secrets with the names of their files on the member. Each mount has its own mode and owner.
     pub fn secret_files(&self) -> impl Iterator<Item = (String, &SecretMount)> {
-        self.secrets.iter().enumerate().map(|(index, mount)| {
-            let name = &mount.secret;
-            let is_repeated = self.secrets.iter().take(index).any(|other| other.secret == *name);
-            (if is_repeated { format!("{name}.{index}") } else { name.clone() }, mount)
+        // A process reads the files by these names, so they must stay when a value changes.
+        let name_of = |mount: &SecretMount| match mount.target.rsplit_once('/') {
+            Some((_, name)) if self.drops_root => name.to_owned(),
+            _ => mount.secret.clone(),
+        };
+        self.secrets.iter().enumerate().map(move |(index, mount)| {
+            let name = name_of(mount);
+            let is_repeated = self.secrets.iter().take(index).any(|other| name_of(other) == name);
+            (if is_repeated { format!("{name}.{index}") } else { name }, mount)
+        })
+    }
+
+    /// A mount that a process cannot have, with the reason and the remedy. Its mounts are links in its
+    /// working folder, unless a path of the machine is mounted at itself.
+    pub fn misplaced_process_mount(&self) -> Option<(&Mount, String)> {
+        let is_link = |mount: &&Mount| {
+            !matches!(&mount.source, MountSource::HostPath { path } if *path == mount.target)
+        };
+        let links = || self.mounts.iter().filter(is_link);
+        links().find_map(|mount| {
+            let target = Path::new(&mount.target);
+            let is_inside = target.components().all(|part| matches!(part, Component::Normal(_)));
+            if !is_inside || mount.target.is_empty() {
+                let why = "a process has its mounts in its working folder: write a relative path without `..`";
+                return Some((mount, why.to_owned()));
+            }
+            let is_shared = |outer: &&Mount| match &outer.source {
+                MountSource::Volume { name, .. } => !name.is_empty(),
+                source => !matches!(source, MountSource::Tmpfs { .. }),
+            };
+            let mut others = links().filter(|it| !std::ptr::eq(*it, mount)).filter(is_shared);
+            let outer = &others.find(|outer| target.starts_with(&outer.target))?.target;
+            Some((mount, format!("a process cannot have a mount inside another one: put it beside {outer}")))
         })
     }
 }

@@ -33,10 +33,11 @@ pub fn create(link: &Path) -> io::Result<()> {
     }
     let name =
         format!("{PREFIX}{:016x}", u64::from_le_bytes(clock::random().map_err(io::Error::other)?));
-    // `/dev/shm` comes last: all users write there, and systemd cleans it when one logs out.
+    // In a container, `/run` is on the disk and `/dev` in memory. `/dev/shm` comes last: after a boot any
+    // user can take the old name there, containers share it, and systemd cleans it at a logout.
     let of_unit = std::env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from);
-    let usual =
-        ["/run".to_owned(), format!("/run/user/{}", geteuid().as_raw()), "/dev/shm".to_owned()];
+    let of_user = format!("/run/user/{}", geteuid().as_raw());
+    let usual = ["/run", &of_user, "/dev", "/dev/shm"];
     let in_memory = of_unit.into_iter().chain(usual.map(PathBuf::from)).filter(|it| is_tmpfs(it));
     let mut places: Vec<PathBuf> = in_memory.collect();
     if places.is_empty() {
@@ -82,6 +83,8 @@ mod tests {
         }
         create(&link).unwrap();
         let folder = find(&link).unwrap();
+        let is_open_to_all = folder.parent().unwrap().metadata().unwrap().mode() & 0o002 != 0;
+        assert!(!is_open_to_all || !geteuid().is_root(), "{}", folder.display());
         remove(&link);
         assert!(!folder.exists());
     }

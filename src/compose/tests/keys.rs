@@ -93,17 +93,36 @@ fn what_commands_all_members_gets_a_warning() {
         ("volumes: ['/var/run/:/run']", 1),
         ("volumes: ['/var/lib/raptor:/a']", 1),
         ("volumes: ['/var/lib:/a:rshared']", 1),
-        (
-            "privileged: false, volumes: ['/var:/a', '/var/lib/raptor/volumes:/b', '/run/udev:/c']",
-            0,
-        ),
+        ("volumes: ['/var:/a', '/var/lib/docker:/b']", 2),
+        ("privileged: false, volumes: ['/var/log:/a', '/var/lib/raptor/volumes:/b', '/run/udev:/c']", 0),
     ] {
         let (_, warnings) = web(settings);
         let found = warnings.iter().filter(|it| it.ends_with("command all members"));
         assert_eq!(found.count(), expected, "{settings}: {warnings:?}");
     }
     let hidden = "/var/lib/raptor looks empty in a container's mount of /var";
-    assert_eq!(web("volumes: ['/var:/a']").1, [hidden]);
+    assert_eq!(web("volumes: ['/var:/a']").1[0], hidden);
+    let volume = "volumes: {a: {driver_opts: {type: none, o: bind, device: /var/lib/raptor/}}}";
+    let reading = accept(&format!("services: {{web: {{image: x, volumes: ['a:/a']}}}}\n{volume}"));
+    assert!(reading.warnings.iter().any(|it| it.reason.starts_with("the agent's socket")));
+}
+
+#[test]
+fn process_finds_its_files_by_the_names_in_its_file() {
+    let text = "\
+services:
+  web:
+    provider: {type: process, options: {command: a}}
+    configs: [c, {source: c, target: ./etc/conf}]
+    tmpfs: scratch
+    secrets: [shared_key, {source: shared_key, target: token}]
+configs: {c: {content: x}}
+secrets: {shared_key: {external: true}}
+";
+    let web = &accept(text).app.services["web"];
+    let targets: Vec<&str> = web.mounts.iter().map(|mount| mount.target.as_str()).collect();
+    assert_eq!(targets, ["scratch", "c", "etc/conf"]);
+    assert_eq!(web.secret_files().map(|it| it.0).collect::<Vec<_>>(), ["shared_key", "token"]);
 }
 
 #[test]

@@ -19,6 +19,15 @@ volumes: {db: {x-raptor: {copies: 1, every: 10s}}}";
 }
 
 #[test]
+fn mounts_that_a_process_cannot_have_are_refused() {
+    for (mounts, reason) in [("'db:/db'", "working folder"), ("'db:a/b', 'db:a'", "put it beside a")] {
+        let process = "provider: {type: process, options: {command: a}}";
+        let found = refusals(&format!("services: {{db: {{{process}, volumes: [{mounts}]}}}}\nvolumes: {{db: }}"));
+        assert!(found.len() == 1 && found[0].contains(reason), "{found:?}");
+    }
+}
+
+#[test]
 fn all_reasons_are_named_at_once_with_their_lines() {
     let text = "\
 services:

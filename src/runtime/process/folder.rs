@@ -13,20 +13,21 @@
 //! After a change, the supervisor sends a datagram to `changes.sock` beside the folders.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
-use std::os::unix::fs::{OpenOptionsExt as _, symlink};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink};
 use std::os::unix::net::UnixDatagram as StdDatagram;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raptor_model::service::{Mount, MountSource};
 use raptor_model::{Health, TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::{FileError, SocketPath, create_folder, read_bounded, write_atomic};
+use raptor_sys::memory_folder;
 use rustix::fs::{FlockOperation, fcntl_lock};
-use rustix::process::{Flock, FlockType, Pid, Signal, fcntl_getlk};
+use rustix::process::{Flock, FlockType, Pid, Signal, fcntl_getlk, geteuid};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixDatagram;
@@ -183,7 +184,41 @@ impl TaskFolder {
     /// True after a boot, until the agent has written the task's secrets again.
     pub(super) fn awaits_secrets(&self) -> bool {
         let secrets = self.spec().ok().and_then(|spec| spec.secrets);
-        secrets.is_some_and(|folder| !folder.exists()) && self.stop_request().is_none()
+        // Another user may have made a folder of the old name.
+        let is_foreign = |link: &Path| link.is_symlink() && memory_folder::find(link).is_none();
+        secrets.is_some_and(|folder| !folder.exists() || folder.parent().is_some_and(is_foreign))
+            && self.stop_request().is_none()
+    }
+
+    /// Replaces the links to single files that nobody writes by copies. Programs such as Python look for
+    /// their neighbours where a link leads, and the task's user may be unable to read the original. An agent
+    /// in its sandbox may be unable, too.
+    pub(super) fn copy_files(&self, spec: &TaskSpec) -> io::Result<()> {
+        let alone = File::open(self.work())?;
+        if alone.metadata()?.uid() == geteuid().as_raw() {
+            alone.lock()?;
+        }
+        // Once the task's user has the folder, that user could lead root elsewhere by links.
+        if alone.metadata()?.uid() != geteuid().as_raw() {
+            return Ok(());
+        }
+        for mount in &spec.service.mounts {
+            let place = self.work().join(&mount.target);
+            if let Some(source) = spec.carried.get(&mount.target)
+                && !matches!(mount.source, MountSource::Project { is_written: true, .. })
+                && fs::read_link(&place).is_ok_and(|found| found == *source)
+                && let Some(found) = source.symlink_metadata().ok().filter(fs::Metadata::is_file)
+            {
+                let staging = self.path.join("copy.new");
+                let _ = fs::remove_file(&staging);
+                let mut copy = File::create_new(&staging)?;
+                io::copy(&mut File::open(source)?, &mut copy)?;
+                copy.set_permissions(Permissions::from_mode(found.mode() & 0o777))?;
+                copy.sync_all()?;
+                fs::rename(staging, place)?;
+            }
+        }
+        Ok(())
     }
 
     /// The state that the last supervisor wrote; that of a new task if there is none.
@@ -316,20 +351,14 @@ pub(super) fn listen_for_changes(tasks: &Path) -> io::Result<UnixDatagram> {
 
 /// Fills the working folder `work`. Volumes are folders below `volumes`.
 pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<(), TaskCause> {
+    if let Some((mount, why)) = spec.service.misplaced_process_mount() {
+        return Err(TaskCause::Settings { path: mount.target.clone(), message: why });
+    }
     for mount in &spec.service.mounts {
         let target = Path::new(&mount.target);
         let source = source(volumes, spec, mount)?;
         if source.as_deref() == Some(target) {
             continue;
-        }
-        let is_inside = target.components().all(|part| matches!(part, Component::Normal(_)));
-        if !is_inside || mount.target.is_empty() {
-            return Err(TaskCause::Settings {
-                path: mount.target.clone(),
-                message: "a process has its mounts in its working folder: write a relative path \
-                          without `..`"
-                    .to_owned(),
-            });
         }
         let place = work.join(target);
         match source {
@@ -399,6 +428,23 @@ mod tests {
     }
 
     #[test]
+    fn single_files_are_copies_beside_each_other() {
+        let home = tempfile::tempdir().unwrap();
+        let mut spec = spec("shop.db.1.1", &["true"]);
+        for (name, is_written) in [("main.py", false), ("state.db", true)] {
+            fs::write(home.path().join(name), name).unwrap();
+            let source = MountSource::Project { path: name.to_owned(), digest: String::new(), is_written };
+            spec.service.mounts.push(mount(name, source));
+            spec.carried.insert(name.to_owned(), home.path().join(name));
+        }
+        let task = TaskFolder::create(home.path(), &spec, |work| prepare(work, home.path(), &spec)).unwrap();
+        task.copy_files(&spec).unwrap();
+        let (copy, written) = (task.work().join("main.py"), task.work().join("state.db"));
+        assert!(!copy.is_symlink() && written.is_symlink());
+        assert_eq!(fs::read_to_string(copy).unwrap(), "main.py");
+    }
+
+    #[test]
     fn mount_outside_the_working_folder_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         let mut spec = spec("shop.db.1.1", &["true"]);
@@ -407,6 +453,10 @@ mod tests {
             let error = prepare(folder.path(), &folder.path().join("v"), &spec).unwrap_err();
             assert!(matches!(error, TaskCause::Settings { .. }), "{target}: {error}");
         }
+        // Root would follow what the task has made of `data/sub`.
+        spec.service.mounts = vec![volume("data"), volume("data/sub/cache")];
+        prepare(folder.path(), &folder.path().join("v"), &spec).unwrap_err();
+        assert!(!folder.path().join("v/shop_db/sub").exists());
         let source = MountSource::HostPath { path: "/etc/hosts".to_owned() };
         spec.service.mounts = vec![mount("/etc/hosts", source)];
         prepare(folder.path(), folder.path(), &spec).unwrap();

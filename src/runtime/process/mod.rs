@@ -223,6 +223,7 @@ pub fn exec(folder: &Path, argv: &[String]) -> io::Error {
         let spec = folder.spec()?;
         let user = User::of(&spec.service)?;
         // The supervisor of a one-off task may not have come that far.
+        folder.copy_files(&spec)?;
         user.iter().try_for_each(|user| user.admit(&folder, &spec))?;
         let ports = folder.state().ports;
         let mut command = program::command(&folder, &spec, &ports, user.as_ref(), argv)?;

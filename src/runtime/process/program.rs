@@ -112,6 +112,7 @@ impl Program {
         ports: &BTreeMap<u16, u16>,
     ) -> io::Result<Self> {
         let user = User::of(&spec.service)?;
+        folder.copy_files(spec)?;
         user.iter().try_for_each(|user| user.admit(folder, spec))?;
         let words = spec.service.entrypoint.iter().chain(&spec.service.command);
         let argv: Vec<String> = words.flatten().cloned().collect();
@@ -183,6 +184,23 @@ impl Program {
         let grace = deadline.saturating_duration_since(Instant::now());
         if grace.is_zero() || !group.signal_and_wait(Signal::TERM, grace).await {
             group.signal_and_wait(Signal::KILL, KILL_TIMEOUT).await;
+        }
+    }
+}
+
+/// Kills the task's processes that have left the program's group, as the end of a container does. It finds
+/// them by their environment.
+pub(super) fn kill_strays(folder: &TaskFolder, user: Option<&User>) {
+    /// They may start others meanwhile.
+    const ROUNDS_MAX: usize = 10;
+    let kill = || {
+        let strays = process::all().filter(|found| has_folder(found.pid, folder));
+        let pids = strays.filter_map(|found| Pid::from_raw(found.pid));
+        pids.filter(|pid| kill_process(*pid, Signal::KILL).is_ok()).count() > 0
+    };
+    for _ in 0..ROUNDS_MAX {
+        if !sees(user, kill) {
+            return;
         }
     }
 }

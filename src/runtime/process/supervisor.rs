@@ -18,7 +18,7 @@ use crate::STOP_GRACE;
 use crate::process::checks::{self, Change, Checks};
 use crate::process::folder::{ProcessState, TaskFolder, notify_agent};
 use crate::process::logs::LogCopier;
-use crate::process::program::{Program, parse_signal};
+use crate::process::program::{Program, kill_strays, parse_signal};
 use crate::process::user::User;
 use crate::restart::RestartCounter;
 
@@ -87,7 +87,11 @@ impl Supervisor {
         loop {
             let started = Instant::now();
             let ended = match self.program() {
-                Ok(program) => self.watch(program, terminate).await,
+                Ok(program) => {
+                    let ended = self.watch(program, terminate).await;
+                    kill_strays(&self.folder, self.user().as_ref());
+                    ended
+                }
                 Err(ended) => ended,
             };
             let exit = match ended {

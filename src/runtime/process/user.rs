@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 
 use raptor_model::TaskSpec;
-use raptor_model::service::ServiceSpec;
+use raptor_model::service::{Mount, ServiceSpec};
 use raptor_sys::files::outermost_home;
 use raptor_sys::os::{allow_search, set_thread_user};
 use rustix::process::{Gid, Uid, getegid, geteuid};
@@ -35,8 +35,9 @@ impl User {
         let Some(written) = service.user().or(default) else { return Ok(None) };
         let [passwd, group] =
             ["/etc/passwd", "/etc/group"].map(|path| fs::read_to_string(path).unwrap_or_default());
-        let user = Self::find(written, &format!("{passwd}\n{NOBODY}"), &group)?;
-        if user.uid == geteuid().as_raw()
+        let user = Self::find(written, &format!("{passwd}\n{NOBODY}"), &group);
+        if let Ok(user) = &user
+            && user.uid == geteuid().as_raw()
             && (user.gid == getegid().as_raw() || !written.contains(':'))
         {
             return Ok(None);
@@ -45,7 +46,7 @@ impl User {
             let why = format!("only an agent that is root can run it as {written}; remove `user`");
             return Err(io::Error::other(why));
         }
-        Ok(Some(user))
+        user.map(Some)
     }
 
     /// As Docker reads `USER[:GROUP]`, but a number without an account does not get the group of root.
@@ -117,11 +118,27 @@ impl User {
         if run_as(Some(self), || folder.work().metadata()).is_err() {
             return Err(self.error(outermost, "a folder above it is closed; move the home, or"));
         }
+        for key in spec.service.mounts.iter().filter_map(Mount::volume) {
+            self.check_volume(&volumes.join(volume_name(spec, key)))?;
+        }
         // Programs open `/dev/stdout` again.
         for name in ["stdout", "stderr"] {
             lchown(folder.path().join(name), Some(self.uid), Some(self.gid))?;
         }
         self.take(&folder.work())
+    }
+
+    /// A volume of another user stays that user's: a second service may need it so.
+    fn check_volume(&self, volume: &Path) -> io::Result<()> {
+        if run_as(Some(self), || volume.join(".").metadata()).is_ok() {
+            return Ok(());
+        }
+        let (Self { name, uid, gid, .. }, owner) = (self, volume.metadata()?.uid());
+        Err(io::Error::other(format!(
+            "the user {name} cannot enter a volume of the user {owner}; write `user: \"{owner}\"`, or run \
+             `chown -R {uid}:{gid} {}` on its member",
+            volume.display()
+        )))
     }
 
     /// The folder stays in the group of root: an agent in its sandbox deletes the files by that right.

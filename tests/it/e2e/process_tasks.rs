@@ -237,6 +237,20 @@ fn stop_asks_first_and_then_kills_the_whole_group() {
     assert!(!child.is_running(), "{child} survived");
 }
 
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn child_that_leaves_the_group_ends_with_its_task() {
+    let site = Site::new();
+    let agent = site.agent();
+    let script = "setsid sh -c 'echo $$; echo started; exec sleep 1001' & exec sleep 1000";
+    let spec = task("shop.daemon.1.1", &["/bin/sh", "-c", script]);
+    agent.start_task(&spec).unwrap();
+    wait_for_line(&agent, &spec, "started");
+    let child = Process::find(agent.logs(&spec.id, LogQuery::default())[0].parse().unwrap()).unwrap();
+    agent.stop(&spec.id, Duration::ZERO);
+    wait_until(LIMIT, "the child's end", || if child.is_running() { Err(child.to_string()) } else { Ok(()) });
+}
+
 fn wait_for_line(agent: &TaskAgent<ProcessRuntime>, spec: &TaskSpec, line: &str) {
     wait_until(LIMIT, line, || {
         let lines = agent.logs(&spec.id, LogQuery::default());

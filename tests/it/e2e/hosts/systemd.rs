@@ -144,7 +144,7 @@ secrets: {key: {file: key}}
 ";
 
 const RUN: &str = r#"set -e
-id -un >>db/log; cat "$CREDENTIALS_DIRECTORY"/* >"$HOME/key"; echo started >/dev/stdout
+id -un >>db/log; cat "$CREDENTIALS_DIRECTORY"/key >"$HOME/key"; echo started >/dev/stdout
 exec perl -MIO::Socket::INET -e '$s = IO::Socket::INET->new(Listen => 9, LocalPort => shift);
     1 while $s->accept' "$1"
 "#;
@@ -152,6 +152,7 @@ exec perl -MIO::Socket::INET -e '$s = IO::Socket::INET->new(Listen => 9, LocalPo
 fn check_users_of_processes(site: &Site, host: &Container) {
     host.input(&["sh", "-c", "mkdir -p /users/data && cat >/users/run.sh"], RUN.as_bytes());
     host.sh("useradd -M -G video ann; cd /users; chown ann data; echo k >key; chmod 600 key");
+    host.sh("chown ann /users/run.sh; chmod 700 /users/run.sh");
     for user in ["user: root", ""] {
         let file = USERS.replace("USER", user);
         host.input(&["sh", "-c", "cat >/users/compose.yaml"], file.as_bytes());
@@ -186,6 +187,9 @@ fn check_users_of_processes(site: &Site, host: &Container) {
     });
     host.sh("raptor deploy --yes /users/compose.yaml");
     assert_eq!(host.sh(program), before);
+    host.input(&["sh", "-c", "cat >/users/compose.yaml"], USERS.replace("USER", "user: ann").as_bytes());
+    let refused = host.sh("! raptor deploy --yes /users/compose.yaml 2>&1");
+    assert!(refused.contains("ann cannot enter a volume of the user 65534"), "{refused}");
     host.sh("raptor service rm users --volumes --yes");
     assert_eq!(host.sh(&format!("{program} || true")), "");
     wait_until(CONVERGENCE_LIMIT, "all files of the app are gone", || {
