@@ -222,7 +222,9 @@ fn resolve(reader: &mut Reader<'_>, written: Written, place: Place) -> Mount {
             let options = volume.map(|it| &it.driver_options);
             let is_bind = |it: &String| it.split(',').any(|word| ["bind", "rbind"].contains(&word));
             let bound = options.filter(|it| it.get("o").is_some_and(is_bind));
-            if let Some(path) = bound.and_then(|it| it.get("device")).filter(|it| it.starts_with('/')) {
+            if let Some(path) =
+                bound.and_then(|it| it.get("device")).filter(|it| it.starts_with('/'))
+            {
                 warn_of_rights(&join("/", path), &written, place, &mut reader.notes);
             }
             MountSource::Volume { name: written.source.clone(), subpath: written.subpath.clone() }

@@ -205,7 +205,9 @@ fn environment(reader: &mut Reader<'_>, map: &Map) -> BTreeMap<String, String> {
         None => BTreeMap::new(),
     };
     for (key, (value, place)) in own {
-        if value.as_ref().is_some_and(|value| value.starts_with(SECRET_REFERENCE)) && !map.contains_key("provider") {
+        if value.as_ref().is_some_and(|value| value.starts_with(SECRET_REFERENCE))
+            && !map.contains_key("provider")
+        {
             let reason = format!("the secret in {key} is visible in `docker inspect`");
             reader.notes.warn(place, reason, "Use `secrets:` if the program can read files");
         }

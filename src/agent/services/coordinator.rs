@@ -44,7 +44,8 @@ use crate::services::jobs;
 use crate::services::known_task::Serials;
 use crate::services::member_link::{ClusterMember, MemberLink, Membership};
 use crate::services::member_trouble::{
-    firewall_warning, gateway_problem, name_member, note_full_members, privilege_warnings, protection_warnings,
+    firewall_warning, gateway_problem, name_member, note_full_members, privilege_warnings,
+    protection_warnings,
 };
 use crate::services::spare_images::SpareImages;
 use crate::services::worker_reports::{self, WorkerTasks};

@@ -165,7 +165,8 @@ impl GatewayLink {
             failing_since = error.is_some().then(|| failing_since.unwrap_or_else(Instant::now));
             let is_lasting = failing_since.is_some_and(|since| since.elapsed() >= FAILING_TIME);
             let problem = error.filter(|_| is_lasting);
-            let was = (self.problem.send_replace(problem.clone()), self.is_root.send_replace(is_root));
+            let was =
+                (self.problem.send_replace(problem.clone()), self.is_root.send_replace(is_root));
             if was != (problem, is_root) {
                 wake.notify_one();
             }

@@ -74,6 +74,8 @@ pub struct AppsHandle {
     pub(super) has_had_apps: Arc<AtomicBool>,
     pub(super) views: Arc<watch::Sender<AppViews>>,
     pub(super) own: Arc<watch::Sender<OwnTasks>>,
+    /// When a coordinator asked for `own` last.
+    pub(super) asked_at: Arc<watch::Sender<Moment>>,
     /// Empty until the cluster has its first app. Most never do, and their members open no runtime.
     pub(super) local: Arc<OnceLock<LocalTasks>>,
     pub(super) clock: TimerClock,
@@ -158,6 +160,7 @@ impl AppsHandle {
 
     /// What this member runs. Waits for a while if that is version `after`. Version 0 says nothing yet.
     pub async fn own_report(&self, after: u64) -> MemberReport {
+        self.asked_at.send_replace(self.clock.now());
         let mut own = self.own.subscribe();
         let _ =
             timeout(CHANGE_TIMEOUT, own.wait_for(|own| own.version != after && own.version > 0))

@@ -521,10 +521,10 @@ impl Serials {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    fn status(restarts: u32, phase: TaskPhase) -> TaskStatus {
+    pub(in crate::services) fn status(restarts: u32, phase: TaskPhase) -> TaskStatus {
         TaskStatus {
             is_listening: false,
             id: "shop.web.1.1".parse().unwrap(),

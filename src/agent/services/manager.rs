@@ -23,7 +23,7 @@ use raptor_sys::clock::wall_clock;
 use serde_json::json;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{self, JoinError, JoinSet};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::core::send_if_changed;
 use crate::secrets::Vault;
@@ -33,6 +33,7 @@ use crate::services::data_guard::DataGuard;
 use crate::services::firewall::Firewall;
 use crate::services::gateway::{GatewayLink, Table};
 use crate::services::handle::{AppsHandle, LocalTasks, Orders};
+use crate::services::held_tasks;
 use crate::services::hooks::AppHooks;
 use crate::services::hosts_file::Hosts;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
@@ -53,6 +54,9 @@ const FAILED_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a new agent waits for the networks of its tasks and for the gateway. Its first table and its
 /// first report replace those of the agent before, and should lack nothing.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How often to check whether a container that a boot has left stopped may start.
+const HELD_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct ManagerParts {
     pub(super) me: NodeId,
@@ -190,6 +194,7 @@ impl TaskManager {
         self.read_apps();
         loop {
             self.reconcile();
+            let has_held = self.resume_held();
             let has_reported = self.apps.own.borrow().version > 0;
             let deadline = self.startup_deadline.filter(|_| self.is_starting_up());
             tokio::select! {
@@ -204,6 +209,7 @@ impl TaskManager {
                 Some(ended) = self.runners.join_next_with_id() => self.forget(ended),
                 () = self.names.next_result() => {}
                 Some(orders) = orders.recv(), if has_reported => self.take_orders(orders),
+                () = sleep(HELD_INTERVAL), if has_held => {}
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
             }
         }
@@ -258,6 +264,20 @@ impl TaskManager {
         if !self.is_starting_up() || self.context.gateway.published().table >= table {
             self.report();
         }
+    }
+
+    /// Returns whether a boot has left containers stopped.
+    fn resume_held(&self) -> bool {
+        let now = self.apps.clock.now();
+        let known = || self.tasks.values().map(|task| task.known.borrow());
+        if !known().any(|task| held_tasks::is_held(&task, now)) {
+            return false;
+        }
+        let tasks: Vec<KnownTask> = known().map(|task| task.clone()).collect();
+        for id in held_tasks::to_resume(&tasks, now, *self.apps.asked_at.borrow()) {
+            self.change(&id, KnownTask::resume);
+        }
+        true
     }
 
     fn read_apps(&mut self) {

@@ -130,7 +130,8 @@ mod tests {
     fn protection_that_a_member_lacks_is_a_warning() {
         let warnings = |report| {
             let (name, report) = ("vps".parse().unwrap(), from_value(report).unwrap());
-            let found = protection_warnings(&KnownReport { name, report, age: std::time::Duration::ZERO });
+            let found =
+                protection_warnings(&KnownReport { name, report, age: std::time::Duration::ZERO });
             found.into_iter().filter(Problem::is_warning).map(|it| it.message).collect::<Vec<_>>()
         };
         assert!(warnings(json!({})).is_empty());

@@ -15,6 +15,7 @@ mod firewall;
 mod foreign_containers;
 mod gateway;
 mod handle;
+mod held_tasks;
 mod hidden_home;
 mod hooks;
 mod hosts_file;

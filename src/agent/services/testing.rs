@@ -208,6 +208,16 @@ impl TaskRuntime for FakeRuntime {
         Ok(())
     }
 
+    async fn resume(&self, id: &TaskId) -> Result<(), TaskError> {
+        self.change(|state| {
+            if let Some(task) = state.tasks.get_mut(id) {
+                task.phase = TaskPhase::Running;
+                state.started.push(id.service().to_owned());
+            }
+        });
+        Ok(())
+    }
+
     async fn stop(&self, id: &TaskId, _grace: Duration) -> Result<(), TaskError> {
         self.enter(Call::Stop).await?;
         self.change_tasks(|tasks| {
@@ -367,7 +377,7 @@ impl Member {
     }
 }
 
-/// The first member whose agent runs is the coordinator.
+/// The first full member whose agent runs is the coordinator.
 pub(super) struct Cluster {
     pub(super) members: Vec<Member>,
     document: Mutex<Value>,
@@ -501,7 +511,10 @@ impl Cluster {
     }
 
     pub(super) fn deploy(&self, app: &str, service: ServiceSpec) {
-        let services = [("main".to_owned(), service)].into();
+        self.deploy_services(app, [("main".to_owned(), service)].into());
+    }
+
+    pub(super) fn deploy_services(&self, app: &str, services: BTreeMap<String, ServiceSpec>) {
         let spec = AppSpec { name: app.to_owned(), services, ..AppSpec::default() };
         self.edit(|apps| {
             apps[app]["revisions"][spec.revision().as_str()] = json!(spec.to_canonical_json());
@@ -533,8 +546,9 @@ impl MemberLink for Cluster {
         let mut seen = Membership::default();
         for (index, member) in self.members.iter().enumerate() {
             let is_alive = member.link().is_ok();
-            seen.coordinator = seen.coordinator.or(is_alive.then_some(member.id));
             let MemberAttributes { name, role, labels, .. } = self.attributes(index);
+            seen.coordinator =
+                seen.coordinator.or((is_alive && !role.is_worker()).then_some(member.id));
             let state = ClusterMember {
                 name,
                 labels,

@@ -13,7 +13,8 @@ use raptor_machines::config::Home;
 use raptor_machines::recovery_key;
 use raptor_model::text_decoding::is_quoted;
 use raptor_model::{
-    FieldPath, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Selector, Status, Timestamp,
+    FieldPath, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Selector, Status,
+    Timestamp,
 };
 use raptor_store::document::{MEMBERS, SECRETS};
 use raptor_store::secrets::{Decryptor, PROOF_SECRET, VALUE_SIZE_MAX};
@@ -377,7 +378,8 @@ fn set<'a>(
 /// Whoever knew a value still knows it when it is stored again.
 fn keep_exposures(globals: &GlobalOptions, old: &SecretRecord, new: &mut SecretRecord) {
     for (node, exposure) in old.to_rotate() {
-        globals.note(format!("the value is the same as before, so {} still knows it", exposure.name));
+        globals
+            .note(format!("the value is the same as before, so {} still knows it", exposure.name));
         for (id, value) in &mut new.values {
             value.exposed.insert(node, SecretExposure { value: id.clone(), ..exposure.clone() });
         }

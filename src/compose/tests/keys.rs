@@ -94,7 +94,10 @@ fn what_commands_all_members_gets_a_warning() {
         ("volumes: ['/var/lib/raptor:/a']", 1),
         ("volumes: ['/var/lib:/a:rshared']", 1),
         ("volumes: ['/var:/a', '/var/lib/docker:/b']", 2),
-        ("privileged: false, volumes: ['/var/log:/a', '/var/lib/raptor/volumes:/b', '/run/udev:/c']", 0),
+        (
+            "privileged: false, volumes: ['/var/log:/a', '/var/lib/raptor/volumes:/b', '/run/udev:/c']",
+            0,
+        ),
     ] {
         let (_, warnings) = web(settings);
         let found = warnings.iter().filter(|it| it.ends_with("command all members"));

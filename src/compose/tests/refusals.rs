@@ -20,9 +20,13 @@ volumes: {db: {x-raptor: {copies: 1, every: 10s}}}";
 
 #[test]
 fn mounts_that_a_process_cannot_have_are_refused() {
-    for (mounts, reason) in [("'db:/db'", "working folder"), ("'db:a/b', 'db:a'", "put it beside a")] {
+    for (mounts, reason) in
+        [("'db:/db'", "working folder"), ("'db:a/b', 'db:a'", "put it beside a")]
+    {
         let process = "provider: {type: process, options: {command: a}}";
-        let found = refusals(&format!("services: {{db: {{{process}, volumes: [{mounts}]}}}}\nvolumes: {{db: }}"));
+        let found = refusals(&format!(
+            "services: {{db: {{{process}, volumes: [{mounts}]}}}}\nvolumes: {{db: }}"
+        ));
         assert!(found.len() == 1 && found[0].contains(reason), "{found:?}");
     }
 }

@@ -388,8 +388,13 @@ impl MachineExecutor {
         match destroyed.context("destroy it")? {
             DestroyResult::Destroyed => close_ports(job).await,
             DestroyResult::NotFound => {
-                if let Some(MachineAccess::Local { home }) = job.record.as_ref().and_then(|it| it.access.as_ref()) {
-                    summary = format!("evicted; this computer does not have its folder {}", home.display());
+                if let Some(MachineAccess::Local { home }) =
+                    job.record.as_ref().and_then(|it| it.access.as_ref())
+                {
+                    summary = format!(
+                        "evicted; this computer does not have its folder {}",
+                        home.display()
+                    );
                 }
             }
             DestroyResult::OfOtherCluster(other) => {

@@ -221,6 +221,21 @@ impl TaskFolder {
         Ok(())
     }
 
+    /// Fails if the folder of a volume has gone since the task was created.
+    pub(super) fn check_volumes(&self, spec: &TaskSpec) -> io::Result<()> {
+        for mount in &spec.service.mounts {
+            if let MountSource::Volume { name, subpath: None } = &mount.source
+                && fs::read_link(self.work().join(&mount.target)).is_ok_and(|it| !it.exists())
+            {
+                let name = volume_name(spec, name);
+                return Err(io::Error::other(format!(
+                    "its volume is missing; `raptor volume restore {name} FILE` brings a backup back"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// The state that the last supervisor wrote; that of a new task if there is none.
     pub(super) fn state(&self) -> ProcessState {
         self.read("state.json").unwrap_or_default()
@@ -425,6 +440,11 @@ mod tests {
             fs::remove_dir_all(&work).unwrap();
         }
         assert!(volumes.join("shop_db/a").exists());
+        let task = TaskFolder::create(folder.path(), &spec, |work| prepare(work, &volumes, &spec))
+            .unwrap();
+        task.check_volumes(&spec).unwrap();
+        fs::remove_dir_all(volumes).unwrap();
+        task.check_volumes(&spec).unwrap_err();
     }
 
     #[test]
@@ -433,11 +453,13 @@ mod tests {
         let mut spec = spec("shop.db.1.1", &["true"]);
         for (name, is_written) in [("main.py", false), ("state.db", true)] {
             fs::write(home.path().join(name), name).unwrap();
-            let source = MountSource::Project { path: name.to_owned(), digest: String::new(), is_written };
+            let source =
+                MountSource::Project { path: name.to_owned(), digest: String::new(), is_written };
             spec.service.mounts.push(mount(name, source));
             spec.carried.insert(name.to_owned(), home.path().join(name));
         }
-        let task = TaskFolder::create(home.path(), &spec, |work| prepare(work, home.path(), &spec)).unwrap();
+        let task = TaskFolder::create(home.path(), &spec, |work| prepare(work, home.path(), &spec))
+            .unwrap();
         task.copy_files(&spec).unwrap();
         let (copy, written) = (task.work().join("main.py"), task.work().join("state.db"));
         assert!(!copy.is_symlink() && written.is_symlink());

@@ -112,6 +112,7 @@ impl Program {
         ports: &BTreeMap<u16, u16>,
     ) -> io::Result<Self> {
         let user = User::of(&spec.service)?;
+        folder.check_volumes(spec)?;
         folder.copy_files(spec)?;
         user.iter().try_for_each(|user| user.admit(folder, spec))?;
         let words = spec.service.entrypoint.iter().chain(&spec.service.command);

@@ -246,9 +246,12 @@ fn child_that_leaves_the_group_ends_with_its_task() {
     let spec = task("shop.daemon.1.1", &["/bin/sh", "-c", script]);
     agent.start_task(&spec).unwrap();
     wait_for_line(&agent, &spec, "started");
-    let child = Process::find(agent.logs(&spec.id, LogQuery::default())[0].parse().unwrap()).unwrap();
+    let child =
+        Process::find(agent.logs(&spec.id, LogQuery::default())[0].parse().unwrap()).unwrap();
     agent.stop(&spec.id, Duration::ZERO);
-    wait_until(LIMIT, "the child's end", || if child.is_running() { Err(child.to_string()) } else { Ok(()) });
+    wait_until(LIMIT, "the child's end", || {
+        if child.is_running() { Err(child.to_string()) } else { Ok(()) }
+    });
 }
 
 fn wait_for_line(agent: &TaskAgent<ProcessRuntime>, spec: &TaskSpec, line: &str) {

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use raptor_model::service::Placement;
-use raptor_model::{Selector, ServiceSpec};
+use raptor_model::service::{Dependency, Placement};
+use raptor_model::{Selector, ServiceSpec, TaskExit, TaskPhase};
 use raptor_sys::sync::lock;
 
 use crate::services::testing::{Cluster, pass};
@@ -41,6 +41,31 @@ async fn worker_runs_a_service_as_long_as_its_file_asks_for_it() {
     cluster.remove("blog");
     pass(30).await;
     assert_eq!(worker.docker.tasks(), NONE);
+}
+
+#[tokio::test(start_paused = true)]
+async fn worker_starts_its_containers_in_order_after_a_boot_without_a_full_member() {
+    let cluster = with_worker().await;
+    let depends_on = [("db".to_owned(), Dependency::default())].into();
+    let app = ServiceSpec { depends_on, ports: Vec::new(), ..on_worker("app") };
+    cluster.deploy_services(
+        "shop",
+        [("app".to_owned(), app), ("db".to_owned(), on_worker("db"))].into(),
+    );
+    pass(30).await;
+    cluster.kill_agent(0);
+    cluster.kill_agent(1);
+    let worker = &cluster.members[1];
+    worker.docker.change_tasks(|tasks| {
+        for task in tasks.values_mut() {
+            task.phase = TaskPhase::Exited { exit: TaskExit::default() };
+        }
+    });
+    cluster.start_agent(1);
+    pass(30).await;
+    assert_eq!(worker.docker.started(), ["db", "app"], "a coordinator may still come");
+    pass(30).await;
+    assert_eq!(worker.docker.started(), ["db", "app", "db", "app"]);
 }
 
 #[tokio::test(start_paused = true)]

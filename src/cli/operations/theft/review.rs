@@ -7,8 +7,8 @@ use raptor_api::deploy::records;
 use raptor_model::secret::{APP_NOTE, MANAGED_NOTE, OWN_KEYS};
 use raptor_model::{FieldChange, FieldPath, NodeId, Timestamp};
 use raptor_store::document::{
-    APPS, AuthoredChange, Authorship, CONFIG, HistoryEntry, MACHINES, MEMBERS, RECOVERY, SECRETS,
-    SSH_KEYS, THROWAWAY, TICKETS,
+    APPS, AuthoredChange, Authorship, CONFIG, MACHINES, MEMBERS, RECOVERY, SECRETS, SSH_KEYS,
+    THROWAWAY, TICKETS,
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -94,7 +94,11 @@ impl Review<'_> {
         let depth = match path.first()?.as_str() {
             TICKETS | SSH_KEYS | RECOVERY => return None,
             SECRETS if path.len() > 1 => {
-                let note = self.document[SECRETS][&path[1]]["note"].as_str().unwrap_or_default();
+                let note = FieldPath::root().join(SECRETS).join(&path[1]).join("note");
+                let removed =
+                    || self.before(&note).filter(|_| note.parent().find(self.document).is_none());
+                let note = note.find(self.document).cloned().or_else(removed).unwrap_or_default();
+                let note = note.as_str().unwrap_or_default();
                 if OWN_KEYS.contains(&path[1].as_str()) || note.ends_with(MANAGED_NOTE) {
                     return None;
                 }
@@ -205,6 +209,13 @@ impl Review<'_> {
         let mut undo = self.undo(&of_app);
         let (now, back) =
             (records(self.document).remove(app), records(&self.after(&undo)).remove(app));
+        if now.is_none() {
+            // Only a deploy takes up the data that a removed app has left.
+            let may_be_own =
+                back.is_some() || !of_app.iter().all(|it| self.authorship.has_before(it));
+            let text = format!("deploy the app {app} again: it has removed it");
+            return may_be_own.then_some((text, Undo::Nothing, false));
+        }
         let is_planted = |name: &&str| of_secrets.iter().any(|change| change.path[1] == *name);
         let stored = secrets::records(self.document);
         let is_lost = |name: &&str| stored.keys().all(|known| known.as_str() != *name);
@@ -231,7 +242,6 @@ impl Review<'_> {
                 false,
             ));
         }
-        now?;
         let mut removal = leave_app_data(self.document, app);
         let own = secrets::only_of_app(self.document, app).into_iter();
         removal.extend(own.map(|path| DocumentChange::Unset { path: path.to_string() }));
@@ -245,12 +255,14 @@ impl Review<'_> {
         ))
     }
 
+    fn before(&self, path: &FieldPath) -> Option<Value> {
+        self.authorship.before(path, |entry| self.is_suspect(entry.author, &entry.id, entry.time))
+    }
+
     fn undo(&self, changes: &[&AuthoredChange]) -> Vec<FieldChange> {
-        let is_suspect =
-            |entry: &HistoryEntry| self.is_suspect(entry.author, &entry.id, entry.time);
         let paths =
             changes.iter().filter_map(|it| FieldPath::from_keys(it.path.iter().cloned()).ok());
-        let undo = paths.map(|path| match self.authorship.before(&path, is_suspect) {
+        let undo = paths.map(|path| match self.before(&path) {
             Some(value) => FieldChange::Set { path, value },
             None => FieldChange::Unset { path },
         });

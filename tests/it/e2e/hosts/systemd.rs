@@ -187,7 +187,10 @@ fn check_users_of_processes(site: &Site, host: &Container) {
     });
     host.sh("raptor deploy --yes /users/compose.yaml");
     assert_eq!(host.sh(program), before);
-    host.input(&["sh", "-c", "cat >/users/compose.yaml"], USERS.replace("USER", "user: ann").as_bytes());
+    host.input(
+        &["sh", "-c", "cat >/users/compose.yaml"],
+        USERS.replace("USER", "user: ann").as_bytes(),
+    );
     let refused = host.sh("! raptor deploy --yes /users/compose.yaml 2>&1");
     assert!(refused.contains("ann cannot enter a volume of the user 65534"), "{refused}");
     host.sh("raptor service rm users --volumes --yes");

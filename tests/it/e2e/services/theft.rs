@@ -121,7 +121,10 @@ fn assert_document_is_the_owners(sandbox: &Sandbox) {
 
 fn change_what_the_thief_knows(shop: &Shop, more: &str) {
     let owner = |words: &[&str]| shop.sandbox.raptor_at("local-1", words);
-    owner(&["secret", "rotate", "token"]).stdin("first").success().stderr_contains("local-2 still knows");
+    owner(&["secret", "rotate", "token"])
+        .stdin("first")
+        .success()
+        .stderr_contains("local-2 still knows");
     owner(&["status"]).run().stdout_contains("knows the secret token");
     for name in ["token", "gone"] {
         owner(&["secret", "rotate", name]).stdin("second").success();
@@ -182,7 +185,12 @@ fn thief_loses_every_way_back_in_that_was_planted() {
     wait_for_thefts(
         sandbox,
         "local-1",
-        &["the secret token", "the secret gone", "variables and commands of shop/web", "project files of shop"],
+        &[
+            "the secret token",
+            "the secret gone",
+            "variables and commands of shop/web",
+            "project files of shop",
+        ],
     );
     for (old, new) in old_keys.iter().zip(own_keys(sandbox)) {
         assert_ne!(*old, new);
@@ -240,6 +248,27 @@ fn change_of_a_thief_that_arrives_through_another_member_is_a_problem_until_it_i
         .stdout_contains("undone: change config.user.late");
     wait_for_thefts(&sandbox, "local-1", &[]);
     sandbox.wait_for_value("local-1", "user.late", &Value::Null);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn app_that_a_thief_has_removed_is_named() {
+    let shop = Shop::new(1);
+    let sandbox = &shop.sandbox;
+    sandbox.raptor(["spawn"]).success();
+    shop.write_web("own", 1, "");
+    sandbox
+        .raptor_at("local-1", ["deploy"])
+        .arg(sandbox.path().join("shop/compose.yaml"))
+        .success();
+    sandbox.raptor_at("local-1", ["config", "set", "user.word", "own"]).success();
+    sandbox.wait_for_value("local-2", "user.word", &json!("own"));
+    as_thief(sandbox, &["service", "rm", "shop", "--yes"]).success();
+    as_thief(sandbox, &["config", "set", "user.word", "gone"]).success();
+    sandbox.wait_for_value("local-1", "user.word", &json!("gone"));
+    let evict = sandbox.raptor_at("local-1", ["evict", "--stolen", "local-2", "--yes"]).success();
+    assert!(!evict.stdout.contains("bring"), "{}", evict.stdout);
+    evict.stdout_contains("not done: deploy the app shop again");
 }
 
 #[test]
