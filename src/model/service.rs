@@ -457,7 +457,10 @@ impl ServiceSpec {
     /// A mount that a process cannot have, with the reason and the remedy. Its mounts are links in its
     /// working folder, unless a path of the machine is mounted at itself.
     pub fn misplaced_process_mount(&self) -> Option<(&Mount, String)> {
-        let is_link = |mount: &&Mount| !matches!(&mount.source, MountSource::HostPath { path } if *path == mount.target);
+        let is_link = |mount: &&Mount| match &mount.source {
+            MountSource::HostPath { path } => *path != mount.target,
+            _ => true,
+        };
         let links = || self.mounts.iter().filter(is_link);
         links().find_map(|mount| {
             let target = Path::new(&mount.target);

@@ -94,7 +94,7 @@ impl Core {
                     None if spec.files_key.as_deref() == Some(name.as_str()) => Problem::new(
                         ProblemKind::Theft,
                         knows(&format!("the project files of {app}")),
-                        format!("change and deploy the passwords in them, if any; then run `raptor {rotate}`"),
+                        format!("change and deploy any passwords in them; then run `raptor {rotate}`"),
                     ),
                     None if !spec.secrets().contains(name.as_str()) => continue,
                     None => Problem::new(ProblemKind::Theft, message, format!("change it, and deploy {app}")),

@@ -62,7 +62,7 @@ pub(super) fn protection_warnings(member: &KnownReport) -> Vec<Problem> {
     let metadata = report.metadata_problem.as_ref().map(|why| {
         warning(
             format!("containers on {name} are not kept from a cloud's metadata service: {why}"),
-            "use a kernel with nftables, or block 169.254.169.254 yourself; outside a cloud this does no harm",
+            "use a kernel with nftables, or block 169.254.169.254 yourself; only clouds have it",
         )
     });
     root.into_iter().chain(metadata).collect()

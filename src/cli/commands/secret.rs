@@ -379,7 +379,7 @@ fn set<'a>(
 fn keep_exposures(globals: &GlobalOptions, old: &SecretRecord, new: &mut SecretRecord) {
     for (node, exposure) in old.to_rotate() {
         globals
-            .note(format!("the value is the same as before, so {} still knows it", exposure.name));
+            .note(&format!("the value is the same as before, so {} still knows it", exposure.name));
         for (id, value) in &mut new.values {
             value.exposed.insert(node, SecretExposure { value: id.clone(), ..exposure.clone() });
         }
