@@ -466,7 +466,8 @@ impl ServiceSpec {
             let target = Path::new(&mount.target);
             let is_inside = target.components().all(|part| matches!(part, Component::Normal(_)));
             if !is_inside || mount.target.is_empty() {
-                let why = "a process has its mounts in its working folder: write a relative path without `..`";
+                let why = "a process has its mounts in its working folder: write a relative path \
+                           without `..`";
                 return Some((mount, why.to_owned()));
             }
             let is_shared = |outer: &&Mount| match &outer.source {
