@@ -476,7 +476,10 @@ impl ServiceSpec {
             };
             let mut others = links().filter(|it| !std::ptr::eq(*it, mount)).filter(is_shared);
             let outer = &others.find(|outer| target.starts_with(&outer.target))?.target;
-            Some((mount, format!("a process cannot have a mount inside another one: put it beside {outer}")))
+            Some((
+                mount,
+                format!("a process cannot have a mount inside another one: put it beside {outer}"),
+            ))
         })
     }
 }

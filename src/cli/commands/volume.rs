@@ -120,7 +120,7 @@ pub struct CopyArguments {
     /// Volume
     pub name: String,
 
-    /// Where the copy is: a folder, a file that ends in .raptor, or an address
+    /// Where the copy is: a file that ends in .raptor, or an address; for `backup` also a folder
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub target: String,
 

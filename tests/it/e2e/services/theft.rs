@@ -49,6 +49,20 @@ fn own_keys(sandbox: &Sandbox) -> [String; 4] {
     })
 }
 
+fn owner_of_data(node: &Value) -> Value {
+    json!({"change": "set", "path": "apps.shop.volumes.shop_data", "value": node})
+}
+
+fn record_data_on_first_member(sandbox: &Sandbox) {
+    let node = &sandbox.raptor_at("local-1", ["status", "-o", "json"]).run().stdout_json()["node"];
+    let request = json!({"note": "", "changes": [owner_of_data(node)]});
+    ask(sandbox, "local-1", "POST", &request.to_string()).unwrap();
+    wait_until(LIMIT, "local-2 knows the data", || {
+        let document = ask(sandbox, "local-2", "GET", "").unwrap();
+        if document.contains("shop_data") { Ok(()) } else { Err(document) }
+    });
+}
+
 fn plant(shop: &Shop, more: &str) {
     let (sandbox, file) = (&shop.sandbox, shop.sandbox.path().join("shop/compose.yaml"));
     let file = file.to_str().unwrap();
@@ -91,7 +105,7 @@ fn plant(shop: &Shop, more: &str) {
     let (machine, _) = machines.find(|(_, record)| record["name"] == "local-1").unwrap();
     let [end, label] = [("expires_at", "2999-01-01T00:00:00Z"), ("labels.zone", "planted")]
         .map(|(field, value)| json!({"change": "set", "path": format!("machines.{machine}.{field}"), "value": value}));
-    let data = json!({"change": "set", "path": "apps.shop.volumes.shop_planted", "value": thief});
+    let data = owner_of_data(&json!(thief));
     ask(
         sandbox,
         "local-2",
@@ -108,7 +122,7 @@ fn assert_document_is_the_owners(sandbox: &Sandbox) {
         serde_json::from_str(&ask(sandbox, "local-1", "GET", "").unwrap()).unwrap();
     let machines = document["machines"].to_string();
     assert!(!machines.contains("2999-") && !machines.contains("planted"), "{machines}");
-    assert!(!document["apps"].to_string().contains("shop_planted"));
+    assert_eq!(document["apps"]["shop"]["volumes"]["shop_data"], sandbox.members()[0]["id"]);
     let names: Vec<Value> = sandbox.members().iter().map(|member| member["name"].clone()).collect();
     assert_eq!(names, ["local-1"]);
     let settings =
@@ -164,6 +178,7 @@ fn thief_loses_every_way_back_in_that_was_planted() {
     let copied =
         text(&owner(&["ticket", "create", "-o", "json"]).success().stdout_json()["ticket"]);
 
+    record_data_on_first_member(sandbox);
     plant(&shop, more);
     let plan = owner(&["evict", "--stolen", "local-2", "--dry-run"]).success();
     plan.stdout_contains(", which it admitted").stdout_contains("remove the app door");
