@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
 use crate::identity::NodeId;
@@ -32,7 +33,7 @@ pub struct SecretRecord {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub note: String,
     /// Its values by id. There are several when they were set at the same time on different members.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "whole_values")]
     pub values: BTreeMap<String, EncryptedValue>,
     /// Members that could read a value and may not any more, in the format of earlier versions: one value for
     /// each member.
@@ -43,6 +44,24 @@ pub struct SecretRecord {
     pub stolen_by: Option<Name>,
     #[serde(flatten)]
     pub rest: Map<String, Value>,
+}
+
+/// Leaves out the rest of a value that one member has replaced while another one added a key to it. Fails if
+/// there are only such rests.
+fn whole_values<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<String, EncryptedValue>, D::Error> {
+    let (mut values, mut failure) = (BTreeMap::new(), None);
+    for (id, value) in Map::deserialize(deserializer)? {
+        // A value that is there and cannot be read may be the current one.
+        let is_rest = value.get("sealed").is_none();
+        match serde_json::from_value(value) {
+            Ok(value) => drop(values.insert(id, value)),
+            Err(error) if is_rest => failure = Some(error),
+            Err(error) => return Err(D::Error::custom(error)),
+        }
+    }
+    failure.filter(|_| values.is_empty()).map_or(Ok(values), |error| Err(D::Error::custom(error)))
 }
 
 /// A value of a secret, encrypted with a key of its own. That key is encrypted for each reader. So adding a
@@ -132,5 +151,22 @@ impl SecretRecord {
         let Some((current, value)) = self.current() else { return BTreeMap::new() };
         let earlier = self.exposed.iter().filter(|(_, exposure)| exposure.value == current);
         earlier.chain(&value.exposed).map(|(node, exposure)| (*node, exposure)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn late_key_for_a_replaced_value_does_not_hide_the_new_one() {
+        let rest = json!({"recovery": {"age1": "key"}});
+        let new = json!({"set_at": Timestamp::from_millis(1), "sealed": "text"});
+        let record: SecretRecord =
+            from_value(json!({"values": {"old": rest, "new": new}})).unwrap();
+        assert_eq!(record.current().unwrap().0, "new");
+        from_value::<SecretRecord>(json!({"values": {"old": rest}})).unwrap_err();
     }
 }

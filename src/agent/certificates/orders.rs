@@ -7,7 +7,7 @@ use raptor_api::error::chain;
 use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::config::{CertificateIssuer, CertificatesConfig};
 use raptor_model::certificate::secret_name;
-use raptor_model::secret::MANAGED_NOTE;
+use raptor_model::secret::{MANAGED_NOTE, PROOF_SECRET};
 use raptor_model::{
     CertificateRecord, FieldPath, Member, Name, NodeId, Role, SecretRecords, Status, Timestamp,
 };
@@ -46,16 +46,21 @@ const SPREAD_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a written secret may take to arrive here.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a person may take to answer `evict --stolen`. Certificates must not end if it is never finished.
+const LOCKOUT_TIMEOUT: Duration = Duration::from_secs(600);
+
 pub(super) struct Orders {
     me: NodeId,
     cluster: Name,
     handle: AgentHandle,
     sources: Sources,
+    /// Since when a thief is known to have the recovery key's proof.
+    theft_since: Option<Instant>,
 }
 
 impl Orders {
     pub(super) fn new(me: NodeId, cluster: Name, handle: AgentHandle, sources: Sources) -> Self {
-        Self { me, cluster, handle, sources }
+        Self { me, cluster, handle, sources, theft_since: None }
     }
 
     pub(super) async fn run(mut self) {
@@ -70,6 +75,9 @@ impl Orders {
         let (mut hosts, own) = (self.sources.hosts(), self.sources.own_certificates());
         hosts.retain(|host, _| !own.contains_key(host));
         let secrets = self.sources.secrets();
+        if self.awaits_recovery_key(&secrets) {
+            return POLL_INTERVAL;
+        }
         let stolen =
             secrets.iter().filter(|(_, record)| record.is_managed() && record.stolen_by.is_some());
         // The certificate of a published host serves until there is a new one.
@@ -113,6 +121,16 @@ impl Orders {
             }
         }
         wait
+    }
+
+    /// True while `evict --stolen` is at work. Until it has replaced the recovery key, a new key would be
+    /// encrypted for the old one, and be replaced a second time.
+    fn awaits_recovery_key(&mut self, secrets: &SecretRecords) -> bool {
+        let is_stolen = secrets
+            .iter()
+            .any(|(name, it)| name.as_str() == PROOF_SECRET && it.stolen_by.is_some());
+        self.theft_since = is_stolen.then(|| self.theft_since.unwrap_or_else(Instant::now));
+        self.theft_since.is_some_and(|since| since.elapsed() < LOCKOUT_TIMEOUT)
     }
 
     /// Deletes a key that a thief knows. The next order makes a new account or authority.

@@ -321,16 +321,16 @@ impl<'g> Lockout<'g> {
             }
         }
         self.write("revoke tickets and SSH keys", changes).await?;
+        let exposures = self.exposures(|name| name != PROOF_SECRET && is_taken(&[SECRETS, name]));
+        self.write("note which secrets the thief knows", exposures).await?;
+        let secrets = self.secrets();
         if is_taken(&[RECOVERY]) || is_taken(&[SECRETS, PROOF_SECRET]) {
-            // First, so that no new key is encrypted for the old one.
+            // The members wait for this, so that no new key is encrypted for the old one.
             secrets::replace_recovery_key(self.globals, &self.connection, &self.document).await?;
             done.recovery_key = Some(home.recovery_file(self.connection.status.cluster_id));
             done.replaced.push("the recovery key".to_owned());
             self.document = self.connection.client.document().await?;
         }
-        let exposures = self.exposures(|name| name != PROOF_SECRET && is_taken(&[SECRETS, name]));
-        self.write("note which secrets the thief knows", exposures).await?;
-        let secrets = self.secrets();
         let stolen =
             secrets.iter().filter(|(_, record)| record.is_managed() && record.stolen_by.is_some());
         done.replaced.extend(stolen.map(|(name, _)| name.to_string()));
