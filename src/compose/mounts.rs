@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use raptor_model::ServiceSpec;
-use raptor_model::service::{Mount, MountSource, Runtime, paths_overlap};
+use raptor_model::service::{Mount, MountSource, Runtime, VolumeSpec, paths_overlap};
 
 use crate::fields::{Notes, parse_bytes};
 use crate::load::join;
@@ -219,11 +219,8 @@ fn resolve(reader: &mut Reader<'_>, written: Written, place: Place) -> Mount {
                 reader.notes.refuse(place, reason, advice);
             }
             let volume = reader.reading.app.volumes.get(&written.source);
-            let options = volume.map(|it| &it.driver_options);
-            let is_bind = |it: &String| it.split(',').any(|word| ["bind", "rbind"].contains(&word));
-            let bound = options.filter(|it| it.get("o").is_some_and(is_bind));
-            if let Some(path) =
-                bound.and_then(|it| it.get("device")).filter(|it| it.starts_with('/'))
+            if let Some((path, _)) = volume.and_then(VolumeSpec::bound_folder)
+                && path.starts_with('/')
             {
                 warn_of_rights(&join("/", path), &written, place, &mut reader.notes);
             }

@@ -121,6 +121,11 @@ pub fn mark_stolen(secrets: &mut SecretRecords, stolen: &BTreeMap<NodeId, Name>)
     }
 }
 
+/// Whether a stolen member knows the current value of `name`, after [`mark_stolen`].
+pub fn is_stolen(secrets: &SecretRecords, name: &str) -> bool {
+    secrets.iter().any(|(known, record)| known.as_str() == name && record.stolen_by.is_some())
+}
+
 /// Why `app` may not use the secret `name`; none if it may.
 pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<String> {
     let record = secrets.iter().find(|(known, _)| known.as_str() == name).map(|(_, record)| record);

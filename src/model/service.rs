@@ -736,6 +736,15 @@ pub struct VolumeSpec {
     pub labels: BTreeMap<String, String>,
 }
 
+impl VolumeSpec {
+    /// The folder of the machine that its options bind, and whether with the file systems below it.
+    pub fn bound_folder(&self) -> Option<(&str, bool)> {
+        let options = &self.driver_options;
+        let kind = options.get("o")?.split(',').find(|it| ["bind", "rbind"].contains(it))?;
+        Some((options.get("device")?, kind == "rbind"))
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkSpec {

@@ -68,8 +68,7 @@ pub(super) fn thumbprint(secrets: &SecretRecords) -> Option<String> {
 }
 
 pub(super) fn is_stolen(secrets: &SecretRecords, directory: &str) -> bool {
-    let mut stolen = secrets.iter().filter(|(_, record)| record.stolen_by.is_some());
-    stolen.any(|(name, _)| name.as_str() == ACCOUNT_SECRET) && has_account(secrets, directory)
+    raptor_model::secret::is_stolen(secrets, ACCOUNT_SECRET) && has_account(secrets, directory)
 }
 
 /// RFC 8555, 7.3.6. Until then the server remembers for weeks which hosts the account has proved.

@@ -7,7 +7,7 @@ use raptor_api::error::chain;
 use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::config::{CertificateIssuer, CertificatesConfig};
 use raptor_model::certificate::secret_name;
-use raptor_model::secret::{MANAGED_NOTE, PROOF_SECRET};
+use raptor_model::secret::{MANAGED_NOTE, PROOF_SECRET, is_stolen};
 use raptor_model::{
     CertificateRecord, FieldPath, Member, Name, NodeId, Role, SecretRecords, Status, Timestamp,
 };
@@ -105,10 +105,10 @@ impl Orders {
         }
         for host in hosts.keys() {
             let issuer = self.issuer(host, &settings);
-            let (secrets, name) = (self.sources.secrets(), secret_name(host));
-            let is_stolen =
-                secrets.iter().any(|(known, it)| known.as_str() == name && it.stolen_by.is_some());
-            let held = held(&secrets, host).map(|(held, _)| held).filter(|_| !is_stolen);
+            let secrets = self.sources.secrets();
+            let held = held(&secrets, host)
+                .map(|(held, _)| held)
+                .filter(|_| !is_stolen(&secrets, &secret_name(host)));
             let due = due_at(host, held.as_ref(), &self.sources.record(host), &issuer);
             let now = wall_clock();
             if due > now {
@@ -126,10 +126,8 @@ impl Orders {
     /// True while `evict --stolen` is at work. Until it has replaced the recovery key, a new key would be
     /// encrypted for the old one, and be replaced a second time.
     fn awaits_recovery_key(&mut self, secrets: &SecretRecords) -> bool {
-        let is_stolen = secrets
-            .iter()
-            .any(|(name, it)| name.as_str() == PROOF_SECRET && it.stolen_by.is_some());
-        self.theft_since = is_stolen.then(|| self.theft_since.unwrap_or_else(Instant::now));
+        self.theft_since =
+            is_stolen(secrets, PROOF_SECRET).then(|| self.theft_since.unwrap_or_else(Instant::now));
         self.theft_since.is_some_and(|since| since.elapsed() < LOCKOUT_TIMEOUT)
     }
 

@@ -49,10 +49,8 @@ fn bound_folder(app: &AppSpec, mount: &Mount) -> Option<(PathBuf, bool)> {
             Some((path.into(), !mount.options.iter().any(|it| it == "bind-recursive=disabled")))
         }
         MountSource::Volume { name, subpath } => {
-            let options = &app.volumes.get(name)?.driver_options;
-            let kind = options.get("o")?.split(',').find(|it| ["bind", "rbind"].contains(it))?;
-            let below = subpath.as_deref().unwrap_or_default();
-            Some((Path::new(options.get("device")?).join(below), kind == "rbind"))
+            let (folder, is_recursive) = app.volumes.get(name)?.bound_folder()?;
+            Some((Path::new(folder).join(subpath.as_deref().unwrap_or_default()), is_recursive))
         }
         _ => None,
     }

@@ -184,7 +184,9 @@ impl TaskPreparer {
         let _alone = lock(&MEMORY);
         create_folder(&self.folder).map_err(|error| chain(&error))?;
         let created = memory_folder::create(&self.memory());
-        created.map_err(|error| format!("no folder in memory takes its secrets: {error}"))?;
+        created.map_err(|error| {
+            format!("cannot create a folder in memory for its secrets: {error}")
+        })?;
         let _ = fs::remove_dir_all(folder);
         create_folder(folder).map_err(|error| chain(&error))
     }

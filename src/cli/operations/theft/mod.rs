@@ -13,7 +13,7 @@ use raptor_machines::cluster_key;
 use raptor_machines::config::Home;
 use raptor_machines::executor::login_keys::{USER, revocation};
 use raptor_machines::executor::spawned_key_file;
-use raptor_model::secret::{CLUSTER_KEY, PROOF_SECRET, STOLEN_REASON, mark_stolen};
+use raptor_model::secret::{CLUSTER_KEY, PROOF_SECRET, STOLEN_REASON, is_stolen, mark_stolen};
 use raptor_model::{EventKind, FieldPath, Name, NodeId, SecretExposure, SecretRecords, Timestamp};
 use raptor_store::document::{
     Authorship, CONFIG, MEMBERS, MemberRecord, RECOVERY, SECRETS, SSH_KEYS, TICKETS,
@@ -122,15 +122,15 @@ impl<'g> Lockout<'g> {
         since: Option<Duration>,
     ) -> Result<Self, CliError> {
         let mut connection = agent::open(globals).await?;
-        let (document, authorship) = read(&connection).await?;
+        let (mut document, mut authorship) = read(&connection).await?;
         let (node, member) = find(&admissions(&document, &authorship), word)?;
         if node == connection.status.node {
             connection = agent::prefer_another(globals, &connection).await.ok_or_else(|| {
                 CliError::user(format!("only {} answers, which is the stolen member", member.name))
                     .with_hint("run this on another full member, or name one with --connect")
             })?;
+            (document, authorship) = read(&connection).await?;
         }
-        let (document, authorship) = read(&connection).await?;
         let ago = |time: Duration| {
             wall_clock()
                 .as_millis()
@@ -287,12 +287,7 @@ impl<'g> Lockout<'g> {
     /// Revokes and replaces what the thief has, or has written. After `is_new` that is everything.
     async fn take_back(&mut self, is_new: bool, done: &mut LockedOut) -> Result<(), CliError> {
         let written: Vec<Vec<String>> = self.review().changes().map(|it| it.path.clone()).collect();
-        let is_new = is_new
-            || (done.had_root
-                && self
-                    .secrets()
-                    .iter()
-                    .any(|(name, it)| name.as_str() == PROOF_SECRET && it.stolen_by.is_some()));
+        let is_new = is_new || (done.had_root && is_stolen(&self.secrets(), PROOF_SECRET));
         let is_taken = |keys: &[&str]| {
             is_new || written.iter().any(|path| path.iter().zip(keys).all(|(a, b)| a == b))
         };

@@ -213,7 +213,7 @@ impl Review<'_> {
             // Only a deploy takes up the data that a removed app has left.
             let may_be_own =
                 back.is_some() || !of_app.iter().all(|it| self.authorship.has_before(it));
-            let text = format!("deploy the app {app} again: it has removed it");
+            let text = format!("deploy the app {app} again: the stolen member has removed it");
             return may_be_own.then_some((text, Undo::Nothing, false));
         }
         let is_planted = |name: &&str| of_secrets.iter().any(|change| change.path[1] == *name);
