@@ -21,6 +21,15 @@ hypervisors:
 compose mode="verify" *cases:
     tests/compose/check.sh {{mode}} "${COMPOSE:-docker-compose}" {{cases}}
 
+# upgrades to a build that really differs: another version, another protocol, new keys
+two-builds:
+    next=$(tests/support/second-build.sh) && RAPTOR_TEST_NEXT=$next ./runtests.sh ::upgrade::
+
+# records what this version writes and answers, in tests/samples; once for each release
+samples:
+    cargo build --locked
+    tests/samples/record.sh "${CARGO_TARGET_DIR:-target}"/*/debug/raptor
+
 # format and lints
 lint:
     .ci/lint

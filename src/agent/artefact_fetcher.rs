@@ -2,6 +2,7 @@
 //! others are deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_machines::config::{ARTEFACTS_MAX, Artefact, ArtefactStore};
@@ -9,6 +10,7 @@ use raptor_model::{NodeId, Status, Timestamp};
 use raptor_sys::clock::wall_clock;
 use tokio::sync::watch;
 
+use crate::controller::ControllerHandle;
 use crate::handle::{AgentHandle, Command};
 use crate::net::PeerClient;
 
@@ -28,6 +30,7 @@ pub struct ArtefactFetcher {
     handle: AgentHandle,
     client: PeerClient,
     wanted: watch::Receiver<RequiredArtefacts>,
+    errors: Arc<watch::Sender<BTreeMap<String, String>>>,
 }
 
 impl ArtefactFetcher {
@@ -35,9 +38,11 @@ impl ArtefactFetcher {
         store: ArtefactStore,
         handle: AgentHandle,
         client: PeerClient,
-        wanted: watch::Receiver<RequiredArtefacts>,
+        controller: &ControllerHandle,
     ) -> Self {
-        Self { store, handle, client, wanted }
+        let (wanted, errors) =
+            (controller.artefacts.subscribe(), Arc::clone(&controller.download_errors));
+        Self { store, handle, client, wanted, errors }
     }
 
     pub async fn run(mut self) {
@@ -79,27 +84,31 @@ impl ArtefactFetcher {
         }
         let members = other_members(&self.handle).await;
         let mut is_complete = missing.len() < ARTEFACTS_MAX;
+        let mut errors = BTreeMap::new();
         for (name, artefact) in missing {
-            if self.fetch(&members, artefact).await {
-                tracing::info!(%name, "artefact downloaded");
-            } else {
-                is_complete = false;
-            }
-        }
-        is_complete
-    }
-
-    async fn fetch(&self, members: &[NodeId], artefact: &Artefact) -> bool {
-        for node in members {
-            match self.client.artefact(*node, &self.store, artefact).await {
-                Ok(true) => return true,
-                Ok(false) => {}
+            match self.fetch(&members, artefact).await {
+                Ok(()) => tracing::info!(%name, "artefact downloaded"),
                 Err(error) => {
-                    tracing::debug!(node = %node.short(), %error, "an artefact could not be downloaded");
+                    tracing::debug!(%name, error, "an artefact could not be downloaded");
+                    errors.insert(artefact.sha256.clone(), error);
+                    is_complete = false;
                 }
             }
         }
-        false
+        self.errors.send_replace(errors);
+        is_complete
+    }
+
+    async fn fetch(&self, members: &[NodeId], artefact: &Artefact) -> Result<(), String> {
+        let mut why = "no full member that answers has it".to_owned();
+        for node in members {
+            match self.client.artefact(*node, &self.store, artefact).await {
+                Ok(true) => return Ok(()),
+                Ok(false) => {}
+                Err(error) => why = error.to_string(),
+            }
+        }
+        Err(why)
     }
 }
 

@@ -19,7 +19,7 @@ use raptor_store::backup::{
     AncestorClusters, Archive, ArchiveContent, ArchiveError, ArchiveHeader,
 };
 use raptor_store::document::{
-    ANCESTORS, BACKUPS, CONFIG, MACHINES, MEMBERS, RETIRED, SECRETS, THROWAWAY, TICKETS,
+    ANCESTORS, BACKUPS, CONFIG, MACHINES, MEMBERS, RETIRED, SECRETS, THROWAWAY, TICKETS, UPGRADES,
 };
 use raptor_store::secrets::{
     AgeIdentity, AgeRecipient, BackupMacKey, Decryptor, SealError, seal_key,
@@ -113,9 +113,9 @@ const LOST: &str = "not a member of the restored cluster";
 const BATCH_SIZE_MAX: usize = 512 * 1024;
 
 /// Keys that belong to the cluster itself or are handled separately.
-const OWN: [&str; 11] = [
+const OWN: [&str; 12] = [
     "version", "cluster", MEMBERS, MACHINES, TICKETS, RETIRED, BACKUPS, ANCESTORS, SECRETS, CONFIG,
-    THROWAWAY,
+    THROWAWAY, UPGRADES,
 ];
 
 #[derive(Debug, thiserror::Error)]

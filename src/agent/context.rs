@@ -151,6 +151,10 @@ impl AgentContext {
         self.controller.watchers.subscribe()
     }
 
+    pub(crate) fn controller(&self) -> &ControllerHandle {
+        &self.controller
+    }
+
     pub(crate) fn ring(&self) -> &RingState {
         &self.ring
     }

@@ -10,6 +10,7 @@ use raptor_api::{
     WriteRequest,
 };
 use raptor_model::{AppRecords, Json, Member, NodeId};
+use raptor_planner::upgrade::UpgradeProgress;
 use raptor_store::document::{Authorship, Batch, HistoryEntry, SyncRequest, SyncResponse};
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
@@ -18,6 +19,7 @@ use crate::bans::BanView;
 use crate::controller::FleetObservation;
 use crate::core::problems::Subsystem;
 use crate::journal::JournalView;
+use crate::upgrade::UpgradeObservation;
 
 /// Limit of queued requests. Further senders wait.
 pub const COMMAND_QUEUE: usize = 256;
@@ -62,6 +64,10 @@ pub enum Command {
     Metrics(ReplySender<Vec<MetricFamily>>),
     /// Pings a member. Only answered if the member answers.
     Echo(EchoRequest, ReplySender<EchoReport>),
+    Upgrade(ReplySender<UpgradeObservation>),
+    UpgradeProgress(UpgradeProgress, ReplySender<()>),
+    /// Stops the agent, so that another program takes its place.
+    Restart(ReplySender<()>),
     Stop {
         /// True to announce that it will not come back by itself.
         leave: bool,

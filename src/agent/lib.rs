@@ -28,9 +28,7 @@ pub mod services;
 pub mod start;
 pub(crate) mod state;
 pub mod supervisor;
+pub mod upgrade;
 
 pub use context::AgentContext;
 pub use start::AgentFailure;
-
-/// Version of the protocol between members.
-pub const PROTOCOL: u32 = 1;

@@ -43,7 +43,7 @@ use crate::project_fetcher::ProjectFetcher;
 use crate::secrets::Vault;
 use crate::services::AppController;
 use crate::state::{self, Storage};
-use crate::{AgentContext, bans, disks};
+use crate::{AgentContext, bans, disks, upgrade};
 
 const CHANNEL_CAPACITY: usize = 1024;
 
@@ -80,6 +80,13 @@ pub struct StartedAgent {
     controller: ControllerHandle,
     queue: ControllerQueue,
     pub context: AgentContext,
+}
+
+/// What the process does when its agent has ended without an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ending {
+    Stop,
+    Restart,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -238,8 +245,7 @@ fn serve(
     peer_table: &Arc<PeerTable>,
 ) -> (AgentContext, PeerServer, (ArtefactFetcher, ProjectFetcher)) {
     let (me, artefacts) = (key.node_id(), ArtefactStore::new(home));
-    let wanted = controller.artefacts.subscribe();
-    let fetcher = ArtefactFetcher::new(artefacts, handle.clone(), client.clone(), wanted);
+    let fetcher = ArtefactFetcher::new(artefacts, handle.clone(), client.clone(), controller);
     let vault = Arc::clone(&controller.vault);
     let images = Images::new(home, me, handle.clone(), client.clone(), vault);
     let (packs, records) = (ArtefactStore::of_projects(home), controller.apps.records.subscribe());
@@ -286,7 +292,7 @@ impl StartedAgent {
     /// Runs the event loop until the agent stops, and the fleet controller if it `controls_fleet`.
     /// Everything is on disk afterwards. Returns the lock: nobody else can start in the home until it is
     /// dropped.
-    pub async fn run(mut self, controls_fleet: bool) -> (FileLock, Result<(), AgentFailure>) {
+    pub async fn run(mut self, controls_fleet: bool) -> (FileLock, Result<Ending, AgentFailure>) {
         let handle = self.context.handle().clone();
         let (home, genesis, queue) = (self.home.clone(), self.genesis, self.queue);
         let (cluster, me) = (genesis.cluster_id(), self.core.me());
@@ -301,6 +307,7 @@ impl StartedAgent {
         background.spawn(self.context.images().clone().clean());
         background.spawn(disks::run(self.context.clone(), home.root().to_owned()));
         background.spawn(self.context.journal().clone().run_hooks(home.clone()));
+        background.spawn(upgrade::run(self.context.clone(), home.clone()));
         let certificates =
             CertificateController::new(&home, &genesis, me, handle.clone(), &self.controller);
         background.spawn(certificates.run());
@@ -332,7 +339,8 @@ impl StartedAgent {
         // This waits for the disk.
         drop(self.core);
         let ended = why.map_err(AgentFailure::System).and_then(|why| match why {
-            StopReason::Asked => Ok(()),
+            StopReason::Asked => Ok(Ending::Stop),
+            StopReason::Restart => Ok(Ending::Restart),
             StopReason::Evicted | StopReason::Copied => Err(record_exclusion(&self.home, why)),
         });
         (self.lock, ended)

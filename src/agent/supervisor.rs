@@ -15,6 +15,12 @@ use tokio::time::timeout;
 /// or the machine was evicted.
 pub const EXIT_NO_RESTART: i32 = 78;
 
+/// Exit status of an agent after which the supervisor starts anew, from the current program (`EX_TEMPFAIL`).
+pub const EXIT_RESTART: i32 = 75;
+
+/// The variable with which the supervisor names its process to the agent.
+pub(crate) const SUPERVISOR: &str = "RAPTOR_SUPERVISOR";
+
 /// First pause before a restart. It doubles after each early crash.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -71,6 +77,7 @@ async fn restart(arguments: &[String]) -> io::Result<i32> {
     loop {
         let started = Instant::now();
         let mut command = Command::new(OWN_PROGRAM);
+        command.env(SUPERVISOR, std::process::id().to_string());
         let why = match command.arg0("raptor").args(arguments).kill_on_drop(true).spawn() {
             Ok(mut child) => {
                 let status = tokio::select! {
@@ -78,7 +85,7 @@ async fn restart(arguments: &[String]) -> io::Result<i32> {
                     _ = terminate.recv() => return end(child).await,
                     _ = interrupt.recv() => return end(child).await,
                 };
-                if matches!(status.code(), Some(0 | EXIT_NO_RESTART)) {
+                if matches!(status.code(), Some(0 | EXIT_NO_RESTART | EXIT_RESTART)) {
                     return Ok(status.code().unwrap_or_default());
                 }
                 status.to_string()
@@ -100,13 +107,13 @@ fn next_pause(pause: Duration, ran: Duration) -> Duration {
     if ran >= SETTLED { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) }
 }
 
-async fn end(mut child: Child) -> io::Result<i32> {
+pub(crate) async fn end(mut child: Child) -> io::Result<i32> {
     let process = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     if let Some(process) = process {
         let _ = kill_process(process, Signal::TERM);
     }
     if let Ok(status) = timeout(GRACE, child.wait()).await {
-        Ok(status?.code().unwrap_or_default())
+        Ok(status?.code().filter(|code| *code != EXIT_RESTART).unwrap_or_default())
     } else {
         child.kill().await?;
         Ok(0)

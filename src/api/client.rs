@@ -130,7 +130,10 @@ impl ApiClient {
         Err(ClientError::Refused(error.unwrap_or_else(|| {
             let message = format!("the agent answered {path} with status {status}");
             match status {
-                StatusCode::NOT_FOUND => AgentError::NotFound(message),
+                // Its own errors have a body, so it does not know the request.
+                StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => AgentError::NotFound(
+                    format!("{message}: its raptor may be older than this one; `raptor members` shows the versions"),
+                ),
                 _ => AgentError::Bug(message),
             }
         })))

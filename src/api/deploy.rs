@@ -14,8 +14,8 @@ use crate::{AppState, AppStatus, DocumentChange, UnpublishedPort};
 pub fn records(document: &Value) -> AppRecords {
     let apps = document.get(APPS).and_then(Value::as_object);
     let record = |(name, value): (&String, &Value)| {
-        let record: AppRecord = serde_json::from_value(value.clone()).ok()?;
-        (!record.desired.is_empty()).then(|| (name.clone(), record))
+        let record = AppRecord::read(&value.to_string());
+        (value.is_object() && !record.desired.is_empty()).then(|| (name.clone(), record))
     };
     apps.into_iter().flatten().filter_map(record).collect()
 }

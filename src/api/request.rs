@@ -13,6 +13,7 @@ use raptor_model::{Event, EventKind, Member, NewEvent, NodeId, Timestamp};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
 use raptor_planner::services::survey::{Inventory, MemberInventory, Survey};
+use raptor_planner::upgrade::UpgradeView;
 use raptor_store::document::{Authorship, HistoryEntry};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -91,6 +92,7 @@ routes! {
     DELETE "/v1/tickets/{id}"                 RevokeTicket => (), SLOW;
     GET    "/v1/plan"                         GetFleetPlan => FleetPlan, QUICK;
 
+    GET    "/v1/upgrade"                      GetUpgrade => UpgradeView, QUICK;
     GET    "/v1/watch"                        WatchRequest => JsonLines<Update>, UNLIMITED;
     GET    "/v1/events"                       ListEvents => Vec<Event>, QUICK;
     POST   "/v1/events"                       NewEvent => Event, SLOW;
@@ -208,6 +210,10 @@ pub struct RevokeTicket {
 /// Which machines the members are about to create or destroy.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetFleetPlan;
+
+/// The latest upgrade, and how far each member is.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetUpgrade;
 
 /// Events of the journal, oldest first.
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -2,9 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use raptor_agent::http::server;
 use raptor_agent::net::{DnsSettings, InterfaceChoice, InterfaceSettings, LinkPolicy, interface};
-use raptor_agent::start::{self, AgentSettings};
+use raptor_agent::start::{self, AgentSettings, Ending};
+use raptor_agent::upgrade::launcher;
 use raptor_agent::{AgentFailure, supervisor};
 use raptor_api::error::chain;
 use raptor_api::{ApiClient, ClientError};
@@ -17,6 +19,7 @@ use raptor_mesh::{MeshSettings, Suites};
 use raptor_sys::file_lock::{FileLock, LockError};
 use rustix::process::{Signal, getpid, kill_process};
 use serde_json::Value;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 use crate::cli::configuration;
@@ -57,6 +60,10 @@ async fn stop_without(home: Home) {
 
 pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
     let home = Home::new(&globals.home);
+    launcher::use_upgraded_program(&home);
+    if let Some(ending) = launcher::try_new_program(&home).await {
+        return end(&home, ending);
+    }
     let (config, pin) = configuration(globals, &home)?;
     let settings = settings(&config, pin);
     let start = async || start::start(home.clone(), settings.clone()).await;
@@ -79,6 +86,7 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
     }));
     tracing::info!(home = %home.root().display(), "the agent is running");
     tokio::spawn(stop_without(home.clone()));
+    let mut terminate = signal(SignalKind::terminate())?;
     let (lock, ended) = Box::pin(started.run(true)).await;
     let has_lost_home = is_gone(&home);
     drop(stop);
@@ -89,12 +97,22 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
     drop(lock);
     match ended {
         _ if has_lost_home => Ok(ExitStatus::NO_RESTART),
-        Ok(()) => {
-            tracing::info!("the agent is stopping");
-            Ok(ExitStatus::DONE)
+        Ok(ending) => {
+            // A signal may have come after the event loop had ended for a restart.
+            let ending = terminate.recv().now_or_never().map_or(ending, |_| Ending::Stop);
+            tracing::info!(?ending, "the agent is stopping");
+            end(&home, ending)
         }
         Err(failure) => refuse(&failure),
     }
+}
+
+fn end(home: &Home, ending: Ending) -> Result<ExitStatus, CliError> {
+    launcher::end(home, ending).map(ExitStatus::of_program).map_err(|error| not_restarted(&error))
+}
+
+fn not_restarted(error: &std::io::Error) -> CliError {
+    CliError::user(format!("cannot start the agent again: {error}"))
 }
 
 /// Blocks traffic to the members' addresses on this machine until its agent runs.
@@ -150,6 +168,7 @@ pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CliError> 
             .with_local_hint("`raptor agent start` starts this machine's members")
             .with_exit_status(ExitStatus::NO_RESTART));
     }
+    launcher::use_upgraded_program(&home);
     supervisor::detach();
     let lock_path = home.agent_folder().join("supervisor.lock");
     // A second supervisor must not write its own process into the record.
@@ -177,6 +196,9 @@ pub async fn supervise(globals: &GlobalOptions) -> Result<ExitStatus, CliError> 
     let status = supervisor::supervise(&arguments, &home.log_file())
         .await
         .map_err(|error| CliError::user(format!("cannot supervise the agent: {error}")))?;
+    if status == supervisor::EXIT_RESTART {
+        return Err(not_restarted(&launcher::restart(&home)));
+    }
     // The containers of a local machine are a part of it. Those of a host serve on.
     if is_gone(&home) && sibling_home(&home) != home {
         let removed = remove_service_containers(home.root()).await;

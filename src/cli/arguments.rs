@@ -134,6 +134,7 @@ pub enum Command {
     Secret(commands::secret::SecretCommand),
     Backup(commands::backup::BackupArguments),
     Restore(commands::restore::RestoreArguments),
+    Upgrade(commands::upgrade::UpgradeArguments),
 
     #[command(subcommand)]
     Net(commands::net::NetCommand),

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use raptor_model::BUILD;
 use raptor_model::gateway::{GatewayAnswer, GatewayPart, GatewayRequest, GatewayStatus};
+use raptor_model::version::is_newer;
 use raptor_sys::files::{FileError, SocketPath};
 use raptor_sys::os::{MSG_CMSG_CLOEXEC, MSG_NOSIGNAL};
 use rustix::net::{
@@ -184,14 +185,6 @@ fn unexpected(answer: &GatewayAnswer) -> TakeoverError {
     TakeoverError::Unexpected(format!("{answer:?}"))
 }
 
-/// Compares versions such as `0.10.2`.
-fn is_newer(version: &str, other: &str) -> bool {
-    let numbers = |text: &str| -> Vec<u64> {
-        text.split(['.', '-', '+']).map_while(|part| part.parse().ok()).collect()
-    };
-    numbers(version) > numbers(other)
-}
-
 /// The gateway before, which finishes its connections. It hears of changes to the table, because a
 /// connection that is open there can still bring a request.
 #[derive(Debug)]
@@ -261,15 +254,4 @@ pub(crate) fn send_one(stream: impl AsFd, socket: BorrowedFd<'_>) -> io::Result<
     control.push(SendAncillaryMessage::ScmRights(&sockets));
     sendmsg(stream, &[IoSlice::new(b".")], &mut control, MSG_NOSIGNAL)?;
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn versions_are_compared_by_number() {
-        assert!(is_newer("0.10.0", "0.9.9") && is_newer("1.0.0", "0.9"));
-        assert!(!is_newer("0.1.0", "0.1.0") && !is_newer("0.1.0", "0.2.0"));
-    }
 }

@@ -591,6 +591,7 @@ impl State {
         });
         GatewayStatus {
             build: BUILD.to_owned(),
+            build_id: raptor_sys::files::build_id().to_owned(),
             pid: std::process::id(),
             is_root: rustix::process::geteuid().is_root(),
             backends: backends.collect(),

@@ -19,7 +19,7 @@ use raptor_sys::clock::{self, RandomError, wall_clock};
 use raptor_sys::file_lock::{FileLock, LockError};
 use raptor_sys::files::{FileError, create_folder, read_bounded, write_atomic};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::config::{Home, IdentityFileError, identity_file};
 use crate::machine_facts;
@@ -100,7 +100,13 @@ fn load_machine_file(home: &Home) -> Result<Option<MachineFile>, HomeError> {
         return Ok(None);
     }
     let text = raptor_sys::files::read_bounded(&path, FILE_BYTES_MAX)?;
-    serde_json::from_slice(&text).map(Some).map_err(|error| malformed(home, &error))
+    let value: Value = serde_json::from_slice(&text).map_err(|error| malformed(home, &error))?;
+    if let Some(version) = value["version"].as_u64().filter(|it| *it > MACHINE_FILE_VERSION.into())
+    {
+        let why = format!("a newer version of raptor wrote it (format version {version})");
+        return Err(HomeError::Malformed { path: path.display().to_string(), why });
+    }
+    serde_json::from_value(value).map(Some).map_err(|error| malformed(home, &error))
 }
 
 fn malformed(home: &Home, error: &serde_json::Error) -> HomeError {

@@ -3,6 +3,7 @@
 
 use std::env::consts::ARCH;
 use std::io::{BufRead as _, Read as _};
+use std::ops::RangeInclusive;
 
 use anyhow::{Context as _, Result, ensure};
 use flate2::read::GzDecoder;
@@ -12,6 +13,9 @@ use crate::config::ARTEFACT_BYTES_MAX;
 use crate::provision::probe::elf_header;
 
 const MARKER: &str = concat!("<raptor-version>", env!("CARGO_PKG_VERSION"), "</raptor-version>");
+
+/// `PROTOCOL_MIN` and `PROTOCOL`, which `concat!` cannot read. A test compares them.
+const PROTOCOL_MARKER: &str = "<raptor-protocols>1-1</raptor-protocols>";
 
 const VERSION_LENGTH_MAX: usize = 64;
 
@@ -67,6 +71,13 @@ impl Program {
             version_in(&bytes).context("it is not raptor, or too old to name its version")?;
         Ok(Self { bytes, architecture: found, version })
     }
+
+    /// The protocols that it speaks. None for a build from before the first release.
+    pub fn protocols(&self) -> Option<RangeInclusive<u32>> {
+        let text = marked(&self.bytes, PROTOCOL_MARKER)?;
+        let (oldest, newest) = text.split_once('-')?;
+        Some(oldest.parse().ok()?..=newest.parse().ok()?)
+    }
 }
 
 /// Whether `file` is raptor or its archive, also one that [`Program::read`] refuses.
@@ -93,9 +104,14 @@ fn unpacked(file: &[u8]) -> Option<Vec<u8>> {
     (bytes.len() as u64 == entry.size()).then_some(bytes)
 }
 
-fn version_in(mut program: &[u8]) -> Option<String> {
+fn version_in(program: &[u8]) -> Option<String> {
+    marked(program, MARKER)
+}
+
+/// What `program` has between the tags of `marker`.
+fn marked(mut program: &[u8], marker: &str) -> Option<String> {
     // The optimiser cannot see through this, so the whole marker stays in this program.
-    let tag = std::hint::black_box(MARKER).get(1..)?.split_inclusive('>').next()?;
+    let tag = std::hint::black_box(marker).get(1..)?.split_inclusive('>').next()?;
     while program.skip_until(b'<').ok()? > 0 {
         let Some(rest) = program.strip_prefix(tag.as_bytes()) else { continue };
         let is_part = |byte: &&u8| byte.is_ascii_alphanumeric() || b".-+".contains(byte);
@@ -112,7 +128,7 @@ fn version_in(mut program: &[u8]) -> Option<String> {
 pub(crate) mod tests {
     use flate2::Compression;
     use flate2::write::GzEncoder;
-    use raptor_model::BUILD;
+    use raptor_model::version::{BUILD, PROTOCOL, PROTOCOL_MIN};
 
     use super::*;
 
@@ -177,8 +193,10 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn built_program_contains_its_version() {
+    fn built_program_contains_its_version_and_protocols() {
         let own = std::fs::read(std::env::current_exe().unwrap()).unwrap();
         assert_eq!(version_in(&own).as_deref(), Some(BUILD));
+        let own = Program { bytes: own, architecture: ARCH, version: BUILD.to_owned() };
+        assert_eq!(own.protocols(), Some(PROTOCOL_MIN..=PROTOCOL));
     }
 }

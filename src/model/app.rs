@@ -91,12 +91,30 @@ pub struct AppRecord {
     pub stopped: BTreeMap<String, bool>,
     /// A new value restarts the tasks of a service.
     pub restarts: BTreeMap<String, String>,
+    /// Why this version cannot read the record. It has no revisions then, so its tasks are left alone.
+    #[serde(skip)]
+    pub unreadable: Option<String>,
     /// Fields of newer versions.
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
 
 impl AppRecord {
+    /// Reads all fields that it can. An app that is left out would count as removed, and lose its tasks.
+    pub fn read(json: &str) -> Self {
+        serde_json::from_str(json).unwrap_or_else(|error| {
+            let mut fields: Map<String, Value> = serde_json::from_str(json).unwrap_or_default();
+            fields.retain(|key, value| {
+                key != "revisions" && Self::deserialize(serde_json::json!({key: value})).is_ok()
+            });
+            let mut record = Self::deserialize(Value::Object(fields)).unwrap_or_default();
+            if record.desired.is_empty() {
+                record.desired = "unreadable".into();
+            }
+            Self { unreadable: Some(error.to_string()), ..record }
+        })
+    }
+
     /// None if the document lacks the revision, or this version cannot read it.
     pub fn spec(&self, revision: &Revision) -> Option<&AppSpec> {
         self.revisions.get(revision)?.spec().ok()
@@ -281,7 +299,8 @@ pub struct StoredSpec(String, Arc<OnceLock<serde_json::Result<AppSpec>>>);
 like_text!(StoredSpec);
 
 impl StoredSpec {
-    /// Fails if a newer version has written what this one cannot read.
+    /// Fails if a newer version has written what this one cannot read. An unknown key counts: a task must not
+    /// run without a limit or a login that its file asks for.
     pub fn spec(&self) -> Result<&AppSpec, &serde_json::Error> {
         self.1.get_or_init(|| serde_json::from_str(&self.0)).as_ref()
     }

@@ -31,6 +31,8 @@ pub enum EventKind {
     Ssh,
     /// The address `subject` was banned or let in again.
     Ban,
+    /// An upgrade to the version `subject` was started or cancelled.
+    Upgrade,
     /// A kind of a newer version of raptor.
     #[serde(other)]
     Unknown,

@@ -27,7 +27,7 @@ pub enum Scope {
 
 /// What the file says about a port besides its address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct PortLimits {
     /// Names of the members that open it; empty: all.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]

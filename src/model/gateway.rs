@@ -364,6 +364,9 @@ pub enum ListenerError {
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct GatewayStatus {
     pub build: String,
+    /// Tells builds of one version apart.
+    #[serde(default)]
+    pub build_id: String,
     pub pid: u32,
     /// It has not been able to give root up.
     #[serde(default)]

@@ -37,6 +37,7 @@ pub mod ssh;
 pub mod task;
 pub mod text_decoding;
 pub mod time;
+pub mod version;
 
 pub use action::{Plan, PlanAction};
 pub use app::{
@@ -75,5 +76,4 @@ pub use task::{
 };
 pub use text_decoding::TextEncodingError;
 pub use time::{Moment, Timestamp};
-
-pub const BUILD: &str = env!("CARGO_PKG_VERSION");
+pub use version::{BUILD, PROTOCOL};

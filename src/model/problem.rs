@@ -37,6 +37,7 @@ pub enum ProblemKind {
     Document,
     Journal,
     Configuration,
+    Upgrade,
     Fleet,
     Deploy,
     Service,

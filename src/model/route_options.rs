@@ -12,7 +12,7 @@ use crate::service::is_default;
 
 /// Only the gateway that a visitor reaches applies them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct RouteOptions {
     /// `app_protocol: http`: its port is the one that `ports` means, and none of the usual ones of HTTP.
     #[serde(skip_serializing_if = "is_default")]
@@ -50,7 +50,7 @@ impl RouteOptions {
 /// A slow hash would protect nothing: the gateway's table is on the same disk as the key that opens the
 /// secret.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct BasicAuth {
     /// The secret of the cluster with a line `USER:PASSWORD` for each user.
     pub secret: String,

@@ -34,7 +34,7 @@ const READINESS_PORTS_MAX: usize = 64;
 const DEFAULT_NETWORK: &str = "default";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct ServiceSpec {
     pub runtime: Runtime,
     /// Replaces the image's command. For a process: the program and its arguments.
@@ -136,7 +136,7 @@ pub struct ServiceSpec {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "type", rename_all = "lowercase")]
+#[serde(tag = "type", rename_all = "lowercase", deny_unknown_fields)]
 pub enum Runtime {
     Docker {
         /// The image. `deploy` pins it to its digest.
@@ -179,7 +179,7 @@ pub enum Replicas {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct Placement {
     /// All must hold.
     #[serde(skip_serializing_if = "is_default")]
@@ -241,6 +241,7 @@ impl Placement {
 
 /// A condition such as `node.labels.zone == home`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Constraint {
     pub subject: ConstraintSubject,
     /// Whether it must differ from the value (`!=`).
@@ -278,6 +279,7 @@ pub enum NetworkMode {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Dependency {
     #[serde(default, skip_serializing_if = "is_default")]
     pub condition: DependencyCondition,
@@ -308,7 +310,7 @@ pub enum DependencyCondition {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct LifecycleCommand {
     /// The program and its arguments; empty: the image's command.
     pub command: Vec<String>,
@@ -500,7 +502,7 @@ const fn is_true(value: &bool) -> bool {
 /// How a task shows that it is ready. What is none comes from the image, else it is the engine's default:
 /// every 30 s, 30 s at most, 3 failures.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct Healthcheck {
     #[serde(skip_serializing_if = "is_default")]
     pub test: HealthTest,
@@ -534,7 +536,7 @@ pub enum HealthTest {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct RestartPolicy {
     #[serde(skip_serializing_if = "is_default")]
     pub condition: RestartCondition,
@@ -563,7 +565,7 @@ pub enum RestartCondition {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct UpdatePolicy {
     /// The order as written. `ServiceSpec::update_order` also knows the default.
     #[serde(skip_serializing_if = "is_default")]
@@ -614,6 +616,7 @@ pub enum FailureAction {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PublishedPort {
     /// The address to listen on; none: all. `0.0.0.0` and `::` are all of one family.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -643,7 +646,7 @@ pub enum PortProtocol {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct HttpRoute {
     /// The host name of the request; empty: any.
     #[serde(skip_serializing_if = "is_default")]
@@ -663,6 +666,7 @@ pub struct HttpRoute {
 
 /// The secrets of the cluster that hold a certificate, as PEM. One may hold both parts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct OwnCertificate {
     pub chain: String,
     pub key: String,
@@ -697,7 +701,7 @@ const REVISION_DIGITS: usize = 12;
 
 /// One revision of an app.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct AppSpec {
     /// The app's name. Services, volumes and networks of other apps may have the same names as its own.
     pub name: String,
@@ -717,7 +721,7 @@ pub struct AppSpec {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct VolumeSpec {
     /// A name of its own, the same for all apps; none: the app's name and the key.
     #[serde(skip_serializing_if = "is_default")]
@@ -746,7 +750,7 @@ impl VolumeSpec {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct NetworkSpec {
     /// A name of its own: apps that use the same one share the network.
     #[serde(skip_serializing_if = "is_default")]
@@ -787,6 +791,7 @@ impl AppSpec {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Mount {
     /// Where. For a process, a relative path is below its working folder.
     pub target: String,
@@ -800,7 +805,7 @@ pub struct Mount {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "type", rename_all = "snake_case")]
+#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
 pub enum MountSource {
     Volume {
         /// Its key in `AppSpec::volumes`; empty: each replica has one of its own.
@@ -845,6 +850,7 @@ pub enum MountSource {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SecretMount {
     pub secret: String,
     /// The file: an absolute path.

@@ -7,4 +7,5 @@ pub mod certificates;
 pub mod machines;
 pub mod secret_recipients;
 pub mod services;
+pub mod upgrade;
 pub mod workers;

@@ -208,6 +208,15 @@ pub fn shorten_log(path: &Path) -> io::Result<()> {
 /// Starts this program again. The link also works after its file was replaced or removed.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
 
+/// Tells builds of raptor apart without reading all of the program: the first page of an ELF file has the
+/// linker's build id and the sizes of the segments. Empty if it cannot be read.
+pub fn build_id() -> &'static str {
+    static ID: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+    ID.get_or_init(|| {
+        File::open(OWN_PROGRAM).and_then(|file| sha256(file.take(4096))).unwrap_or_default()
+    })
+}
+
 /// The file to which the link `program` leads, for systemd: it cannot follow [`OWN_PROGRAM`]. After an
 /// upgrade this is the new program.
 pub fn installed_program(program: &Path) -> io::Result<PathBuf> {

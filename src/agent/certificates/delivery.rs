@@ -124,7 +124,7 @@ impl Delivery {
     }
 
     async fn start(&self) {
-        if let Err(error) = start_gateway(&self.home) {
+        if let Err(error) = start_gateway(&self.home, false) {
             tracing::warn!(%error, "the gateway cannot be started");
             return;
         }

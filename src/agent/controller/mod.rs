@@ -9,6 +9,7 @@ pub mod observer;
 mod step_events;
 pub(crate) mod step_runner;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use raptor_machines::executor::create::sibling_home;
 use raptor_model::{EventKind, Genesis, Moment, NodeId, Problem, ProblemKind};
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::{FleetExecutor, FleetPlan, FleetView, OperationId, StepOutcome};
+use raptor_planner::upgrade::Upgrade;
 use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
@@ -272,6 +274,9 @@ pub struct ControllerHandle {
     pub vault: Arc<Vault>,
     pub backups: Arc<watch::Sender<BackupState>>,
     pub artefacts: Arc<watch::Sender<RequiredArtefacts>>,
+    /// Why the last download of each missing artefact has failed, by its SHA-256.
+    pub download_errors: Arc<watch::Sender<BTreeMap<String, String>>>,
+    pub upgrade: Arc<watch::Sender<Option<Upgrade>>>,
     /// Problems of the configuration.
     pub faults: Arc<watch::Sender<Vec<Problem>>>,
     pub apps: AppsHandle,
@@ -294,6 +299,8 @@ impl ControllerHandle {
                 vault: Arc::new(vault),
                 backups: Arc::default(),
                 artefacts: Arc::default(),
+                download_errors: Arc::default(),
+                upgrade: Arc::default(),
                 faults: Arc::default(),
                 apps: AppsHandle::default(),
                 certificates: CertificatesHandle::default(),

@@ -41,7 +41,8 @@ pub struct FleetObservation {
     pub data: BTreeMap<NodeId, String>,
     /// The members whose agents have run for less than [`INITIAL_SYNC_MAX`].
     pub started_now: BTreeSet<NodeId>,
-    /// The members that must not plan, because their disks take no changes. Empty if no other could.
+    /// The members that must not plan, because their disks take no changes or they cannot read all records.
+    /// Empty if no other could.
     pub unable_to_store: BTreeSet<NodeId>,
     /// The members with a full disk, also if it is only Docker's.
     pub full: BTreeSet<NodeId>,

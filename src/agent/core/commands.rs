@@ -11,15 +11,14 @@ use raptor_api::{
     TICKET_USES_MAX, TicketRequest, TicketRow, WriteRequest, member_overview,
 };
 use raptor_model::{
-    BUILD, FieldChange, FieldPath, Json, MachineAccess, Member, Moment, Name, NodeId, SecretKey,
-    Status, Timestamp,
+    BUILD, FieldChange, FieldPath, Json, MachineAccess, Member, Moment, Name, NodeId, PROTOCOL,
+    SecretKey, Status, Timestamp,
 };
 use raptor_store::document::store::{find_entry, read_history};
 use raptor_store::document::{HistoryEntry, SyncError, TICKETS, TicketRecord};
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::json;
 
-use crate::PROTOCOL;
 use crate::core::document::DocumentMembers;
 use crate::core::endpoints::BOOTSTRAP_PEERS_MAX;
 use crate::core::{Core, StopReason, not_synced};
@@ -95,6 +94,15 @@ impl Core {
             Command::Graph(reply) => answer(reply, Ok(self.mesh_graph())),
             Command::Metrics(reply) => answer(reply, Ok(self.metrics())),
             Command::Echo(request, reply) => self.echo(&request, reply),
+            Command::Upgrade(reply) => answer(reply, Ok(self.upgrade_observation())),
+            Command::UpgradeProgress(progress, reply) => {
+                self.set_upgrade_progress(progress);
+                answer(reply, Ok(()));
+            }
+            Command::Restart(reply) => {
+                answer(reply, Ok(()));
+                self.leave(StopReason::Restart, false);
+            }
             Command::Stop { leave, reply } => {
                 answer(reply, Ok(()));
                 self.leave(StopReason::Asked, leave);

@@ -10,11 +10,10 @@ use raptor_api::{
 };
 use raptor_machines::machine_facts;
 use raptor_mesh::{AdvertisementReport, ECHO_TTL_MAX, EchoToken, SendError};
-use raptor_model::{BUILD, NodeId, Status};
+use raptor_model::{BUILD, NodeId, PROTOCOL, Status};
 use raptor_store::document::MemberRecord;
 use raptor_sys::clock::wall_clock;
 
-use crate::PROTOCOL;
 use crate::core::Core;
 use crate::handle::ReplySender;
 use crate::net::DnsZone;

@@ -17,8 +17,10 @@ use raptor_model::{
     Tombstones,
 };
 use raptor_planner::services::volumes::data_by_member;
+use raptor_planner::upgrade::Upgrade;
 use raptor_store::document::{
-    BACKUPS, Batch, Document, Ipv4Addresses, LostUpdate, MemberRecord, TicketRecord, agreed,
+    BACKUPS, Batch, Document, Ipv4Addresses, LostUpdate, MemberRecord, TicketRecord, UPGRADES,
+    agreed,
 };
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::{Value, json};
@@ -99,6 +101,9 @@ pub(super) struct FleetRecords {
     pub(super) data: BTreeMap<NodeId, String>,
     pub(super) certificates: CertificateState,
     gateway: GatewayConfig,
+    pub(super) upgrade: Option<Upgrade>,
+    /// A record that this version cannot read, and why.
+    pub(super) unreadable: Option<String>,
 }
 
 impl FleetRecords {
@@ -123,7 +128,13 @@ impl FleetRecords {
         let (machines, tombstones) = (document.machines(), document.retired());
         let (drained, data) = (document.drained(), data_by_member(&apps, &machines));
         let gateway = of_document(&config, &["gateway"]).gateway;
+        // A lacking field is what stays of a record that one member changed while another removed it.
+        let unreadable =
+            document.malformed().into_iter().find(|it| !it.why.starts_with("missing field"));
+        let upgrades = document.get(&FieldPath::root().join(UPGRADES));
         Self {
+            upgrade: upgrades.as_ref().and_then(Upgrade::latest),
+            unreadable: unreadable.map(|record| format!("{} ({})", record.path, record.why)),
             machines,
             tombstones,
             config,
@@ -188,9 +199,10 @@ impl Core {
     pub(super) fn publish_records(&self) {
         let (records, controller) = (self.fleet_records(), &self.parts.controller);
         // Artefacts in a newer format must not be deleted as unused.
-        if records.artefacts.is_some() && !self.own_role().is_worker() {
-            send_if_changed(&controller.artefacts, &records.artefacts);
+        if let wanted @ Some(_) = self.required_artefacts() {
+            send_if_changed(&controller.artefacts, &wanted);
         }
+        send_if_changed(&controller.upgrade, &records.upgrade);
         send_if_changed(&controller.backups, &records.backups);
         send_if_changed(&controller.certificates.state, &records.certificates);
         send_if_changed(&controller.apps.gateway_config, &records.gateway);
@@ -216,7 +228,8 @@ impl Core {
         if !self.is_ready() {
             return done(self, Err(super::not_synced()));
         }
-        if let Err(error) = self.check_full_role().and_then(|()| self.check_backlog()) {
+        let checked = self.check_full_role().and_then(|()| self.check_backlog());
+        if let Err(error) = checked.and_then(|()| self.check_all_can_read(changes)) {
             return done(self, Err(error));
         }
         let now = self.document_clock();

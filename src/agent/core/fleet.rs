@@ -23,6 +23,7 @@ use crate::controller::FleetObservation;
 use crate::controller::observer::{self, seen_member};
 use crate::core::membership::INSTANCE;
 use crate::core::problems::{PROBLEMS, Subsystem};
+use crate::core::versions::is_switching;
 use crate::core::workers::{Description, accept_of};
 use crate::core::{Core, not_synced, send_if_changed};
 
@@ -45,7 +46,7 @@ impl Core {
     pub(super) fn fleet_inputs(&mut self) -> FleetObservation {
         let now = self.now();
         let me = self.me();
-        let statuses = self.parts.gossip.statuses();
+        let statuses = self.statuses();
         let (mut members, mut accepts) = (BTreeMap::new(), BTreeMap::new());
         let mut workers = self.worker_descriptions();
         for (node, admission) in &self.document_members().members {
@@ -71,6 +72,7 @@ impl Core {
         let mut unable_to_store = self.members_with(&[Subsystem::Document, Subsystem::FullDisk]);
         let mut full = self.members_with(&[Subsystem::FullDockerDisk]);
         full.extend(&unable_to_store);
+        unable_to_store.extend(self.members_with(&[Subsystem::Unreadable]));
         let can_plan = |(node, seen): (&NodeId, &SeenMember)| {
             seen.status == Status::Alive
                 && seen.role == Role::Full
@@ -138,7 +140,7 @@ impl Core {
     /// reach its tasks only through its agent.
     pub(super) fn publish_dead_members(&self) {
         let mut dead = BTreeSet::new();
-        for (node, (status, _)) in self.parts.gossip.statuses() {
+        for (node, (status, _)) in self.statuses() {
             if status == Status::Failed {
                 dead.insert(node);
             }
@@ -239,7 +241,7 @@ impl Core {
             .chain(problems)
             .chain(self.family_facts())
             .chain(self.accept_facts())
-            .chain([instance])
+            .chain([instance, self.upgrade_facts()])
             .collect()
     }
 
@@ -259,7 +261,7 @@ impl Core {
 }
 
 pub(super) fn is_restarting(facts: &Facts) -> bool {
-    facts.rest.get(IS_RESTARTING) == Some(&Value::Bool(true))
+    facts.rest.get(IS_RESTARTING) == Some(&Value::Bool(true)) || is_switching(facts)
 }
 
 /// The compute types in a member's facts. Invalid facts count as none.

@@ -10,15 +10,14 @@ use raptor_api::member_overview::{self, AdmittedMember, ObservedMember};
 use raptor_api::{AdmitRequest, AgentError, BootstrapInfo, MemberCount};
 use raptor_mesh::{JoinRequestId, Peer};
 use raptor_model::{
-    Facts, FieldChange, FieldPath, Member, Moment, Name, NodeId, Role, SignedFacts, Status,
-    Timestamp,
+    Facts, FieldChange, FieldPath, Member, Moment, Name, NodeId, PROTOCOL, Role, SignedFacts,
+    Status, Timestamp,
 };
 use raptor_store::document::{MACHINES, MEMBERS, MemberRecord, TicketRecord};
 use raptor_sys::clock::wall_clock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::PROTOCOL;
 use crate::core::commands::ticket_path;
 use crate::core::document::DocumentMembers;
 use crate::core::endpoints::JOIN_PEERS_MAX;
@@ -97,6 +96,7 @@ impl Core {
             peers.entry(*node).or_default();
             self.refresh_at = Some(self.refresh_at.map_or(*until, |due| due.min(*until)));
         }
+        self.check_readability();
         self.publish_facts();
         self.update_peer_cache();
         self.parts.gossip.set_members(now, &roles.keys().copied().collect());
@@ -113,6 +113,7 @@ impl Core {
         self.correct_ipv4_addresses();
         self.refresh_secrets();
         self.publish_records();
+        self.await_restarts();
         self.drain_outputs();
     }
 
@@ -226,6 +227,9 @@ impl Core {
     /// booting.
     pub(super) fn status_of(&self, node: NodeId) -> Option<Status> {
         let status = self.parts.gossip.status(node)?;
+        if self.awaited_restarts.contains(&node) {
+            return Some(Status::Suspect);
+        }
         let is_missing = status == Status::Booting
             && self.known_before.contains(&node)
             && self.now() >= Moment::at(MISSING_AFTER);
@@ -493,7 +497,7 @@ impl Core {
     pub(super) fn leave(&mut self, why: StopReason, leave: bool) {
         if let Some(leaving) = &mut self.leaving {
             leaving.leave |= leave;
-            if why == StopReason::Evicted {
+            if why == StopReason::Evicted || leaving.why == StopReason::Restart {
                 leaving.why = why;
             }
             return;

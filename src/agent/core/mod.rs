@@ -15,6 +15,7 @@ mod packet_dispatch;
 pub(crate) mod problems;
 pub(crate) mod secret_recipients;
 mod theft;
+mod versions;
 pub(crate) mod workers;
 
 use std::cell::OnceCell;
@@ -30,8 +31,9 @@ use raptor_mesh::gossip::Gossip;
 use raptor_mesh::{
     EchoToken, JoinRequestId, LocalEndpoints, Mesh, MeshSocket, PacketChannelDriver, StreamEndpoint,
 };
-use raptor_model::{Genesis, Moment, Name, NodeId, SecretKey, Timestamp};
+use raptor_model::{Genesis, Moment, Name, NodeId, Revision, SecretKey, Timestamp};
 use raptor_planner::machines::UnknownHolders;
+use raptor_planner::upgrade::UpgradeProgress;
 use raptor_store::document::Document;
 use raptor_sys::clock::Clock;
 use tokio::sync::{Notify, mpsc, watch};
@@ -152,6 +154,11 @@ pub struct Core {
     authorized: Option<String>,
     /// The compute types whose driver works here, once known.
     drives: Option<BTreeMap<String, String>>,
+    /// Members that restart for an upgrade and count as suspect, although gossip says that they have failed.
+    awaited_restarts: BTreeSet<NodeId>,
+    /// The revisions of apps that this version is known to read.
+    readable_revisions: BTreeSet<Revision>,
+    upgrade_progress: UpgradeProgress,
     os: String,
     inbox: mpsc::Sender<CoreEvent>,
 }
@@ -172,6 +179,8 @@ pub enum CoreEvent {
 pub enum StopReason {
     /// A user or a signal stopped it.
     Asked,
+    /// An upgrade needs it.
+    Restart,
     Evicted,
     /// Another machine has the same key and keeps it.
     Copied,
@@ -225,6 +234,9 @@ impl Core {
             pending_pings: BTreeMap::new(),
             authorized: None,
             drives: None,
+            upgrade_progress: crate::upgrade::stored_progress(&parts.home),
+            awaited_restarts: BTreeSet::new(),
+            readable_revisions: BTreeSet::new(),
             os: raptor_machines::machine_facts::os_name(),
             inbox,
             parts,

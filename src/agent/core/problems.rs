@@ -44,6 +44,8 @@ pub enum Subsystem {
     Https,
     Fleet,
     Takeover,
+    /// The document has a record that this version cannot read.
+    Unreadable,
 }
 
 impl Subsystem {
@@ -82,6 +84,16 @@ impl Subsystem {
             Self::Https => error(ProblemKind::Certificate),
             Self::Fleet => error(ProblemKind::Fleet),
             Self::Takeover => error(ProblemKind::Deploy),
+            Self::Unreadable => {
+                let message =
+                    format!("raptor on {names} cannot read {text}, and leaves it as it is");
+                Problem::with_command(
+                    ProblemKind::Document,
+                    message,
+                    "upgrade",
+                    "installs a newer version",
+                )
+            }
         };
         problem.of_member(names)
     }
@@ -112,7 +124,7 @@ impl Core {
         (!facts.is_empty()).then(|| json!(facts))
     }
 
-    fn subsystem_problems(&self) -> Vec<(Subsystem, String)> {
+    pub(super) fn subsystem_problems(&self) -> Vec<(Subsystem, String)> {
         let mut own: Vec<_> = self.problems.clone().into_iter().collect();
         // Only the last cause: the names of files differ each time, and new facts go to all members.
         let cause = self.disk_problem.as_ref().and_then(|why| why.rsplit(": ").next());
@@ -198,6 +210,7 @@ impl Core {
         own.extend(self.no_full_member_problem());
         own.extend(self.accept_problem());
         own.extend(self.theft_problems());
+        own.extend(self.upgrade_view().problems());
         own.extend(controller.faults.borrow().iter().cloned());
         own.extend(certificates::problems(controller));
         let machines = &self.fleet_records().machines;

@@ -83,7 +83,9 @@ impl Core {
 
     pub(super) fn accept_facts(&self) -> Option<(String, Value)> {
         let accept = self.parts.controller.apps.accept;
-        (accept != AcceptConfig::default()).then(|| (ACCEPT.to_owned(), json!(accept)))
+        let mut refused = json!(accept);
+        refused.as_object_mut()?.retain(|_, is_accepted| *is_accepted == false);
+        (accept != AcceptConfig::default()).then(|| (ACCEPT.to_owned(), refused))
     }
 
     /// Its owner must not believe that the machine is closed while it is not.
@@ -122,6 +124,9 @@ pub(crate) fn worker_refusal(name: &impl std::fmt::Display) -> AgentError {
 }
 
 pub(super) fn accept_of(facts: &Facts) -> AcceptConfig {
-    let accept = facts.rest.get(ACCEPT).cloned().map(serde_json::from_value);
-    accept.and_then(Result::ok).unwrap_or_default()
+    // Key by key: a newer version may have more.
+    let accepts = |key: &str| facts.rest.get(ACCEPT).is_none_or(|accept| accept[key] != false);
+    let [commands, hooks, tasks, upgrades] =
+        ["commands", "hooks", "tasks", "upgrades"].map(accepts);
+    AcceptConfig { commands, hooks, tasks, upgrades }
 }

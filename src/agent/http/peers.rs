@@ -99,10 +99,14 @@ pub(super) fn may_have_image(agent: &AgentContext, image: &str) -> bool {
     agent.apps().grants.borrow().get(&node).is_some_and(|grant| grant.images.contains(image))
 }
 
-/// Whether a file belongs to a project folder or an image that `worker` needs. Its SHA-256 is no proof:
+/// Whether a file belongs to an upgrade, a project folder or an image that `worker` needs. Its SHA-256 is no proof:
 /// the document names many.
 pub(crate) async fn may_download(agent: &AgentContext, worker: NodeId, sha256: &str) -> bool {
     let Some(grant) = agent.apps().grants.borrow().get(&worker).cloned() else { return false };
+    let upgrade = agent.controller().upgrade.borrow().clone();
+    if upgrade.is_some_and(|it| it.programs.values().any(|program| program.sha256 == sha256)) {
+        return true;
+    }
     if agent.project_files().find(sha256).is_some() {
         for manifest in &grant.manifests {
             let has_it = |list: PackList| list.packs.contains_key(sha256);

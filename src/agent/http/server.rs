@@ -23,8 +23,8 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use raptor_api::request::{
     Evict, GetAuthorship, GetDocument, GetDocumentEntry, GetDocumentLog, GetFleetPlan, GetMesh,
-    GetMetrics, GetSshInfo, GetStatus, ListMembers, ListTickets, OpenGateway, OpenPort, OpenRelay,
-    OpenTerminal, Rejoin, RenewPresence, RevokeTicket, StopAgent,
+    GetMetrics, GetSshInfo, GetStatus, GetUpgrade, ListMembers, ListTickets, OpenGateway, OpenPort,
+    OpenRelay, OpenTerminal, Rejoin, RenewPresence, RevokeTicket, StopAgent,
 };
 use raptor_api::ring::OfferToken;
 use raptor_api::transport::{Body, RawRequest, RawResponse, escape};
@@ -147,6 +147,9 @@ fn routes(routes: Routes) -> Routes {
             Ok(([(CONTENT_TYPE, "application/json")], text.as_str().to_owned()).into_response())
         })
         .json(|agent, GetFleetPlan| async move { agent.plan().await })
+        .json(
+            |agent, GetUpgrade| async move { Ok(agent.handle().ask(Command::Upgrade).await?.view) },
+        )
         .json(|agent, GetMesh { node }| async move { agent.mesh(node).await })
         .json(|agent, echo| async move { agent.echo(echo).await })
         .json(|agent, GetMetrics| async move { agent.metrics().await })

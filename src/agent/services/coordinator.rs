@@ -553,6 +553,9 @@ impl Term {
             member.watch.abort();
         }
         for (node, member) in &seen.members {
+            if let Some(watched) = self.members.get_mut(node).filter(|_| member.is_restarting) {
+                watched.since = now;
+            }
             if member.answers() && !self.members.contains_key(node) {
                 let watch =
                     self.futures.spawn(watch_member(Arc::clone(link), *node, self.news.clone()));

@@ -24,6 +24,7 @@ use crate::disks;
 use crate::exec::{is_systemd_unit, process};
 use crate::services::project_folder::{ProjectFolders, remove_copies};
 use crate::services::{boot_marker, data_guard, hosts_file, task_spec, volumes};
+use crate::upgrade::library::Library;
 
 /// Time limits for work that grows with the data, and for the rest.
 const LONG_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
@@ -63,6 +64,16 @@ pub(crate) enum FileWork {
         path: PathBuf,
         hosts: hosts_file::Hosts,
     },
+    AddRelease {
+        library: Library,
+        release: String,
+        file: PathBuf,
+        sha256: String,
+    },
+    SelectRelease {
+        library: Library,
+        release: String,
+    },
 }
 
 impl FileWork {
@@ -92,6 +103,7 @@ impl FileWork {
             Self::Apply { .. }
             | Self::RemoveCopies { .. }
             | Self::RemoveFolder(_)
+            | Self::AddRelease { .. }
             | Self::Exchange { .. } => LONG_TIMEOUT,
             _ => SHORT_TIMEOUT,
         };
@@ -131,6 +143,10 @@ impl FileWork {
             }
             Self::Space(path) => answer(disks::read_space(&path)),
             Self::SetHosts { path, hosts } => outcome(hosts_file::write(&path, &hosts)),
+            Self::AddRelease { library, release, file, sha256 } => {
+                outcome(library.add(&release, &file, &sha256))
+            }
+            Self::SelectRelease { library, release } => outcome(library.select(&release)),
         }
     }
 }

@@ -22,14 +22,16 @@ use raptor_model::gateway::{
     ContainerNames, GatewayMachine, GatewayPart, GatewayStatus, Listener, ListenerReport,
     WorkerAccess,
 };
+use raptor_model::version::is_newer;
 use raptor_model::{BUILD, ClusterId, NodeId, TaskId};
-use raptor_sys::files::{OWN_PROGRAM, create_folder, installed_program};
+use raptor_sys::files::{OWN_PROGRAM, build_id, create_folder, installed_program, outermost_home};
 use raptor_sys::systemd::SystemdRun;
 use tokio::process::Command;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::exec::is_systemd_unit;
+use crate::upgrade::launcher;
 
 /// How long a new gateway may take until it answers.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -246,7 +248,7 @@ pub(super) struct LocalGateway {
     home: Home,
     cluster: ClusterId,
     me: NodeId,
-    /// Whether this agent has checked that the gateway is not older than itself.
+    /// Whether this agent has checked that the gateway runs its program.
     is_checked: AtomicBool,
 }
 
@@ -268,8 +270,12 @@ impl Gateway for LocalGateway {
             // Nothing to publish and nothing to take back.
             return Ok(Vec::new());
         }
-        if !running.is_ok_and(|status| is_checked || status.build == BUILD)
-            && let Err(error) = start_gateway(&self.home)
+        // During a trial the old gateway stays, so that going back does not concern it.
+        let replace = running.as_ref().is_ok_and(|status| {
+            !is_checked && !launcher::is_trial() && is_outdated(&self.home, status)
+        });
+        if (running.is_err() || replace)
+            && let Err(error) = start_gateway(&self.home, replace)
         {
             tracing::warn!(%error, "the gateway cannot be started");
         }
@@ -319,8 +325,15 @@ fn warn_of_missing_names(listeners: &[Listener], reports: &[ListenerReport]) {
     }
 }
 
-/// Starts a gateway. It ends by itself if a current one is running, and takes over from an older one.
-pub(crate) fn start_gateway(home: &Home) -> io::Result<()> {
+/// Whether a running gateway should be replaced by this program. `local` members share one, and leave a newer
+/// one alone.
+pub(crate) fn is_outdated(home: &Home, gateway: &GatewayStatus) -> bool {
+    let is_shared = outermost_home(home.root()) != home.root();
+    gateway.build_id != build_id() && !(is_shared && is_newer(&gateway.build, BUILD))
+}
+
+/// Starts a gateway. Unless it shall `replace` a running one, it takes over only from an older version.
+pub(crate) fn start_gateway(home: &Home, replace: bool) -> io::Result<()> {
     let mut command = if is_systemd_unit() {
         // A gateway that takes over runs beside its predecessor for a while.
         let unit = SystemdRun::new(&format!("{UNIT}-{}", std::process::id()));
@@ -334,6 +347,7 @@ pub(crate) fn start_gateway(home: &Home) -> io::Result<()> {
         command
     };
     command.arg("--home").arg(home.root()).args(["agent", "gateway"]).current_dir("/");
+    command.args(replace.then_some("--replace"));
     // A full disk must not keep the ports closed.
     let _ = create_folder(&home.gateway_folder());
     let log = home.gateway_folder().join(raptor_gateway::LOG_NAME);

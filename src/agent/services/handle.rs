@@ -168,6 +168,17 @@ impl AppsHandle {
         own.borrow_and_update().report(self.clock.now())
     }
 
+    /// The tasks of this member that should take requests, and whether each does. None until it has looked.
+    pub(crate) fn task_readiness(&self) -> Option<BTreeMap<String, bool>> {
+        let report = self.own.borrow().report(self.clock.now());
+        let open = report.tasks.iter().filter(|task| task.traffic == Traffic::Open);
+        let readiness =
+            open.filter(|task| !matches!(task.condition, TaskState::Ended { .. })).map(|task| {
+                (task.report.id.to_string(), matches!(task.condition, TaskState::Ready { .. }))
+            });
+        (report.version > 0).then(|| readiness.collect())
+    }
+
     /// Passes on the orders of the coordinator, and returns the first report that shows them.
     pub async fn act(&self, actions: Vec<TaskAction>) -> Result<MemberReport, AgentError> {
         let Some(local) = self.local.get() else {

@@ -38,6 +38,7 @@ pub(super) struct Membership {
 }
 
 #[derive(Debug, Clone)]
+#[allow(clippy::struct_excessive_bools)] // They are independent.
 pub(super) struct ClusterMember {
     pub(super) name: Name,
     pub(super) labels: Labels,
@@ -45,6 +46,8 @@ pub(super) struct ClusterMember {
     pub(super) refuses_tasks: bool,
     pub(super) status: Status,
     pub(super) status_for: Duration,
+    /// It is silent because its agent restarts, and will report the same tasks again.
+    pub(super) is_restarting: bool,
     pub(super) is_drained: bool,
     pub(super) is_full: bool,
 }
@@ -84,6 +87,7 @@ impl Membership {
                 refuses_tasks: !seen.accept(*node).tasks,
                 status: member.status,
                 status_for: member.status_for,
+                is_restarting: member.is_restarting && member.status == Status::Suspect,
                 is_drained: seen.drained.contains(node),
                 is_full: seen.full.contains(node),
             };

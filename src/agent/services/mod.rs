@@ -13,7 +13,7 @@ mod data_records;
 pub(crate) mod file_work;
 mod firewall;
 mod foreign_containers;
-mod gateway;
+pub(crate) mod gateway;
 mod handle;
 mod held_tasks;
 mod hidden_home;

@@ -556,6 +556,7 @@ impl MemberLink for Cluster {
                 refuses_tasks: false,
                 status: if is_alive { Status::Alive } else { Status::Failed },
                 status_for: Duration::ZERO,
+                is_restarting: false,
                 is_drained: false,
                 is_full: member.is_full.load(Ordering::Relaxed),
             };

@@ -62,6 +62,7 @@ pub mod start;
 pub mod status;
 pub mod ticket;
 pub mod ui;
+pub mod upgrade;
 pub mod volume;
 
 fn entry(command: Command) -> Entry {
@@ -101,6 +102,7 @@ fn entry(command: Command) -> Entry {
         Command::Backup(arguments) => Entry::new(arguments, backup::run),
         Command::Restore(arguments) => Entry::interruptible(arguments, restore::run),
 
+        Command::Upgrade(arguments) => Entry::interruptible(arguments, upgrade::run),
         Command::Net(command) => net_entry(command),
         Command::Mesh(it) => net_entry(NetCommand::Links(it)),
         Command::Ping(it) => net_entry(NetCommand::Ping(it)),

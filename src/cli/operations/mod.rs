@@ -25,6 +25,7 @@ pub mod status;
 pub mod survivors;
 pub mod theft;
 pub mod throwaway;
+pub mod upgrade_target;
 pub mod volumes;
 
 use crate::cli::error::{CliError, ErrorKind};

@@ -109,7 +109,7 @@ fn document_layer(value: Value) -> Layer {
 /// What the file in `home` refuses, whatever else is wrong with it. One that cannot be parsed refuses all if
 /// it speaks of that.
 pub fn accept(home: &Home) -> AcceptConfig {
-    let nothing = AcceptConfig { commands: false, hooks: false, tasks: false };
+    let nothing = AcceptConfig { commands: false, hooks: false, tasks: false, upgrades: false };
     let path = home.config_file();
     match read_file(&path, false)
         .map(|layer| layer.and_then(|it| it.value.get("accept").map(strip)))

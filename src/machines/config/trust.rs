@@ -61,6 +61,11 @@ impl Setting {
         Self { path: keys.iter().fold(FieldPath::root(), |path, key| path.join(*key)), value }
     }
 
+    /// A program of an upgrade.
+    pub fn program(sha256: &str) -> Self {
+        Self::new(&["program"], json!(sha256))
+    }
+
     pub fn section(&self) -> &str {
         self.path.keys().first().map_or("", String::as_str)
     }

@@ -9,8 +9,10 @@ use futures_util::future::BoxFuture;
 use raptor_api::request::{GetArtefact, PutArtefact};
 use raptor_api::{ApiClient, DocumentChange};
 use raptor_model::BUILD;
+use raptor_planner::upgrade::Upgrade;
+use raptor_store::document::UPGRADES;
 use raptor_sys::files::{create_folder, read_bounded, write_atomic};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
@@ -113,14 +115,17 @@ impl MachineExecutor {
             artefact.target.as_deref() == Some(architecture)
                 && artefact.version.as_deref() == Some(BUILD)
         };
-        let sha256 = self.config().artefacts.values().find(fits)?.sha256.clone();
-        let (store, mut is_shared) = (ArtefactStore::new(self.home()), false);
-        if let Some(client) = client {
-            let document = client.document().await.ok()?;
-            is_shared = document
-                .pointer("/config/artefacts")
-                .is_some_and(|all| all.to_string().contains(&sha256));
-        }
+        let document = match client {
+            Some(client) => client.document().await.ok()?,
+            None => Value::Null,
+        };
+        let (sha256, is_shared) = match self.config().artefacts.values().find(fits) {
+            Some(Artefact { sha256, .. }) => {
+                (sha256.clone(), document["config"]["artefacts"].to_string().contains(sha256))
+            }
+            None => (self.program_of_upgrade(&document, architecture)?, true),
+        };
+        let store = ArtefactStore::new(self.home());
         if store.find(&sha256).is_none() {
             let bytes = client?.download(&GetArtefact { digest: sha256.clone() }).await.ok()?;
             let keeper = store.clone();
@@ -130,6 +135,16 @@ impl MachineExecutor {
             RaptorBinary { path: store.find(&sha256)?, sha256, version: BUILD.to_owned() },
             is_shared,
         ))
+    }
+
+    /// The SHA-256 of the program that the members were upgraded to, if it has this version. A command uses
+    /// only one that was confirmed on this computer.
+    fn program_of_upgrade(&self, document: &Value, architecture: &str) -> Option<String> {
+        let mut upgrade = Upgrade::latest(&document[UPGRADES]).filter(|it| it.version == BUILD)?;
+        let sha256 = upgrade.programs.remove(architecture)?.sha256;
+        let is_trusted = self.settings().member.is_some()
+            || trust::trusted(self.home()).contains(&Setting::program(&sha256).digest());
+        is_trusted.then_some(sha256)
     }
 
     async fn released_program(

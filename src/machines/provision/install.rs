@@ -18,7 +18,7 @@ use crate::ssh::InstallPaths;
 use crate::ssh::shell::quote;
 
 /// The name of a release: the version and the start of the program's SHA-256.
-pub(crate) fn release_name(version: &str, sha256: &str) -> String {
+pub fn release_name(version: &str, sha256: &str) -> String {
     let version: String = version
         .chars()
         .map(|character| {

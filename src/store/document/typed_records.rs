@@ -58,6 +58,9 @@ pub const DRAINED: &str = "drained";
 /// Top-level key of the orders of certificates, by host.
 pub const CERTIFICATES: &str = "certificates";
 
+/// Top-level key of the upgrades, by id. The latest one counts.
+pub const UPGRADES: &str = "upgrades";
+
 /// For a path inside a record that is created once under a random id: how many keys lead to the record.
 ///
 /// Changes inside such a record are dated by its birth first, so they cannot bring it back after its removal.
@@ -186,7 +189,7 @@ impl Document {
         }
     }
 
-    /// All records that are skipped.
+    /// All records that are skipped. No app is: see [`AppRecord::read`].
     pub fn malformed(&self) -> Vec<MalformedRecord> {
         let mut malformed = Vec::new();
         self.records::<NodeId, MemberRecord>(MEMBERS, &mut malformed);
@@ -195,7 +198,6 @@ impl Document {
         self.records::<String, TicketRecord>(TICKETS, &mut malformed);
         self.records::<String, Vec<String>>(HOST_KEYS, &mut malformed);
         self.records::<Name, SecretRecord>(SECRETS, &mut malformed);
-        self.records::<String, AppRecord>(APPS, &mut malformed);
         self.records::<String, CertificateRecord>(CERTIFICATES, &mut malformed);
         malformed
     }
@@ -246,8 +248,12 @@ impl Document {
 
     /// The apps. One without a desired revision was removed while somebody changed it.
     pub fn apps(&self) -> AppRecords {
-        let mut apps: AppRecords = self.records(APPS, &mut Vec::new());
-        apps.retain(|_, app| !app.desired.is_empty());
-        apps
+        let section = self.merged.find(FieldPath::root().join(APPS).keys());
+        let texts = section.into_iter().flat_map(|node| self.merged.children(node));
+        let apps = texts.filter_map(|(name, child)| {
+            let text = self.merged.json(child).filter(|text| text.starts_with('{'))?;
+            Some((name.to_owned(), AppRecord::read(&text)))
+        });
+        apps.filter(|(_, app)| !app.desired.is_empty()).collect()
     }
 }

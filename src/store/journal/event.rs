@@ -17,7 +17,7 @@ const ID_LENGTH_MAX: usize = 64;
 const ABSENT: u16 = u16::MAX;
 
 /// The place of a kind is its number in the format.
-const KINDS: [EventKind; 9] = [
+const KINDS: [EventKind; 10] = [
     EventKind::Note,
     EventKind::User,
     EventKind::Machine,
@@ -27,6 +27,7 @@ const KINDS: [EventKind; 9] = [
     EventKind::Exec,
     EventKind::Ssh,
     EventKind::Ban,
+    EventKind::Upgrade,
 ];
 
 /// How many kinds there can be, with those of newer versions.

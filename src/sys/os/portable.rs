@@ -84,6 +84,10 @@ pub fn is_mount_point(_path: &Path) -> bool {
     false
 }
 
+pub fn end_with_parent() -> Result<()> {
+    Err(Errno::NOSYS)
+}
+
 pub fn has_cap_net_admin() -> bool {
     false
 }

@@ -34,6 +34,7 @@ pub(crate) mod port_forwarding;
 mod process_tasks;
 pub(crate) mod removal;
 mod ring;
+mod samples;
 mod secrets;
 pub(crate) mod services;
 mod terminal;

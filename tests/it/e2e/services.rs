@@ -12,6 +12,7 @@ mod routes;
 mod sealing;
 mod stopping;
 mod theft;
+mod upgrade;
 mod volumes;
 mod workers;
 

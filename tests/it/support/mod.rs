@@ -13,6 +13,7 @@ pub mod namespace;
 pub mod nat_topology;
 pub mod overlay;
 pub mod process;
+pub mod programs;
 pub mod run;
 pub mod sandbox;
 pub mod service;

@@ -8,7 +8,7 @@ use raptor_model::secret::{APP_NOTE, MANAGED_NOTE, OWN_KEYS};
 use raptor_model::{FieldChange, FieldPath, NodeId, Timestamp};
 use raptor_store::document::{
     APPS, AuthoredChange, Authorship, CONFIG, MACHINES, MEMBERS, RECOVERY, SECRETS, SSH_KEYS,
-    THROWAWAY, TICKETS,
+    THROWAWAY, TICKETS, UPGRADES,
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -157,7 +157,7 @@ impl Review<'_> {
                         "change {path}{of} from {now} to {then}; the history lacks what it was before"
                     )
                 };
-                (text, write(undo), ends_machine)
+                (text, write(undo), ends_machine || record[0] == UPGRADES)
             }
         };
         let last = changes.last()?;

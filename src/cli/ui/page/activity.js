@@ -8,7 +8,7 @@ import { Card, Command, Empty, Failure, PageHead, Shape } from "./widgets.js";
 
 const GROUPS = {
   Notes: ["note"],
-  Machines: ["machine"],
+  Machines: ["machine", "upgrade"],
   Apps: ["deploy", "rollback"],
   Commands: ["exec", "ssh"],
   Other: [],

@@ -10,13 +10,14 @@ import { Command, Empty, PageHead, State, Table } from "./widgets.js";
 
 const COLUMNS = [
   "Name", "Status", "Reached", ["Round trip", "number optional"], ["Tasks", "number optional"],
-  ["Type", "optional"], ["Compute", "optional"], ["Labels", "optional"],
+  ["Type", "optional"], ["Compute", "optional"], ["Build", "optional"], ["Labels", "optional"],
 ];
 
 /** Each word of the filter must be part of something that the row shows. */
 function matches(member, filter) {
   const labels = Object.entries(member.labels).map(([key, value]) => `${key}=${value}`);
   const shown = [member.name, member.status, member.type, member.compute_type, member.address, member.ipv4];
+  shown.push(member.build);
   if (member.role === "worker") shown.push("worker");
   const text = [...shown, ...labels].join(" ").toLowerCase();
   return filter.toLowerCase().split(/\s+/).every((word) => text.includes(word));
@@ -41,6 +42,7 @@ function row(member, taskCount, isSelected) {
       <td class="number optional">${taskCount}</td>
       <td class="optional">${member.type}${member.role === "worker" && ", worker"}</td>
       <td class="optional">${member.compute_type || "–"}</td>
+      <td class="optional">${member.build}</td>
       <td class="optional wrap"><${Labels} labels=${member.labels} /></td>
     </tr>`;
 }

@@ -111,6 +111,7 @@ impl Config {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
+#[allow(clippy::struct_excessive_bools)] // They are independent settings.
 pub struct AcceptConfig {
     /// Whether other members may run programs, open terminals and connect to ports here, and whether the
     /// agent creates machines and makes backups.
@@ -119,9 +120,16 @@ pub struct AcceptConfig {
     pub hooks: bool,
     /// Whether it starts tasks of apps.
     pub tasks: bool,
+    /// Whether `raptor upgrade` may replace raptor here. It may not either while any of the others is false.
+    pub upgrades: bool,
 }
 
 impl AcceptConfig {
+    /// Whoever chooses the program can do all that the other settings refuse.
+    pub fn takes_upgrades(self) -> bool {
+        self == Self::default()
+    }
+
     /// What both accept.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
@@ -129,13 +137,14 @@ impl AcceptConfig {
             commands: self.commands && other.commands,
             hooks: self.hooks && other.hooks,
             tasks: self.tasks && other.tasks,
+            upgrades: self.upgrades && other.upgrades,
         }
     }
 }
 
 impl Default for AcceptConfig {
     fn default() -> Self {
-        Self { commands: true, hooks: true, tasks: true }
+        Self { commands: true, hooks: true, tasks: true, upgrades: true }
     }
 }
 

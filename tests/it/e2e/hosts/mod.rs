@@ -39,6 +39,7 @@ mod systemd;
 mod takeover;
 mod traffic;
 mod unnamed_volumes;
+mod upgrade;
 mod vagrant;
 
 use std::time::Duration;

@@ -1,0 +1,189 @@
+//! What the event loop does about upgrades and about members of other versions.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raptor_api::AgentError;
+use raptor_machines::config::Artefact;
+use raptor_machines::program;
+use raptor_model::version::{ADDITIONS, PROTOCOL_MIN};
+use raptor_model::{Facts, FieldChange, Moment, NodeId, Status, is_mass_failure};
+use raptor_planner::upgrade::{ProgramFile, UpgradeMember, UpgradeProgress, UpgradeView};
+use serde::Deserialize as _;
+use serde_json::{Value, json};
+
+use crate::artefact_fetcher::RequiredArtefacts;
+use crate::core::Core;
+use crate::core::problems::Subsystem;
+use crate::core::workers::accept_of;
+use crate::upgrade::UpgradeObservation;
+
+/// Key in the facts.
+const UPGRADE: &str = "upgrade";
+
+/// For so long the tasks of a member that restarts for an upgrade are not started elsewhere.
+const RESTART_GRACE: Duration = Duration::from_secs(30);
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Characters of a text from a member's facts.
+const TEXT_LENGTH_MAX: usize = 400;
+
+impl Core {
+    pub(super) fn upgrade_facts(&self) -> (String, Value) {
+        (UPGRADE.to_owned(), json!(self.upgrade_progress))
+    }
+
+    pub(super) fn set_upgrade_progress(&mut self, progress: UpgradeProgress) {
+        if self.upgrade_progress != progress {
+            self.upgrade_progress =
+                UpgradeProgress { reason: shown(&progress.reason), ..progress };
+            self.refresh_soon();
+        }
+    }
+
+    pub(super) fn upgrade_view(&self) -> UpgradeView {
+        let mut members = Vec::new();
+        for (node, record) in &self.document_members().members {
+            let facts = self.parts.gossip.facts(*node);
+            let status =
+                if *node == self.me() { Some(Status::Alive) } else { self.status_of(*node) };
+            members.push(UpgradeMember {
+                id: *node,
+                name: record.name.clone(),
+                role: record.role,
+                status: status.unwrap_or(Status::Booting),
+                build: facts.map(|it| shown(&it.build)).unwrap_or_default(),
+                architecture: facts
+                    .map(|it| shown(program::architecture(&it.arch)))
+                    .unwrap_or_default(),
+                protocol: facts.map_or(0, |facts| facts.protocol),
+                takes_upgrades: facts.is_none_or(|facts| accept_of(facts).takes_upgrades()),
+                progress: facts.and_then(progress_of),
+            });
+        }
+        members.sort_by(|left, right| left.name.cmp(&right.name));
+        UpgradeView { upgrade: self.fleet_records().upgrade.clone(), members }
+    }
+
+    pub(super) fn upgrade_observation(&mut self) -> UpgradeObservation {
+        let (count, interface) = (self.member_count(), &self.parts.interface);
+        let mut faults = BTreeMap::new();
+        for (subsystem, text) in self.subsystem_problems() {
+            if let Subsystem::Document
+            | Subsystem::Interface
+            | Subsystem::Names
+            | Subsystem::Unreadable = subsystem
+            {
+                faults.insert(json!(subsystem).as_str().unwrap_or_default().to_owned(), text);
+            }
+        }
+        if interface.name().is_none() {
+            faults.insert("no_interface".to_owned(), interface.summary());
+        }
+        UpgradeObservation {
+            view: self.upgrade_view(),
+            faults,
+            is_cut_off: is_mass_failure(count.all.saturating_sub(count.alive), count.all),
+            is_settled: self.fleet_inputs().is_settled,
+        }
+    }
+
+    /// Full members keep the programs of an upgrade for all; a worker gets only its own.
+    pub(super) fn required_artefacts(&self) -> RequiredArtefacts {
+        let (records, is_worker) = (self.fleet_records(), self.own_role().is_worker());
+        let mut wanted = if is_worker { BTreeMap::new() } else { records.artefacts.clone()? };
+        let own = program::own_architecture();
+        for (architecture, ProgramFile { sha256, bytes }) in
+            records.upgrade.iter().flat_map(|it| &it.programs)
+        {
+            if !is_worker || own.as_ref() == Some(architecture) {
+                let artefact =
+                    Artefact { sha256: sha256.clone(), bytes: *bytes, ..Artefact::default() };
+                wanted.insert(format!("upgrade for {architecture}"), artefact);
+            }
+        }
+        Some(wanted)
+    }
+
+    /// Finds the members whose silence an upgrade explains.
+    pub(super) fn await_restarts(&mut self) {
+        let (now, gossip) = (self.now(), &self.parts.gossip);
+        self.awaited_restarts.clear();
+        if self.fleet_records().upgrade.is_none() {
+            return;
+        }
+        for (node, (status, since)) in gossip.statuses() {
+            if status == Status::Failed
+                && now.since(since) < RESTART_GRACE
+                && gossip.facts(node).is_some_and(is_switching)
+            {
+                self.awaited_restarts.insert(node);
+            }
+        }
+        if !self.awaited_restarts.is_empty() {
+            self.refresh_by(now + RESTART_POLL_INTERVAL);
+        }
+    }
+
+    /// Those of gossip, with patience for [`Self::await_restarts`].
+    pub(super) fn statuses(&self) -> BTreeMap<NodeId, (Status, Moment)> {
+        let mut statuses = self.parts.gossip.statuses();
+        for node in &self.awaited_restarts {
+            statuses.entry(*node).and_modify(|(status, _)| *status = Status::Suspect);
+        }
+        statuses
+    }
+
+    /// Refuses what a member could not read. One that is unknown or may still go back counts as the oldest.
+    pub(super) fn check_all_can_read(&self, changes: &[FieldChange]) -> Result<(), AgentError> {
+        let used = ADDITIONS.iter().filter(|addition| changes.iter().any(|it| addition.is_in(it)));
+        let Some(newest) = used.max_by_key(|addition| addition.protocol) else { return Ok(()) };
+        for (node, member) in &self.document_members().members {
+            let facts = self.parts.gossip.facts(*node).filter(|facts| !is_switching(facts));
+            if facts.map_or(PROTOCOL_MIN, |facts| facts.protocol) < newest.protocol {
+                return Err(AgentError::Conflict(format!(
+                    "`{}` needs a newer raptor than {} is known to run; `raptor upgrade` upgrades all members",
+                    newest.word, member.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports the first record or revision that this version cannot read.
+    pub(super) fn check_readability(&mut self) {
+        let (records, known) = (self.fleet_records(), &self.readable_revisions);
+        let (mut problem, mut readable) =
+            (records.unreadable.clone(), std::collections::BTreeSet::new());
+        for (name, app) in records.apps.iter() {
+            let mut why = app.unreadable.clone();
+            for (revision, stored) in
+                app.current_revisions().filter_map(|it| app.revisions.get_key_value(it))
+            {
+                // Parsing is slow, and the name of a revision is the hash of its text.
+                match (!known.contains(revision)).then(|| stored.spec()) {
+                    Some(Err(error)) => why = Some(error.to_string()),
+                    _ => drop(readable.insert(revision.clone())),
+                }
+            }
+            // The rest lists all keys that this version knows.
+            let brief = |why: String| why.split(", expected").next().unwrap_or_default().to_owned();
+            problem = problem.or(why.map(|why| format!("the app {name} ({})", brief(why))));
+        }
+        self.readable_revisions = readable;
+        self.set_problem(Subsystem::Unreadable, problem);
+    }
+}
+
+fn shown(text: &str) -> String {
+    text.chars().filter(|character| !character.is_control()).take(TEXT_LENGTH_MAX).collect()
+}
+
+fn progress_of(facts: &Facts) -> Option<UpgradeProgress> {
+    let progress = UpgradeProgress::deserialize(facts.rest.get(UPGRADE)?).ok()?;
+    Some(UpgradeProgress { reason: shown(&progress.reason), ..progress })
+}
+
+pub(super) fn is_switching(facts: &Facts) -> bool {
+    progress_of(facts).is_some_and(|progress| progress.phase.is_switching())
+}

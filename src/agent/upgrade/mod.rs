@@ -1,0 +1,319 @@
+//! Follows the upgrade in the document on this member. `planner::upgrade` says when it is its turn.
+//!
+//! Three agents take part: the old one installs the program and restarts; the new one runs as its child until
+//! it has been healthy for a while ([`launcher`]); then it starts for good and replaces the gateway.
+
+pub mod launcher;
+pub(crate) mod library;
+mod state;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::time::Duration;
+
+use raptor_api::{AgentError, ApiClient, DocumentChange, WriteRequest};
+use raptor_gateway::client::GatewayClient;
+use raptor_machines::config::{Home, load};
+use raptor_machines::executor::create::sibling_home;
+use raptor_machines::provision::install::release_name;
+use raptor_model::FieldPath;
+use raptor_planner::upgrade::{
+    ProgramFile, REFUSED, Upgrade, UpgradeMember, UpgradePhase, UpgradeProgress, UpgradeView,
+};
+use raptor_store::document::UPGRADES;
+use raptor_sys::files::{OWN_PROGRAM, sha256};
+use tokio::sync::OnceCell;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use crate::AgentContext;
+use crate::handle::Command;
+use crate::services::file_work::FileWork;
+use crate::services::gateway::is_outdated;
+use crate::upgrade::library::Library;
+use crate::upgrade::state::{Trial, UpgradeState};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a new agent must be healthy without a break.
+pub const MIN_HEALTHY_TIME: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub struct UpgradeObservation {
+    pub(crate) view: UpgradeView,
+    /// What does not work on this member and could be the fault of its program, by a key that stays the same.
+    pub(crate) faults: BTreeMap<String, String>,
+    pub(crate) is_cut_off: bool,
+    /// Whether it has had time to learn that an upgrade was stopped while it was away.
+    pub(crate) is_settled: bool,
+}
+
+/// What the first facts of a new agent say.
+pub(crate) fn stored_progress(home: &Home) -> UpgradeProgress {
+    UpgradeState::load(home).progress
+}
+
+pub(crate) async fn run(agent: AgentContext, home: Home) {
+    let state = UpgradeState::load(&home);
+    // It fails only when the agent stops.
+    let _ = Upgrader { agent, home, state, own_sha256: OnceCell::new() }.run().await;
+}
+
+struct Upgrader {
+    agent: AgentContext,
+    home: Home,
+    state: UpgradeState,
+    own_sha256: OnceCell<String>,
+}
+
+impl Upgrader {
+    async fn run(mut self) -> Result<(), AgentError> {
+        if let Some(trial) = self.state.trial.clone() {
+            self.report(UpgradePhase::Checking, "").await?;
+            if launcher::is_trial() {
+                self.wait_until_healthy(trial).await?;
+                return self.restart().await;
+            }
+            let failure = self.finish(&trial).await.err();
+            self.end(failure).await?;
+        }
+        let mut upgrades = self.agent.controller().upgrade.subscribe();
+        loop {
+            let has_upgrade = upgrades.borrow_and_update().is_some();
+            if has_upgrade && self.follow().await? {
+                sleep(POLL_INTERVAL).await;
+            } else {
+                upgrades.changed().await.map_err(|_| AgentError::stopping())?;
+            }
+        }
+    }
+
+    /// Takes the next step. False if there is no more until the document changes.
+    async fn follow(&mut self) -> Result<bool, AgentError> {
+        let seen = self.agent.handle().ask(Command::Upgrade).await?;
+        let me = seen.view.member(self.agent.me()).filter(|me| !me.build.is_empty());
+        let (Some(upgrade), Some(me)) = (&seen.view.upgrade, me) else { return Ok(true) };
+        let failure = seen.view.failure();
+        if let Some(failure) =
+            failure.as_ref().filter(|_| upgrade.stopped.is_none() && !me.role.is_worker())
+        {
+            self.record_failure(upgrade, failure).await;
+        }
+        let progress = &mut self.state.progress;
+        if progress.upgrade != upgrade.id {
+            *progress =
+                UpgradeProgress { upgrade: upgrade.id.clone(), ..UpgradeProgress::default() };
+        } else if matches!(progress.phase, UpgradePhase::Done | UpgradePhase::Failed) {
+            // Until its own facts say so, the failure cannot have been recorded.
+            return Ok(progress.phase == UpgradePhase::Failed && failure.is_none());
+        }
+        let program = match self.program_for(upgrade, me) {
+            Ok(program) => program,
+            Err(reason) => {
+                return self.report(UpgradePhase::Skipped, &reason).await.map(|()| false);
+            }
+        };
+        if program.sha256 == self.own_sha256().await {
+            return self.end(None).await.map(|()| false);
+        }
+        if failure.is_some() {
+            return self.report(UpgradePhase::Idle, "").await.map(|()| false);
+        }
+        if self.agent.artefacts().find(&program.sha256).is_none() {
+            let error =
+                self.agent.controller().download_errors.borrow().get(&program.sha256).cloned();
+            self.report(UpgradePhase::Downloading, &error.unwrap_or_default()).await?;
+        } else if !seen.is_settled || seen.view.predecessor(me.id).is_some() {
+            self.report(UpgradePhase::Waiting, "").await?;
+        } else if let Err(failure) = self.prepare_trial(upgrade, program, &seen).await {
+            self.end(Some(format!("the new program cannot be installed: {failure}"))).await?;
+        } else {
+            self.restart().await?;
+        }
+        Ok(true)
+    }
+
+    /// The error says why this member is skipped.
+    fn program_for<'u>(
+        &self,
+        upgrade: &'u Upgrade,
+        me: &UpgradeMember,
+    ) -> Result<&'u ProgramFile, String> {
+        // The files count at once: their owner may have just closed the machine.
+        let accept = load::accept(&self.home).and(load::accept(&sibling_home(&self.home)));
+        if !accept.and(self.agent.apps().accept).takes_upgrades() {
+            return Err(REFUSED.to_owned());
+        }
+        if !upgrade.concerns(me) {
+            return Err(format!("it has raptor {} already", me.build));
+        }
+        let program = upgrade.programs.get(&me.architecture);
+        program.ok_or_else(|| format!("there is no program for {}", me.architecture))
+    }
+
+    async fn own_sha256(&self) -> &str {
+        let hash = || File::open(OWN_PROGRAM).and_then(sha256).unwrap_or_default();
+        self.own_sha256.get_or_init(async || spawn_blocking(hash).await.unwrap_or_default()).await
+    }
+
+    async fn prepare_trial(
+        &mut self,
+        upgrade: &Upgrade,
+        ProgramFile { sha256, .. }: &ProgramFile,
+        seen: &UpgradeObservation,
+    ) -> Result<(), String> {
+        let (library, release) = (Library::of(&self.home), release_name(&upgrade.version, sha256));
+        let (file, sha256) = (self.agent.artefacts().folder().join(sha256), sha256.clone());
+        FileWork::AddRelease { library, release: release.clone(), file, sha256: sha256.clone() }
+            .run::<()>()
+            .await?;
+        let tasks = self.agent.apps().task_readiness().unwrap_or_default();
+        self.state.progress.phase = UpgradePhase::Restarting;
+        self.state.trial = Some(Trial {
+            release,
+            sha256,
+            timeout_ms: upgrade.timeout_ms,
+            ready_tasks: tasks
+                .into_iter()
+                .filter_map(|(id, is_ready)| is_ready.then_some(id))
+                .collect(),
+            known_faults: seen.faults.keys().cloned().collect(),
+            ..Trial::default()
+        });
+        self.state.save(&self.home)
+    }
+
+    /// The old program ends this one if that takes too long.
+    async fn wait_until_healthy(&mut self, mut trial: Trial) -> Result<(), AgentError> {
+        let mut healthy_since = Instant::now();
+        while healthy_since.elapsed() < MIN_HEALTHY_TIME {
+            sleep(POLL_INTERVAL).await;
+            let seen = self.agent.handle().ask(Command::Upgrade).await?;
+            let answer = async { ApiClient::new(&self.home.socket_file())?.status().await };
+            let fault = answer.await.err().map(|error| error.to_string());
+            let Some(fault) =
+                fault.or_else(|| regression(&trial, &seen, self.agent.apps().task_readiness()))
+            else {
+                continue;
+            };
+            healthy_since = Instant::now();
+            if trial.fault.as_ref() != Some(&fault) {
+                trial.fault = Some(fault);
+                self.state.trial = Some(trial.clone());
+                // It only makes the message better.
+                let _ = self.state.save(&self.home);
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the gateway runs the new program, too.
+    async fn finish(&self, trial: &Trial) -> Result<(), String> {
+        if self.own_sha256().await != trial.sha256 {
+            return Err("it runs its old program; its log says why".to_owned());
+        }
+        let gateway = GatewayClient::new(&self.home.gateway_folder());
+        let deadline = Instant::now() + Duration::from_millis(trial.timeout_ms);
+        // Without apps nothing replaces a gateway, and it ends by itself.
+        while !self.agent.handle().ask(Command::Apps).await.unwrap_or_default().is_empty()
+            && gateway.status().await.is_ok_and(|status| is_outdated(&self.home, &status))
+        {
+            if Instant::now() > deadline {
+                return Err(
+                    "its agent is upgraded, but the new gateway does not take over".to_owned()
+                );
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn restart(&mut self) -> Result<(), AgentError> {
+        let phase =
+            if launcher::is_trial() { UpgradePhase::Checking } else { UpgradePhase::Restarting };
+        self.report(phase, "").await?;
+        self.agent.handle().ask(Command::Restart).await?;
+        std::future::pending().await
+    }
+
+    /// Remembers the outcome, so that this upgrade does not undo what a person installs here later.
+    async fn end(&mut self, failure: Option<String>) -> Result<(), AgentError> {
+        self.state = UpgradeState::ended(&self.state.progress.upgrade, failure);
+        if let Err(error) = self.state.save(&self.home) {
+            tracing::warn!(error, "the outcome of the upgrade is not on disk");
+        }
+        let UpgradeProgress { phase, reason, .. } = self.state.progress.clone();
+        tracing::info!(?phase, reason, "the upgrade has ended here");
+        self.report(phase, &reason).await
+    }
+
+    async fn report(&mut self, phase: UpgradePhase, reason: &str) -> Result<(), AgentError> {
+        (self.state.progress.phase, self.state.progress.reason) = (phase, reason.to_owned());
+        let progress = self.state.progress.clone();
+        self.agent.handle().ask(|reply| Command::UpgradeProgress(progress, reply)).await
+    }
+
+    async fn record_failure(&self, upgrade: &Upgrade, failure: &str) {
+        let path = FieldPath::root().join(UPGRADES).join(&upgrade.id).join("stopped").to_string();
+        let changes = vec![DocumentChange::Set { path, value: failure.into() }];
+        let request =
+            WriteRequest { note: format!("stop the upgrade to {}", upgrade.version), changes };
+        if let Err(error) = self.agent.handle().ask(|reply| Command::Write(request, reply)).await {
+            tracing::warn!(%error, "the failure of the upgrade is not in the document");
+        }
+    }
+}
+
+/// What worked under the old agent and does not work now. A member that is cut off is not blamed for its
+/// tasks, which may need others.
+fn regression(
+    trial: &Trial,
+    seen: &UpgradeObservation,
+    tasks: Option<BTreeMap<String, bool>>,
+) -> Option<String> {
+    if let Some((_, fault)) = seen.faults.iter().find(|(key, _)| !trial.known_faults.contains(*key))
+    {
+        return Some(fault.clone());
+    }
+    if trial.ready_tasks.is_empty() {
+        return None;
+    }
+    let Some(tasks) = tasks else { return Some("it does not find its tasks".to_owned()) };
+    let unready =
+        trial.ready_tasks.iter().find(|id| tasks.get(*id) == Some(&false) && !seen.is_cut_off);
+    unready.map(|id| format!("the task {id} is not ready any more"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_agent_is_blamed_only_for_what_worked_before_and_not_for_being_cut_off() {
+        let trial = Trial {
+            ready_tasks: ["web".to_owned()].into(),
+            known_faults: ["names".to_owned()].into(),
+            ..Trial::default()
+        };
+        let blame = |fault: &str, is_cut_off, tasks: Option<(&str, bool)>| {
+            let faults = [(fault.to_owned(), format!("no {fault}"))].into();
+            let seen = UpgradeObservation {
+                view: UpgradeView::default(),
+                faults,
+                is_cut_off,
+                is_settled: true,
+            };
+            regression(
+                &trial,
+                &seen,
+                tasks.map(|(id, is_ready)| [(id.to_owned(), is_ready)].into()),
+            )
+        };
+        assert_eq!(blame("names", false, Some(("web", true))), None);
+        assert_eq!(blame("names", false, Some(("other", false))), None);
+        assert_eq!(blame("names", true, Some(("web", false))), None);
+        assert_eq!(blame("interface", true, Some(("web", true))).unwrap(), "no interface");
+        assert!(blame("names", false, Some(("web", false))).unwrap().contains("web is not ready"));
+        assert!(blame("names", false, None).is_some());
+    }
+}

@@ -1,0 +1,73 @@
+//! `agent/upgrade.json`: how far this member is with an upgrade. The old and the new program both use it.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use raptor_api::error::chain;
+use raptor_machines::config::Home;
+use raptor_planner::upgrade::{UpgradePhase, UpgradeProgress};
+use raptor_sys::files::{read_bounded, write_atomic};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+const SIZE_MAX: u64 = 1 << 20;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct UpgradeState {
+    pub(super) progress: UpgradeProgress,
+    pub(super) trial: Option<Trial>,
+}
+
+/// A run of the new program as the child of the old one.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Trial {
+    /// Its name in the library.
+    pub(super) release: String,
+    pub(super) sha256: String,
+    pub(super) timeout_ms: u64,
+    /// How often it has begun.
+    pub(super) starts: u32,
+    /// The tasks that were ready before, and the faults that the old agent had too.
+    pub(super) ready_tasks: BTreeSet<String>,
+    pub(super) known_faults: BTreeSet<String>,
+    /// Why the new agent does not find itself healthy yet.
+    pub(super) fault: Option<String>,
+    /// Fields of the other version.
+    #[serde(flatten)]
+    pub(super) rest: Map<String, Value>,
+}
+
+impl UpgradeState {
+    /// Without a readable file the member keeps the current program, and follows the document anew.
+    pub(super) fn load(home: &Home) -> Self {
+        let path = file_of(home);
+        if !path.exists() {
+            return Self::default();
+        }
+        let text = read_bounded(&path, SIZE_MAX).map_err(|error| chain(&error));
+        let state =
+            text.and_then(|text| serde_json::from_slice(&text).map_err(|it| it.to_string()));
+        state.unwrap_or_else(|error| {
+            tracing::warn!(path = %path.display(), error, "file ignored, because it is not valid");
+            Self::default()
+        })
+    }
+
+    pub(super) fn save(&self, home: &Home) -> Result<(), String> {
+        let text = serde_json::to_vec_pretty(self).map_err(|error| error.to_string())?;
+        write_atomic(&file_of(home), &text).map_err(|error| chain(&error))
+    }
+
+    /// The state after the upgrade has ended here, with `failure` if it has one.
+    pub(super) fn ended(upgrade: &str, failure: Option<String>) -> Self {
+        let phase = if failure.is_some() { UpgradePhase::Failed } else { UpgradePhase::Done };
+        let (upgrade, reason) = (upgrade.to_owned(), failure.unwrap_or_default());
+        Self { progress: UpgradeProgress { upgrade, phase, reason }, trial: None }
+    }
+}
+
+fn file_of(home: &Home) -> PathBuf {
+    home.agent_folder().join("upgrade.json")
+}

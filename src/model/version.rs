@@ -1,0 +1,83 @@
+//! Which version this program is, and which others it works with (`docs/compatibility.md`).
+
+use crate::field_path::FieldChange;
+
+/// The release, as a semantic version.
+pub const BUILD: &str = env!("CARGO_PKG_VERSION");
+
+/// Grows with each release that can write something which the one before cannot read.
+pub const PROTOCOL: u32 = 1;
+
+/// The oldest protocol that this program still speaks.
+pub const PROTOCOL_MIN: u32 = 1;
+
+/// A key or a word in the document that older programs cannot read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Addition {
+    /// The first protocol that has it.
+    pub protocol: u32,
+    /// The top-level key of the document below which it appears.
+    pub section: &'static str,
+    pub word: &'static str,
+}
+
+/// All since [`PROTOCOL_MIN`]. No agent writes one of them before every member has its protocol.
+pub const ADDITIONS: &[Addition] = &[];
+
+impl Addition {
+    /// It also looks into revisions, which are JSON in a string. A text of the user that equals the word
+    /// counts too, which only delays that change until the upgrade is over.
+    pub fn is_in(&self, change: &FieldChange) -> bool {
+        let FieldChange::Set { path, value } = change else { return false };
+        if path.keys().first().is_some_and(|section| section != self.section) {
+            return false;
+        }
+        let quoted = format!("\"{}\"", self.word);
+        path.keys().iter().any(|key| key == self.word)
+            || value.to_string().replace("\\\"", "\"").contains(&quoted)
+    }
+}
+
+/// Compares semantic versions. A text that is none is neither newer nor older than another.
+pub fn is_newer(version: &str, other: &str) -> bool {
+    match (semver::Version::parse(version), semver::Version::parse(other)) {
+        (Ok(version), Ok(other)) => version.cmp_precedence(&other).is_gt(),
+        _ => false,
+    }
+}
+
+pub fn is_version(text: &str) -> bool {
+    semver::Version::parse(text).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn versions_are_compared_by_number_and_a_candidate_comes_before_its_release() {
+        for (newer, older) in
+            [("0.10.0", "0.9.9"), ("1.0.0", "1.0.0-rc.2"), ("1.0.0-rc.10", "1.0.0-rc.2")]
+        {
+            assert!(is_newer(newer, older) && !is_newer(older, newer), "{newer}");
+        }
+        for other in ["0.1.0", "0.1.0+mine", "-", ""] {
+            assert!(!is_newer("0.1.0", other) && !is_newer(other, "0.1.0"), "{other}");
+        }
+    }
+
+    #[test]
+    fn addition_is_found_in_paths_values_and_revisions_of_its_section() {
+        let addition = Addition { protocol: 2, section: "apps", word: "standby" };
+        let is_in = |path: &str, value: Value| {
+            addition.is_in(&FieldChange::Set { path: path.parse().unwrap(), value })
+        };
+        assert!(is_in("apps.shop.standby", json!(1)) && is_in("apps.shop", json!({"standby": 1})));
+        assert!(is_in("apps.shop.revisions.a", json!(json!({"kind": "standby"}).to_string())));
+        assert!(
+            !is_in("apps.shop.note", json!("no standby")) && !is_in("config.standby", json!(1))
+        );
+    }
+}

@@ -1,0 +1,85 @@
+//! `raptor upgrade` of installed members: one under systemd, and a worker under raptor's own supervisor.
+
+use crate::e2e::hosts::{CONVERGENCE_LIMIT, Site, WORK_LIMIT, wait_for_agreement};
+use crate::support::container::Container;
+use crate::support::programs::NextProgram;
+use crate::support::wait::wait_until;
+
+const APP: &str = "services:
+  echo:
+    provider: {type: process, options: {command: 'perl echo.pl $$PORT', files: [echo.pl]}}
+    ports: ['8080:8000']
+    x-machines: [far]
+";
+
+const ECHO: &str = "use IO::Socket::INET; $SIG{CHLD} = 'IGNORE';
+$server = IO::Socket::INET->new(Listen => 64, LocalPort => shift, ReuseAddr => 1);
+while (1) { $client = $server->accept or next; fork or do { print $client $_ while <$client>; exit } }
+";
+
+/// Until `/stop` exists, it uses one connection that stays open and a new one each time.
+const CLIENT: &str = r#"use IO::Socket::INET; $| = 1; $SIG{PIPE} = 'IGNORE';
+sub open_one { IO::Socket::INET->new('127.0.0.1:8080') }
+$kept = open_one;
+until (-e '/stop') {
+    for $socket ($kept, open_one) {
+        print $socket "hello\n" if $socket;
+        print $socket && <$socket> eq "hello\n" ? "answered\n" : "lost\n";
+    }
+    select undef, undef, undef, 0.05;
+}
+print "ended\n";
+"#;
+
+/// The SHA-256 of the command, and of the processes of the agent.
+fn programs(host: &Container) -> String {
+    host.sh(
+        "for pid in $(pgrep -f 'agent (ru[n]|supervis[e])'); do set -- \"$@\" /proc/$pid/exe; done
+        sha256sum /usr/local/bin/raptor \"$@\" | cut -d' ' -f1 | sort -u",
+    )
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn installed_members_are_upgraded_without_losing_a_connection_between_them() {
+    let site = Site::new();
+    let rights = ["--device", "/dev/net/tun", "--cap-add", "NET_ADMIN"];
+    let near = Container::start_systemd_with("near", &site.network, &site.key, &rights[..2]);
+    let far = Container::start_with("far", &site.network, &site.key, &rights);
+    site.slave(&[&site.destination(&near)]).success();
+    site.slave(&["--role", "worker", &site.destination(&far)]).success();
+    wait_for_agreement(&[&near, &far], 2);
+    for (name, text) in [("compose.yaml", APP), ("echo.pl", ECHO), ("client.pl", CLIENT)] {
+        near.input(&["sh", "-c", &format!("mkdir -p /app && cat >/app/{name}")], text.as_bytes());
+    }
+    near.sh("raptor deploy --yes /app/compose.yaml");
+    let task = || far.sh("pgrep -o -f 'perl ech[o]'");
+    let (before, old) = (task(), programs(&near));
+    near.sh("systemd-run --quiet --property=StandardOutput=file:/client.log perl /app/client.pl");
+    let upgrade = |program: &NextProgram| {
+        site.sandbox.raptor(["upgrade", "--yes", "--to"]).arg(&program.path).limit(WORK_LIMIT).run()
+    };
+
+    // systemd would not restart an agent after this status.
+    let broken = NextProgram::broken(site.sandbox.path(), "return 78;");
+    upgrade(&broken).status(1).stderr_contains("has stopped at near: it went back");
+    assert_eq!(programs(&near), old);
+
+    wait_for_agreement(&[&near, &far], 2);
+    let next = NextProgram::healthy(site.sandbox.path());
+    upgrade(&next).success();
+    for host in [&near, &far] {
+        assert_eq!(programs(host).trim(), next.sha256, "on {}", host.name);
+        assert_eq!(host.sh("ls /usr/local/lib/raptor/releases | wc -l").trim(), "2");
+        host.sh("setpriv --reuid 77 --regid 77 --clear-groups raptor version");
+    }
+    near.sh("touch /stop");
+    let seen = wait_until(CONVERGENCE_LIMIT, "the end of the client", || {
+        let seen = near.sh("sort -u /client.log");
+        if seen.contains("ended") { Ok(seen) } else { Err(seen) }
+    });
+    assert_eq!((seen.as_str(), task()), ("answered\nended\n", before));
+    assert_eq!(near.sh("systemctl show --property=NRestarts --value raptor.service").trim(), "0");
+    let status = site.sandbox.raptor(["status"]).run().stdout;
+    assert!(!status.contains("upgrade"), "{status}");
+}

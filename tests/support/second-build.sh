@@ -1,0 +1,30 @@
+#!/usr/bin/env bash
+# Builds the next release as it could be, and prints the path of its program: another version, another
+# protocol, and additions to the facts, the API, the gateway's table, a file and the document.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+folder=${CARGO_TARGET_DIR:-$PWD/target}/second-build
+mkdir -p "$folder"
+git ls-files -z --cached --others --exclude-standard | tar --null -T - -c | tar -x -C "$folder"
+cd "$folder"
+
+# change FILE SED_SCRIPT: fails if the source has moved on and nothing matches.
+change() {
+    cp "$1" before
+    sed -i -e "$2" "$1"
+    ! cmp -s "$1" before || { echo "second-build.sh: nothing matches in $1: $2" >&2; exit 1; }
+}
+change Cargo.toml '0,/^version = ".*"/s//version = "90.0.0"/'
+change src/model/version.rs 's/^\(pub const PROTOCOL: u32 = \)\([0-9]*\)/\1\2 + 1/'
+change src/model/version.rs \
+    's/ADDITIONS: .* = &\[/&Addition { protocol: PROTOCOL, section: "config", word: "flux" },/'
+change src/machines/program.rs 's/\(<raptor-protocols>[0-9]*-\)[0-9]*/\199/'
+change src/agent/core/fleet.rs 's/\.chain(restarts)/&.chain([("flux".to_owned(), json!([1]))])/'
+for type in MemberReport:apps AppReport:apps AgentStatus:types; do
+    # serde writes the tag as one more key, and ignores it when it reads.
+    change "src/api/${type#*:}.rs" "s/^pub struct ${type%:*} {/#[serde(tag = \"flux\")]\n&/"
+done
+change src/model/gateway.rs 's/^pub struct GatewayPart {/#[serde(tag = "flux")]\n&/'
+change src/agent/upgrade/state.rs 's/^pub(super) struct UpgradeState {/#[serde(tag = "flux")]\n&/'
+CARGO_TARGET_DIR=$folder/target cargo build --quiet >&2
+echo "$folder"/target/*/debug/raptor
