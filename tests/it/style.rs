@@ -200,7 +200,10 @@ fn rust_files_follow_the_rules_for_lines_comments_and_imports() {
 #[test]
 fn text_files_have_no_tabs_or_trailing_blanks() {
     let mut found = Vec::new();
-    for (path, text) in text_files() {
+    // The samples are as raptor wrote them.
+    let is_sample =
+        |path: &Path| path.starts_with("tests/samples") && path.components().count() > 3;
+    for (path, text) in text_files().into_iter().filter(|(path, _)| !is_sample(path)) {
         found.extend(placed(&path, text_faults(&text)));
     }
     assert_none(&found);

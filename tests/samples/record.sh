@@ -35,7 +35,7 @@ for path in status members tickets plan events document/log mesh bans apps apps/
     curl -fsS --unix-socket "$home/agent/agent.sock" "http://agent/v1/$path" | jq . >"$out/api/${name//\//-}.json"
 done
 jq '.parts[]' /mnt/home/gateway/table.json >"$out/gateway-part.json"
-jq . "$home"/services/tasks/*/spec.json >"$out/task.json"
+jq . "$home"/services/tasks/*/task.json >"$out/task.json"
 cp /mnt/home/recovery/*.key "$out/recovery.key"
 /mnt/raptor --home "$home" agent stop
 tar -C "$home" --exclude='*.log' --exclude='*.lock' --exclude=supervisor.json --exclude=mutable_config.json -c agent |

@@ -35,8 +35,7 @@ impl Core {
 
     pub(super) fn set_upgrade_progress(&mut self, progress: UpgradeProgress) {
         if self.upgrade_progress != progress {
-            self.upgrade_progress =
-                UpgradeProgress { reason: shown(&progress.reason), ..progress };
+            self.upgrade_progress = UpgradeProgress { reason: shown(&progress.reason), ..progress };
             self.refresh_soon();
         }
     }

@@ -99,8 +99,8 @@ pub(super) fn may_have_image(agent: &AgentContext, image: &str) -> bool {
     agent.apps().grants.borrow().get(&node).is_some_and(|grant| grant.images.contains(image))
 }
 
-/// Whether a file belongs to an upgrade, a project folder or an image that `worker` needs. Its SHA-256 is no proof:
-/// the document names many.
+/// Whether a file belongs to an upgrade, a project folder or an image that `worker` needs. Its SHA-256 is no
+/// proof: the document names many.
 pub(crate) async fn may_download(agent: &AgentContext, worker: NodeId, sha256: &str) -> bool {
     let Some(grant) = agent.apps().grants.borrow().get(&worker).cloned() else { return false };
     let upgrade = agent.controller().upgrade.borrow().clone();

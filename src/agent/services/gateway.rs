@@ -10,8 +10,8 @@ use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Stdio;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -24,6 +24,7 @@ use raptor_model::gateway::{
 };
 use raptor_model::version::is_newer;
 use raptor_model::{BUILD, ClusterId, NodeId, TaskId};
+use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{OWN_PROGRAM, build_id, create_folder, installed_program, outermost_home};
 use raptor_sys::systemd::SystemdRun;
 use tokio::process::Command;
@@ -335,8 +336,11 @@ pub(crate) fn is_outdated(home: &Home, gateway: &GatewayStatus) -> bool {
 /// Starts a gateway. Unless it shall `replace` a running one, it takes over only from an older version.
 pub(crate) fn start_gateway(home: &Home, replace: bool) -> io::Result<()> {
     let mut command = if is_systemd_unit() {
-        // A gateway that takes over runs beside its predecessor for a while.
-        let unit = SystemdRun::new(&format!("{UNIT}-{}", std::process::id()));
+        // A gateway that takes over runs beside its predecessor for a while. An upgraded agent keeps its
+        // process id, so the time tells the agents apart.
+        static NAME: LazyLock<String> =
+            LazyLock::new(|| format!("{UNIT}-{}", wall_clock().as_millis()));
+        let unit = SystemdRun::new(&NAME);
         let mut command = unit.property("User=root").property("LimitNOFILE=1048576").command();
         command.arg(installed_program(Path::new(OWN_PROGRAM))?);
         command

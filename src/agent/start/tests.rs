@@ -75,7 +75,8 @@ impl Machine {
     async fn start_with(&mut self, settings: AgentSettings) {
         let started = start(self.home(), settings).await.unwrap();
         self.context = Some(started.context.clone());
-        self.task = Some(tokio::spawn(async move { Box::pin(started.run(false)).await.1.map(drop) }));
+        self.task =
+            Some(tokio::spawn(async move { Box::pin(started.run(false)).await.1.map(drop) }));
     }
 
     fn serve(&self) -> ApiClient {

@@ -54,7 +54,7 @@ pub fn use_upgraded_program(home: &Home) {
     let current = library.current().filter(|current| *current != own_program());
     if let Some(program) = current.filter(|_| !library.is_installed && !is_trial()) {
         let error = execute(&program);
-        tracing::warn!(%error, program = %program.display(), "the program of the last upgrade does not start");
+        tracing::warn!(%error, program = %program.display(), "the upgraded program does not start");
     }
 }
 

@@ -29,11 +29,14 @@ use tokio::time::{Instant, sleep};
 use crate::AgentContext;
 use crate::handle::Command;
 use crate::services::file_work::FileWork;
-use crate::services::gateway::is_outdated;
+use crate::services::gateway::{is_outdated, start_gateway};
 use crate::upgrade::library::Library;
 use crate::upgrade::state::{Trial, UpgradeState};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A new agent replaces the gateway at its start. After this time that is tried once more.
+const GATEWAY_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// How long a new agent must be healthy without a break.
 pub const MIN_HEALTHY_TIME: Duration = Duration::from_secs(5);
@@ -74,7 +77,11 @@ impl Upgrader {
                 self.wait_until_healthy(trial).await?;
                 return self.restart().await;
             }
-            let failure = self.finish(&trial).await.err();
+            let failure = if self.own_sha256().await == trial.sha256 {
+                self.replace_gateway(trial.timeout_ms).await.err()
+            } else {
+                Some("it runs its old program; its log says why".to_owned())
+            };
             self.end(failure).await?;
         }
         let mut upgrades = self.agent.controller().upgrade.subscribe();
@@ -114,7 +121,8 @@ impl Upgrader {
             }
         };
         if program.sha256 == self.own_sha256().await {
-            return self.end(None).await.map(|()| false);
+            let failure = self.replace_gateway(upgrade.timeout_ms).await.err();
+            return self.end(failure).await.map(|()| true);
         }
         if failure.is_some() {
             return self.report(UpgradePhase::Idle, "").await.map(|()| false);
@@ -207,21 +215,22 @@ impl Upgrader {
         Ok(())
     }
 
-    /// Waits until the gateway runs the new program, too.
-    async fn finish(&self, trial: &Trial) -> Result<(), String> {
-        if self.own_sha256().await != trial.sha256 {
-            return Err("it runs its old program; its log says why".to_owned());
-        }
-        let gateway = GatewayClient::new(&self.home.gateway_folder());
-        let deadline = Instant::now() + Duration::from_millis(trial.timeout_ms);
-        // Without apps nothing replaces a gateway, and it ends by itself.
+    /// Waits until the gateway runs this program, too.
+    async fn replace_gateway(&self, timeout_ms: u64) -> Result<(), String> {
+        let (gateway, began) = (GatewayClient::new(&self.home.gateway_folder()), Instant::now());
+        let mut is_retried = false;
+        // Without apps a gateway ends by itself.
         while !self.agent.handle().ask(Command::Apps).await.unwrap_or_default().is_empty()
             && gateway.status().await.is_ok_and(|status| is_outdated(&self.home, &status))
         {
-            if Instant::now() > deadline {
+            if began.elapsed() > Duration::from_millis(timeout_ms) {
                 return Err(
                     "its agent is upgraded, but the new gateway does not take over".to_owned()
                 );
+            }
+            if began.elapsed() > GATEWAY_RETRY_DELAY && !std::mem::replace(&mut is_retried, true) {
+                start_gateway(&self.home, true)
+                    .map_err(|error| format!("the new gateway does not start: {error}"))?;
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -18,6 +18,7 @@ use raptor_planner::upgrade::{
 };
 use raptor_store::document::UPGRADES;
 use raptor_sys::clock::{self, wall_clock};
+use raptor_sys::wait::announced;
 use serde::Serialize;
 use serde_json::json;
 
@@ -35,7 +36,7 @@ use crate::cli::{configuration, trust};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long the command waits for news while a member downloads, and otherwise beyond the members' time limit.
+/// How long the command waits for news while a member downloads, and else beyond the members' time limit.
 const DOWNLOAD_PATIENCE: Duration = Duration::from_secs(30 * 60);
 const PATIENCE: Duration = Duration::from_secs(45);
 
@@ -195,7 +196,7 @@ impl Report for UpgradeResult {
 
     fn remarks(&self, text: &mut Text) {
         if let Some(error) = &self.error {
-            let hint = "`raptor agent logs NODE` says more; `raptor upgrade` tries again, and `--cancel` gives it up";
+            let hint = "`raptor agent logs NODE` says more; the same command tries again, and `raptor upgrade --cancel` gives it up";
             return text.fail(
                 CliError::remote(format!("the upgrade has stopped at {error}")).with_hint(hint),
             );
@@ -265,7 +266,7 @@ pub async fn run(
             trust::remember(globals, &programs);
         }
         tokio::select! {
-            uploaded = upload(&connection.client, target, &upgrade) => uploaded?,
+            uploaded = upload(&connection.client, target) => uploaded?,
             () = interrupt.raised() => return Err(CliError::interrupted()),
         }
         let event = AuditEvent::new(
@@ -346,10 +347,13 @@ fn new_upgrade(
     Ok(Upgrade {
         id: HEXLOWER.encode(&id),
         version: target.version.clone(),
-        programs: target.files(),
+        programs: target.programs.clone(),
         batches,
         later,
-        is_downgrade: view.members.iter().any(|it| is_newer(&it.build, &target.version)),
+        is_downgrade: view
+            .members
+            .iter()
+            .any(|it| it.obstacle().is_none() && is_newer(&it.build, &target.version)),
         timeout_ms: u64::try_from(arguments.timeout.as_millis()).unwrap_or(u64::MAX),
         by: operator(),
         at: wall_clock(),
@@ -387,12 +391,11 @@ async fn ask(
     }
 }
 
-async fn upload(client: &ApiClient, target: Target, upgrade: &Upgrade) -> Result<(), CliError> {
-    for (program, file) in target.programs.into_values().zip(upgrade.programs.values()) {
-        let request = PutArtefact { digest: file.sha256.clone() };
-        raptor_sys::wait::announced(
+async fn upload(client: &ApiClient, target: Target) -> Result<(), CliError> {
+    for (digest, program) in target.uploads {
+        announced(
             "the upload of the program",
-            client.upload(&request, program.bytes),
+            client.upload(&PutArtefact { digest }, program.bytes),
         )
         .await?;
     }

@@ -67,10 +67,14 @@ impl Source {
     }
 }
 
-/// Programs of one version, by architecture.
+/// Programs of one version.
+#[derive(Default)]
 pub struct Target {
     pub version: String,
-    pub programs: BTreeMap<String, Program>,
+    /// By architecture.
+    pub programs: BTreeMap<String, ProgramFile>,
+    /// Those that the members do not have yet, by SHA-256.
+    pub uploads: BTreeMap<String, Program>,
 }
 
 pub struct Search<'a> {
@@ -83,18 +87,16 @@ pub struct Search<'a> {
 impl Search<'_> {
     /// Fails unless there is a program for every member that will follow, also for those that are away.
     pub async fn find(&self, source: &Source) -> Result<Target, CliError> {
-        let empty =
-            |version: &str| Target { version: version.to_owned(), programs: BTreeMap::new() };
-        let mut target = match source {
-            Source::ThisProgram if own_architecture().is_some() => {
-                read_files(&[OWN_PROGRAM.into()])?
+        let mut target = match (source, &self.view.upgrade) {
+            (Source::Files(files), _) => read_files(files)?,
+            (Source::Release(version), _) => {
+                Target { version: version.clone(), ..Target::default() }
             }
-            Source::ThisProgram => empty(BUILD),
-            Source::Release(version) => empty(version),
-            Source::Files(files) => read_files(files)?,
-            Source::LastUpgrade => {
-                empty(self.view.upgrade.as_ref().map_or(BUILD, |last| &last.version))
+            (Source::LastUpgrade, Some(Upgrade { version, programs, .. })) => {
+                Target { version: version.clone(), programs: programs.clone(), ..Target::default() }
             }
+            _ if own_architecture().is_some() => read_files(&[OWN_PROGRAM.into()])?,
+            _ => Target { version: BUILD.to_owned(), ..Target::default() },
         };
         let mut needed = BTreeMap::<&str, Vec<&UpgradeMember>>::new();
         for member in
@@ -102,20 +104,15 @@ impl Search<'_> {
         {
             needed.entry(&member.architecture).or_default().push(member);
         }
-        if let (Source::LastUpgrade, Some(last)) = (source, &self.view.upgrade) {
-            for architecture in last.programs.keys() {
-                needed.entry(architecture).or_default();
-            }
-        }
         for (architecture, members) in needed {
             if !target.programs.contains_key(architecture) {
                 let found = self.find_one(source, &target.version, architecture).await;
                 let program =
                     found.map_err(|why| missing(&target.version, architecture, &members, &why))?;
-                target.programs.insert(architecture.to_owned(), program);
+                target.add(program);
             }
         }
-        for program in target.programs.values() {
+        for program in target.uploads.values() {
             check_protocols(program, self.view)?;
         }
         Ok(target)
@@ -127,16 +124,13 @@ impl Search<'_> {
         version: &str,
         architecture: &str,
     ) -> Result<Program, String> {
-        let last =
-            self.view.upgrade.as_ref().and_then(|last: &Upgrade| last.programs.get(architecture));
         let mut artefacts = self.config.artefacts.values();
         let artefact = artefacts.find(|it| {
             it.target.as_deref() == Some(architecture) && it.version.as_deref() == Some(version)
         });
         let stored = match source {
-            Source::LastUpgrade => last.map(|program| &program.sha256),
             Source::ThisProgram => artefact.map(|artefact| &artefact.sha256),
-            Source::Release(_) => None,
+            Source::Release(_) | Source::LastUpgrade => None,
             Source::Files(_) => return Err("no file is for it".to_owned()),
         };
         if let Some(sha256) = stored {
@@ -159,26 +153,22 @@ impl Search<'_> {
 }
 
 impl Target {
-    pub fn files(&self) -> BTreeMap<String, ProgramFile> {
-        let file = |it: &Program| ProgramFile {
-            sha256: digest_of(&it.bytes),
-            bytes: it.bytes.len() as u64,
-        };
+    fn add(&mut self, program: Program) {
+        let (sha256, bytes) = (digest_of(&program.bytes), program.bytes.len() as u64);
         self.programs
-            .iter()
-            .map(|(architecture, program)| (architecture.clone(), file(program)))
-            .collect()
+            .insert(program.architecture.to_owned(), ProgramFile { sha256: sha256.clone(), bytes });
+        self.uploads.insert(sha256, program);
     }
 }
 
 fn missing(version: &str, architecture: &str, members: &[&UpgradeMember], why: &str) -> CliError {
-    let of = if members.is_empty() { String::new() } else { format!(" ({})", names(members)) };
-    CliError::user(format!("raptor {version} for {architecture}{of} is missing, so nothing was changed: {why}"))
+    let of = names(members);
+    CliError::user(format!("raptor {version} for {architecture} ({of}) is missing, so nothing was changed: {why}"))
         .with_hint("`raptor upgrade --to FILE --to FILE` takes a program or a release's archive for each architecture")
 }
 
 fn read_files(files: &[PathBuf]) -> Result<Target, CliError> {
-    let mut target = Target { version: String::new(), programs: BTreeMap::new() };
+    let mut target = Target::default();
     for file in files {
         let bytes = read_bounded(InputFile::open(file)?.path(), ARTEFACT_BYTES_MAX)
             .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
@@ -192,9 +182,10 @@ fn read_files(files: &[PathBuf]) -> Result<Target, CliError> {
             )));
         }
         target.version.clone_from(&program.version);
-        if let Some(other) = target.programs.insert(program.architecture.to_owned(), program) {
-            return Err(refused(format!("another file is for {} too", other.architecture)));
+        if target.programs.contains_key(program.architecture) {
+            return Err(refused(format!("another file is for {} too", program.architecture)));
         }
+        target.add(program);
     }
     Ok(target)
 }

@@ -12,8 +12,8 @@ pub struct NextProgram {
 }
 
 impl NextProgram {
-    /// The program that `RAPTOR_TEST_NEXT` names: `just two-builds` sets it. Otherwise this build with another
-    /// byte in the padding of its header, which changes its SHA-256 and its build id.
+    /// The program that `RAPTOR_TEST_NEXT` names: `just two-builds` sets it. Otherwise this build with
+    /// another byte in the padding of its header, which changes its SHA-256 and its build id.
     pub fn healthy(folder: &Path) -> Self {
         let other = std::env::var_os("RAPTOR_TEST_NEXT");
         let mut bytes =
