@@ -147,7 +147,7 @@ impl UpgradeMember {
         self.progress.as_ref().map_or("", |progress| &progress.reason)
     }
 
-    /// The new program may be the cause, so this stops the others. It is no failure: a cable may be the cause.
+    /// The new program may be the cause, so the others wait. It is no failure: so may a cable.
     pub fn is_lost_in_switch(&self) -> bool {
         !self.answers() && self.progress.as_ref().is_some_and(|it| it.phase.is_switching())
     }
@@ -260,7 +260,7 @@ impl UpgradeView {
             let behind = Some(names(lagging)).filter(|names| !names.is_empty());
             let behind =
                 behind.map(|names| format!(" (not upgraded: {names})")).unwrap_or_default();
-            let remedy = "`raptor upgrade` tries again, `raptor upgrade --cancel` gives it up";
+            let remedy = "run `raptor upgrade` again, or give it up with `raptor upgrade --cancel`";
             return vec![warning(format!("{subject} has stopped at {failure}{behind}"), remedy)];
         }
         let mut groups = BTreeMap::<(String, &str), Vec<&UpgradeMember>>::new();

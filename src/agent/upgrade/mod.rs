@@ -176,7 +176,8 @@ impl Upgrader {
             .run::<()>()
             .await?;
         let tasks = self.agent.apps().task_readiness().unwrap_or_default();
-        self.state.progress.phase = UpgradePhase::Restarting;
+        (self.state.progress.phase, self.state.progress.reason) =
+            (UpgradePhase::Restarting, String::new());
         self.state.trial = Some(Trial {
             release,
             sha256,

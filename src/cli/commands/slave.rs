@@ -63,7 +63,7 @@ pub struct SlaveArguments {
     #[command(flatten)]
     pub options: MachineOptions,
 
-    /// Also add machines that belong to another cluster
+    /// Also add machines that belong to another cluster, or have a newer raptor
     #[arg(long)]
     pub force: bool,
 }

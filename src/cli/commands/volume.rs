@@ -24,6 +24,7 @@ use crate::cli::commands::backup;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::apps::check_readable;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::volumes::{
     VolumeMember, describe, forget_path, leave, remove_volume, uses,
@@ -372,6 +373,7 @@ async fn restore(
     let failed = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
     let client = &connection.client;
     let document = client.document().await?;
+    check_readable(&document, |_| true)?;
     let uses = uses(&records(&document), &arguments.name);
     let volumes = client.call(&ListVolumes).await?;
     let target = open_target(globals, &connection, &document, &arguments).await?;
@@ -454,7 +456,9 @@ async fn create(
     arguments: CreateArguments,
 ) -> CommandResult<'_> {
     let CreateArguments { name, driver, node } = arguments;
-    let mut uses = uses(&records(&connection.client.document().await?), &name);
+    let document = connection.client.document().await?;
+    check_readable(&document, |_| true)?;
+    let mut uses = uses(&records(&document), &name);
     let driver = match driver {
         Some(DriverArgument::Docker) => VolumeDriver::Docker,
         Some(DriverArgument::Folder) => VolumeDriver::Folder,

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use raptor_model::{ClusterId, Genesis, Timestamp};
+use raptor_model::version::is_newer;
+use raptor_model::{BUILD, ClusterId, Genesis, Timestamp};
 use serde_json::Value;
 
 use crate::program;
@@ -207,7 +208,7 @@ pub struct Requirements {
     /// The cluster to join; `None` if the machine bootstraps one.
     pub cluster: Option<ClusterId>,
     pub has_sudo_password: bool,
-    /// True to take the machine from another cluster.
+    /// True to take the machine from another cluster, or to replace a newer raptor.
     pub force: bool,
 }
 
@@ -247,6 +248,10 @@ pub enum HostProblem {
     OtherCluster {
         cluster: String,
     },
+    /// This program may not read what that one has written.
+    NewerRaptor {
+        version: String,
+    },
 }
 
 impl HostProblem {
@@ -272,6 +277,9 @@ impl HostProblem {
             }
             Self::OtherCluster { .. } => {
                 "pass --force to move it to this cluster, or run `raptor clean` on it"
+            }
+            Self::NewerRaptor { .. } => {
+                "install that version on this computer, or pass --force to go back"
             }
         }
     }
@@ -309,6 +317,9 @@ impl fmt::Display for HostProblem {
             Self::ClockSkew { skew_s, .. } => write!(formatter, "the clock is {skew_s} s off"),
             Self::OtherCluster { cluster } => {
                 write!(formatter, "it is a member of another cluster ({cluster})")
+            }
+            Self::NewerRaptor { version } => {
+                write!(formatter, "it has raptor {version}, which is newer than {BUILD}")
             }
         }
     }
@@ -353,6 +364,13 @@ pub fn check(
         if !same && !needed.force {
             problems.push(HostProblem::OtherCluster { cluster: cluster.to_owned() });
         }
+    }
+    let installed = probe.release.as_deref().and_then(|release| release.rsplit_once('-'));
+    if let Some((version, _)) = installed.filter(|(version, _)| is_newer(version, BUILD))
+        && needed.architecture.is_some()
+        && !needed.force
+    {
+        problems.push(HostProblem::NewerRaptor { version: version.to_owned() });
     }
     // Another program cures this, and none should be fetched for a machine that is refused anyway.
     if let Some(own) = &needed.architecture

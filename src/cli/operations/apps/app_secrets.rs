@@ -23,6 +23,7 @@ use zeroize::Zeroizing;
 use crate::cli::connect::Connection;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::apps::check_readable;
 use crate::cli::operations::secrets;
 
 /// Most names of one secret. An app keeps five revisions, and those that failed since the last good one.
@@ -60,6 +61,7 @@ impl AppSecrets {
             ));
             return Err(error.with_hint("run this where a full member answers"));
         }
+        check_readable(document, |name| name == app)?;
         let answer = connection.client.call(&GetAppSecrets { app: app.to_owned() }).await?;
         let key =
             AppKey::from_text(&answer.key).ok_or_else(|| CliError::bug("the app has no key"))?;

@@ -20,12 +20,30 @@ mod survey;
 use std::str::FromStr;
 
 use raptor_api::{AppStatus, ServiceReport};
+use raptor_model::BUILD;
+use serde_json::Value;
 
 use crate::cli::connect::Connection;
 use crate::cli::error::CliError;
 
 pub use deploy::{CHANGE_TIMEOUT, Project, Waited, follow, wait_until};
 pub use images::{LocalImage, build_images, drop_needless_builds, pin_images, push_image};
+
+/// Refuses to go on if a newer version has written an app that `is_meant`: this one would take the secrets
+/// and volumes of revisions that it cannot read for unused.
+pub fn check_readable(document: &Value, is_meant: impl Fn(&str) -> bool) -> Result<(), CliError> {
+    let mut apps =
+        raptor_api::deploy::records(document).into_iter().filter(|(name, _)| is_meant(name));
+    match apps
+        .find(|(_, app)| app.unreadable.is_some() || app.all_specs().count() < app.revisions.len())
+    {
+        Some((name, _)) => Err(CliError::user(format!(
+            "raptor {BUILD} cannot read all of the app {name}, so nothing was changed"
+        ))
+        .with_hint("a newer version has deployed it: install the one that `raptor members` shows")),
+        None => Ok(()),
+    }
+}
 
 /// All apps with their services and tasks. Published ports have the address at which this computer reaches
 /// them.

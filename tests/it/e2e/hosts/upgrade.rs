@@ -82,4 +82,8 @@ fn installed_members_are_upgraded_without_losing_a_connection_between_them() {
     assert_eq!(near.sh("systemctl show --property=NRestarts --value raptor.service").trim(), "0");
     let status = site.sandbox.raptor(["status"]).run().stdout;
     assert!(!status.contains("upgrade"), "{status}");
+
+    near.sh("cd /usr/local/lib/raptor && ln -s ../$(readlink current) releases/99.0.0-0 && ln -sfn releases/99.0.0-0 current");
+    let older = site.slave(&[&site.destination(&near)]).run().status(1);
+    older.stderr_contains("it has raptor 99.0.0, which is newer");
 }
