@@ -125,6 +125,7 @@ pub enum Command {
 
     Status(commands::status::StatusArguments),
     Plan(commands::status::PlanArguments),
+    Doctor(commands::doctor::DoctorArguments),
     Ui(commands::ui::UiArguments),
     Events(commands::events::EventsArguments),
     Chat(commands::chat::ChatArguments),

@@ -13,7 +13,7 @@ use clap::{Arg, Command};
 const GROUPS: [(&str, &str); 5] = [
     ("Machines", "spawn slave join members ssh exec cp scale drain evict destroy prune clean"),
     ("Apps", "deploy run services logs service volume image"),
-    ("Cluster", "status plan ui events chat config secret backup restore"),
+    ("Cluster", "status plan ui events chat config secret backup restore doctor"),
     ("Network", "net"),
     ("Setup", "rule ticket context module compute artefact agent completion version"),
 ];
@@ -95,14 +95,13 @@ fn entry(command: &Command) -> String {
 }
 
 /// Commands of other programs, and the same command here.
-const SYNONYMS: [(&str, &str); 44] = [
+const SYNONYMS: [(&str, &str); 43] = [
     ("apply", "deploy"),
     ("attach", "ssh"),
     ("connect", "ssh"),
     ("copy", "cp"),
     ("create", "spawn"),
-    ("diagnose", "status"),
-    ("doctor", "status"),
+    ("diagnose", "doctor"),
     ("drivers", "compute"),
     ("health", "status"),
     ("history", "service history"),

@@ -10,7 +10,10 @@ use crate::cli::error::CliError;
 pub fn check(platform: Platform, command: &Command, has_connect: bool) -> Result<(), CliError> {
     let needs_own_agent = match command {
         Command::Agent(
-            AgentCommand::Start(_) | AgentCommand::Metrics | AgentCommand::Expire { .. },
+            AgentCommand::Start(_)
+            | AgentCommand::Logs(_)
+            | AgentCommand::Metrics
+            | AgentCommand::Expire { .. },
         ) => false,
         Command::Agent(AgentCommand::Status | AgentCommand::Stop(_)) => !has_connect,
         // This computer's end of `raptor cp`.

@@ -7,8 +7,10 @@ use std::path::{Path, PathBuf};
 use crate::source;
 
 /// Crates and modules that make decisions and do no I/O.
-const PURE: [&str; 13] = [
+const PURE: [&str; 15] = [
     "src/api/problems",
+    "src/cli/operations/doctor/diagnosis",
+    "src/cli/operations/doctor/firewall",
     "src/cli/ui/board",
     "src/cli/ui/guard",
     "src/cli/ui/login",

@@ -16,6 +16,8 @@ const UNDERSTOOD: &[&str] = &[
     "ticket revoke abc",
     "members --rejoin",
     "status",
+    "doctor --bundle web-1",
+    "agent logs -f --tail 20 web-1",
     "events -f --kind exec --since 10m",
     "events send flush shop",
     "chat",

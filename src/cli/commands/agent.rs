@@ -26,6 +26,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 
+use crate::cli::commands::agent_logs::AgentLogsArguments;
 use crate::cli::commands::ssh::join_stdio;
 use crate::cli::commands::start::StartArguments;
 use crate::cli::commands::status;
@@ -54,6 +55,7 @@ const STOP_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor agent status
+  raptor agent logs web-1
   raptor agent start
   raptor agent supervise
   raptor agent stop --leave")]
@@ -81,6 +83,7 @@ pub enum AgentCommand {
     #[command(after_long_help = "Examples:
   raptor agent metrics")]
     Metrics,
+    Logs(AgentLogsArguments),
     Start(StartArguments),
     /// Stop the agent of this home, or that of --connect
     #[command(after_long_help = "Examples:
@@ -253,7 +256,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         AgentCommand::Expire { file } => {
             Box::pin(expiry::watch(globals, &file)).await.map(|()| Outcome::ENDED)
         }
-        AgentCommand::Start(_) | AgentCommand::Task(_) => {
+        AgentCommand::Logs(_) | AgentCommand::Start(_) | AgentCommand::Task(_) => {
             Err(CliError::bug("this command has its own entry in the table of commands"))
         }
     }
@@ -322,6 +325,7 @@ fn change(command: &AgentCommand) -> Option<&'static str> {
         AgentCommand::Expire { .. } => Some("destroy the expired machines"),
         AgentCommand::Status
         | AgentCommand::Metrics
+        | AgentCommand::Logs(_)
         | AgentCommand::Start(_)
         | AgentCommand::Connect
         | AgentCommand::Task(_) => None,

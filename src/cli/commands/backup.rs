@@ -6,20 +6,24 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use futures_util::StreamExt;
 use raptor_agent::backups;
-use raptor_api::AgentStatus;
 use raptor_api::error::chain;
+use raptor_api::{AgentStatus, ApiClient, DocumentChange, WriteRequest};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, identity_file};
 use raptor_machines::recovery_key;
+use raptor_model::FieldPath;
 use raptor_store::backup::{BackupLocation, Credentials, StoreAccess, catalog, store};
+use raptor_store::document::BACKUPS;
 use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
+use raptor_sys::clock::wall_clock;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::doctor::MANUAL_BACKUP;
 use crate::cli::operations::{secrets, throwaway};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
@@ -103,8 +107,22 @@ pub async fn run(globals: &GlobalOptions, arguments: BackupArguments) -> Command
         }
         let cluster = connection.status.cluster_id;
         throwaway::keep_key(globals, &connection.client, &document, cluster).await?;
-        Ok(write(globals, &connection.status, &document, &secrets, &targets, keep).await?.into())
+        let outcomes =
+            write(globals, &connection.status, &document, &secrets, &targets, keep).await?;
+        if outcomes.iter().any(|outcome| outcome.error.is_none()) {
+            record(globals, &connection.client).await;
+        }
+        Ok(outcomes.into())
     }))
+}
+
+/// For `raptor doctor`. The backup is good without it.
+async fn record(globals: &GlobalOptions, client: &ApiClient) {
+    let path = FieldPath::root().join(BACKUPS).join(MANUAL_BACKUP).to_string();
+    let changes = vec![DocumentChange::Set { path, value: json!({ "at": wall_clock() }) }];
+    if let Err(error) = client.write(&WriteRequest { note: "backup".to_owned(), changes }).await {
+        globals.note(&format!("the cluster could not record the time of this backup: {error}"));
+    }
 }
 
 async fn write(

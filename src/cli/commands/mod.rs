@@ -28,6 +28,7 @@ use crate::cli::{ci_job, clone3_fallback, configuration, platform};
 
 pub mod about;
 pub mod agent;
+pub mod agent_logs;
 pub mod artefact;
 pub mod backup;
 pub mod ban;
@@ -39,6 +40,7 @@ pub mod config;
 pub mod context;
 pub mod cp;
 pub mod deploy;
+pub mod doctor;
 pub mod drain;
 pub mod events;
 pub mod exec;
@@ -93,6 +95,7 @@ fn entry(command: Command) -> Entry {
 
         Command::Status(arguments) => Entry::new(arguments, status::status),
         Command::Plan(arguments) => Entry::new(arguments, status::plan),
+        Command::Doctor(arguments) => Entry::new(arguments, doctor::run).unchecked(),
         Command::Ui(arguments) => Entry::blocking(arguments, ui::run),
         Command::Events(arguments) => Entry::new(arguments, events::run),
         Command::Chat(arguments) => Entry::new(arguments, chat::run),
@@ -150,6 +153,7 @@ fn net_entry(command: NetCommand) -> Entry {
 fn agent_entry(command: AgentCommand) -> Entry {
     match command {
         AgentCommand::Start(it) => Entry::blocking(it, start::run).unchecked(),
+        AgentCommand::Logs(it) => Entry::new(it, agent_logs::run).unchecked(),
         AgentCommand::Task(it) => Entry::stateless(move |_| agent::run_task(&it)),
         command => Entry {
             handles_interrupt: true,

@@ -27,6 +27,7 @@ use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::doctor::RECOVERY_SAVED;
 use crate::cli::operations::journal;
 use crate::cli::operations::secrets::{self, recipients, sealed, users_of};
 use crate::cli::outcome::{CommandResult, Outcome};
@@ -90,11 +91,15 @@ pub enum SecretCommand {
     /// Show where the recovery key is, or replace it with --new
     #[command(after_long_help = "Examples:
   raptor secret recovery
+  raptor secret recovery --saved
   raptor secret recovery --new")]
     Recovery {
         /// Create a new key; the old one cannot open later secrets and backups
         #[arg(long)]
         new: bool,
+        /// Confirm that you keep a copy of the key in a safe place; `raptor doctor` warns until then
+        #[arg(long, conflicts_with = "new")]
+        saved: bool,
     },
 }
 
@@ -179,7 +184,7 @@ impl Report for SecretChanged {
 pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResult<'_> {
     let connection = match agent::open(globals).await {
         // The recovery key is needed most when no member answers.
-        Err(error) if matches!(command, SecretCommand::Recovery { new: false }) => {
+        Err(error) if matches!(command, SecretCommand::Recovery { new: false, saved: false }) => {
             return Ok(kept_recovery_keys(globals, error)?.into());
         }
         opened => opened?,
@@ -222,10 +227,13 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
             }
             Ok(remove(globals, connection, &document, &name))
         }
-        SecretCommand::Recovery { new: true } => {
+        SecretCommand::Recovery { new: true, .. } => {
             replace_recovery_key(globals, connection, document).await
         }
-        SecretCommand::Recovery { new: false } => {
+        SecretCommand::Recovery { saved: true, .. } => {
+            confirm_saved(globals, connection, &document)
+        }
+        SecretCommand::Recovery { .. } => {
             Ok(find_recovery_key(globals, &connection, &document)?.into())
         }
     }
@@ -564,6 +572,24 @@ fn find_recovery_key(
         path: is_here.then_some(path),
         public: known.first().map(ToString::to_string),
     })
+}
+
+fn confirm_saved<'a>(
+    globals: &GlobalOptions,
+    connection: Connection,
+    document: &Value,
+) -> CommandResult<'a> {
+    let public = find_recovery_key(globals, &connection, document)?.public.ok_or_else(|| {
+        CliError::user("the cluster has no recovery key")
+            .with_hint("`raptor secret recovery --new` creates one")
+    })?;
+    let changes =
+        vec![DocumentChange::Set { path: RECOVERY_SAVED.to_owned(), value: public.into() }];
+    let request = WriteRequest { note: "confirm a copy of the recovery key".to_owned(), changes };
+    Ok(Outcome::change(request.clone(), async move {
+        connection.client.write(&request).await?;
+        Ok(SecretChanged { done: request.note, set: None }.into())
+    }))
 }
 
 async fn replace_recovery_key(

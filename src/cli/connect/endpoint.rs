@@ -68,6 +68,16 @@ impl FromStr for Endpoint {
 }
 
 impl Endpoint {
+    /// None for a socket on this computer.
+    pub fn host(&self) -> Option<&str> {
+        match self {
+            Self::Unix(_) => None,
+            Self::Ssh(SshEndpoint { destination, .. }) | Self::Spawned { destination, .. } => {
+                Some(&destination.host)
+            }
+        }
+    }
+
     /// The same endpoint with paths that are valid in every folder, because it may be stored.
     pub fn with_absolute_paths(self) -> io::Result<Self> {
         Ok(match self {
@@ -211,11 +221,39 @@ pub(super) async fn open_spawned(
     destination: &SshDestination,
     members: Option<&Context>,
 ) -> Result<Arc<SshTunnel>, FailureCause> {
-    let mut target = SshTarget::new(destination.clone(), globals.known_hosts());
-    target.host_key_alias = Some(request_id.to_string());
-    target.identity_file = Some(spawned_key_file(&Home::new(&globals.home)));
+    let target = spawned_target(globals, request_id, destination);
     let (host, sudo) = log_in(globals, target, members).await?;
     Ok(SshTunnel::open(host, sudo)?)
+}
+
+fn spawned_target(
+    globals: &GlobalOptions,
+    id: RequestId,
+    destination: &SshDestination,
+) -> SshTarget {
+    let mut target = SshTarget::new(destination.clone(), globals.known_hosts());
+    target.host_key_alias = Some(id.to_string());
+    target.identity_file = Some(spawned_key_file(&Home::new(&globals.home)));
+    target
+}
+
+/// Logs in to this machine and no other member. It must show one of the `recorded` host keys, if any.
+pub async fn open_machine(
+    globals: &GlobalOptions,
+    endpoint: &Endpoint,
+    recorded: Option<(RequestId, &[String])>,
+) -> Result<(Arc<dyn Host>, bool), FailureCause> {
+    let mut target = match endpoint {
+        Endpoint::Unix(_) => return Err(format!("{endpoint} has no login").into()),
+        Endpoint::Ssh(ssh) => target(globals, ssh),
+        Endpoint::Spawned { request_id, destination } => {
+            spawned_target(globals, *request_id, destination)
+        }
+    };
+    if let Some((request_id, keys)) = recorded.filter(|(_, keys)| !keys.is_empty()) {
+        (target.host_key_alias, target.host_keys) = (Some(request_id.to_string()), keys.to_vec());
+    }
+    log_in(globals, target, None).await
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ mod crash;
 pub(crate) mod diagnostics;
 pub(crate) mod disaster_recovery;
 pub(crate) mod dns;
+mod doctor;
 pub(crate) mod error_messages;
 mod failover;
 mod finding;

@@ -5,6 +5,7 @@
 pub mod browser;
 pub mod container;
 pub mod docker;
+pub mod doctor;
 pub mod hypervisors;
 pub mod isolated_network;
 pub mod keys;

@@ -4,6 +4,7 @@ use serde_json::json;
 
 use crate::e2e::hosts::{Site, assert_sound, names, set_on, value_on, wait_for_agreement};
 use crate::support::container::{Container, Sudo};
+use crate::support::doctor::wait_for_finding;
 use crate::support::sandbox::CONVERGENCE_LIMIT;
 use crate::support::wait::wait_until;
 
@@ -17,6 +18,9 @@ fn slave_command_restarts_the_dead_agent_of_the_only_member() {
     let before = site.sandbox.wait_for_alive(1);
     host.sh("pkill -9 -f 'agent (run|supervise)'");
     site.sandbox.raptor(["members"]).run().status(1).stderr_contains("no agent answers");
+    let finding = wait_for_finding(|| site.sandbox.raptor([""; 0]), "agent", "one");
+    assert!(finding["command"].as_str().unwrap().starts_with("ssh -i "), "{finding}");
+    site.sandbox.raptor(["agent", "logs", "one"]).success().stdout_contains("the agent is running");
     let run = site.slave(&["--dry-run", &destination]).run().status(1);
     run.stderr_contains("no agent answers");
     site.slave(&[&destination]).success().stderr_contains("no member answers; starting its agent");
@@ -72,6 +76,7 @@ fn member_reports_a_full_disk_and_recovers_when_space_is_freed() {
         let is_named = output.contains("problem: the disk of full is full");
         if is_named && status.status.code() == Some(1) { Ok(()) } else { Err(output) }
     });
+    wait_for_finding(|| site.sandbox.raptor([""; 0]), "disk", "full");
     set_on(&other, "server_types.meanwhile.modules", &json!([]));
     full.sh("rm /var/lib/raptor/fill");
     set_on(&full, "server_types.late.modules", &json!([]));

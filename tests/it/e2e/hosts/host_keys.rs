@@ -2,6 +2,7 @@
 
 use crate::e2e::hosts::{Site, assert_sound, names, text, traces};
 use crate::support::container::Container;
+use crate::support::doctor::{mend, wait_for_finding, wait_for_health};
 
 /// Replaces the host's `tr` to change its output: a host controls the programs on it.
 fn make_lie(host: &Container, from: &str, to: &str) {
@@ -76,6 +77,16 @@ fn every_member_checks_the_host_keys_that_the_cluster_recorded() {
     );
     let shell = one.try_input(&["raptor", "-q", "ssh", "two", "--", "hostname"], b"");
     assert!(!shell.status.success() && shell.stdout.is_empty(), "{shell:?}");
+
+    // Its agent knows the new keys. They are those of a clone next.
+    let doctor = || site.sandbox.raptor([""; 0]);
+    mend(&site.sandbox, &wait_for_finding(doctor, "ssh", "two"));
+    wait_for_health(&site.sandbox);
+    let public = "/etc/ssh/ssh_host_ed25519_key.pub";
+    two.input(&["tee", public], one.sh(&format!("cat {public}")).as_bytes());
+    wait_for_finding(doctor, "host_keys", "two");
+    two.sh("rm /etc/ssh/ssh_host_*; ssh-keygen -A >/dev/null");
+    two.reload_sshd();
 
     // After a reinstallation the host is removed and added again.
     site.sandbox.raptor(["--yes", "destroy", "two"]).success();

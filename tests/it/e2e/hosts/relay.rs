@@ -3,6 +3,7 @@
 use crate::e2e::hosts::{
     CONVERGENCE_LIMIT, Site, assert_sound, members_seen_by, wait_for_agreement,
 };
+use crate::support::doctor::wait_for_finding;
 use crate::support::wait::wait_until;
 
 /// Blocks all UDP except DNS, as some offices and hotels do.
@@ -31,6 +32,7 @@ fn a_member_without_udp_is_linked_through_ssh() {
         });
     };
     status("failed");
+    wait_for_finding(|| site.sandbox.raptor([""; 0]), "udp", "office");
 
     office.copy(&site.key.secret, "/root/key");
     office.sh(&format!(

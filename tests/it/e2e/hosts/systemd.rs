@@ -64,6 +64,8 @@ fn systemd_sandboxes_the_agent_but_not_the_commands_of_users() {
     site.sandbox.raptor(["exec", "--", "echo", literal]).success().stdout_contains(literal);
     let journal = host.sh("journalctl --no-pager --quiet");
     assert!(!journal.contains("no-such-secret") && !journal.contains("raptor-probe"), "{journal}");
+    site.sandbox.raptor(["agent", "logs", "box"]).success().stdout_contains("the agent is running");
+    assert_eq!(host.sh("raptor agent logs -n 1").lines().count(), 1);
 
     files_of_services_are_not_limited_by_the_sandbox(&site, &host);
     check_users_of_processes(&site, &host);

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use crate::support::doctor::wait_for_finding;
 use crate::support::namespace::Namespace;
 use crate::support::nat_topology::{Internet, Kind, Router, unplug};
 use crate::support::overlay::{Member, may_enter};
@@ -108,6 +109,7 @@ fn pass_through_others(one: Kind, other: Kind) {
         wait_for_hops(sandbox, right, "h0", 2);
         endpoint(sandbox, left, "h1").unwrap_err();
         endpoint(sandbox, right, "h0").unwrap_err();
+        wait_for_finding(|| left.raptor(sandbox), "nat", "h1");
     });
 }
 

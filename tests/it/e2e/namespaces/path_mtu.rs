@@ -4,6 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::e2e::namespaces::interface::transfer;
+use crate::support::doctor::wait_for_finding;
 use crate::support::namespace::Namespace;
 use crate::support::overlay::{Member, may_enter};
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
@@ -92,6 +93,8 @@ fn transfer_completes_over_a_path_that_drops_large_packets() {
         member.namespace.enter(&sandbox, "nft").args(["-f", "-"]).stdin(NARROW).success();
     }
     carries_everything(&sandbox, &members);
+    let finding = wait_for_finding(|| members[0].raptor(&sandbox), "mtu", "b");
+    assert!(finding["message"].as_str().unwrap().contains("1280 bytes"), "{finding}");
 }
 
 #[test]

@@ -1,0 +1,235 @@
+use raptor_model::Genesis;
+use raptor_model::identity::testing::key;
+use serde_json::json;
+
+use super::*;
+
+const NOW_S: u64 = 1_800_000_000;
+
+const NAMES: [&str; 3] = ["one", "two", "three"];
+
+fn at(seconds: u64) -> Timestamp {
+    Timestamp::from_millis(seconds * 1000)
+}
+
+/// A healthy member with links to the two others.
+fn machine(number: u8) -> Machine {
+    let (name, id) = (NAMES[usize::from(number)], key(number.into()).node_id());
+    let (endpoint, since) = (format!("10.0.0.{number}:4863"), at(NOW_S - 100));
+    let others = (0..3).filter(|other| *other != number).map(|other| {
+        let id = key(other.into()).node_id();
+        json!({
+            "node": NAMES[usize::from(other)], "id": id, "address": id.address(), "endpoint": endpoint,
+            "mtu": 1500, "cost_ms": 1.0, "suspect": false, "wanted": true, "since": since, "bytes_sent": 0,
+            "bytes_received": 0, "packets_sent": 0, "packets_received": 0, "status": "alive", "reason": "",
+        })
+    });
+    let others: Vec<Value> = others.collect();
+    let genesis = Genesis { founder: key(0).node_id(), nonce: 1, name: "lab".parse().unwrap() };
+    let all = json!({
+        "id": id, "name": name, "address": id.address(), "status": "alive", "type": "headless",
+        "build": BUILD, "protocol": 1, "dc": "lab", "compute_type": "adopted", "endpoints": [endpoint],
+        "joined_at": since, "labels": {}, "node": id, "cluster": "lab", "cluster_id": genesis.cluster_id(),
+        "genesis": genesis, "pid": 7, "started_at": since, "document_updates": 1, "problems": [],
+        "links": [{"node": id, "endpoint": endpoint}],
+    });
+    let mesh = json!({
+        "node": name, "id": id, "address": id.address(), "endpoints": [], "nat": "none", "links": others,
+        "routes": others,
+    });
+    let target = Target {
+        name: name.to_owned(),
+        member: Some(serde_json::from_value(all.clone()).unwrap()),
+        endpoint: Some(format!("ann@10.0.0.{number}:23").parse().unwrap()),
+        ..Target::default()
+    };
+    let mesh = Some(serde_json::from_value(mesh).unwrap());
+    let mut machine = Machine { target, login: Some(Ok(())), mesh, ..Machine::default() };
+    let survey = format!(
+        "\n=== first_time\n{NOW_S}\n=== process\n7\n=== status\n{all}\n=== host_keys\nssh-ed25519 {name}\n\
+         === devices\neth0 1500\n=== host_name\nyes\n=== mesh_name\nyes\n\
+         === nsswitch\nhosts: files\n=== nft\n\n=== docker\nversion 26\n\
+         === disk\ntitle\n/dev/a 9 9 9000000 1% /\n=== last_time\n{NOW_S}\n=== end\n"
+    );
+    machine.set_survey(&survey, at(NOW_S), at(NOW_S));
+    machine
+}
+
+fn healthy() -> Cluster {
+    Cluster {
+        machines: (0..3).map(machine).collect(),
+        only: None,
+        status: machine(0).agent,
+        document: Some(json!({
+            "backups": {"nas": {"at": at(NOW_S - 86_400)}}, "recovery": {"age1": {}}, "recovery_saved": "age1",
+        })),
+        config: Ok(Config::default()),
+        key_file: None,
+        raptor: "raptor".to_owned(),
+        now: at(NOW_S),
+    }
+}
+
+fn set(cluster: &mut Cluster, section: &str, text: &str) {
+    cluster.machines[1].survey.insert(section.to_owned(), text.to_owned());
+}
+
+fn mesh(cluster: &mut Cluster, number: usize) -> &mut MeshView {
+    cluster.machines[number].mesh.as_mut().unwrap()
+}
+
+/// `RESULT CHECK NODE: COMMAND` of each finding after `change`.
+fn found(change: impl FnOnce(&mut Cluster)) -> Vec<String> {
+    let mut cluster = healthy();
+    change(&mut cluster);
+    let line = |Finding { result, check, node, command, .. }| {
+        let (node, command) = (Option::unwrap_or_default(node), Option::unwrap_or_default(command));
+        format!("{result:?} {check:?} {node}: {command}")
+    };
+    diagnose(&cluster).findings.into_iter().map(line).collect()
+}
+
+#[test]
+fn healthy_cluster_passes_every_check() {
+    let Diagnosis { checks, findings } = diagnose(&healthy());
+    assert_eq!(findings, []);
+    assert!(checks.values().all(|result| *result == Verdict::Ok), "{checks:?}");
+}
+
+#[test]
+fn what_could_not_be_seen_is_never_ok() {
+    let login = Some(Err("no answer".to_owned().into()));
+    let machine =
+        Machine { target: Target::at("box".parse().unwrap()), login, ..Machine::default() };
+    let cluster = Cluster { machines: vec![machine], status: None, document: None, ..healthy() };
+    for (check, result) in diagnose(&cluster).checks {
+        let expected = if check == Check::Ssh { Verdict::Problem } else { Verdict::NotChecked };
+        assert_eq!(result, expected, "{check:?}");
+    }
+    let mut cut = Machine::default();
+    cut.set_survey("\n=== disk\nwhole\n=== docker\n", at(0), at(0));
+    assert_eq!((cut.section("disk"), cut.section("docker")), (Some("whole"), None));
+}
+
+#[test]
+fn silent_agent_is_mended_over_ssh() {
+    let silent = |process: &str| {
+        found(|it| {
+            it.machines[1].agent = None;
+            set(it, "process", process);
+            set(it, "disk", "title\n/dev/a 9 9 0 100% /");
+        })
+    };
+    let ssh = "two: ssh -p 23 ann@10.0.0.1 'sudo sh -c ";
+    let dead = silent("");
+    assert!(dead[0].starts_with(&format!("Problem Disk {ssh}")), "{dead:?}");
+    assert!(
+        dead[1].starts_with(&format!("Problem Agent {ssh}")) && dead[1].contains("agent start")
+    );
+    assert!(silent("7")[1].contains("kill -9 7"));
+}
+
+#[test]
+fn firewall_is_blamed_only_where_a_link_is_missing() {
+    let wall = |it: &mut Cluster| set(it, "iptables", "-P INPUT DROP");
+    assert_eq!(found(wall), [""; 0]);
+    let cut_off = found(|it| {
+        wall(it);
+        it.machines[1].target.member.as_mut().unwrap().status = raptor_model::Status::Failed;
+        let failed = Problem::new(ProblemKind::Member, "two failed", "start its agent");
+        it.status.as_mut().unwrap().set_problems(vec![failed]);
+    });
+    assert!(
+        cut_off[0].starts_with("Problem Firewall two: ssh") && cut_off[0].contains("--dport 4863")
+    );
+    assert_eq!(cut_off[1..], ["Problem Udp two: ", "NotChecked Nat two: ", "NotChecked Mtu two: "]);
+}
+
+#[test]
+fn missing_link_is_put_down_to_nat_only_if_both_ends_have_it() {
+    let missing = |nat: [&str; 2]| {
+        found(|it| {
+            for (number, nat) in nat.into_iter().enumerate() {
+                mesh(it, number).links.remove(0);
+                mesh(it, number).nat = Some(nat.to_owned());
+            }
+            it.only = Some("one".to_owned());
+        })
+    };
+    assert_eq!(missing(["none", "easy"]), ["Warning Udp one: "]);
+    let mapping = "Warning Nat one: raptor config set mesh.port_mapping true";
+    assert_eq!(missing(["symmetric", "easy"]), [mapping]);
+}
+
+#[test]
+fn narrow_path_is_named_at_its_end_unless_the_device_knows_it() {
+    let narrow = |mtu: usize, device: &str| {
+        found(|it| {
+            for (number, link) in [(0, 0), (2, 1)] {
+                mesh(it, number).links[link].mtu = mtu;
+            }
+            set(it, "devices", device);
+        })
+    };
+    let set_mtu =
+        |mtu| format!("Warning Mtu two: raptor exec two 'ip link set dev eth0 mtu {mtu}'");
+    assert_eq!(narrow(1_420, "eth0 1500"), [""; 0]);
+    assert_eq!(narrow(1_280, "eth0 1500"), [set_mtu(1_280)]);
+    assert_eq!(narrow(1_280, "eth0 1280"), [""; 0]);
+    assert_eq!(narrow(576, "eth0 1000"), [set_mtu(1_500)]);
+}
+
+#[test]
+fn slow_answer_is_no_wrong_clock_and_the_odd_one_is_blamed() {
+    let offset = |first: u64, last: u64| {
+        let (mut machine, text) =
+            (Machine::default(), "\n=== first_time\nA\n=== last_time\nB\n=== end");
+        let text = text.replace('A', &first.to_string()).replace('B', &last.to_string());
+        machine.set_survey(&text, at(100), at(140));
+        machine.clock_s.unwrap()
+    };
+    assert_eq!([offset(115, 130), offset(400, 440), offset(40, 80)], [0, 300, -60]);
+    let one = found(|it| {
+        it.machines[1].clock_s = Some(-300);
+        set(it, "systemd", "yes");
+    });
+    assert_eq!(one, ["Problem Clock two: raptor exec two 'timedatectl set-ntp true'"]);
+    let all = found(|it| it.machines.iter_mut().for_each(|it| it.clock_s = Some(300)));
+    assert_eq!(all, ["Warning Clock : "]);
+}
+
+#[test]
+fn faults_of_one_machine_have_their_commands() {
+    for (section, text, expected) in [
+        ("mesh_name", "no", "Problem Names two: raptor exec two 'sed"),
+        ("host_name", "no", "Warning Names two: raptor exec two 'echo"),
+        ("host_name", "unknown", "NotChecked Names two: "),
+        ("docker", "failed: ", "Warning Docker two: raptor exec two 'service docker"),
+        ("host_keys", "ssh-ed25519 one", "Warning HostKeys one: raptor exec one 'rm /etc/ssh"),
+    ] {
+        let found = found(|it| set(it, section, text));
+        assert!(found[0].starts_with(expected), "{found:?}");
+    }
+    let older = found(|it| it.machines[1].agent.as_mut().unwrap().build = "0.0.1".to_owned());
+    assert_eq!(older, ["Warning Version two: raptor upgrade"]);
+    let cause = raptor_machines::ssh::SshCause::HostKeyNotRecorded.to_string();
+    let changed = found(|it| it.machines[1].login = Some(Err(cause.into())));
+    assert_eq!(changed, ["Warning Ssh two: raptor doctor two --record-host-keys"]);
+    let cause = raptor_machines::ssh::SshCause::Refused { detail: String::new() }.to_string();
+    assert!(found(|it| it.machines[1].login = Some(Err(cause.into())))[0].contains("ssh start"));
+}
+
+#[test]
+fn backup_ages_by_its_schedule_and_a_new_recovery_key_must_be_saved_again() {
+    let late = found(|it| it.now = at(NOW_S + 7 * 86_400));
+    assert_eq!(late, ["Warning Backup : raptor backup ~/raptor-backups"]);
+    let hourly = json!({"every_ms": 3_600_000, "targets": {"nas": {"url": "/a"}}});
+    let hourly = serde_json::from_value(hourly).unwrap();
+    assert_eq!(
+        found(|it| it.config.as_mut().unwrap().backup = hourly),
+        ["Warning Backup : raptor backup"]
+    );
+    let replaced = found(|it| it.document.as_mut().unwrap()["recovery"] = json!({"age2": {}}));
+    assert_eq!(replaced, ["Warning RecoveryKey : raptor secret recovery --saved"]);
+    assert_eq!(found(|it| it.document = Some(json!({"throwaway": true}))), [""; 0]);
+}

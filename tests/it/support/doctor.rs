@@ -1,0 +1,38 @@
+//! Reads the findings of `raptor doctor`, and follows them as a user does.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use crate::support::run::Invocation;
+use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
+use crate::support::wait::wait_until;
+
+/// Waits until `check` has a warning or a problem about `node`, and returns it.
+pub fn wait_for_finding(raptor: impl Fn() -> Invocation, check: &str, node: &str) -> Value {
+    wait_until(CONVERGENCE_LIMIT, &format!("a finding about {check} on {node}"), || {
+        let report = raptor().args(["doctor", "-o", "json"]).run().stdout_json();
+        let is_it = |it: &&Value| {
+            it["check"] == check && it["node"] == node && it["result"] != "not_checked"
+        };
+        let found = report["findings"].as_array().unwrap().iter().find(is_it);
+        found.cloned().ok_or_else(|| report.to_string())
+    })
+}
+
+/// Runs the command of a finding in a shell.
+pub fn mend(sandbox: &Sandbox, finding: &Value) {
+    let folder = Path::new(env!("CARGO_BIN_EXE_raptor")).parent().unwrap().display();
+    let line = format!("PATH={folder}:$PATH; {}", finding["command"].as_str().unwrap());
+    sandbox.program("sh").args(["-c", &line]).success();
+}
+
+/// Waits until nothing is found but that a new cluster has no backup and no copy of its key.
+pub fn wait_for_health(sandbox: &Sandbox) {
+    wait_until(CONVERGENCE_LIMIT, "no findings", || {
+        let run = sandbox.raptor(["doctor", "-o", "json"]).run();
+        let is_expected = |it: &Value| it["check"] == "backup" || it["check"] == "recovery_key";
+        let is_healthy = run.stdout_json()["findings"].as_array().unwrap().iter().all(is_expected);
+        if is_healthy && run.code() == 0 { Ok(()) } else { Err(run.stdout) }
+    });
+}
