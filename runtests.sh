@@ -155,6 +155,14 @@ prepare_moto() {
     fi
 }
 
+prepare_nomad() {
+    if RAPTOR_TEST_NOMAD=$(as_root tests/support/nomad.sh); then
+        export RAPTOR_TEST_NOMAD
+    else
+        leave_out "Nomad could not be installed with micromamba (see above)" e2e::hosts::orchestrators::nomad
+    fi
+}
+
 # The checker of the page's accessibility. npm is needed only to fetch it, and only once.
 prepare_axe() {
     if RAPTOR_TEST_AXE=$(tests/support/axe.sh 2>/dev/null || { need npm npm && tests/support/axe.sh; }); then
@@ -250,6 +258,7 @@ case $SCOPE in
 all)
     prepare_programs
     prepare_moto
+    prepare_nomad
     prepare_axe
     prepare_docker
     leave_out "they emulate processors and take ten minutes: ./runtests.sh --hypervisors" \

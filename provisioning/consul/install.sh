@@ -1,7 +1,5 @@
 set -eu
 manager=$(package_manager)
-has curl || packages_add "$manager" curl ca-certificates
-has nft || packages_add "$manager" nftables
 
 # Debian 11 is the last release with a consul package (1.8.7). Its archive is signed with keys that later
 # releases have, too, and only this package is installed from it.
@@ -24,22 +22,7 @@ add_bullseye() {
 if has consul; then
     :
 elif [ -n "$url" ]; then
-    if [ -z "$sha256" ]; then
-        echo "the variable url also needs sha256" >&2
-        exit 1
-    fi
-    folder=$(mktemp -d)
-    trap 'rm -rf "$folder"' EXIT
-    curl --fail --silent --show-error --location --retry 3 --output "$folder/consul" "$url"
-    echo "$sha256  $folder/consul" | sha256sum -c - >/dev/null
-    case $url in
-        *.zip)
-            has unzip || packages_add "$manager" unzip
-            mv "$folder/consul" "$folder/consul.zip"
-            unzip -q -o "$folder/consul.zip" consul -d "$folder"
-            ;;
-    esac
-    install -m 0755 "$folder/consul" /usr/local/bin/consul
+    download_program consul "$url" "$sha256"
 elif [ "$manager" = apt-get ]; then
     if ! apt-get -qq install -y --no-install-recommends consul 2>/dev/null; then
         add_bullseye || true

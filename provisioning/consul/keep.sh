@@ -10,10 +10,6 @@ for user in $(printf %s "$trusted_users" | tr , ' '); do
         *[!0-9]*) id -u "$user" >/dev/null || { echo "correct the variable trusted_users" >&2; exit 1; } ;;
     esac
 done
-if ! nft list tables >/dev/null; then
-    echo "nftables does not work here, and without it every user could command Consul" >&2
-    exit 1
-fi
 # The package's own service does not use the mesh address.
 if [ -d /run/systemd/system ]; then
     systemctl -q disable --now consul.service 2>/dev/null || true

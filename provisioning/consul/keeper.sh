@@ -3,54 +3,24 @@
 # and lost ones are removed. If most are lost, the others continue without them. If all are lost, new servers
 # restore the latest snapshot from raptor's members. raptor's member list says which machines are running.
 set -eu
-# After an error, the next round tries again.
-set +e
-. /usr/local/lib/raptor-consul/settings
-PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
-data=/var/lib/raptor-consul
-members=$data/members
-child=
-leaderless=0
-registered=0
-kept=0
+module=consul
+. /usr/local/lib/raptor-keeper/keeper.sh
+family=address
+registered=-999
+kept=-99999
 kept_index=
-loaded=
-umask 022
-mkdir -p "$data/state"
-chown consul "$data/state"
 
-say() { echo "$(date -u +%Y-%m-%dT%H:%M:%SZ) $*"; }
-end() {
-    [ -z "$child" ] || { kill "$child"; wait "$child"; }
-    exit 0
-}
-trap end INT TERM HUP
-rest() { sleep "$1" & wait $!; }
+# Its servers find each other, so the document has no record of them.
+prepare() { :; }
 
-# Each line of the file: address as 32 hexadecimal digits, index, prefix length, scope, flags, device name.
-# Prints the address with colons, as Consul and raptor write it.
-own_address() {
-    awk -v name="$interface" '$6 == name && $4 == "00" { print $1; exit }' /proc/net/if_inet6 |
-        sed 's/..../&:/g; s/:$//'
-}
-
-# Stores name, address, status and type of every member, one line each; fails if no agent answers.
-look() {
-    /usr/local/lib/raptor/current/raptor --home /var/lib/raptor members 2>/dev/null |
-        awk 'NR > 1 && NF > 3 { print $1, $2, $3, $4 }' >"$members.new"
-    [ -s "$members.new" ] && mv -f "$members.new" "$members"
-}
-is_alive() { awk -v it="$1" '$2 == it && $3 == "alive" { found = 1 } END { exit !found }' "$members"; }
 # Removes brackets and port from `[ADDRESS]:PORT`.
 bare() { printf %s "$1" | sed 's/^\[//; s/\]:[0-9]*$//'; }
 
 # Consul asks nobody who they are, neither on its API nor between servers. So only trusted users may connect,
-# and only from servers. The rules are loaded again when the servers change, and after a firewall's flush.
-protect() {
+# and only from servers.
+rules() {
     list=$(awk -v type="$server_type" '$4 == type { printf ", %s", $2 }' "$members")
-    rules="table inet raptor_consul
-delete table inet raptor_consul
-table inet raptor_consul {
+    cat <<RULES
     set servers { type ipv6_addr; elements = { $address$list }; }
     chain output {
         type filter hook output priority 0;
@@ -66,15 +36,13 @@ table inet raptor_consul {
         ip6 daddr $address ip6 saddr != @servers tcp dport 8300-8302 drop
         ip6 daddr $address ip6 saddr != @servers udp dport 8300-8302 drop
     }
-}"
-    if [ "$rules" = "$loaded" ] && nft list chain inet raptor_consul users 2>/dev/null | grep -q skuid; then
-        return
-    fi
-    printf '%s\n' "$rules" | nft -f - || { say "cannot protect Consul from other users"; return 1; }
-    loaded=$rules
+RULES
 }
 
-start() {
+run() {
+    is_running && return
+    mkdir -p "$data/state"
+    chown consul "$data/state"
     cat >"$data/config.json" <<CONFIG
 {
   "server": true,
@@ -101,17 +69,15 @@ start() {
 CONFIG
     chown consul "$data/config.json"
     if setpriv --reuid consul --clear-groups true 2>/dev/null; then
-        setpriv --reuid consul --clear-groups consul agent -config-file "$data/config.json" >/dev/null 2>&1 &
+        launch setpriv --reuid consul --clear-groups consul agent -config-file "$data/config.json"
     else
-        su -s /bin/sh consul -c "exec consul agent -config-file $data/config.json" >/dev/null 2>&1 &
+        launch su -s /bin/sh consul -c "exec consul agent -config-file $data/config.json"
     fi
-    child=$!
-    say "consul runs as process $child"
 }
 
 # Connects this server to those that it does not know yet.
 join() {
-    while read -r _ other status type; do
+    while read -r _ other status type _; do
         if [ "$status" = alive ] && [ "$type" = "$server_type" ] && [ "$other" != "$address" ] &&
             ! printf '%s\n' "$servers" | grep -qF "[$other]:8301 alive"; then
             consul join "[$other]" >/dev/null 2>&1 && say "joined $other"
@@ -133,7 +99,7 @@ put() { curl --silent --show-error --fail --max-time 5 --request PUT --data "$2"
 
 # Registers members without Consul in the catalog, and removes those that left.
 register() {
-    while read -r node place status type; do
+    while read -r node place status type _; do
         [ "$type" != "$server_type" ] || continue
         health=$([ "$status" = alive ] && echo passing || echo critical)
         put register "{\"Node\":\"$node\",\"Address\":\"$place\",\"NodeMeta\":{\"raptor\":\"member\",\"external-node\":\"true\"},\"Service\":{\"Service\":\"raptor\",\"Port\":$mesh_port,\"Meta\":{\"type\":\"$type\"}},\"Check\":{\"Name\":\"raptor member\",\"CheckID\":\"raptor\",\"Status\":\"$health\"}}"
@@ -145,8 +111,6 @@ register() {
     registered=$now
     cp "$members" "$data/registered"
 }
-
-raptor() { /usr/local/lib/raptor/current/raptor --home /var/lib/raptor "$@"; }
 
 # Names of secrets and artefacts may contain only lower-case letters, digits and -.
 snapshot=consul-$(printf %s "$datacenter" | tr 'A-Z_' 'a-z-' | sed 's/-*$//')
@@ -172,7 +136,7 @@ begin() {
 }
 
 # Stores an encrypted snapshot on all members, if a value has changed.
-keep() {
+save() {
     [ "$snapshot_s" != 0 ] && [ $((now - kept)) -ge "$snapshot_s" ] || return
     kept=$now
     begin || return
@@ -202,58 +166,36 @@ $peers
 PEERS
     [ "$own" = yes ] && [ $((left * 2)) -le "$total" ] || return
     say "$left of $total servers are left and there is no leader: continuing without the others"
-    kill "$child"
-    wait "$child"
+    stop
     printf '[%s]\n' "$list" >"$data/state/raft/peers.json"
     chown consul "$data/state/raft/peers.json"
-    start
-    leaderless=0
+    run
+    held=
 }
 
 tend() {
+    run
     servers=$(consul members 2>/dev/null | awk 'NR > 1 { print $1, $2, $3 }')
-    [ -n "$servers" ] || return
+    if [ -z "$servers" ]; then
+        note problem "it does not answer; see $data/errors and $data/state/consul.log there"
+        return
+    fi
     join
     peers=$(consul operator raft list-peers -stale=true 2>/dev/null | awk 'NR > 1 { print $2, $3, $4 }')
-    now=$(date +%s)
     case $peers in
         *leader*)
-            leaderless=0
+            note ok "$(printf '%s\n' "$peers" | wc -l) servers with a leader"
             if printf '%s\n' "$peers" | grep -qF "[$address]:8300 leader"; then
                 tidy
-                keep
+                save
                 if [ $((now - registered)) -ge 60 ] || ! cmp -s "$members" "$data/registered"; then register; fi
             fi
             ;;
         *)
-            [ "$leaderless" != 0 ] || leaderless=$now
-            if [ -n "$peers" ] && [ $((now - leaderless)) -ge "$recover_after_s" ]; then recover; fi
+            note problem "it has no leader; wait. The first election needs $bootstrap_expect servers"
+            if lasts leaderless "$recover_after_s" && [ -n "$peers" ]; then recover; fi
             ;;
     esac
 }
 
-until address=$(own_address) && [ -n "$address" ] && look &&
-    address=$(awk -v own="$address" '
-        # Expands both to 32 digits: raptor omits zeros.
-        function whole(text, parts, count, i, left, out) {
-            count = split(text, parts, ":"); left = 8 - count; out = ""
-            for (i = 1; i <= count; i++) {
-                if (parts[i] == "" && i > 1 && i < count || parts[i] == "" && count > 8) {
-                    while (left-- >= 0) out = out "0000:"
-                } else out = out substr("0000" parts[i], length(parts[i]) + 1) ":"
-            }
-            return out
-        }
-        whole($2) == own ":" { print $2 }' "$members") && [ -n "$address" ] &&
-    name=$(awk -v own="$address" '$2 == own { print $1 }' "$members") && [ -n "$name" ]; do
-    rest 1
-done
-say "this is $name at $address"
-while :; do
-    if [ -z "$child" ] || ! kill -0 "$child" 2>/dev/null; then protect && start; fi
-    rest 2
-    look
-    is_known=$?
-    protect
-    [ "$is_known" != 0 ] || tend
-done
+main "$@"

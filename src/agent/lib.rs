@@ -19,6 +19,7 @@ pub mod http;
 pub(crate) mod images;
 pub mod join;
 pub mod journal;
+pub(crate) mod module_reports;
 pub mod net;
 pub mod presence;
 pub(crate) mod project_fetcher;

@@ -43,7 +43,7 @@ use crate::project_fetcher::ProjectFetcher;
 use crate::secrets::Vault;
 use crate::services::AppController;
 use crate::state::{self, Storage};
-use crate::{AgentContext, bans, disks};
+use crate::{AgentContext, bans, disks, module_reports};
 
 const CHANNEL_CAPACITY: usize = 1024;
 
@@ -300,6 +300,7 @@ impl StartedAgent {
             .spawn(bans::run(self.context.clone(), Arc::clone(&self.controller.bans_changed)));
         background.spawn(self.context.images().clone().clean());
         background.spawn(disks::run(self.context.clone(), home.root().to_owned()));
+        background.spawn(module_reports::run(self.context.clone(), home.health_folder()));
         background.spawn(self.context.journal().clone().run_hooks(home.clone()));
         let certificates =
             CertificateController::new(&home, &genesis, me, handle.clone(), &self.controller);

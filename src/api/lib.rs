@@ -46,8 +46,8 @@ pub use transport::{JsonLines, Transport};
 pub use types::{
     API_VERSION, AdmitRequest, AgentStatus, BODY_SIZE_MAX, BootstrapInfo, BootstrapPeer,
     DocumentChange, DocumentLogLine, EchoAnswer, EchoReport, EchoRequest, ExecEvent, ExecRequest,
-    ExecStream, IssuedTicket, LinkStatus, MemberCount, SshInfo, TICKET_USES_MAX, TerminalRequest,
-    TicketRequest, TicketRow, WriteRequest,
+    ExecStream, IssuedTicket, LinkStatus, MemberCount, ModuleHealth, SshInfo, TICKET_USES_MAX,
+    TerminalRequest, TicketRequest, TicketRow, WriteRequest,
 };
 pub use watch::{GraphLink, MeshGraph, Presence, Update, WatchRequest};
 

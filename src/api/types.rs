@@ -62,6 +62,9 @@ pub struct AgentStatus {
     /// True if its journal is damaged or cannot be written.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_journal_incomplete: bool,
+    /// What the programs of modules say that works.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub modules: Vec<ModuleHealth>,
     /// Current problems, as sentences; empty if all is well.
     pub problems: Vec<String>,
     /// What threatens nothing now, as sentences.
@@ -70,6 +73,16 @@ pub struct AgentStatus {
     /// Both, with their kinds and remedies.
     #[serde(default)]
     pub details: Vec<Problem>,
+}
+
+/// A module that works on some full members.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModuleHealth {
+    pub module: String,
+    /// In the module's own words.
+    pub summary: String,
+    /// Those that say so. They serve the module's clients.
+    pub members: Vec<Name>,
 }
 
 impl AgentStatus {

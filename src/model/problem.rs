@@ -48,6 +48,7 @@ pub enum ProblemKind {
     Spread,
     Backup,
     Bans,
+    Module,
     /// Something could not be checked, or a newer version uses another word.
     #[serde(other)]
     Unknown,

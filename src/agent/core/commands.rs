@@ -188,6 +188,7 @@ impl Core {
             members: self.member_count(),
             links,
             is_journal_incomplete: !self.parts.controller.journal.problems().is_empty(),
+            modules: self.module_health(),
             problems: Vec::new(),
             warnings: Vec::new(),
             details: Vec::new(),

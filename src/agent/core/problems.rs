@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use raptor_api::member_overview;
+use raptor_api::{ModuleHealth, member_overview};
 use raptor_model::{Facts, Name, Problem, ProblemKind};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::core::ipv4::CHANGE_RANGE;
 use crate::core::{Core, not_synced};
+use crate::module_reports::ReportLine;
 use crate::{bans, certificates};
 
 /// Key in the facts: a sentence for each [`Subsystem`] that has a problem.
@@ -17,6 +18,9 @@ pub(super) const PROBLEMS: &str = "problems";
 
 /// Characters of each of them, so that the facts stay within their size.
 const SENTENCE_LENGTH_MAX: usize = 600;
+
+/// Of one member.
+const MODULE_LINES_MAX: usize = 32;
 
 const SEE_LOG: &str = "`agent/agent.log` in raptor's home on this member may say more";
 
@@ -44,6 +48,8 @@ pub enum Subsystem {
     Https,
     Fleet,
     Takeover,
+    /// Not a sentence, but several of [`ReportLine`].
+    Modules,
 }
 
 impl Subsystem {
@@ -82,6 +88,7 @@ impl Subsystem {
             Self::Https => error(ProblemKind::Certificate),
             Self::Fleet => error(ProblemKind::Fleet),
             Self::Takeover => error(ProblemKind::Deploy),
+            Self::Modules => ReportLine::parse(text).problem(names),
         };
         problem.of_member(names)
     }
@@ -107,7 +114,10 @@ impl Core {
     pub(super) fn problem_facts(&self) -> Option<Value> {
         let mut facts = BTreeMap::<Subsystem, String>::new();
         for (subsystem, text) in self.subsystem_problems() {
-            facts.insert(subsystem, text.chars().take(SENTENCE_LENGTH_MAX).collect());
+            // Those of modules are cut at the end of a line.
+            let length =
+                if subsystem == Subsystem::Modules { usize::MAX } else { SENTENCE_LENGTH_MAX };
+            facts.insert(subsystem, text.chars().take(length).collect());
         }
         (!facts.is_empty()).then(|| json!(facts))
     }
@@ -127,12 +137,26 @@ impl Core {
         own
     }
 
-    /// Those of this member and of all that answer. Members with the same one share a sentence.
-    fn told_problems(&self) -> Vec<Problem> {
+    /// What this member and all that answer say. Members that say the same share an entry.
+    fn told(&self) -> BTreeMap<(Subsystem, String), Vec<Name>> {
         let mut told = BTreeMap::<(Subsystem, String), Vec<Name>>::new();
+        let mut add = |subsystem: Subsystem, text: &str, name: &Name, is_worker: bool| {
+            let sentences: Vec<&str> = if subsystem == Subsystem::Modules {
+                // A worker must not attract the clients of a module.
+                text.lines()
+                    .take(MODULE_LINES_MAX)
+                    .filter(|line| !(is_worker && ReportLine::parse(line).is_ok()))
+                    .collect()
+            } else {
+                vec![text]
+            };
+            for sentence in sentences {
+                told.entry((subsystem, sentence.to_owned())).or_default().push(name.clone());
+            }
+        };
         // The own journal tells more by itself.
         for own in self.subsystem_problems().into_iter().filter(|own| own.0 != Subsystem::Journal) {
-            told.entry(own).or_default().push(self.own_name());
+            add(own.0, &own.1, &self.own_name(), self.own_role().is_worker());
         }
         for facts in self.living().into_iter().filter_map(|node| self.parts.gossip.facts(node)) {
             // Not the name in its facts, with which it could blame another.
@@ -143,14 +167,34 @@ impl Core {
                 if let (Ok(subsystem), Some(text)) =
                     (serde_json::from_value::<Subsystem>(json!(key)), text.as_str())
                 {
-                    told.entry((subsystem, text.to_owned())).or_default().push(member.name.clone());
+                    add(subsystem, text, &member.name, member.role.is_worker());
                 }
             }
         }
-        let describe = |((subsystem, text), names): ((Subsystem, String), Vec<Name>)| {
-            subsystem.describe(&bans::some_names(names), &text)
-        };
-        told.into_iter().map(describe).collect()
+        told
+    }
+
+    fn told_problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for ((subsystem, text), names) in self.told() {
+            if subsystem != Subsystem::Modules || !ReportLine::parse(&text).is_ok() {
+                problems.push(subsystem.describe(&bans::some_names(names), &text));
+            }
+        }
+        problems
+    }
+
+    pub(super) fn module_health(&self) -> Vec<ModuleHealth> {
+        let mut health = Vec::new();
+        for ((subsystem, text), mut members) in self.told() {
+            let line = ReportLine::parse(&text);
+            if subsystem == Subsystem::Modules && line.is_ok() {
+                members.sort();
+                let (module, summary) = (line.module.to_owned(), line.text.to_owned());
+                health.push(ModuleHealth { module, summary, members });
+            }
+        }
+        health
     }
 
     /// All but those of the apps and of the plan for the machines.

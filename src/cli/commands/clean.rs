@@ -24,11 +24,12 @@ use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text, print_message};
 
 /// Everything that raptor keeps in its home, except the recovery keys.
-const OWNED: [&str; 18] = [
+const OWNED: [&str; 19] = [
     "agent",
     "artefacts",
     "expiry",
     "gateway",
+    "health",
     "images",
     "machines",
     "modules",

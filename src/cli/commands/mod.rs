@@ -45,6 +45,7 @@ pub mod exec;
 pub mod image;
 pub mod join;
 pub mod module;
+pub mod module_client;
 pub mod net;
 pub mod ports;
 pub mod remove;
@@ -142,6 +143,7 @@ fn net_entry(command: NetCommand) -> Entry {
         NetCommand::Simulate(it) => Entry::stateless(|style| simulate::run(it, style)),
         NetCommand::Forward(it) => Entry::new(it, ports::forward),
         NetCommand::Proxy(it) => Entry::new(it, ports::proxy),
+        NetCommand::Connect(it) => Entry::new(it, module_client::run),
         NetCommand::Ban(it) => Entry::new(it, ban::run),
         NetCommand::Relay(it) => Entry::blocking(it, net::relay),
     }

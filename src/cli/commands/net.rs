@@ -13,6 +13,7 @@ use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
 use crate::cli::commands::ban::BanCommand;
+use crate::cli::commands::module_client::ConnectArguments;
 use crate::cli::commands::ports::{ForwardArguments, ProxyArguments};
 use crate::cli::commands::ring::RingArguments;
 use crate::cli::commands::simulate::SimulateArguments;
@@ -24,7 +25,8 @@ use crate::cli::operations::probe::{self, PingAnswer, PingSummary, TraceHop, hop
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text, bytes, print_line, printable, unless_closed};
 
-/// Inspect and use the members' network: links, ping, trace, ring, simulate, forward, proxy, relay, ban
+/// Inspect and use the members' network: links, ping, trace, ring, simulate, forward, proxy, connect, relay,
+/// ban
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor net links
@@ -38,6 +40,7 @@ pub enum NetCommand {
     Simulate(SimulateArguments),
     Forward(ForwardArguments),
     Proxy(ProxyArguments),
+    Connect(ConnectArguments),
     Relay(RelayArguments),
     #[command(subcommand)]
     Ban(BanCommand),

@@ -138,6 +138,11 @@ pub fn agent_text(status: &AgentStatus, now: Timestamp) -> String {
     for (key, value) in rows.into_iter().chain(confined) {
         let _ = writeln!(text, "{key:9} {value}");
     }
+    for health in &status.modules {
+        let members: Vec<String> = health.members.iter().map(ToString::to_string).collect();
+        let (module, summary) = (printable(&health.module), printable(&health.summary));
+        let _ = writeln!(text, "{module:9} {summary} (on {})", members.join(", "));
+    }
     text.push('\n');
     if status.links.is_empty() {
         text.push_str("no links to other members\n");

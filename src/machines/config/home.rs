@@ -82,6 +82,11 @@ impl Home {
         self.root.join("images")
     }
 
+    /// Where the programs of modules report.
+    pub fn health_folder(&self) -> PathBuf {
+        self.root().join("health")
+    }
+
     pub fn drivers_folder(&self) -> PathBuf {
         self.root.join("drivers")
     }

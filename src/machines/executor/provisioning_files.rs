@@ -31,13 +31,22 @@ impl MachineExecutor {
                 .with_hint(format!("choose one of {}", known.join(", ")))
         })?;
         let modules = ordered(self.modules(), &entry.modules).context(STEP)?;
-        modules.into_iter().map(|module| self.input(module, server_type)).collect()
+        let mut inputs = Vec::new();
+        for module in &modules {
+            let mut values = self.values(module, server_type)?;
+            apply_overrides(module, &modules, &mut values)?;
+            inputs.push(self.input(module, values)?);
+        }
+        Ok(inputs)
     }
 
-    fn input(&self, module: &ProvisioningModule, server_type: &str) -> Result<ModuleInput> {
+    fn input(
+        &self,
+        module: &ProvisioningModule,
+        values: BTreeMap<String, String>,
+    ) -> Result<ModuleInput> {
         let manifest = &module.manifest;
         let limit = Duration::from_millis(self.config().provision.step_timeout_ms);
-        let values = self.values(module, server_type)?;
         let steps = manifest.steps.iter().map(|step| step_spec(module, step, limit));
         let steps: Vec<StepSpec> = steps.collect::<Result<_>>()?;
         let mut files: Vec<(String, Vec<u8>)> = module
@@ -109,6 +118,28 @@ impl MachineExecutor {
         };
         Ok(RaptorBinary { path, sha256, version: BUILD.to_owned() })
     }
+}
+
+/// Sets the variables of `module` in which one of `all` needs a certain value.
+fn apply_overrides(
+    module: &ProvisioningModule,
+    all: &[&ProvisioningModule],
+    values: &mut BTreeMap<String, String>,
+) -> Result<()> {
+    let name = &module.manifest.name;
+    for other in all.iter().map(|other| &other.manifest) {
+        for (variable, value) in other.overrides.get(name).into_iter().flatten() {
+            let declared =
+                module.manifest.variables.get(variable).ok_or("there is none".to_owned());
+            let text =
+                declared.and_then(|declared| declared.text(Some(value))).map_err(|fault| {
+                    anyhow!("{} sets the variable {variable} of module {name}: {fault}", other.name)
+                        .context(STEP)
+                })?;
+            values.insert(variable.clone(), text);
+        }
+    }
+    Ok(())
 }
 
 fn step_spec(module: &ProvisioningModule, step: &ModuleStep, limit: Duration) -> Result<StepSpec> {

@@ -60,6 +60,8 @@ async fn each_pair_of_compute_type_and_server_type_gets_its_rights_or_is_refused
         ("hardening", false, None),
         ("headless", true, Some(vec![])),
         ("monitoring", false, Some(vec![Need::Network])),
+        ("nomad", false, Some(vec![Need::Nesting, Need::Network])),
+        ("swarm", false, Some(vec![Need::Nesting, Need::Network])),
         ("unattended-upgrades", false, None),
         ("workstation", false, Some(vec![])),
     ];
@@ -69,6 +71,18 @@ async fn each_pair_of_compute_type_and_server_type_gets_its_rights_or_is_refused
         assert_eq!(decide("local", server_type).await, fits_local.then(Vec::new), "{server_type}");
         assert_eq!(decide("docker", server_type).await, in_container, "{server_type}");
         assert_eq!(decide("hetzner", server_type).await, Some(vec![]), "{server_type}");
+    }
+}
+
+#[tokio::test]
+async fn module_overrides_a_variable_of_one_that_it_requires() {
+    let folder = tempfile::tempdir().unwrap();
+    let executor = open(&Home::new(folder.path()), None);
+    for (server_type, expected) in [("docker", "true"), ("nomad", "true"), ("swarm", "false")] {
+        let modules = executor.module_inputs(server_type).unwrap();
+        let docker = modules.iter().find(|module| module.name == "docker").unwrap();
+        let variable = ("live_restore".to_owned(), expected.to_owned());
+        assert!(docker.variables.contains(&variable), "{server_type}");
     }
 }
 

@@ -76,6 +76,9 @@ step() {
   unlocked "$2" "$4" sh -eu "$work/$1.apply" || fail "$?"
   if [ -f "$work/$1.check" ]; then limited "$4" sh -eu "$work/$1.check" || fail "$?"; fi
   printf %s "$3" >"$mark" || fail 73
+  if [ -e "$RAPTOR_TOOLS.notes" ]; then
+    while IFS= read -r line; do note "$line"; done <"$RAPTOR_TOOLS.notes"; rm "$RAPTOR_TOOLS.notes"
+  fi
   say done "$1"
 }
 report_unconfirmed() {

@@ -1,5 +1,7 @@
 # Functions for the scripts of modules: . "$RAPTOR_TOOLS"
 has() { command -v "$1" >/dev/null 2>&1; }
+# tell TEXT: the user reads it when the command ends.
+tell() { printf '%s\n' "$1" >>"$RAPTOR_TOOLS.notes"; }
 # packages_there MANAGER PACKAGE...: true if all are installed.
 packages_there() {
   manager=$1; shift
@@ -37,6 +39,21 @@ package_manager() {
   done
   return 1
 }
+# download_program NAME URL SHA256: installs the file, or NAME from a .zip, in /usr/local/bin.
+download_program() (
+  [ -n "$3" ] || { echo "the variable url also needs sha256" >&2; exit 1; }
+  folder=$(mktemp -d)
+  trap 'rm -rf "$folder"' EXIT
+  curl --fail --silent --show-error --location --retry 3 --output "$folder/$1" "$2"
+  echo "$3  $folder/$1" | sha256sum -c - >/dev/null || { echo "$2 has another SHA-256 than $3" >&2; exit 1; }
+  case $2 in
+    *.zip)
+      has unzip || packages_add "$(package_manager)" unzip
+      mv "$folder/$1" "$folder/$1.zip"
+      unzip -q -o "$folder/$1.zip" "$1" -d "$folder" ;;
+  esac
+  install -m 0755 "$folder/$1" "$RAPTOR_ROOT/usr/local/bin/$1"
+)
 # file_there SOURCE PATH MODE OWNER: true if PATH equals the module's SOURCE; OWNER may be empty.
 file_there() {
   cmp -s "$RAPTOR_MODULE/$1" "$RAPTOR_ROOT$2" || return 1

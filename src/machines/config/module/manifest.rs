@@ -47,9 +47,17 @@ pub struct ProvisioningManifest {
     pub version: Option<String>,
     #[serde(default)]
     pub description: String,
+    /// It only serves other modules, and so is no server type.
+    #[serde(default)]
+    pub library: bool,
     /// Modules that must run before it.
     #[serde(default)]
     pub requires: Vec<String>,
+    /// Values that it needs in the variables of those, by module.
+    #[serde(default)]
+    pub overrides: BTreeMap<String, Map<String, Value>>,
+    #[serde(default)]
+    pub client: Option<ModuleClient>,
     #[serde(default, skip_serializing_if = "Needs::is_empty")]
     pub needs: Needs,
     /// Variables for its scripts (in their environment) and templates (as `${name}`). Users set them in the
@@ -67,6 +75,38 @@ pub struct ProvisioningManifest {
     /// Other files of the module that its scripts need.
     #[serde(default)]
     pub files: Vec<String>,
+}
+
+/// How `raptor net connect` leads a program on the user's computer to the module's server.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ModuleClient {
+    pub server: ModuleServer,
+    /// For a server that speaks HTTP: a command that prints headers for each request, on the member.
+    #[serde(default)]
+    pub headers: Vec<String>,
+    /// The program's variables: templates with `${socket}`.
+    pub environment: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ModuleServer {
+    Port(u16),
+    /// It carries one connection on its standard input and output.
+    Command(Vec<String>),
+}
+
+impl ModuleClient {
+    pub fn variables(&self, socket: &str) -> Result<Vec<(String, String)>, String> {
+        let values = [("socket".to_owned(), socket.to_owned())].into();
+        let mut variables = Vec::new();
+        for (name, template) in &self.environment {
+            let value = fill(template, &values).map_err(|error| format!("{name}: {error}"))?;
+            variables.push((name.clone(), value));
+        }
+        Ok(variables)
+    }
 }
 
 pub(super) trait Manifest: DeserializeOwned {
@@ -128,6 +168,12 @@ impl Manifest for ProvisioningManifest {
     fn faults(&self, files: &Files) -> Vec<(FieldPath, String)> {
         let root = FieldPath::root();
         let mut faults = Vec::new();
+        for module in self.overrides.keys().filter(|module| !self.requires.contains(module)) {
+            faults.push((root.join("overrides").join(module), "it is not in requires".to_owned()));
+        }
+        if let Some(Err(fault)) = self.client.as_ref().map(|client| client.variables("")) {
+            faults.push((root.join("client").join("environment"), fault));
+        }
         for (name, variable) in &self.variables {
             let path = root.join("variables").join(name);
             if !is_valid_name(name) {

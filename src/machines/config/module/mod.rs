@@ -25,6 +25,7 @@ use crate::config::load::{Layer, LayerName};
 use crate::config::module::manifest::{ComputeTypeManifest, Manifest, ProvisioningManifest};
 use crate::config::module::variable::Variable;
 
+pub use manifest::{ModuleClient, ModuleServer};
 pub use variable::VariableValues;
 
 static BUNDLED_COMPUTE_TYPES: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../../compute_types");
@@ -130,7 +131,8 @@ impl Modules {
             (&module.source, entry("compute_types", &manifest.name, values))
         });
         // Each provisioning module is also a server type of its own. Users can define others.
-        let server_types = self.provisioning.values().map(|module| {
+        let usable = self.provisioning.values().filter(|module| !module.manifest.library);
+        let server_types = usable.map(|module| {
             let manifest = &module.manifest;
             let mut values = Map::new();
             values.insert("description".to_owned(), Value::from(manifest.description.as_str()));

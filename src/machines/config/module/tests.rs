@@ -147,6 +147,11 @@ fn module_steps_that_cannot_work_are_refused_when_loaded() {
             file("path = \"/etc/conf\", template = true"),
             "steps.0.files.0.source: line 2: there is no variable \"prot\"",
         ),
+        ("overrides.docker.a = 1".to_owned(), "overrides.docker: it is not in requires"),
+        (
+            "client = { server.port = 1, environment.A = \"${port}\" }".to_owned(),
+            "client.environment: A: line 1: there is no variable \"port\"",
+        ),
         (packages("{ apt = [\"nginx\"] }"), "steps.0.packages.apt: not a package manager that"),
         (packages("{ apk = [\"-y\"] }"), "steps.0.packages.apk: \"-y\" is not a package name"),
         (

@@ -12,14 +12,14 @@ use crate::support::wait::wait_until;
 /// Longest time for Consul to elect a leader.
 const AGREED: Duration = Duration::from_secs(90);
 
-const NFTABLES: &str =
-    "RUN apt-get -qq update && apt-get -qq install -y --no-install-recommends nftables \\
+const TOOLS: &str =
+    "RUN apt-get -qq update && apt-get -qq install -y --no-install-recommends nftables jq \\
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb
 ";
 
 fn host(site: &Site, name: &str) -> Container {
     let rights = ["--cap-add", "NET_ADMIN", "--device", "/dev/net/tun"];
-    Container::start_from(&image_with(NFTABLES), name, &site.network, &site.key, &rights)
+    Container::start_from(&image_with(TOOLS), name, &site.network, &site.key, &rights)
 }
 
 /// Consul's API and its ports for servers are only for root and the trusted users of servers.
@@ -87,6 +87,10 @@ fn consul_keeps_its_data_when_most_or_all_servers_are_lost() {
     assert_eq!(run.matches("PRETTY_NAME=").count(), 3, "{run}");
     assert!(run.contains("3 / 3 node(s) completed / acknowledged"), "{run}");
     check_other_users(one, three, &plain);
+    wait_until(AGREED, "Consul's health in the status", || {
+        let status = output_of(&plain, "raptor status");
+        if status.contains("3 servers with a leader") { Ok(()) } else { Err(status) }
+    });
     one.sh("consul kv put motto 'one for all'");
     wait_until(AGREED, "the member without Consul in the catalog", || {
         let nodes = output_of(one, "consul catalog nodes -service raptor");

@@ -26,6 +26,7 @@ mod lifecycle;
 mod logins;
 mod modules;
 mod nesting;
+mod orchestrators;
 pub(crate) mod partial_connectivity;
 mod relay;
 pub(crate) mod removal;

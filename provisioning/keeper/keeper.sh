@@ -1,0 +1,521 @@
+# Keeps a cluster of Consul, Swarm or Nomad on the members of one server type (decision 38). A module's script
+# sets `module`, reads this file, defines the functions that are listed below, and calls `main`.
+#
+# Every module defines:
+#   rules      prints the content of its table of nftables
+#   run        starts its program, if that does not run
+set -eu
+# After an error, the next round tries again.
+set +e
+PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
+library=/usr/local/lib/raptor-keeper/keeper.sh
+home=/var/lib/raptor
+data=/var/lib/raptor-$module
+private=$data/private
+# Name, address, status, type and role of each member; the oldest first.
+members=$data/members
+readonly library home data private members
+# The key of the address in `raptor members -o json`.
+family=ipv4
+name= address= loaded= timers= held= report=
+. "/usr/local/lib/raptor-$module/settings"
+umask 022
+
+say() { echo "$(date -u +%Y-%m-%dT%H:%M:%SZ) $*"; }
+fail() { echo "$*" >&2; exit 1; }
+raptor() { timeout 100 /usr/local/lib/raptor/current/raptor --home $home "$@" 9>&-; }
+has_word() { case " $1 " in *" $2 "*) ;; *) return 1 ;; esac; }
+# The text of another program, fit for a report.
+one_line() { printf %s "$1" | tr ';' , | tr -cs '[:print:]' ' ' | cut -c 1-200 | sed 's/ $//'; }
+
+# ok|problem|warning TEXT: a line for `raptor status`. What to do follows the first semicolon.
+note() { report="$report$1: $2
+"; }
+publish() {
+    # The home must not return after `raptor clean`.
+    [ -d $home/agent ] && mkdir -p $home/health || return
+    printf %s "$report" >"$home/health/$module.new" && mv -f "$home/health/$module.new" "$home/health/$module"
+}
+
+# lasts KEY SECONDS: true if every round of that time has asked.
+lasts() {
+    since=$now
+    case $timers in *" $1="*) since=${timers#*" $1="} && since=${since%% *} ;; esac
+    held="$held $1=$since"
+    [ $((now - since)) -ge "$2" ]
+}
+
+# Fails if no agent answers.
+look() {
+    raptor members -o json 2>/dev/null >"$members.json" || return
+    if ! { [ -s "$data/id" ] && grep -qFf "$data/id" "$members.json"; }; then
+        raptor status -o json 2>/dev/null | jq -r '.node // empty' >"$data/id"
+    fi
+    jq -r --arg family "$family" 'sort_by(.joined_at, .id)[] | [.name, .[$family], .status, .type, .role, .id]
+        | map(if test("^[\\w.:-]+\\z")? // false then . else "-" end) | join(" ")' \
+        "$members.json" >"$members.new"
+    own=$(awk -v id="$(cat "$data/id")" '$6 == id { print $1, $2, $5 }' "$members.new")
+    [ -n "$own" ] || return
+    read -r name address own_role <<OWN
+$own
+OWN
+    cut -d ' ' -f 1-5 "$members.new" >"$members"
+}
+# member ADDRESS COLUMN
+member() { awk -v it="$1" -v column="$2" '$2 == it { print $column; exit }' "$members"; }
+is_alive() { [ "$(member "$1" 3)" = alive ]; }
+
+# Loads the rules again when they change, and after a firewall's flush.
+protect() {
+    table="table inet raptor_$module"
+    wanted=$(printf '%s\ndelete %s\n%s {\n%s\n}' "$table" "$table" "$table" "$(rules)")
+    [ "$wanted" = "$loaded" ] && nft list table inet "raptor_$module" 2>/dev/null | grep -q drop && return
+    if ! said=$(printf '%s\n' "$wanted" | nft -f - 2>&1); then
+        note problem "its ports are not protected: $(one_line "$said"); check nftables there"
+        return 1
+    fi
+    loaded=$wanted
+    printf '%s\n' "$wanted" >"$data/rules.new" && mv -f "$data/rules.new" "$data/rules"
+}
+
+# The module's program has `$data/config.json` among its arguments.
+is_running() { grep -qsF "$data/config.json" "/proc/$(cat "$data/pid" 2>/dev/null)/cmdline"; }
+launch() {
+    : >"$data/errors"
+    "$@" >/dev/null 2>>"$data/errors" 9>&- </dev/null &
+    echo $! >"$data/pid"
+    say "$module runs as process $!"
+}
+stop() {
+    is_running || return 0
+    kill "$(cat "$data/pid")"
+    for _ in $(seq 100); do
+        is_running || return 0
+        sleep 0.2
+    done
+    kill -9 "$(cat "$data/pid")"
+}
+
+keep() {
+    trap 'stop; exit 0' INT TERM HUP
+    # The agent may come much later than the ports.
+    [ ! -e "$data/rules" ] || nft -f "$data/rules"
+    # What it said before a boot does not hold any more.
+    note problem "it is starting; wait"
+    publish
+    version=$(cksum <$library)
+    while [ "$(cksum <$library)" = "$version" ]; do
+        flock 9
+        now=$(cut -d . -f 1 /proc/uptime) timers=$held held= report= pause=2
+        if look && prepare; then
+            if [ "$address" = - ] || [ ! -e "/sys/class/net/$interface" ]; then
+                note problem "it has no address on $interface; see the warnings of \`raptor status\`"
+            elif protect; then
+                tend
+            fi
+            publish
+        elif [ -n "$name" ]; then
+            protect
+        else
+            pause=1
+        fi
+        flock -u 9
+        [ ! -s "$data/errors" ] || [ "$(wc -c <"$data/errors")" -lt 1000000 ] || : >"$data/errors"
+        sleep $pause &
+        wait $!
+    done
+    stop
+}
+
+main() {
+    mkdir -p "$private" && chmod 700 "$private" && exec 9>>"$private/lock" || fail "run this as root"
+    case ${0##*/}:$* in
+        keeper:) keep ;;
+        *:recover | *:recover\ --force | *:recover\ --empty | *:accept\ * | *:serve\ *)
+            flock -w 60 9 || fail "the keeper of $module is busy; try again"
+            look && prepare || fail "raptor's agent does not answer here"
+            "command_$1" "${2:-}"
+            ;;
+        *) fail "usage: raptor-$module recover [--force | --empty]" ;;
+    esac
+}
+
+# The rest is for a cluster that does not form by itself. Its oldest full member founds it, and from then on
+# its own leader invites the other members and chooses the servers. Consul replaces `prepare` and `tend`.
+#
+# The module sets `server` and `servers_wanted`, and defines:
+#   observe           sets `role` to none, client or server; fails with `why` if it cannot tell
+#   list_nodes        on a server: sets `leader` to an address, and prints ADDRESS client|server HEALTH ID for
+#                     each node, where HEALTH is ready, joining or down; fails without a quorum
+#   contents          prints what users have stored
+#   found             begins an empty cluster
+#   force             makes this server the only one
+#   leave [FOLDER]    leaves the cluster, and keeps a server's data in the folder
+#   invitation ROLE   on the leader: prints what a member with that role in raptor needs to join
+#   join              joins with the file `$private/invitation`
+#   serve             prepares this client to be a server, and prints its id
+#   promote ID, demote ID ADDRESS, maintain     on the leader
+#
+# A founding or a recovery begins an epoch. The document has the current one, and for each its servers and the
+# fenced members: those that may have gone on without it, and are shut out until they have left their cluster.
+cluster=$module
+[ "$server_type" = "$module" ] || cluster=$module-$(printf %s "$server_type" | tr 'A-Z_.' 'a-z--')
+nodes=$data/nodes
+invited=$private/invited
+readonly nodes invited
+due=-999 promoted=-999 count_before= unwilling= promotion_error=
+
+prepare() {
+    epoch= joined_as=
+    [ ! -s "$data/epoch" ] || read -r epoch joined_as <"$data/epoch"
+    # A record that cannot be read must not pass for a missing one.
+    fields=$(raptor config get user -o json 2>/dev/null | jq -re --arg cluster "$cluster" '
+        (.[$cluster] // {}) as $it | ($it.current // "" | split(" ")) as [$current, $base]
+        | [$current, $base, ($it[$current // ""] | .servers, .fenced)] | map(. // "") | join("|")') &&
+        [ -n "$fields" ] || return
+    IFS='|' read -r current base servers fenced <<FIELDS
+$fields
+FIELDS
+    # A superseded cluster goes on among its own servers, until they are invited.
+    shut_out=$fenced
+    if has_word "$fenced" "$address"; then shut_out=; fi
+}
+record() { raptor config set "user.$cluster.$1" "\"$2\"" >/dev/null 2>&1 </dev/null; }
+enter() { epoch=$1 joined_as=$address && echo "$1 $address" >"$data/epoch" && sync "$data/epoch"; }
+is_current() { [ "$epoch" = "$current" ] && [ "$joined_as" = "$address" ]; }
+digest() { stored=$(contents) && printf %s "$stored" | sha256sum | cut -c 1-16; }
+recovery() { printf '`raptor exec %s raptor-%s recover%s`' "$name" "$module" "${1:+ $1}"; }
+
+# closed_ports TCP UDP: rules that leave the ports to this cluster's nodes and to full members, on the mesh.
+closed_ports() {
+    peers=$(awk -v type="$server_type" -v out=" $shut_out " '$2 != "-" && ($4 == type || $5 == "full") &&
+        !index(out, " " $2 " ") { printf ", %s", $2 }' "$members")
+    cat <<RULES
+    chain input {
+        type filter hook input priority 0;
+        tcp dport { $1 } jump peers
+        udp dport { $2 } jump peers
+    }
+    chain peers {
+        iifname "lo" accept
+        iifname "$interface" ip saddr { 127.0.0.1$peers } accept
+        drop
+    }
+    chain output {
+        type filter hook output priority 0;
+        ${shut_out:+ip daddr { $(echo $shut_out | sed 's/ /, /g') \} jump fence}
+        ${3:-}
+    }
+    chain fence {
+        tcp dport { $1 } reject with tcp reset
+        udp dport { $2 } drop
+    }
+RULES
+}
+
+tend() {
+    run
+    if ! observe; then
+        note problem "$why"
+    elif [ "$role" = server ] && [ -n "$epoch" ]; then
+        tend_server
+    elif [ "$role" != none ] && [ -z "$epoch" ]; then
+        note problem "it is in a cluster that raptor did not set up; leave that one, and it joins this one"
+    elif [ -e "$private/invitation" ]; then
+        pause=1
+        said=
+        if ! has_word "$fenced" "$address" && said=$(join 2>&1); then
+            rm -f "$private/invitation"
+            : >"$data/joined"
+            say "joined"
+        fi
+        note problem "it is joining${said:+: $(one_line "$said")}; wait"
+    elif [ -z "$current" ] || [ "$current" = "$(cat "$data/claim" 2>/dev/null)" ]; then
+        pause=1
+        begin
+    elif [ -n "$servers" ] && [ -z "$(living_servers)" ]; then
+        note problem "no $server is left; start one. Otherwise \`raptor exec NODE raptor-$module recover\
+ --empty\` begins again without the old data"
+    elif [ "$role" = none ]; then
+        pause=1
+        note problem "it has not joined yet; wait until the leader invites it"
+    fi
+    for copy in "$private"/superseded-*; do
+        [ ! -e "$copy" ] || note warning "it gave up its data as a $server for that of a recovered cluster;\
+ if you miss nothing, delete $copy there"
+    done
+}
+
+living_servers() { for it in $servers; do if is_alive "$it"; then echo "$it"; fi; done; }
+has_majority() {
+    left=$(living_servers | wc -l) total=$(echo "$servers" | wc -w)
+    [ $((left * 2)) -gt "$total" ]
+}
+
+# The claim comes a round before the founding: of two members that each saw itself as the oldest, one stops.
+begin() {
+    oldest=$(awk -v type="$server_type" '$4 == type && $5 == "full" { print $1; exit }' "$members")
+    if [ -z "$oldest" ]; then
+        note problem "no full member has the server type $server_type; add one: a worker is never a $server"
+    elif [ -n "$current" ]; then
+        if said=$(enter "$current" && leave 2>&1 && found 2>&1); then
+            rm -f "$data/claim"
+            say "founded the cluster"
+        fi
+        note problem "it is founding the cluster${said:+: $(one_line "$said")}; wait"
+    else
+        if [ "$oldest" = "$name" ] && [ "$joined_as" != "$address" ]; then
+            claim=$name-$(date +%s)
+            echo "$claim" >"$data/claim" && record "$claim.servers" "$address" &&
+                record current "$claim $(printf '' | sha256sum | cut -c 1-16)"
+        fi
+        note problem "it waits until $oldest has founded the cluster; if $oldest is gone, \`raptor prune\`"
+    fi
+}
+
+tend_server() {
+    [ ! -e "$data/claim" ] || rm "$data/claim"
+    leader=
+    list_nodes >"$nodes.new" || leader=
+    # raptor knows of a death sooner, above all after an election.
+    awk -v out=" $fenced " 'NR == FNR { up[$2] = $3 == "alive" || $3 == "suspect"; next }
+        { print $1, $2, (up[$1] && !index(out, " " $1 " ") ? $3 : "down"), $4 }
+    ' "$members" "$nodes.new" >"$nodes"
+    if [ -z "$current" ] && [ "$leader" = "$address" ]; then
+        record current "$epoch unknown"
+    elif [ "$joined_as" != "$address" ]; then
+        note problem "its mesh address has changed; if no other $server works, $(recovery --force) goes on\
+ here"
+    elif [ -n "$current" ] && ! is_current; then
+        note problem "another $server has recovered the cluster, and this one has not joined it; if that\
+ lasts, both have changes: \`raptor exec NODE raptor-$module recover --force\` keeps those of NODE and drops\
+ the others"
+    elif [ -z "$leader" ]; then
+        without_leader
+    else
+        note ok "$(awk -v server="$server" '$3 == "ready" { ready++ }
+            $2 == "server" { all++; up += $3 == "ready" }
+            END { printf "%d of %d %ss, %d nodes ready", up, all, server, ready }' "$nodes")"
+        [ "$leader" != "$address" ] || lead
+    fi
+}
+
+without_leader() {
+    if has_majority || [ "$total" = 0 ]; then
+        pause=1
+        note problem "it has no leader${why:+: $(one_line "$why")}; wait for the election. If the other\
+ ${server}s cannot be mended, $(recovery --force) goes on without them"
+        return
+    fi
+    note problem "the quorum is lost: $left of $total ${server}s are left; start the others. If they are\
+ gone for good, $(recovery) goes on without them"
+    if [ "$recover_after_s" != 0 ] && lasts lost "$recover_after_s" &&
+        [ "$(living_servers | head -n 1)" = "$address" ]; then
+        take_over unknown force
+    fi
+}
+
+# take_over BASE force|found: begins an epoch with this member as the only server. The fence comes first.
+take_over() {
+    new=$name-$(date +%s)
+    rm -rf "$invited"
+    fenced=$(awk -v own="$address" -v old=" $servers $fenced " -v how="$2" -v type="$server_type" '
+        $2 == own || $2 == "-" { next }
+        index(old, " " $2 " ") || $4 == type && (how == "found" || $3 != "alive") {
+            printf "%s%s", gap, $2; gap = " "
+        }' "$members")
+    record "$new.fenced" "$fenced" && record "$new.servers" "$address" && record current "$new $1" &&
+        enter "$new" && prepare && protect && say "going on without the other ${server}s" && "$2"
+}
+
+command_recover() {
+    [ "$own_role" = full ] || fail "$name is a worker in raptor, and so never a $server"
+    observe || [ "$role" = server ] || fail "$why"
+    if [ "$1" = --empty ]; then
+        [ "$role" = server ] || [ -z "$(living_servers | grep -vxF "$address")" ] ||
+            fail "a $server is left: recover there, which keeps the data"
+        set_aside && take_over unknown found
+    elif [ "$role" != server ]; then
+        fail "$name is no $server: run this on one that \`raptor status\` names"
+    elif [ "$1" = --force ]; then
+        take_over any force
+    elif [ -n "$current" ] && ! is_current; then
+        fail "another $server has recovered the cluster; --force drops its changes, and keeps those here"
+    elif has_majority; then
+        fail "most ${server}s are alive, so nothing was changed; mend them, or add --force"
+    elif [ -n "$servers" ] && ! has_word "$servers" "$address"; then
+        fail "$name was replaced as a $server, so its data is old: recover on another one, or add --force"
+    else
+        take_over unknown force
+    fi || fail "the recovery has failed; \`raptor status\` says more"
+    rm -f "$home/health/$module" "$private/invitation"
+    flock -u 9
+    for _ in $(seq 240); do
+        if grep -qs '^ok' "$home/health/$module"; then
+            echo "$name leads the cluster, and chooses new ${server}s"
+            return
+        fi
+        sleep 0.5
+    done
+    fail "$name has not become the leader yet; \`raptor status\` says more"
+}
+
+set_aside() {
+    if [ "$role" = server ]; then leave "$private/superseded-$(date -u +%Y%m%dT%H%M%S)"; else leave; fi
+}
+
+# The leader of this epoch does not find this member in its cluster, or not as a server any more.
+command_accept() {
+    [ "$1" = "$current" ] || fail "it knows of another recovery"
+    observe || [ -n "$role" ] || fail "$why"
+    [ "$role" = none ] || [ -n "$epoch" ] || fail "it is in a cluster that raptor did not set up"
+    # The leader may not have seen that yet.
+    if [ "$role" = client ] && is_current && [ -n "$(find "$data/joined" -mmin -1 2>/dev/null)" ]; then
+        return
+    elif [ "$role" = server ] && ! is_current; then
+        if [ "$base" != any ] && list_nodes >/dev/null && [ "$(digest)" != "$base" ]; then
+            fail "it runs a second cluster with changes of its own"
+        fi
+        set_aside
+    else
+        leave
+    fi || fail "it cannot leave its old cluster, which a reboot may mend"
+    rm -f "$data/claim"
+    cat >"$private/invitation" && enter "$1"
+}
+
+command_serve() {
+    [ "$1" = "$current" ] && [ "$own_role" = full ] || fail "it knows of another recovery"
+    enter "$1" && serve
+}
+
+# ask NAME accept|serve: runs that on a member, with standard input. Prints its output, or why it failed.
+ask() {
+    raptor exec --on "$1" --timeout 90s -i -o json -- "/usr/local/bin/raptor-$module" "$2" "$epoch" \
+        2>/dev/null | jq -rs 'first | if .exit_status == 0 then .stdout else
+            (.error // .stderr // "it does not answer") | halt_error end' 2>&1
+}
+
+lead() {
+    # What a superseded cluster may have stored without a loss when it is given up.
+    if [ "$base" = unknown ]; then
+        base=$(digest) && record current "$epoch $base"
+        pause=1
+        return
+    fi
+    maintain || return
+    actual=$(awk '$2 == "server" { print $1 }' "$nodes" | sort -u | xargs)
+    [ "$actual" = "$servers" ] || record "$epoch.servers" "$actual"
+    choose_servers
+    mkdir -p "$invited"
+    while read -r other place status type its_role; do
+        [ "$type" != "$server_type" ] && ! has_word "$fenced" "$place" || [ "$place" = - ] ||
+            tend_member </dev/null
+    done <"$members"
+}
+
+# One change in a round, and a dead server leaves before its successor comes: so the quorum never grows
+# beyond the living servers.
+choose_servers() {
+    spare= count=0 extra= is_sound=yes
+    while read -r other place status type its_role; do
+        if [ "$status $type $its_role" = "alive $server_type full" ] &&
+            grep -q "^$place client ready " "$nodes" && [ "${spare:-$unwilling}" = "$unwilling" ]; then
+            spare=$other
+        fi
+    done <"$members"
+    while read -r place kind health id; do
+        [ "$kind" = server ] || continue
+        count=$((count + 1))
+        other=$(member "$place" 1)
+        if [ "$(member "$place" 5)" != full ] || has_word "$fenced" "$place"; then
+            :
+        elif [ "$place" = "$address" ]; then
+            continue
+        elif [ "$health" = ready ]; then
+            extra="$id $place"
+            continue
+        else
+            [ "$health" = joining ] || is_sound=
+            note problem "the $server $other is $health; start it. After $replace_after_s s another full\
+ member with the server type $server_type takes its place"
+            # One whose machine runs may only be slow. It can join again, and so needs no successor.
+            lasts "server-$place" "$replace_after_s" || continue
+            if is_alive "$place"; then [ $((now - since)) -ge 60 ]; else [ -n "$spare" ]; fi || continue
+        fi
+        demote "$id" "$place" </dev/null || continue
+        say "${other:-$place} is no $server any more"
+        pause=1
+        return
+    done <"$nodes"
+    if [ "$count" -gt "$servers_wanted" ]; then
+        # shellcheck disable=SC2086
+        [ "$(grep -c ' server ready ' "$nodes")" != "$count" ] || demote $extra </dev/null
+    elif [ "$count" -lt "$servers_wanted" ] && [ -n "$spare" ]; then
+        note problem "it has $count of $servers_wanted ${server}s$promotion_error; wait for $spare"
+        pause=1
+        # The last one may not be in the list yet.
+        if [ -n "$is_sound" ] && { [ "$count" != "$count_before" ] || [ $((now - promoted)) -ge 30 ]; }; then
+            promoted=$now count_before=$count unwilling=$spare promotion_error=
+            say "$spare becomes a $server"
+            said=$(ask "$spare" serve </dev/null) && said=$(promote "$said" 2>&1) ||
+                promotion_error=", and $spare cannot become one: $(one_line "$said")"
+        fi
+    elif [ "$count" -lt 3 ]; then
+        note warning "it has $count of $servers_wanted ${server}s, so the loss of one stops it; add full\
+ members with the server type $server_type"
+    else
+        count_before=
+    fi
+}
+
+# Invites a member that is missing in the cluster. That runs in the background: a worker may take its time.
+tend_member() {
+    answer=$invited/$other
+    state=$(awk -v it="$place" '$1 == it { print $2, $3 }' "$nodes" | xargs)
+    asks=$(find "$answer.asked" -mmin -2 2>/dev/null)
+    if has_word "$fenced" "$place"; then
+        state=
+        if [ -e "$answer.accepted" ]; then
+            fenced=$(echo "$fenced" | tr ' ' '\n' | grep -vxF "$place" | xargs)
+            record "$epoch.fenced" "$fenced" && rm -f "$answer.accepted"
+            return
+        fi
+    fi
+    # raptor itself reports a member that is not alive.
+    if [ "$status" != alive ] || has_word "$state" server || has_word "$state" ready; then
+        rm -f "$answer" "$answer".*
+        return
+    fi
+    why=$(cat "$answer.error" 2>/dev/null)
+    note problem "$other is not a working node${why:+: $(one_line "$why")}; wait, or see the log of\
+ raptor-$module there"
+    lasts "member-$place" 10 || pause=1
+    [ -z "$asks" ] || return
+    # A node that is down gets the time to connect again: joining anew stops its tasks.
+    [ -z "$state" ] || [ $((now - since)) -ge 60 ] || return
+    # Each attempt is an event in the journal, so they become rare.
+    last=0 delay=0
+    [ ! -e "$answer" ] || read -r last delay <"$answer"
+    [ "$now" -ge $((last + delay)) ] || [ "$last" -gt "$now" ] || return
+    echo "$now $((delay == 0 ? 20 : delay > 150 ? 300 : delay * 2))" >"$answer"
+    rm -f "$answer".*
+    say "inviting $other"
+    : >"$answer.asked"
+    if said=$(text=$(invitation "$its_role") && printf %s "$text" | ask "$other" accept); then
+        mv "$answer.asked" "$answer.accepted"
+    else
+        printf %s "$said" >"$answer.error"
+        rm -f "$answer.asked"
+    fi 9>&- &
+}
+
+# The names of raptor's secrets, each with the time of its value.
+list_secrets() { raptor secret ls -o json 2>/dev/null | jq -re '"", (.[] | "\(.name) \(.set_at)")'; }
+# True in the first round, and then every ten seconds: for what is seldom needed.
+is_due() { [ "$now" = "$due" ] || { [ $((now - due)) -ge 10 ] && due=$now; }; }
+# store_secret NAME NOTE: its value comes from standard input.
+store_secret() {
+    raptor secret set "$cluster-$1" --note "$2; after \`secret rm\` there is a new one" >/dev/null 2>&1
+}
+read_secret() { raptor secret get "$cluster-$1" 2>/dev/null </dev/null; }

@@ -1,0 +1,237 @@
+//! `raptor net connect`: leads a program on this computer to the server of a module.
+
+use std::io::Cursor;
+
+use clap::Args;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use raptor_agent::net::tcp_forward;
+use raptor_api::request::OpenPort;
+use raptor_api::{AgentStatus, ApiClient};
+use raptor_machines::config::module::{ModuleClient, ModuleServer};
+use raptor_model::EventKind;
+use rustix::process::{Pid, Signal};
+use serde::Serialize;
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::process::Command;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::cli::connect::agent;
+use crate::cli::error::{CliError, ErrorKind, ExitStatus};
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::journal::{AuditedSession, program_name};
+use crate::cli::operations::login::find_member;
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Text, print_message, printable};
+use crate::cli::{terminal, trust};
+
+/// Longest first line of a request, in bytes.
+const LINE_MAX: u64 = 1024 * 1024;
+
+/// Connect your own docker or nomad to the Swarm or Nomad on the members
+///
+/// Runs a program here, or else your shell, with the variable that leads to a manager or server: DOCKER_HOST
+/// or NOMAD_ADDR. The connection is a socket that only you can open, needs no token, and ends with the
+/// program. The exit status is that of the program.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor net connect swarm                                  a shell, in which docker commands the swarm
+  raptor net connect swarm -- docker stack deploy -c compose.yaml shop
+  raptor net connect swarm --node web-2 -- docker ps        the engine of one member
+  raptor net connect nomad -- nomad job run shop.nomad")]
+#[allow(clippy::doc_markdown)] // It is help for a terminal.
+pub struct ConnectArguments {
+    /// Module: swarm, nomad, or one of your own
+    pub module: String,
+
+    /// Member to connect to [default: one on which the module works]
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<String>,
+
+    /// Program and its arguments [default: your shell]
+    #[arg(trailing_var_arg = true, value_name = "CMD")]
+    pub argv: Vec<String>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+struct ConnectPlan {
+    module: String,
+    node: String,
+    argv: Vec<String>,
+}
+
+impl Report for ConnectPlan {
+    fn text(&self, text: &mut Text) {
+        let Self { module, node, argv } = self;
+        text.line(format!("run here, connected to {module} on {node}: {}", argv.join(" ")));
+    }
+}
+
+pub async fn run(globals: &GlobalOptions, arguments: ConnectArguments) -> CommandResult<'_> {
+    let ConnectArguments { module, node, mut argv } = arguments;
+    let connection = agent::open(globals).await?;
+    let document = connection.client.document().await?;
+    // The module sets variables of a program that runs here.
+    let loaded = trust::confirmed(globals, Some(&document), |it| {
+        it.section() == "modules" && it.name() == Some(module.as_str())
+    });
+    let modules = loaded.await?.modules;
+    let Some(client) = modules.provisioning(&module).and_then(|it| it.manifest.client.clone())
+    else {
+        return Err(CliError::user(format!("there is no module {module:?} with a client"))
+            .with_hint("name swarm, nomad, or a module of your own with a section `client`"));
+    };
+    let node = match node {
+        Some(node) => find_member(&connection.client.members().await?, &node)?.name.to_string(),
+        None => server_of(&connection.status, &module)?,
+    };
+    let is_shell = argv.is_empty();
+    if is_shell {
+        argv.push(std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned()));
+    }
+    let plan = ConnectPlan { module, node, argv };
+    Ok(Outcome::change(plan.clone(), async move {
+        let ConnectPlan { module, node, argv } = &plan;
+        if is_shell {
+            globals.note(&format!("this shell is connected to {module} on {node}; `exit` ends it"));
+        }
+        let program = program_name(module);
+        let session = AuditedSession { kind: EventKind::Exec, place: node.clone(), program };
+        let work = run_program(&connection.client, &client, node, argv);
+        session.run(&connection.client, work).await.map(Outcome::Ended)
+    }))
+}
+
+/// The member that answers, if it can: that is the shortest way.
+fn server_of(status: &AgentStatus, module: &str) -> Result<String, CliError> {
+    let health = status.modules.iter().filter(|health| health.module == module);
+    let server = health.flat_map(|health| &health.members).min_by_key(|it| **it != status.name);
+    server.map(ToString::to_string).ok_or_else(|| {
+        CliError::user(format!("{module} works on no member")).with_hint(format!(
+            "`raptor status` says why; `raptor slave --server-type {module} HOST` sets it up"
+        ))
+    })
+}
+
+/// The lines to add to each request; empty if the module has none.
+async fn read_headers(api: &ApiClient, node: &str, argv: &[String]) -> Result<String, CliError> {
+    if argv.is_empty() {
+        return Ok(String::new());
+    }
+    let (input, mut output, mut errors) = (tokio::io::empty(), Vec::new(), Vec::new());
+    if terminal::run_with(api, node, argv.to_vec(), input, &mut output, &mut errors).await? != 0 {
+        let why = printable(String::from_utf8_lossy(&errors).trim());
+        return Err(CliError::remote(format!("{node} has no credentials for the module: {why}"))
+            .with_hint("omit --node, or name a member that `raptor status` lists for it"));
+    }
+    // Only the first request of a connection gets them, so it must be the last.
+    let output = String::from_utf8_lossy(&output);
+    Ok(output.lines().chain(["Connection: close"]).flat_map(|line| [line, "\r\n"]).collect())
+}
+
+/// `input`, with `headers` after its first line.
+async fn with_headers(
+    input: impl AsyncRead + Unpin,
+    headers: &str,
+) -> std::io::Result<impl AsyncRead + Unpin> {
+    let (mut input, mut start) = (BufReader::new(input), Vec::new());
+    if !headers.is_empty() && (&mut input).take(LINE_MAX).read_until(b'\n', &mut start).await? > 0 {
+        start.extend(headers.as_bytes());
+    }
+    Ok(Cursor::new(start).chain(input))
+}
+
+async fn run_program(
+    api: &ApiClient,
+    client: &ModuleClient,
+    node: &str,
+    argv: &[String],
+) -> Result<ExitStatus, CliError> {
+    let headers = read_headers(api, node, &client.headers).await?;
+    // Not a port: every user of this computer could connect to that, and so be root on the members.
+    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+    let folder = tempfile::Builder::new().prefix("raptor-").permissions(private).tempdir()?;
+    let path = folder.path().join("socket");
+    let listener =
+        UnixListener::bind(&path).map_err(|error| CliError::file("open", &path, &error))?;
+    let variables = client.variables(&path.to_string_lossy()).map_err(CliError::config)?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hang_up = signal(SignalKind::hangup())?;
+    let mut command = Command::new(&argv[0]);
+    command.args(&argv[1..]).envs(variables);
+    let mut child = command.spawn().map_err(|error| {
+        CliError::user(format!("cannot start {} on this computer: {error}", argv[0]))
+    })?;
+    let process = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+    let pass_on = |signal| {
+        // This fails if the process has just ended.
+        let _ = process.map(|process| rustix::process::kill_process(process, signal));
+    };
+    let mut connections = FuturesUnordered::new();
+    let status = loop {
+        tokio::select! {
+            status = child.wait() => break status?,
+            accepted = listener.accept() => {
+                connections.push(carry(api, (node, &client.server), &headers, accepted?.0));
+            }
+            Some(ended) = connections.next() => if let Err(error) = ended {
+                print_message(error.message());
+            },
+            _ = terminate.recv() => pass_on(Signal::TERM),
+            _ = hang_up.recv() => pass_on(Signal::HUP),
+        }
+    };
+    Ok(status.code().map_or(ExitStatus::INTERRUPTED, ExitStatus::of_program))
+}
+
+async fn carry(
+    api: &ApiClient,
+    (node, server): (&str, &ModuleServer),
+    headers: &str,
+    mut socket: UnixStream,
+) -> Result<(), CliError> {
+    let (input, output) = socket.split();
+    let input = with_headers(input, headers).await?;
+    match server {
+        ModuleServer::Port(port) => {
+            let far = api.upgrade(&OpenPort { node: node.to_owned(), port: *port }).await?;
+            // Either side may close the connection at any time: that is no error.
+            let _ = tcp_forward::carry(tokio::io::join(input, output), far).await;
+        }
+        ModuleServer::Command(argv) => {
+            let mut errors = Vec::new();
+            match terminal::run_with(api, node, argv.clone(), input, output, &mut errors).await {
+                Ok(status) if status != 0 => {
+                    let why = printable(String::from_utf8_lossy(&errors).trim());
+                    return Err(CliError::remote(format!("on {node}: {why}")));
+                }
+                Err(error) if error.kind() != ErrorKind::ClosedPipe => return Err(error),
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn headers_follow_the_request_line_and_other_protocols_pass_unchanged() {
+        for (input, headers, expected) in [
+            (
+                "GET / HTTP/1.1\r\nA: b\r\n\r\n",
+                "T: 1\r\n",
+                "GET / HTTP/1.1\r\nT: 1\r\nA: b\r\n\r\n",
+            ),
+            ("", "T: 1\r\n", ""),
+            ("a\nb", "", "a\nb"),
+        ] {
+            let (mut sent, mut text) =
+                (with_headers(input.as_bytes(), headers).await.unwrap(), String::new());
+            sent.read_to_string(&mut text).await.unwrap();
+            assert_eq!(text, expected);
+        }
+    }
+}

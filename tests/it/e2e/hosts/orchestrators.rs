@@ -1,0 +1,256 @@
+//! A real Docker Swarm and a real Nomad on the mesh: they form, replace a dead server, and recover.
+
+use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::e2e::hosts::images::PACKAGES;
+use crate::e2e::hosts::{Site, WORK_LIMIT, configure, text};
+use crate::support::container::{Container, NESTING_RIGHTS};
+use crate::support::docker::image_with;
+use crate::support::run::Invocation;
+use crate::support::wait::wait_until;
+
+/// Longest time for elections and for members to join, one after the other.
+const SETTLED: Duration = Duration::from_secs(300);
+
+const TOOLS: &str = "RUN apt-get -qq update \\
+ && apt-get -qq install -y --no-install-recommends nftables jq busybox-static \\
+ && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb \\
+ && mkdir /image && cp /usr/bin/busybox /image && echo hello >/image/index.html
+";
+
+const JOB: &str = r#"job "web" {
+  type = "system"
+  group "web" {
+    task "web" {
+      driver = "docker"
+      config {
+        image = "web:1"
+        network_mode = "host"
+        args = ["/busybox", "httpd", "-f", "-p", "8080", "-h", "/"]
+      }
+    }
+  }
+}"#;
+
+/// Four full members and a worker, all of one server type.
+struct Cluster {
+    module: &'static str,
+    /// The first is the founder, and the last the worker.
+    hosts: [Container; 5],
+    site: Site,
+}
+
+impl Cluster {
+    /// `arguments` gives those of `docker run` for a host.
+    fn start(
+        module: &'static str,
+        variables: &Value,
+        arguments: impl Fn(&str) -> Vec<String>,
+    ) -> Self {
+        let site = Site::new();
+        configure(&site.sandbox, &json!({"provision": {"variables": {module: variables}}}));
+        let image = image_with(&format!("{PACKAGES}{TOOLS}"));
+        let hosts = ["a", "b", "c", "d", "worker"].map(|name| {
+            let own = arguments(name);
+            let mut rights = [&NESTING_RIGHTS[..], &["--device", "/dev/net/tun"]].concat();
+            rights.extend(own.iter().map(String::as_str));
+            Container::start_from(&image, name, &site.network, &site.key, &rights)
+        });
+        Self { module, hosts, site }
+    }
+
+    /// Adds all hosts, and expects that the user is told `notice`.
+    fn form(&self, notice: &str) {
+        let [a, b, c, d, worker] = self.hosts.each_ref().map(|host| self.site.destination(host));
+        let slave = |words: &[&str]| {
+            self.site.slave(&[&["--server-type", self.module][..], words].concat()).success()
+        };
+        slave(&[&a, &b, &c, &d]).stderr_contains(notice);
+        slave(&["--role", "worker", &worker]);
+        for host in &self.hosts {
+            host.sh("tar -C /image -c . | docker import - web:1");
+        }
+    }
+
+    fn host(&self, name: &str) -> &Container {
+        self.hosts.iter().find(|host| host.name == name).unwrap()
+    }
+
+    fn raptor(&self, words: &[&str]) -> Invocation {
+        self.site.sandbox.raptor(words).limit(WORK_LIMIT)
+    }
+
+    /// Runs a program of this computer that is connected to the orchestrator.
+    fn connect(&self, words: &[&str]) -> Invocation {
+        self.raptor(&["net", "connect", self.module, "--"]).args(words)
+    }
+
+    fn status(&self) -> Value {
+        let output = self.hosts[0].try_input(&["raptor", "status", "-o", "json"], b"");
+        serde_json::from_slice(&output.stdout).unwrap_or_default()
+    }
+
+    /// Waits until `count` servers and `nodes` nodes work, and all servers say so. Returns the servers.
+    fn wait_for(&self, count: usize, nodes: usize) -> Vec<String> {
+        let word = if self.module == "swarm" { "managers" } else { "servers" };
+        let summary = format!("{count} of {count} {word}, {nodes} nodes ready");
+        wait_until(SETTLED, &summary, || {
+            let status = self.status();
+            let health = &status["modules"][0];
+            let servers: Vec<String> =
+                health["members"].as_array().into_iter().flatten().map(text).collect();
+            if health["summary"] == summary && servers.len() == count {
+                assert!(!servers.contains(&"worker".to_owned()));
+                return Ok(servers);
+            }
+            Err(format!("{} {}", status["modules"], status["problems"]))
+        })
+    }
+
+    fn wait_for_note(&self, part: &str) {
+        wait_until(SETTLED, part, || {
+            let details = self.status()["details"].to_string();
+            if details.contains(part) { Ok(()) } else { Err(details) }
+        });
+    }
+
+    /// Nothing from this computer passes the keeper's rules, as a counter behind them shows.
+    fn check_ports(&self, tcp: &[u16], udp: &[u16]) {
+        let host = &self.hosts[0];
+        let list = |ports: &[u16]| ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
+        host.nft(&format!(
+            "table inet behind {{ chain input {{
+                type filter hook input priority 10;
+                iifname eth0 tcp dport {{ {} }} counter
+                iifname eth0 udp dport {{ {} }} counter
+                udp dport 9 counter
+            }}; }}",
+            list(tcp),
+            list(udp)
+        ));
+        let address = host.address(&self.site.network).parse().unwrap();
+        for port in tcp {
+            let target = SocketAddr::new(address, *port);
+            TcpStream::connect_timeout(&target, Duration::from_millis(200)).unwrap_err();
+        }
+        let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+        for port in udp.iter().chain(&[9]) {
+            socket.send_to(b"stranger", (address, *port)).unwrap();
+        }
+        let counters = wait_until(SETTLED, "the packet to an open port", || {
+            let counters = host.nft("list table inet behind");
+            if counters.contains("dport 9 counter packets 1") {
+                Ok(counters)
+            } else {
+                Err(counters)
+            }
+        });
+        assert_eq!(counters.matches("packets 0").count(), 2, "{counters}");
+    }
+
+    fn check_secrets(&self, names: &[&str]) {
+        for name in names {
+            let read =
+                |host: &str| self.host(host).try_input(&["raptor", "secret", "get", name], b"");
+            assert!(read("b").status.success() && !read("worker").status.success(), "{name}");
+        }
+    }
+
+    /// Kills one server, and then all but the founder. Returns one of the last.
+    fn lose_servers(&self, servers: &[String]) -> &Container {
+        self.host(&servers[1]).kill();
+        let next = self.wait_for(3, 4);
+        assert!(next[0] == "a" && !next.contains(&servers[1]), "{next:?}");
+        self.host(&next[1]).kill();
+        self.host(&next[2]).kill();
+        self.host(&next[1])
+    }
+
+    /// A server from before the recovery keeps a copy of its data, and joins.
+    fn bring_back(&self, host: &Container) {
+        host.boot();
+        host.sh("rm -rf /run/docker /run/containerd; /usr/local/lib/raptor/boot");
+        self.wait_for(2, 3);
+        self.wait_for_note(&format!("on {}: it gave up its data", host.name));
+    }
+}
+
+fn wait_for_hello(host: &Container, command: &str) {
+    wait_until(SETTLED, "the service on another host", || {
+        let output = host.try_input(&["sh", "-c", command], b"");
+        if output.stdout == b"hello\n" { Ok(()) } else { Err(format!("{output:?}")) }
+    });
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn swarm_forms_behind_closed_ports_replaces_a_manager_and_recovers_by_command() {
+    let cluster = Cluster::start("swarm", &json!({"replace_after_s": 5}), |_| Vec::new());
+    cluster.form("live-restore");
+    let servers = cluster.wait_for(3, 5);
+    let has_ipvs = Path::new("/proc/net/ip_vs").exists();
+    assert_eq!(cluster.status()["warnings"].to_string().contains("no IPVS"), !has_ipvs);
+    cluster.check_ports(&[2377, 7946], &[4789, 7946]);
+    cluster.check_secrets(&["swarm-join-token"]);
+
+    let script = "docker network create --driver overlay --attachable back &&
+        docker service create --detach --name web --network back --endpoint-mode dnsrr --no-resolve-image \
+            --constraint node.labels.raptor.role==worker web:1 /busybox httpd -f -h / &&
+        stat -c %a \"$(dirname \"${DOCKER_HOST#unix://}\")\" && exit 7";
+    cluster.connect(&["sh", "-c", script]).run().status(7).stdout_contains("\n700\n");
+    let fetch =
+        "docker run --rm --network back web:1 /busybox timeout 5 /busybox wget -qO- http://web/";
+    wait_for_hello(cluster.host("a"), fetch);
+
+    let recover = ["exec", "a", "raptor-swarm", "recover"];
+    cluster.raptor(&recover).run().status(3).stderr_contains("nothing was changed");
+    let lost = cluster.lose_servers(&servers);
+    cluster.wait_for_note("`raptor exec a raptor-swarm recover`");
+    cluster.raptor(&recover).success();
+    cluster.bring_back(lost);
+    cluster.connect(&["docker", "service", "ls"]).success().stdout_contains("web:1");
+    wait_for_hello(lost, fetch);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn nomad_forms_behind_closed_ports_replaces_a_server_and_recovers_by_a_setting() {
+    let nomad = std::env::var("RAPTOR_TEST_NOMAD").expect("./runtests.sh sets RAPTOR_TEST_NOMAD");
+    let sha256 = raptor_sys::files::sha256(std::fs::File::open(&nomad).unwrap()).unwrap();
+    let variables = json!({
+        "replace_after_s": 5, "recover_after_s": 10, "url": "file:///srv/nomad", "sha256": sha256,
+    });
+    // One host downloads the program, and the others have it.
+    let cluster = Cluster::start("nomad", &variables, |host| {
+        let folder = if host == "d" { "/srv" } else { "/usr/local/bin" };
+        vec!["--volume".to_owned(), format!("{nomad}:{folder}/nomad:ro")]
+    });
+    cluster.form("Business Source License");
+    let servers = cluster.wait_for(3, 5);
+    cluster.check_ports(&[4646, 4647, 4648], &[4648]);
+    cluster.check_secrets(&["nomad-token", "nomad-gossip-key", "nomad-ca"]);
+    let worker = cluster.host("worker");
+    assert_eq!(worker.sh("ls /var/lib/raptor-nomad/private"), "ca.pem\ncert.pem\nkey.pem\nlock\n");
+    let names =
+        worker.sh("sed /-----/d /var/lib/raptor-nomad/private/cert.pem | base64 -d | tr -cd a-z.");
+    assert!(names.contains("client.global.nomad") && !names.contains("server.global"), "{names}");
+    assert!(worker.sh("curl -s http://127.0.0.1:4646/v1/nodes").contains("Permission denied"));
+
+    let job = cluster.site.sandbox.path().join("web.nomad");
+    std::fs::write(&job, JOB).unwrap();
+    let script =
+        format!("test -z \"$NOMAD_TOKEN\" && '{nomad}' job run -detach '{}'", job.display());
+    cluster.connect(&["sh", "-c", &script]).success();
+    let fetch = |host: &str| format!("curl --silent --max-time 5 http://{host}.raptor:8080/");
+    wait_for_hello(cluster.host("a"), &fetch("worker"));
+
+    let lost = cluster.lose_servers(&servers);
+    cluster.wait_for_note("it has 1 of 3 servers");
+    cluster.bring_back(lost);
+    cluster.connect(&[&nomad, "job", "status"]).success().stdout_contains("web");
+    wait_for_hello(cluster.host("a"), &fetch(&lost.name));
+}
