@@ -367,7 +367,12 @@ set_aside() {
 # The leader of this epoch does not find this member in its cluster, or not as a server any more.
 command_accept() {
     [ "$1" = "$current" ] || fail "it knows of another recovery"
-    observe || [ -n "$role" ] || fail "$why"
+    # After a boot, the agent is there before Docker.
+    deadline=$(($(date +%s) + 30))
+    until observe || [ -n "$role" ]; do
+        [ "$(date +%s)" -lt $deadline ] || fail "$why"
+        sleep 1
+    done
     [ "$role" = none ] || [ -n "$epoch" ] || fail "it is in a cluster that raptor did not set up"
     # The leader may not have seen that yet.
     if [ "$role" = client ] && is_current && [ -n "$(find "$data/joined" -mmin -1 2>/dev/null)" ]; then

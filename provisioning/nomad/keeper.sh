@@ -27,7 +27,7 @@ set_role() { echo "$1" >"$data/role" && sync "$data/role"; }
 # certificate client|server: prints it with its key and the authority's. Without TLS, Nomad would take every
 # client's word that it is a server.
 certificate() (
-    folder=$(mktemp -d "$private/tls.XXXXXX") && cd "$folder" || exit
+    folder=$(TMPDIR=$private mktemp -d) && cd "$folder" || exit
     trap 'rm -rf "$folder"' EXIT
     read_secret ca >both && sed -n '/BEGIN CERT/,/END CERT/p' both >nomad-agent-ca.pem &&
         sed -n '/BEGIN.*KEY/,/END.*KEY/p' both >nomad-agent-ca-key.pem &&
@@ -45,7 +45,7 @@ create_secrets() (
         head -c 32 /dev/urandom | base64 | store_secret gossip-key "encrypts Nomad's gossip" || exit
     fi
     if lacks ca; then
-        folder=$(mktemp -d "$private/tls.XXXXXX") && cd "$folder" || exit
+        folder=$(TMPDIR=$private mktemp -d) && cd "$folder" || exit
         trap 'rm -rf "$folder"' EXIT
         nomad tls ca create -days $days >/dev/null &&
             cat ./*.pem | store_secret ca "signs Nomad's certificates"
