@@ -43,7 +43,7 @@ use crate::project_fetcher::ProjectFetcher;
 use crate::secrets::Vault;
 use crate::services::AppController;
 use crate::state::{self, Storage};
-use crate::{AgentContext, bans, disks, upgrade};
+use crate::{AgentContext, bans, disks, module_reports, upgrade};
 
 const CHANNEL_CAPACITY: usize = 1024;
 
@@ -306,6 +306,7 @@ impl StartedAgent {
             .spawn(bans::run(self.context.clone(), Arc::clone(&self.controller.bans_changed)));
         background.spawn(self.context.images().clone().clean());
         background.spawn(disks::run(self.context.clone(), home.root().to_owned()));
+        background.spawn(module_reports::run(self.context.clone(), home.health_folder()));
         background.spawn(self.context.journal().clone().run_hooks(home.clone()));
         background.spawn(upgrade::run(self.context.clone(), home.clone()));
         let certificates =

@@ -238,7 +238,7 @@ pub async fn run(
     let mut changes: Vec<_> =
         earlier.map(|id| DocumentChange::Unset { path: path_of(id) }).collect();
     if arguments.cancel {
-        return cancel(globals, connection.client, &view, changes);
+        return Ok(cancel(globals, connection.client, &view, changes));
     }
     let source = Source::of(&arguments.to, &view)?;
     let (config, progress) =
@@ -309,10 +309,10 @@ fn cancel<'a>(
     client: ApiClient,
     view: &UpgradeView,
     changes: Vec<DocumentChange>,
-) -> CommandResult<'a> {
+) -> Outcome<'a> {
     let Some(Upgrade { version, .. }) = &view.upgrade else {
         globals.note("there is no upgrade");
-        return Ok(Outcome::ENDED);
+        return Outcome::ENDED;
     };
     let event = AuditEvent::new(
         EventKind::Upgrade,
@@ -320,12 +320,12 @@ fn cancel<'a>(
         &format!("cancelled the upgrade to raptor {version}"),
     );
     let request = WriteRequest { note: format!("cancel the upgrade to raptor {version}"), changes };
-    Ok(Outcome::change(request.clone(), async move {
+    Outcome::change(request.clone(), async move {
         write_document(&client, &request, Some(event)).await?;
         globals
             .note("cancelled; a member that has begun finishes, and the others keep their program");
         Ok(Outcome::ENDED)
-    }))
+    })
 }
 
 fn new_upgrade(
@@ -467,10 +467,10 @@ fn show(progress: &dyn Progress, upgrade: &Upgrade, member: &UpgradeMember) {
     match upgrade.phase_of(member) {
         UpgradePhase::Idle => {}
         UpgradePhase::Downloading if reason.is_empty() => {
-            progress.stage(name, "downloading the program")
+            progress.stage(name, "downloading the program");
         }
         UpgradePhase::Downloading => {
-            progress.stage(name, &format!("downloading the program ({reason})"))
+            progress.stage(name, &format!("downloading the program ({reason})"));
         }
         UpgradePhase::Waiting => progress.stage(name, "waiting for its turn"),
         UpgradePhase::Restarting => progress.stage(name, "restarting its agent"),

@@ -135,7 +135,7 @@ impl Search<'_> {
         };
         if let Some(sha256) = stored {
             let bytes = self.client.download(&GetArtefact { digest: sha256.clone() }).await;
-            let bytes = bytes.map_err(|error| error.to_string())?.to_vec();
+            let bytes = bytes.map_err(|error| error.to_string())?;
             if digest_of(&bytes) != *sha256 {
                 return Err("the member's copy has another SHA-256".to_owned());
             }

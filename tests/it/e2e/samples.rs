@@ -49,7 +49,7 @@ fn assert_contains(now: &Value, then: &Value, place: &str) {
         }
         // jq writes 0.0 as 0.
         (Value::Number(now), Value::Number(then)) => {
-            assert_eq!(now.as_f64(), then.as_f64(), "{place}")
+            assert_eq!(now.as_f64(), then.as_f64(), "{place}");
         }
         _ => assert_eq!(now, then, "{place}"),
     }
