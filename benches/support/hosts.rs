@@ -67,10 +67,16 @@ impl Hosts {
 
     /// Starts `count` containers at once, and waits until `ssh` works on each.
     pub fn boot(&mut self, count: usize) {
+        self.boot_from(count, &image(), &[]);
+    }
+
+    /// The same with another image, and further `options` of `docker run`.
+    pub fn boot_from(&mut self, count: usize, image: &str, options: &[&str]) {
         let public = fs::read_to_string(self.key().with_extension("pub")).unwrap();
         let environment = format!("AUTHORIZED_KEY={}", public.trim());
-        let image = image();
-        let start = || docker(&["run", "-d", "-e", &environment, &image, "sh", "-c", BOOT]);
+        let words =
+            [&["run", "-d", "-e", &environment], options, &[image, "sh", "-c", BOOT]].concat();
+        let start = || docker(&words);
         let started: Vec<(String, String)> = thread::scope(|scope| {
             let threads: Vec<_> = (0..count)
                 .map(|_| {

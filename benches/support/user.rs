@@ -19,6 +19,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// Dropping this destroys all machines that were created from its home.
 pub struct User {
     folder: TempDir,
+    destroys: bool,
 }
 
 impl User {
@@ -26,7 +27,7 @@ impl User {
     pub fn new() -> Self {
         let folder = tempfile::Builder::new().prefix("rb").tempdir_in("/tmp").unwrap();
         fs::create_dir_all(folder.path().join("r")).unwrap();
-        Self { folder }
+        Self { folder, destroys: true }
     }
 
     /// A new home with this `mutable_config.json`.
@@ -34,6 +35,13 @@ impl User {
         let user = Self::new();
         fs::write(user.home().join("mutable_config.json"), config.to_string()).unwrap();
         user
+    }
+
+    /// For machines that end in another way.
+    #[must_use]
+    pub fn leaving_its_machines(mut self) -> Self {
+        self.destroys = false;
+        self
     }
 
     /// The value of `RAPTOR_HOME`.
@@ -78,6 +86,9 @@ impl User {
 
 impl Drop for User {
     fn drop(&mut self) {
+        if !self.destroys {
+            return;
+        }
         let done = self.raptor(&["destroy", "--all", "--yes"]).stdin(Stdio::null()).output();
         if !done.as_ref().is_ok_and(|output| output.status.success()) {
             eprintln!("not all was destroyed: {done:?}");

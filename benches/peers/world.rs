@@ -1,0 +1,118 @@
+//! Three hosts with a Docker engine each, and the questions to their containers.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::process::Stdio;
+use std::time::Duration;
+
+use crate::support::hosts::{Hosts, docker, image};
+use crate::support::process::Memory;
+use crate::support::{in_parallel, run};
+
+/// What the hosts have besides sshd. `/image` becomes the image `web:1`, whose server answers with `$WORD` and
+/// the name of its container.
+const DOCKERFILE: &str = r#"RUN export DEBIAN_FRONTEND=noninteractive && apt-get -qq update \
+ && apt-get -qq install -y --no-install-recommends docker.io iptables busybox-static \
+ && { command -v docker || apt-get -qq install -y --no-install-recommends docker-cli; } \
+ && mkdir /image && cp /usr/bin/busybox /image && printf '%s\n' 'echo $WORD $HOSTNAME >/index.html' \
+    '/busybox httpd -p 8000 -h /' 'trap exit TERM' '/busybox sleep 1d & wait' >/image/serve
+"#;
+
+/// What an engine in a container needs.
+const RIGHTS: &str = "--init --cap-add=ALL --cap-drop=SYS_RESOURCE --volume=/var/lib/docker \
+                      --security-opt=seccomp=unconfined --security-opt=systempaths=unconfined \
+                      --device=/dev/net/tun --sysctl=net.ipv6.conf.all.disable_ipv6=0";
+
+const START_ENGINE: &str =
+    "for it in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,rw $it; done
+setsid dockerd >/var/log/dockerd.log 2>&1 </dev/null &
+for _ in $(seq 300); do docker version && break; sleep 0.2; done
+tar -C /image -c . | docker import - web:1";
+
+/// Every system publishes the service here.
+const PORT: u16 = 8080;
+
+/// A gateway may hold a request for a task that is gone. A new one may be quicker.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
+
+pub struct World {
+    pub hosts: Hosts,
+    /// The indices of the hosts that run.
+    living: Vec<usize>,
+}
+
+pub fn build_image() -> String {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("Dockerfile"), format!("FROM {}\n{DOCKERFILE}", image())).unwrap();
+    docker(&["build", "--quiet", folder.path().to_str().unwrap()])
+}
+
+impl World {
+    /// `nomad` is the path of its program.
+    pub fn boot(image: &str, nomad: &str) -> Self {
+        let mount = format!("--volume={nomad}:/usr/local/bin/nomad:ro");
+        let mut options: Vec<&str> = RIGHTS.split(' ').collect();
+        options.extend(["--device-cgroup-rule=a *:* rwm", &mount]);
+        let mut hosts = Hosts::prepare();
+        hosts.boot_from(3, image, &options);
+        let world = Self { hosts, living: vec![0, 1, 2] };
+        in_parallel(&world.living, |host| drop(world.sh(*host, START_ENGINE)));
+        world
+    }
+
+    /// Runs a script over SSH, as a person would. Returns its output.
+    pub fn sh(&self, host: usize, script: &str) -> String {
+        let output = run(&mut self.hosts.ssh(&self.hosts.addresses[host], script));
+        String::from_utf8_lossy(&output.stdout).trim().to_owned()
+    }
+
+    /// Starts a script on the first host, and does not wait for it.
+    pub fn begin(&self, script: &str) -> std::process::Child {
+        let mut ssh = self.hosts.ssh(&self.hosts.addresses[0], script);
+        ssh.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+    }
+
+    /// Asks each living host once, and adds the containers that answer with `word`.
+    pub fn ask(&self, word: &str, found: &mut BTreeSet<String>) {
+        let answers = self.living.iter().filter_map(|host| get(&self.hosts.addresses[*host]).ok());
+        found.extend(
+            answers.filter_map(|answer| Some(answer.strip_prefix(word)?.trim().to_owned())),
+        );
+    }
+
+    /// The living hosts that run a container.
+    pub fn busy(&self) -> Vec<usize> {
+        self.living
+            .iter()
+            .copied()
+            .filter(|host| !self.sh(*host, "docker ps -q").is_empty())
+            .collect()
+    }
+
+    pub fn cut_power(&mut self, host: usize) {
+        docker(&["kill", &self.hosts.ids[host]]);
+        self.living.retain(|other| *other != host);
+    }
+
+    /// The mean of what the processes of a host have for themselves, in MB. Program files are left out,
+    /// because these hosts share them.
+    pub fn memory(&self) -> f64 {
+        let lists = self.hosts.ids.iter().map(|id| docker(&["top", id, "-o", "pid"]));
+        let lists: Vec<String> = lists.collect();
+        let pids =
+            lists.iter().flat_map(|list| list.lines()).filter_map(|line| line.trim().parse().ok());
+        pids.map(|pid| Memory::of(pid).own).sum::<f64>() / 3.0
+    }
+}
+
+fn get(address: &str) -> io::Result<String> {
+    let address = SocketAddr::new(address.parse().unwrap(), PORT);
+    let mut stream = TcpStream::connect_timeout(&address, ANSWER_TIMEOUT)?;
+    stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer)?;
+    Ok(answer.split_once("\r\n\r\n").unwrap_or_default().1.to_owned())
+}
