@@ -28,7 +28,7 @@ fn main() {
     let (user, folder) = (User::new(), tempfile::tempdir().unwrap());
     let machines = user.spawn_local(MEMBERS);
     sleep(SETTLE);
-    // The fraction of the seconds to sleep tells this run's processes from others, and the update from the rest.
+    // The fraction of the seconds tells this run's processes from others, and the update from the rest.
     let [old, new] = [1, 2].map(|it| format!("sleep 3600.{}{it}", std::process::id()));
     let deploy = |first: &str| {
         let service = |number| {

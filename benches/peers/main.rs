@@ -78,11 +78,11 @@ fn measure(system: System, mut world: World) -> [f64; 6] {
     [cluster, first, update, death, second_death, memory]
 }
 
-/// Seconds until so many containers have answered with `word`.
-fn until_served(world: &World, word: &str, count: u32) -> f64 {
+/// Seconds until so many containers have given `answer`.
+fn until_served(world: &World, answer: &str, count: u32) -> f64 {
     let (began, mut found) = (Instant::now(), BTreeSet::new());
     while began.elapsed() < LIMIT {
-        world.ask(word, &mut found);
+        world.ask(answer, &mut found);
         if found.len() >= count as usize {
             return began.elapsed().as_secs_f64();
         }

@@ -11,14 +11,14 @@ use crate::support::hosts::{Hosts, docker, image};
 use crate::support::process::Memory;
 use crate::support::{in_parallel, run};
 
-/// What the hosts have besides sshd. `/image` becomes the image `web:1`, whose server answers with `$WORD` and
-/// the name of its container.
-const DOCKERFILE: &str = r#"RUN export DEBIAN_FRONTEND=noninteractive && apt-get -qq update \
+/// What the hosts have besides sshd. `/image` becomes the image `web:1`, whose server answers with `$WORD`
+/// and the name of its container.
+const DOCKERFILE: &str = r"RUN export DEBIAN_FRONTEND=noninteractive && apt-get -qq update \
  && apt-get -qq install -y --no-install-recommends docker.io iptables busybox-static \
  && { command -v docker || apt-get -qq install -y --no-install-recommends docker-cli; } \
  && mkdir /image && cp /usr/bin/busybox /image && printf '%s\n' 'echo $WORD $HOSTNAME >/index.html' \
     '/busybox httpd -p 8000 -h /' 'trap exit TERM' '/busybox sleep 1d & wait' >/image/serve
-"#;
+";
 
 /// What an engine in a container needs.
 const RIGHTS: &str = "--init --cap-add=ALL --cap-drop=SYS_RESOURCE --volume=/var/lib/docker \
