@@ -51,8 +51,10 @@ fn main() {
     sleep(SETTLE);
     assert_eq!(counts(), [SERVICES - 1, 1]);
 
-    let victims: Vec<u32> =
-        machines[..DEATHS].iter().flat_map(LocalMachine::all_processes).collect();
+    // The members with the most tasks.
+    let mut processes: Vec<Vec<u32>> = machines.iter().map(LocalMachine::all_processes).collect();
+    processes.sort_by_key(Vec::len);
+    let victims: Vec<u32> = processes.into_iter().rev().take(DEATHS).flatten().collect();
     kill(&victims);
     let (began, lost) = (Instant::now(), SERVICES - counts().iter().sum::<usize>());
     while counts().iter().sum::<usize>() < SERVICES {

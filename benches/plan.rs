@@ -124,6 +124,7 @@ fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
             name: format!("m{number}").parse().unwrap(),
             labels: BTreeMap::new(),
             is_alive: true,
+            is_suspect: false,
             is_drained: false,
             has_docker: true,
             is_full: false,

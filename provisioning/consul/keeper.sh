@@ -12,6 +12,8 @@ kept_index=
 
 # Its servers find each other, so the document has no record of them.
 prepare() { :; }
+is_ours() { :; }
+has_ended() { false; }
 
 # Removes brackets and port from `[ADDRESS]:PORT`.
 bare() { printf %s "$1" | sed 's/^\[//; s/\]:[0-9]*$//'; }

@@ -65,17 +65,25 @@ OWN
 member() { awk -v it="$1" -v column="$2" '$2 == it { print $column; exit }' "$members"; }
 is_alive() { [ "$(member "$1" 3)" = alive ]; }
 
-# Loads the rules again when they change, and after a firewall's flush.
+# Loads the rules again when they change, and when anybody else has changed them.
 protect() {
+    # The same ports may belong to a cluster of the machine's owner.
+    is_ours || { release; return 0; }
     table="table inet raptor_$module"
     wanted=$(printf '%s\ndelete %s\n%s {\n%s\n}' "$table" "$table" "$table" "$(rules)")
-    [ "$wanted" = "$loaded" ] && nft list table inet "raptor_$module" 2>/dev/null | grep -q drop && return
+    [ "$wanted$(nft --stateless list table inet "raptor_$module" 2>&1)" != "$loaded" ] || return 0
     if ! said=$(printf '%s\n' "$wanted" | nft -f - 2>&1); then
         note problem "its ports are not protected: $(one_line "$said"); check nftables there"
         return 1
     fi
-    loaded=$wanted
+    loaded=$wanted$(nft --stateless list table inet "raptor_$module" 2>&1)
     printf '%s\n' "$wanted" >"$data/rules.new" && mv -f "$data/rules.new" "$data/rules"
+}
+
+release() {
+    [ -e "$data/rules" ] || return 0
+    nft delete table inet "raptor_$module" 2>/dev/null
+    rm -f "$data/rules"
 }
 
 # The module's program has `$data/config.json` among its arguments.
@@ -114,6 +122,11 @@ keep() {
                 tend
             fi
             publish
+        elif [ ! -d $home/agent ] && has_ended; then
+            # raptor was removed. The ports stay closed for as long as its cluster is behind them.
+            rm -f "$data/epoch"
+            release
+            pause=10
         elif [ -n "$name" ]; then
             protect
         else
@@ -134,20 +147,24 @@ main() {
         *:recover | *:recover\ --force | *:recover\ --empty | *:accept\ * | *:serve\ *)
             flock -w 60 9 || fail "the keeper of $module is busy; try again"
             look && prepare || fail "raptor's agent does not answer here"
-            "command_$1" "${2:-}"
+            "command_$1" "${2:-}" "${3:-}"
             ;;
         *) fail "usage: raptor-$module recover [--force | --empty]" ;;
     esac
 }
 
 # The rest is for a cluster that does not form by itself. Its oldest full member founds it, and from then on
-# its own leader invites the other members and chooses the servers. Consul replaces `prepare` and `tend`.
+# its own leader invites the other members and chooses the servers. Consul replaces `prepare`, `tend`,
+# `is_ours` and `has_ended`.
 #
 # The module sets `server` and `servers_wanted`, and defines:
 #   observe           sets `role` to none, client or server; fails with `why` if it cannot tell
 #   list_nodes        on a server: sets `leader` to an address, and prints ADDRESS client|server HEALTH ID for
 #                     each node, where HEALTH is ready, joining or down; fails without a quorum
+#   identity          on a server with a leader: prints what tells its cluster from one that is founded later
+#   has_ended         true if this machine is not in the cluster that it has joined
 #   contents          prints what users have stored
+#   local_data        prints the names of data on this machine that Docker does not know
 #   found             begins an empty cluster
 #   force             makes this server the only one
 #   leave [FOLDER]    leaves the cluster, and keeps a server's data in the folder
@@ -171,9 +188,9 @@ prepare() {
     # A record that cannot be read must not pass for a missing one.
     fields=$(raptor config get user -o json 2>/dev/null | jq -re --arg cluster "$cluster" '
         (.[$cluster] // {}) as $it | ($it.current // "" | split(" ")) as [$current, $base]
-        | [$current, $base, ($it[$current // ""] | .servers, .fenced)] | map(. // "") | join("|")') &&
+        | [$current, $base, ($it[$current // ""] | .servers, .fenced, .id)] | map(. // "") | join("|")') &&
         [ -n "$fields" ] || return
-    IFS='|' read -r current base servers fenced <<FIELDS
+    IFS='|' read -r current base servers fenced cluster_id <<FIELDS
 $fields
 FIELDS
     # A superseded cluster goes on among its own servers, until they are invited.
@@ -182,6 +199,9 @@ FIELDS
 }
 record() { raptor config set "user.$cluster.$1" "\"$2\"" >/dev/null 2>&1 </dev/null; }
 enter() { epoch=$1 joined_as=$address && echo "$1 $address" >"$data/epoch" && sync "$data/epoch"; }
+is_ours() { [ -s "$data/epoch" ]; }
+# Somebody has left the cluster here and founded another. That one must neither invite nor be given up.
+is_replaced() { [ -n "$cluster_id" ] && own_id=$(identity) && [ "$own_id" != "$cluster_id" ]; }
 is_current() { [ "$epoch" = "$current" ] && [ "$joined_as" = "$address" ]; }
 digest() { stored=$(contents) && printf %s "$stored" | sha256sum | cut -c 1-16; }
 recovery() { printf '`raptor exec %s raptor-%s recover%s`' "$name" "$module" "${1:+ $1}"; }
@@ -234,16 +254,27 @@ tend() {
         pause=1
         begin
     elif [ -n "$servers" ] && [ -z "$(living_servers)" ]; then
-        note problem "no $server is left; start one. Otherwise \`raptor exec NODE raptor-$module recover\
- --empty\` begins again without the old data"
+        note problem "it reaches no $server; start one, or let \`raptor doctor\` check the network. Only if\
+ all are gone for good, \`raptor exec NODE raptor-$module recover --empty\` begins again without their data"
     elif [ "$role" = none ]; then
         pause=1
         note problem "it has not joined yet; wait until the leader invites it"
     fi
+    report_data
     for copy in "$private"/superseded-*; do
         [ ! -e "$copy" ] || note warning "it gave up its data as a $server for that of a recovered cluster;\
  if you miss nothing, delete $copy there"
     done
+}
+
+# Rules do not destroy a machine with data. raptor knows the volumes of its own services anyway.
+report_data() {
+    if is_due && found=$(curl --silent --fail --max-time 10 --unix-socket /var/run/docker.sock \
+        http://docker/volumes); then
+        found=$(printf %s "$found" | jq -r '.Volumes // [] | .[] | select(.Driver == "local" and
+            (.Labels["raptor.cluster"] | not)).Name') && volumes=" $found$(local_data)"
+    fi
+    [ -z "${volumes:-}" ] || note data "$(printf %s "$volumes" | grep -q '[^ ]' && echo volumes)"
 }
 
 living_servers() { for it in $servers; do if is_alive "$it"; then echo "$it"; fi; done; }
@@ -255,10 +286,13 @@ has_majority() {
 # The claim comes a round before the founding: of two members that each saw itself as the oldest, one stops.
 begin() {
     oldest=$(awk -v type="$server_type" '$4 == type && $5 == "full" { print $1; exit }' "$members")
-    if [ -z "$oldest" ]; then
+    if [ -z "$oldest" ] && [ "$own_role" = full ] && ! lasts untyped 30; then
+        # The agent learns its server type after the modules have run.
+        note problem "it is starting; wait"
+    elif [ -z "$oldest" ]; then
         note problem "no full member has the server type $server_type; add one: a worker is never a $server"
     elif [ -n "$current" ]; then
-        if said=$(enter "$current" && leave 2>&1 && found 2>&1); then
+        if said=$(enter "$current" && protect && leave 2>&1 && found 2>&1); then
             rm -f "$data/claim"
             say "founded the cluster"
         fi
@@ -292,6 +326,9 @@ tend_server() {
  the others"
     elif [ -z "$leader" ]; then
         without_leader
+    elif is_replaced; then
+        note problem "it leads a new cluster that raptor did not set up; leave that one, and it joins again.\
+ $(recovery --force) makes the others join it instead"
     else
         note ok "$(awk -v server="$server" '$3 == "ready" { ready++ }
             $2 == "server" { all++; up += $3 == "ready" }
@@ -315,7 +352,7 @@ without_leader() {
     fi
 }
 
-# take_over BASE force|found: begins an epoch with this member as the only server. The fence comes first.
+# take_over BASE force|found|true: begins an epoch with this member as the only server. The fence comes first.
 take_over() {
     new=$name-$(date +%s)
     rm -rf "$invited"
@@ -334,6 +371,9 @@ command_recover() {
     if [ "$1" = --empty ]; then
         [ "$role" = server ] || [ -z "$(living_servers | grep -vxF "$address")" ] ||
             fail "a $server is left: recover there, which keeps the data"
+        if [ "$role" = server ] && list_nodes >/dev/null; then
+            fail "the cluster has a leader, so nothing was changed"
+        fi
         set_aside && take_over unknown found
     elif [ "$role" != server ]; then
         fail "$name is no $server: run this on one that \`raptor status\` names"
@@ -364,7 +404,7 @@ set_aside() {
     if [ "$role" = server ]; then leave "$private/superseded-$(date -u +%Y%m%dT%H%M%S)"; else leave; fi
 }
 
-# The leader of this epoch does not find this member in its cluster, or not as a server any more.
+# EPOCH LEADER: the leader does not find this member in its cluster, or not as a server any more.
 command_accept() {
     [ "$1" = "$current" ] || fail "it knows of another recovery"
     # After a boot, the agent is there before Docker.
@@ -382,6 +422,8 @@ command_accept() {
             fail "it runs a second cluster with changes of its own"
         fi
         set_aside
+    elif [ "$role" = server ] && list_nodes >/dev/null && [ "$leader" != "$2" ]; then
+        fail "it is a $server in a cluster with another leader"
     else
         leave
     fi || fail "it cannot leave its old cluster, which a reboot may mend"
@@ -397,7 +439,7 @@ command_serve() {
 # ask NAME accept|serve: runs that on a member, with standard input. Prints its output, or why it failed.
 ask() {
     raptor exec --on "$1" --timeout 90s -i -o json -- "/usr/local/bin/raptor-$module" "$2" "$epoch" \
-        2>/dev/null | jq -rs 'first | if .exit_status == 0 then .stdout else
+        "$address" 2>/dev/null | jq -rs 'first | if .exit_status == 0 then .stdout else
             (.error // .stderr // "it does not answer") | halt_error end' 2>&1
 }
 
@@ -408,8 +450,17 @@ lead() {
         pause=1
         return
     fi
-    maintain || return
+    if [ -z "$cluster_id" ]; then own_id=$(identity) && record "$epoch.id" "$own_id" || return; fi
     actual=$(awk '$2 == "server" { print $1 }' "$nodes" | sort -u | xargs)
+    # The keeper removes one at a time. So somebody has recovered this server by hand, and the others may
+    # have gone on: that needs an epoch, like any recovery.
+    kept=$(for it in $servers; do if has_word "$actual" "$it"; then echo "$it"; fi; done | wc -l)
+    if [ $((kept * 2)) -lt "$(echo "$servers" | wc -w)" ]; then
+        pause=1
+        if lasts forced 2; then take_over unknown true; fi
+        return
+    fi
+    maintain || return
     [ "$actual" = "$servers" ] || record "$epoch.servers" "$actual"
     choose_servers
     mkdir -p "$invited"

@@ -114,7 +114,10 @@ start() {
 
 observe() {
     role=$(cat "$data/role" 2>/dev/null || echo none)
-    [ "$role" = none ] && return
+    if [ "$role" = none ]; then
+        is_ours || [ -z "$(ss -Hltn 'sport = :4646 or sport = :4647')" ] || role=client
+        return 0
+    fi
     pause=1
     why="it does not answer; see $data/errors and $storage/nomad.log there"
     curl --silent --max-time 10 --noproxy '*' --output /dev/null http://127.0.0.1:4646/ || return
@@ -161,6 +164,16 @@ list_nodes() {
             elif .Healthy or (.Voter | not) then "joining" else "down" end) \(.ID)"),
         ($clients | map(.Address) - ($servers | map(.Address)) | unique[] |
             "\(.) client \(if IN($ready[]) then "ready" else "down" end) -")' 2>/dev/null
+}
+
+# Only a founder may elect itself.
+identity() { echo nomad; }
+has_ended() { ! is_running; }
+
+local_data() {
+    ls "$storage/host_volumes" 2>/dev/null
+    grep -ls host_volume /etc/raptor-nomad.d/*
+    return 0
 }
 
 contents() {

@@ -29,7 +29,7 @@ run() {
 }
 
 observe() {
-    role= why="Docker does not answer; restart it"
+    role= why="Docker does not answer; wait a minute, and then restart it"
     state=$(api /_ping --head 2>/dev/null) || return
     state=$(printf %s "$state" | tr -d '\r' | sed -n 's/^Swarm: //p')
     # Docker 20 has no such header, and none tells a manager that waits for its peers.
@@ -65,6 +65,16 @@ list_nodes() {
         .ID] | join(" ")' "$nodes.json"
 }
 
+identity() { api /swarm 2>/dev/null | jq -re .ID; }
+
+has_ended() {
+    is_ours || return 0
+    place=$(api /info 2>/dev/null | jq -re '.Swarm | select(.LocalNodeState | IN("active", "inactive"))
+        | "at \(.NodeAddr)"') && [ "$place" != "at $(cut -d ' ' -f 2 "$data/epoch")" ]
+}
+
+local_data() { :; }
+
 contents() {
     all=$(api /services && api /secrets && api /configs) || return
     printf %s "$all" | jq -cS '.[] | [.ID, .Spec]' | sort
@@ -87,6 +97,11 @@ invitation() {
         printf '"JoinToken": "%s", "RemoteAddrs": ["%s:2377"]' "$token" "$address"
 }
 join() {
+    # Docker keeps the port of its gossip if its goodbye took too long. It would join without a network.
+    if [ "$role" = none ] && grep -qsE '^ *[0-9]+: [0-9A-F]+:1F0A [0-9A-F:]+ 0A ' /proc/net/tcp*; then
+        echo "port 7946 is still in use, until you restart Docker there"
+        return 1
+    fi
     [ "$role" != none ] || printf '{%s, %s}' "$(addresses)" "$(cat "$private/invitation")" | post /swarm/join
 }
 

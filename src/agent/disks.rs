@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::AgentContext;
 use crate::core::problems::Subsystem;
-use crate::handle::Command;
+use crate::handle::Fact;
 use crate::services::file_work::FileWork;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -114,8 +114,7 @@ async fn watch(agent: &AgentContext, home: &Path, docker_root: &OnceLock<PathBuf
             ] {
                 let problem = is_so.then(|| place.to_owned());
                 // It fails only if the agent stops.
-                let _ =
-                    agent.handle().ask(|reply| Command::Problem(subsystem, problem, reply)).await;
+                let _ = agent.handle().set_fact(Fact::Problem(subsystem, problem)).await;
             }
         }
         sleep(CHECK_INTERVAL).await;

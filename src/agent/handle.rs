@@ -19,10 +19,22 @@ use crate::bans::BanView;
 use crate::controller::FleetObservation;
 use crate::core::problems::Subsystem;
 use crate::journal::JournalView;
+use crate::module_reports::ModuleReport;
 use crate::upgrade::UpgradeObservation;
 
 /// Limit of queued requests. Further senders wait.
 pub const COMMAND_QUEUE: usize = 256;
+
+/// What a task of the agent has found out about this machine, for all members.
+#[derive(Debug)]
+pub enum Fact {
+    /// The compute types whose driver works here, and the scope of each.
+    Drives(BTreeMap<String, String>),
+    /// What is wrong with a subsystem.
+    Problem(Subsystem, Option<String>),
+    ModuleReports(Vec<ModuleReport>),
+    Upgrade(UpgradeProgress),
+}
 
 pub type ReplySender<T> = oneshot::Sender<Result<T, AgentError>>;
 
@@ -43,11 +55,8 @@ pub enum Command {
     Fleet(ReplySender<FleetObservation>),
     Journal(ReplySender<JournalView>),
     Apps(ReplySender<Arc<AppRecords>>),
-    /// Sets the compute types whose driver works on this machine, and the scope of each.
-    Drives(BTreeMap<String, String>, ReplySender<()>),
+    SetFact(Fact, ReplySender<()>),
     BanView(ReplySender<BanView>),
-    /// Sets what is wrong with a subsystem on this machine.
-    Problem(Subsystem, Option<String>, ReplySender<()>),
     /// The document's latest changes, newest first.
     Log(usize, ReplySender<Vec<DocumentLogLine>>),
     /// One change of the document, by its id or the unique start of it.
@@ -65,7 +74,6 @@ pub enum Command {
     /// Pings a member. Only answered if the member answers.
     Echo(EchoRequest, ReplySender<EchoReport>),
     Upgrade(ReplySender<UpgradeObservation>),
-    UpgradeProgress(UpgradeProgress, ReplySender<()>),
     /// Stops the agent, so that another program takes its place.
     Restart(ReplySender<()>),
     Stop {
@@ -148,5 +156,10 @@ impl AgentHandle {
         let (reply, answer) = oneshot::channel();
         self.commands.send(make(reply)).await.map_err(|_| AgentError::stopping())?;
         answer.await.map_err(|_| AgentError::stopping())?
+    }
+
+    /// Fails only while the agent stops.
+    pub async fn set_fact(&self, fact: Fact) -> Result<(), AgentError> {
+        self.ask(|reply| Command::SetFact(fact, reply)).await
     }
 }

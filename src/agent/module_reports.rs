@@ -1,5 +1,5 @@
 //! What the programs of modules say about their health. Each renews a file in `health/` of the home, whose
-//! lines begin with `ok: `, `problem: ` or `warning: `.
+//! lines begin with `ok: `, `data: `, `problem: ` or `warning: `.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use raptor_model::{Problem, ProblemKind};
 use raptor_sys::files::read_bounded;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::AgentContext;
-use crate::core::problems::Subsystem;
-use crate::handle::Command;
+use crate::handle::Fact;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -23,51 +24,58 @@ const FILE_SIZE_MAX: u64 = 64 * 1024;
 
 const FILE_COUNT_MAX: usize = 32;
 
+/// Of one file.
+const LINES_MAX: usize = 16;
+
 /// Bytes of all reports in a member's facts.
-const SUMMARY_SIZE_MAX: usize = 2048;
+const SUMMARY_SIZE_MAX: usize = 2100;
 
-/// Each with the most characters of a line. What does not fit is left out from the end, so these leave room
-/// for a problem.
-const LEVELS: [(&str, usize); 3] = [("ok", 80), ("problem", 400), ("warning", 400)];
+/// Each with its word and the most characters of a line. What does not fit is left out from the end, so these
+/// leave room for a problem.
+const LEVELS: [(Level, &str, usize); 4] = [
+    (Level::Ok, "ok:", 70),
+    (Level::Data, "data:", 20),
+    (Level::Problem, "problem:", 380),
+    (Level::Warning, "warning:", 380),
+];
 
-/// `LEVEL MODULE: TEXT`, as it travels in a member's facts.
-pub(crate) struct ReportLine<'a> {
-    level: &'a str,
-    pub module: &'a str,
-    pub text: &'a str,
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Level {
+    Ok,
+    /// What users would lose with the machine. An empty text says that there is nothing.
+    Data,
+    Problem,
+    Warning,
 }
 
-impl<'a> ReportLine<'a> {
-    pub fn parse(line: &'a str) -> Self {
-        let (level, rest) = line.split_once(' ').unwrap_or(("", line));
-        let (module, text) = rest.split_once(": ").unwrap_or(("a module", rest));
-        Self { level, module, text }
-    }
+/// One line of a module's file.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ModuleReport {
+    pub level: Level,
+    pub module: String,
+    pub text: String,
+}
 
-    pub fn is_ok(&self) -> bool {
-        self.level == "ok"
-    }
-
+impl ModuleReport {
     /// `names` are the members that have said it.
-    pub fn problem(&self, names: &str) -> Problem {
+    pub(crate) fn problem(&self, names: &str) -> Problem {
         let text = format!("{} on {names}: {}", self.module, self.text);
         Problem::from_error(ProblemKind::Module, &text, "see the module's log there")
-            .warning_if(self.level == "warning")
+            .warning_if(self.level == Level::Warning)
+            .of_member(names)
     }
 }
 
 pub(crate) async fn run(agent: AgentContext, folder: PathBuf) {
-    let mut told = None;
+    let mut told = Vec::new();
     loop {
         let folder = folder.clone();
-        let Ok(lines) = spawn_blocking(move || summary(&read(&folder))).await else { return };
-        if lines != told {
-            told.clone_from(&lines);
+        let Ok(reports) = spawn_blocking(move || summary(&read(&folder))).await else { return };
+        if reports != told {
+            told.clone_from(&reports);
             // It fails only if the agent stops.
-            let _ = agent
-                .handle()
-                .ask(|reply| Command::Problem(Subsystem::Modules, lines, reply))
-                .await;
+            let _ = agent.handle().set_fact(Fact::ModuleReports(reports)).await;
         }
         sleep(CHECK_INTERVAL).await;
     }
@@ -93,33 +101,33 @@ fn read(folder: &Path) -> Vec<(String, Option<String>)> {
     reports
 }
 
-fn summary(reports: &[(String, Option<String>)]) -> Option<String> {
+fn summary(reports: &[(String, Option<String>)]) -> Vec<ModuleReport> {
     let mut lines = Vec::new();
     for (module, report) in reports {
         let silent = format!(
             "problem: its health is unknown, because it has stopped reporting; `raptor slave` starts it \
              again. If it was removed, delete `health/{module}` in raptor's home there"
         );
-        for line in report.as_ref().unwrap_or(&silent).lines().filter(|line| !line.is_empty()) {
-            let known = LEVELS.iter().enumerate().find_map(|(rank, (level, _))| {
-                Some((rank, line.strip_prefix(level)?.strip_prefix(": ")?))
+        for line in report
+            .as_ref()
+            .unwrap_or(&silent)
+            .lines()
+            .filter(|line| !line.is_empty())
+            .take(LINES_MAX)
+        {
+            let known = LEVELS.iter().find_map(|(level, word, length)| {
+                Some((*level, line.strip_prefix(word)?, *length))
             });
-            let (rank, text) = known.unwrap_or((1, line));
-            let (level, length_max) = LEVELS[rank];
-            let line: String =
-                format!("{level} {module}: {text}").chars().take(length_max).collect();
-            lines.push((rank, line));
+            let (level, text, length) = known.unwrap_or((Level::Problem, line, LEVELS[2].2));
+            let text = text.trim().chars().take(length).collect();
+            lines.push(ModuleReport { level, module: module.clone(), text });
         }
     }
-    lines.sort_by_key(|(rank, _)| *rank);
-    let mut all = String::new();
-    for (_, line) in lines {
-        if all.len() + line.len() >= SUMMARY_SIZE_MAX {
-            break;
-        }
-        all.extend([&line, "\n"]);
+    lines.sort_by_key(|line| line.level);
+    while json!(lines).to_string().len() > SUMMARY_SIZE_MAX {
+        lines.pop();
     }
-    (!all.is_empty()).then_some(all)
+    lines
 }
 
 #[cfg(test)]
@@ -131,22 +139,25 @@ mod tests {
     #[test]
     fn report_of_a_module_becomes_problems_and_an_old_one_is_not_believed() {
         let folder = tempfile::tempdir().unwrap();
-        let told = || summary(&read(folder.path())).unwrap_or_default();
-        assert_eq!(told(), "");
+        let told = || summary(&read(folder.path()));
+        assert_eq!(told(), []);
         let file = folder.path().join("swarm");
-        fs::write(&file, "warning: slow; wait\nnonsense\nok: 3 nodes\n").unwrap();
+        fs::write(&file, "warning: slow; wait\nnonsense\ndata:\nok: 3 nodes\n").unwrap();
         fs::write(folder.path().join("swarm.new"), "problem: half").unwrap();
+        let line =
+            |level: &str, text: &str| json!({"level": level, "module": "swarm", "text": text});
+        let (ok, data) = (line("ok", "3 nodes"), line("data", ""));
         assert_eq!(
-            told(),
-            "ok swarm: 3 nodes\nproblem swarm: nonsense\nwarning swarm: slow; wait\n"
+            json!(told()),
+            json!([ok, data, line("problem", "nonsense"), line("warning", "slow; wait")])
         );
-        let warning = ReportLine::parse("warning swarm: slow; wait").problem("a, b");
+        let warning = told()[3].problem("a, b");
         assert!(warning.is_warning());
         assert_eq!([warning.message, warning.remedy], ["swarm on a, b: slow", "wait"]);
 
         for time in [SystemTime::now() - 2 * AGE_MAX, SystemTime::now() + 2 * AGE_MAX] {
             fs::File::open(&file).unwrap().set_modified(time).unwrap();
-            assert!(told().starts_with("problem swarm: its health is unknown"), "{}", told());
+            assert!(told()[0].text.starts_with("its health is unknown"), "{:?}", told());
         }
     }
 
@@ -154,9 +165,8 @@ mod tests {
     fn long_reports_fit_into_the_facts_and_keep_a_problem() {
         let long = "𝄞".repeat(999);
         let report = format!("warning: {long}\nproblem: {long}\nproblem: {long}\nok: {long}\n");
-        let told = summary(&[("swarm".to_owned(), Some(report))]).unwrap();
-        assert!(told.len() <= SUMMARY_SIZE_MAX);
-        let levels: Vec<&str> = told.lines().map(|line| ReportLine::parse(line).level).collect();
-        assert_eq!(levels, ["ok", "problem"]);
+        let told = summary(&[("swarm".to_owned(), Some(report))]);
+        let levels: Vec<Level> = told.iter().map(|line| line.level).collect();
+        assert_eq!(levels, [Level::Ok, Level::Problem]);
     }
 }

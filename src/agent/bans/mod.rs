@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
 use crate::core::problems::Subsystem;
-use crate::handle::Command;
+use crate::handle::{Command, Fact};
 
 /// How often the rules are checked, and the list is compared with another member's.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -189,8 +189,7 @@ async fn keep(agent: &AgentContext, members_changed: &Notify) {
         if is_awake && let Ok(problems) = Box::pin(round(agent, &mut progress)).await {
             let problem = (!problems.is_empty()).then(|| problems.join("; ")).or(lost.clone());
             lock(&bans.problem).clone_from(&problem);
-            let _ =
-                agent.handle().ask(|reply| Command::Problem(Subsystem::Bans, problem, reply)).await;
+            let _ = agent.handle().set_fact(Fact::Problem(Subsystem::Bans, problem)).await;
             is_awake = bans.list().is_in_use();
             bans.has_unsent.notify_one();
         }

@@ -10,7 +10,7 @@ use raptor_model::Moment;
 use tokio::task::JoinSet;
 
 use crate::controller::step_runner::StepRunner;
-use crate::handle::{AgentHandle, Command};
+use crate::handle::{AgentHandle, Fact};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -102,7 +102,7 @@ async fn ask(
         };
         if !is_as_before || answers.is_empty() {
             let fingerprints = available.clone();
-            let _ = handle.ask(|reply| Command::Drives(fingerprints, reply)).await;
+            let _ = handle.set_fact(Fact::Drives(fingerprints)).await;
         }
     }
     FingerprintResult { available, is_published }

@@ -33,7 +33,7 @@ use crate::controller::observer::FleetObserver;
 use crate::controller::step_events::StepEvents;
 use crate::controller::step_runner::{StepResult, StepRunner};
 use crate::core::problems::Subsystem;
-use crate::handle::{AgentHandle, Command};
+use crate::handle::{AgentHandle, Command, Fact};
 use crate::journal::JournalHandle;
 use crate::secrets::Vault;
 use crate::services::AppsHandle;
@@ -155,7 +155,7 @@ impl ControllerState {
             return BUSY_INTERVAL;
         };
         let failing = self.step_events.failing(now);
-        let _ = shared.handle.ask(|reply| Command::Problem(Subsystem::Fleet, failing, reply)).await;
+        let _ = shared.handle.set_fact(Fact::Problem(Subsystem::Fleet, failing)).await;
         if view.has_nothing_to_tend() {
             return if self.membership.is_unsteady() { BUSY_INTERVAL } else { IDLE_INTERVAL };
         }

@@ -35,6 +35,8 @@ pub struct FleetObservation {
     pub not_synced: Option<String>,
     /// Whether this member has had time to see who answers.
     pub is_settled: bool,
+    /// How long a suspected member that runs needs to say so, unless packets are lost.
+    pub refutation_time: Duration,
     /// The members whose tasks must go to others.
     pub drained: BTreeSet<NodeId>,
     /// See [`FleetView::data`].
@@ -43,7 +45,7 @@ pub struct FleetObservation {
     pub started_now: BTreeSet<NodeId>,
     /// The members that must not plan, because their disks take no changes or they cannot read all records.
     /// Empty if no other could.
-    pub unable_to_store: BTreeSet<NodeId>,
+    pub unable_to_plan: BTreeSet<NodeId>,
     /// The members with a full disk, also if it is only Docker's.
     pub full: BTreeSet<NodeId>,
     /// Current times of the neighbours' clocks.
@@ -311,9 +313,23 @@ fn clock_for_expiry(own: Timestamp, mut neighbours: Vec<Timestamp>) -> Timestamp
 #[derive(Debug, Default)]
 pub struct InitialSync {
     is_over: bool,
+    /// The members with which the document was compared meanwhile.
+    compared: BTreeSet<NodeId>,
 }
 
 impl InitialSync {
+    pub fn note_comparison(&mut self, node: NodeId) {
+        if !self.is_over {
+            self.compared.insert(node);
+        }
+    }
+
+    /// True if all other members are alive and have been asked, so that waiting would bring nothing new.
+    pub fn has_asked_all(&self, me: NodeId, members: &BTreeMap<NodeId, SeenMember>) -> bool {
+        let mut others = members.iter().filter(|(node, _)| **node != me);
+        others.all(|(node, member)| member.status == Status::Alive && self.compared.contains(node))
+    }
+
     /// True if an agent may act after running for this long, with these `members`. Once true, it stays true.
     pub fn is_over(
         &mut self,
@@ -347,10 +363,11 @@ mod tests {
         let inputs = FleetObservation {
             accepts: BTreeMap::new(),
             is_settled: true,
+            refutation_time: Duration::ZERO,
             drained: BTreeSet::new(),
             data: BTreeMap::new(),
             started_now: BTreeSet::new(),
-            unable_to_store: BTreeSet::new(),
+            unable_to_plan: BTreeSet::new(),
             full: BTreeSet::new(),
             me: key(1).node_id(),
             machines: MachineRecords::new(),
@@ -463,6 +480,17 @@ mod tests {
         let mut sync = InitialSync::default();
         assert!(sync.is_over(INITIAL_SYNC_MIN, &all));
         assert!(sync.is_over(INITIAL_SYNC_MIN, &some), "who was there is missed");
+    }
+
+    #[test]
+    fn nobody_is_left_to_ask_when_the_document_was_compared_with_all_members() {
+        let (all, me) = (members(&[Status::Alive; 3]), key(1).node_id());
+        let mut sync = InitialSync::default();
+        sync.note_comparison(key(2).node_id());
+        assert!(!sync.has_asked_all(me, &all));
+        sync.note_comparison(key(3).node_id());
+        assert!(sync.has_asked_all(me, &all));
+        assert!(!sync.has_asked_all(me, &members(&[Status::Alive, Status::Suspect])));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use crate::core::document::DocumentMembers;
 use crate::core::endpoints::BOOTSTRAP_PEERS_MAX;
 use crate::core::{Core, StopReason, not_synced};
 use crate::exec::CONFINED;
-use crate::handle::{Command, ReplySender};
+use crate::handle::{Command, Fact, ReplySender};
 use crate::join::Ticket;
 
 const TICKET_TTL_MS_MAX: u64 = 7 * 24 * 3600 * 1000;
@@ -63,13 +63,14 @@ impl Core {
             Command::Fleet(reply) => answer(reply, Ok(self.fleet_inputs())),
             Command::Journal(reply) => answer(reply, Ok(self.journal_view())),
             Command::Apps(reply) => answer(reply, Ok(Arc::clone(&self.fleet_records().apps))),
-            Command::Drives(drives, reply) => {
-                self.set_drives(drives);
-                answer(reply, Ok(()));
-            }
             Command::BanView(reply) => answer(reply, self.ban_view()),
-            Command::Problem(subsystem, problem, reply) => {
-                self.set_problem(subsystem, problem);
+            Command::SetFact(fact, reply) => {
+                match fact {
+                    Fact::Drives(drives) => self.set_drives(drives),
+                    Fact::Problem(subsystem, problem) => self.set_problem(subsystem, problem),
+                    Fact::ModuleReports(reports) => self.set_module_reports(reports),
+                    Fact::Upgrade(progress) => self.set_upgrade_progress(progress),
+                }
                 answer(reply, Ok(()));
             }
             Command::DocumentText(reply) => {
@@ -95,10 +96,6 @@ impl Core {
             Command::Metrics(reply) => answer(reply, Ok(self.metrics())),
             Command::Echo(request, reply) => self.echo(&request, reply),
             Command::Upgrade(reply) => answer(reply, Ok(self.upgrade_observation())),
-            Command::UpgradeProgress(progress, reply) => {
-                self.set_upgrade_progress(progress);
-                answer(reply, Ok(()));
-            }
             Command::Restart(reply) => {
                 answer(reply, Ok(()));
                 self.leave(StopReason::Restart, false);
@@ -196,7 +193,7 @@ impl Core {
             members: self.member_count(),
             links,
             is_journal_incomplete: !self.parts.controller.journal.problems().is_empty(),
-            modules: self.module_health(),
+            modules: self.module_status().0,
             problems: Vec::new(),
             warnings: Vec::new(),
             details: Vec::new(),

@@ -69,25 +69,23 @@ impl Core {
             };
             members.insert(*node, seen);
         }
-        let mut unable_to_store = self.members_with(&[Subsystem::Document, Subsystem::FullDisk]);
+        let mut unable_to_plan = self.members_with(&[Subsystem::Document, Subsystem::FullDisk]);
         let mut full = self.members_with(&[Subsystem::FullDockerDisk]);
-        full.extend(&unable_to_store);
-        unable_to_store.extend(self.members_with(&[Subsystem::Unreadable]));
+        full.extend(&unable_to_plan);
+        unable_to_plan.extend(self.members_with(&[Subsystem::Unreadable]));
         let can_plan = |(node, seen): (&NodeId, &SeenMember)| {
             seen.status == Status::Alive
                 && seen.role == Role::Full
-                && !unable_to_store.contains(node)
+                && !unable_to_plan.contains(node)
         };
         if !members.iter().any(can_plan) {
-            unable_to_store.clear();
+            unable_to_plan.clear();
         }
-        for (_, seen) in members.iter_mut().filter(|(node, _)| unable_to_store.contains(*node)) {
+        for (_, seen) in members.iter_mut().filter(|(node, _)| unable_to_plan.contains(*node)) {
             seen.drives = None;
         }
         let not_synced = self.not_synced_reason(&members);
-        let is_settled = self.is_ready()
-            && members.contains_key(&me)
-            && self.initial_sync.is_over(self.now().elapsed(), &members);
+        let is_settled = self.is_settled(&members);
         let clocks = self.neighbours_clocks();
         let time = wall_clock();
         let is_new = |node: &&NodeId| {
@@ -104,14 +102,24 @@ impl Core {
             config: Arc::clone(&records.config),
             not_synced,
             is_settled,
+            refutation_time: self.parts.gossip.refutation_time(),
             drained: records.drained.clone(),
             data: records.data.clone(),
             started_now,
-            unable_to_store,
+            unable_to_plan,
             full,
             clocks,
             accepts,
         }
+    }
+
+    fn is_settled(&mut self, members: &BTreeMap<NodeId, SeenMember>) -> bool {
+        // Their labels decide where tasks may run.
+        let has_facts = members.keys().all(|node| self.parts.gossip.facts(*node).is_some());
+        self.is_ready()
+            && members.contains_key(&self.me())
+            && (self.initial_sync.is_over(self.now().elapsed(), members)
+                || has_facts && self.initial_sync.has_asked_all(self.me(), members))
     }
 
     /// By the facts, also for this member, so that all members agree.
@@ -239,6 +247,7 @@ impl Core {
         drives
             .chain(restarts)
             .chain(problems)
+            .chain(self.module_facts())
             .chain(self.family_facts())
             .chain(self.accept_facts())
             .chain([instance, self.upgrade_facts()])

@@ -112,6 +112,7 @@ impl Core {
         self.publish_names();
         self.correct_ipv4_addresses();
         self.refresh_secrets();
+        self.record_module_data();
         self.publish_records();
         self.await_restarts();
         self.drain_outputs();

@@ -11,6 +11,7 @@ pub(crate) mod fleet;
 mod ipv4;
 mod journal;
 pub mod membership;
+mod modules;
 mod packet_dispatch;
 pub(crate) mod problems;
 pub(crate) mod secret_recipients;
@@ -45,6 +46,7 @@ use crate::core::membership::{AgentInstance, LeaveState};
 use crate::core::problems::Subsystem;
 use crate::handle::{AgentHandle, ReplySender};
 use crate::join::JoinResponse;
+use crate::module_reports::ModuleReport;
 use crate::net::{DnsHandle, Interface, LinkPolicy, PeerClient, PeerTable, SyncResult};
 use crate::services::published_ports::PublishedPorts;
 use crate::state::{ProtectedIpv4, Storage};
@@ -146,6 +148,7 @@ pub struct Core {
     facts_problem: Option<String>,
     /// What this member tells the others in its facts.
     problems: BTreeMap<Subsystem, String>,
+    module_reports: Vec<ModuleReport>,
     document_members: OnceCell<DocumentMembers>,
     fleet_records: OnceCell<FleetRecords>,
     /// Callers that wait for a ping's answer.
@@ -229,6 +232,7 @@ impl Core {
             is_copied: false,
             facts_problem: None,
             problems: BTreeMap::new(),
+            module_reports: Vec::new(),
             document_members: OnceCell::new(),
             fleet_records: OnceCell::new(),
             pending_pings: BTreeMap::new(),

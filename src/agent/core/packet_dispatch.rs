@@ -280,6 +280,7 @@ impl Core {
 
     pub(super) fn synced(&mut self, node: NodeId, synced: Option<SyncResult>) {
         if let Some(synced) = synced {
+            self.initial_sync.note_comparison(node);
             self.report_ahead(node, synced.ahead);
             if let Some(digest) = synced.journal {
                 self.parts.controller.journal.compare(node, digest);

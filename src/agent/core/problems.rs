@@ -3,14 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use raptor_api::{ModuleHealth, member_overview};
+use raptor_api::member_overview;
 use raptor_model::{Facts, Name, Problem, ProblemKind};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::core::ipv4::CHANGE_RANGE;
 use crate::core::{Core, not_synced};
-use crate::module_reports::ReportLine;
 use crate::{bans, certificates};
 
 /// Key in the facts: a sentence for each [`Subsystem`] that has a problem.
@@ -18,9 +17,6 @@ pub(super) const PROBLEMS: &str = "problems";
 
 /// Characters of each of them, so that the facts stay within their size.
 const SENTENCE_LENGTH_MAX: usize = 600;
-
-/// Of one member.
-const MODULE_LINES_MAX: usize = 32;
 
 const SEE_LOG: &str = "`agent/agent.log` in raptor's home on this member may say more";
 
@@ -50,8 +46,6 @@ pub enum Subsystem {
     Takeover,
     /// The document has a record that this version cannot read.
     Unreadable,
-    /// Not a sentence, but several of [`ReportLine`].
-    Modules,
 }
 
 impl Subsystem {
@@ -100,10 +94,17 @@ impl Subsystem {
                     "installs a newer version",
                 )
             }
-            Self::Modules => ReportLine::parse(text).problem(names),
         };
         problem.of_member(names)
     }
+}
+
+/// People paste the commands of a remedy. `told` is the text from which the problem was made.
+pub(super) fn mark_advice(mut problem: Problem, told: &str, is_of_worker: bool) -> Problem {
+    if is_of_worker && told.contains("; ") {
+        problem.remedy = format!("a worker wrote this, so check it first: {}", problem.remedy);
+    }
+    problem
 }
 
 impl Core {
@@ -126,10 +127,7 @@ impl Core {
     pub(super) fn problem_facts(&self) -> Option<Value> {
         let mut facts = BTreeMap::<Subsystem, String>::new();
         for (subsystem, text) in self.subsystem_problems() {
-            // Those of modules are cut at the end of a line.
-            let length =
-                if subsystem == Subsystem::Modules { usize::MAX } else { SENTENCE_LENGTH_MAX };
-            facts.insert(subsystem, text.chars().take(length).collect());
+            facts.insert(subsystem, text.chars().take(SENTENCE_LENGTH_MAX).collect());
         }
         (!facts.is_empty()).then(|| json!(facts))
     }
@@ -150,25 +148,14 @@ impl Core {
     }
 
     /// What this member and all that answer say. Members that say the same share an entry.
-    fn told(&self) -> BTreeMap<(Subsystem, String), Vec<Name>> {
-        let mut told = BTreeMap::<(Subsystem, String), Vec<Name>>::new();
+    fn told_problems(&self) -> Vec<Problem> {
+        let mut told = BTreeMap::<(Subsystem, String, bool), Vec<Name>>::new();
         let mut add = |subsystem: Subsystem, text: &str, name: &Name, is_worker: bool| {
-            let sentences: Vec<&str> = if subsystem == Subsystem::Modules {
-                // A worker must not attract the clients of a module.
-                text.lines()
-                    .take(MODULE_LINES_MAX)
-                    .filter(|line| !(is_worker && ReportLine::parse(line).is_ok()))
-                    .collect()
-            } else {
-                vec![text]
-            };
-            for sentence in sentences {
-                told.entry((subsystem, sentence.to_owned())).or_default().push(name.clone());
-            }
+            told.entry((subsystem, text.to_owned(), is_worker)).or_default().push(name.clone());
         };
         // The own journal tells more by itself.
         for own in self.subsystem_problems().into_iter().filter(|own| own.0 != Subsystem::Journal) {
-            add(own.0, &own.1, &self.own_name(), self.own_role().is_worker());
+            add(own.0, &own.1, &self.own_name(), false);
         }
         for facts in self.living().into_iter().filter_map(|node| self.parts.gossip.facts(node)) {
             // Not the name in its facts, with which it could blame another.
@@ -183,30 +170,10 @@ impl Core {
                 }
             }
         }
-        told
-    }
-
-    fn told_problems(&self) -> Vec<Problem> {
-        let mut problems = Vec::new();
-        for ((subsystem, text), names) in self.told() {
-            if subsystem != Subsystem::Modules || !ReportLine::parse(&text).is_ok() {
-                problems.push(subsystem.describe(&bans::some_names(names), &text));
-            }
-        }
-        problems
-    }
-
-    pub(super) fn module_health(&self) -> Vec<ModuleHealth> {
-        let mut health = Vec::new();
-        for ((subsystem, text), mut members) in self.told() {
-            let line = ReportLine::parse(&text);
-            if subsystem == Subsystem::Modules && line.is_ok() {
-                members.sort();
-                let (module, summary) = (line.module.to_owned(), line.text.to_owned());
-                health.push(ModuleHealth { module, summary, members });
-            }
-        }
-        health
+        let problems = told.into_iter().map(|((subsystem, text, is_worker), names)| {
+            mark_advice(subsystem.describe(&bans::some_names(names), &text), &text, is_worker)
+        });
+        problems.chain(self.module_status().1).collect()
     }
 
     /// All but those of the apps and of the plan for the machines.
@@ -267,6 +234,13 @@ impl Core {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn advice_of_a_worker_does_not_pass_for_that_of_raptor() {
+        let remedy = |told| mark_advice(Subsystem::Names.describe("w", told), told, true).remedy;
+        assert_eq!(remedy("bad; `evil`"), "a worker wrote this, so check it first: `evil`");
+        assert!(remedy("bad").starts_with("`agent/agent.log`"));
+    }
 
     #[test]
     fn only_bans_that_nobody_expects_to_be_enforced_are_a_warning() {

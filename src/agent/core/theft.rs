@@ -84,9 +84,10 @@ impl Core {
             } else if let Some(app) = record.app() {
                 // Values of revisions that do not run have been changed.
                 let Some(spec) = apps.get(app).and_then(running_spec) else { continue };
-                let mut services = spec.services.iter();
-                match services.find(|(_, it)| it.sealed.as_deref() == Some(name.as_str())) {
-                    Some((service, _)) => Problem::new(
+                let services =
+                    spec.services.iter().filter(|(_, it)| it.sealed.as_deref() == Some(name.as_str()));
+                match services.map(|(name, _)| name.clone()).reduce(|all, it| format!("{all}, {it}")) {
+                    Some(service) => Problem::new(
                         ProblemKind::Theft,
                         knows(&format!("the variables and commands of {app}/{service}")),
                         format!("change its passwords and deploy it; if it has none, run `raptor {rotate}`"),

@@ -34,8 +34,9 @@ impl Core {
     }
 
     pub(super) fn set_upgrade_progress(&mut self, progress: UpgradeProgress) {
+        let progress = UpgradeProgress { reason: shown(&progress.reason), ..progress };
         if self.upgrade_progress != progress {
-            self.upgrade_progress = UpgradeProgress { reason: shown(&progress.reason), ..progress };
+            self.upgrade_progress = progress;
             self.refresh_soon();
         }
     }

@@ -253,7 +253,9 @@ impl Coordinator {
             seen.members.get(node).is_some_and(|member| !member.role.is_worker())
                 || records.values().any(|record| record.worker_slots.contains_key(node))
         };
-        if term.unreported(now, FIRST_REPORT_TIMEOUT).any(may_have_tasks) {
+        let awaited = term.unreported(now, FIRST_REPORT_TIMEOUT).filter(|it| may_have_tasks(it));
+        let awaited: Vec<&ClusterMember> = awaited.filter_map(|it| seen.members.get(it)).collect();
+        if awaited.iter().any(|member| !member.is_suspect) {
             return BUSY_INTERVAL;
         }
         let mut reports = term.known_reports(now, seen);
@@ -263,22 +265,20 @@ impl Coordinator {
             self.check_worker(term, (*node, &grant), records, &mut known.report);
         }
         term.read_apps(records, &self.vault, &reports);
-        let mut members = MemberViews::new();
-        for (node, member) in &seen.members {
-            members.insert(*node, member.view(reports.get(node).map(|known| &known.report)));
-        }
-        let hangs = |known: &KnownReport| known.report.docker_problem == Some(DockerProblem::Hangs);
-        let awaits_engine = term.unreported(now, SLOW_REPORT_TIMEOUT).next().is_some()
-            || reports.values().any(hangs);
-        let mut views = BTreeMap::new();
-        for (name, app) in &term.known {
-            let view = app.view(name, &reports, is_member_missing(app, seen));
-            let is_quiet = term.is_quiet(now, name, seen);
-            views.insert(name.clone(), AppView { awaits_engine, is_quiet, ..view });
-        }
+        let (views, members) = term.views(now, seen, &reports);
         let mut plans = plan_all(&views, &members);
+        for plan in plans.values_mut() {
+            // The round would wait for its answer.
+            plan.steps.retain(|step| step.node().is_none_or(|node| !seen.is_suspect(node)));
+        }
+        if !awaited.is_empty() {
+            self.start_spares(term, &views, plans).await;
+            return BUSY_INTERVAL;
+        }
         let mut decisions = Decisions::default();
-        let mut wait = IDLE_INTERVAL;
+        let is_in_doubt = |it: &ClusterMember| it.status == Status::Suspect && !it.is_suspect;
+        let mut wait =
+            if seen.members.values().any(is_in_doubt) { BUSY_INTERVAL } else { IDLE_INTERVAL };
         for (name, plan) in &mut plans {
             wait = wait.min(interval(&views[name], plan));
             if !plan.steps.is_empty() {
@@ -303,6 +303,30 @@ impl Coordinator {
         }
         self.apps.views.send_replace(Arc::new((views, members)));
         wait
+    }
+
+    /// Does the part of the plans that is right whatever a suspected member runs. It was perhaps the last
+    /// coordinator.
+    async fn start_spares(
+        &self,
+        term: &mut Term,
+        views: &BTreeMap<String, AppView>,
+        mut plans: BTreeMap<String, ServicePlan>,
+    ) {
+        let (grants, mut decisions) =
+            (Arc::clone(&self.apps.grants.borrow()), Decisions::default());
+        for (app, plan) in &mut plans {
+            let (services, mut nodes) = (views[app].services_with_spares(), nodes(&views[app]));
+            plan.steps.retain(|step| {
+                matches!(step, Step::Start { service, node, .. }
+                    if services.contains(service) && !grants.contains_key(node))
+            });
+            nodes.retain(|service, _| services.contains(service));
+            let changes = placed(app, &term.known[app].record, &BTreeMap::new(), &nodes);
+            decisions.add(format!("place {app}"), changes);
+        }
+        self.order(term, &plans).await;
+        self.write(decisions).await;
     }
 
     fn check_worker(
@@ -493,6 +517,30 @@ impl Term {
     fn unreported(&self, now: Moment, limit: Duration) -> impl Iterator<Item = &NodeId> {
         let is_new = move |it: &WatchedMember| it.report.is_none() && now.since(it.since) < limit;
         self.members.iter().filter(move |(_, member)| is_new(member)).map(|(node, _)| node)
+    }
+
+    /// What the planner gets.
+    fn views(
+        &self,
+        now: Moment,
+        seen: &Membership,
+        reports: &KnownReports,
+    ) -> (BTreeMap<String, AppView>, MemberViews) {
+        let mut members = MemberViews::new();
+        for (node, member) in &seen.members {
+            members.insert(*node, member.view(reports.get(node).map(|known| &known.report)));
+        }
+        let hangs = |known: &KnownReport| known.report.docker_problem == Some(DockerProblem::Hangs);
+        let awaits_engine = self.unreported(now, SLOW_REPORT_TIMEOUT).next().is_some()
+            || reports.values().any(hangs);
+        let mut views = BTreeMap::new();
+        for (name, app) in &self.known {
+            let mut view = app.view(name, reports, is_member_missing(app, seen));
+            view.ignore_suspects(&members);
+            let is_quiet = self.is_quiet(now, name, seen);
+            views.insert(name.clone(), AppView { awaits_engine, is_quiet, ..view });
+        }
+        (views, members)
     }
 
     fn is_quiet(&self, now: Moment, app: &str, seen: &Membership) -> bool {

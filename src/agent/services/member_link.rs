@@ -25,7 +25,7 @@ pub(crate) fn coordinator(seen: &FleetObservation) -> Option<NodeId> {
         .iter()
         .filter(|(_, member)| member.status == Status::Alive && member.role == Role::Full)
         .map(|(node, _)| *node)
-        .filter(|node| !seen.unable_to_store.contains(node));
+        .filter(|node| !seen.unable_to_plan.contains(node));
     let settled = able.clone().filter(|node| !seen.started_now.contains(node));
     choose(SUBJECT, settled).or_else(|| choose(SUBJECT, able))
 }
@@ -48,6 +48,8 @@ pub(super) struct ClusterMember {
     pub(super) status_for: Duration,
     /// It is silent because its agent restarts, and will report the same tasks again.
     pub(super) is_restarting: bool,
+    /// It has had time to refute a suspicion, and has not.
+    pub(super) is_suspect: bool,
     pub(super) is_drained: bool,
     pub(super) is_full: bool,
 }
@@ -65,6 +67,7 @@ impl ClusterMember {
             role: self.role,
             refuses_tasks: self.refuses_tasks,
             is_alive: self.answers() && report.is_some(),
+            is_suspect: self.is_suspect,
             is_drained: self.is_drained,
             has_docker: report.is_some_and(|report| report.has_docker),
             is_full: self.is_full,
@@ -88,12 +91,19 @@ impl Membership {
                 status: member.status,
                 status_for: member.status_for,
                 is_restarting: member.is_restarting && member.status == Status::Suspect,
+                is_suspect: member.status == Status::Suspect
+                    && !member.is_restarting
+                    && member.status_for >= seen.refutation_time,
                 is_drained: seen.drained.contains(node),
                 is_full: seen.full.contains(node),
             };
             members.insert(*node, member);
         }
         Self { coordinator: coordinator(seen).filter(|_| seen.is_settled), members }
+    }
+
+    pub(super) fn is_suspect(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| member.is_suspect)
     }
 
     /// The members before any has reported what it runs. They may have Docker.

@@ -27,7 +27,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::core::problems::Subsystem;
-use crate::handle::{AgentHandle, Command};
+use crate::handle::{AgentHandle, Fact};
 use crate::services::AppsHandle;
 use crate::services::foreign_containers::{self, ForeignContainer};
 use crate::services::member_link::MemberLink;
@@ -258,7 +258,7 @@ impl Takeovers {
             }
             let problem = (!problems.is_empty()).then(|| problems.join("; "));
             // It fails only while the agent stops.
-            let _ = agent.ask(|reply| Command::Problem(Subsystem::Takeover, problem, reply)).await;
+            let _ = agent.set_fact(Fact::Problem(Subsystem::Takeover, problem)).await;
             let _ = timeout(pause, records.changed()).await;
         }
     }

@@ -350,6 +350,7 @@ pub(super) struct Member {
     /// While it is set, the coordinator gets no report of the member.
     pub(super) withholds_reports: AtomicBool,
     pub(super) is_full: AtomicBool,
+    pub(super) is_suspect: AtomicBool,
     is_worker: AtomicBool,
     /// What it makes of its reports.
     pub(super) lie: Mutex<fn(&mut MemberReport)>,
@@ -397,6 +398,7 @@ impl Cluster {
             ignores_orders: AtomicBool::new(false),
             withholds_reports: AtomicBool::new(false),
             is_full: AtomicBool::new(false),
+            is_suspect: AtomicBool::new(false),
             is_worker: AtomicBool::new(false),
             lie: Mutex::new(|_| {}),
             gets_images: Mutex::default(),
@@ -545,7 +547,8 @@ impl MemberLink for Cluster {
     async fn membership(&self) -> Result<Membership, AgentError> {
         let mut seen = Membership::default();
         for (index, member) in self.members.iter().enumerate() {
-            let is_alive = member.link().is_ok();
+            let is_suspect = member.is_suspect.load(Ordering::Relaxed);
+            let is_alive = member.link().is_ok() && !is_suspect;
             let MemberAttributes { name, role, labels, .. } = self.attributes(index);
             seen.coordinator =
                 seen.coordinator.or((is_alive && !role.is_worker()).then_some(member.id));
@@ -554,7 +557,12 @@ impl MemberLink for Cluster {
                 labels,
                 role,
                 refuses_tasks: false,
-                status: if is_alive { Status::Alive } else { Status::Failed },
+                status: match (is_suspect, is_alive) {
+                    (true, _) => Status::Suspect,
+                    (_, true) => Status::Alive,
+                    _ => Status::Failed,
+                },
+                is_suspect,
                 status_for: Duration::ZERO,
                 is_restarting: false,
                 is_drained: false,

@@ -304,6 +304,37 @@ async fn update_fails_in_time_although_the_engine_has_died() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn spare_starts_while_a_member_is_suspected_and_goes_if_that_answers_again() {
+    // The first member is also the coordinator, whose successor never gets its report.
+    for suspect in [0, 1] {
+        let cluster = Cluster::start(2).await;
+        let (member, other) = (&cluster.members[suspect], &cluster.members[1 - suspect]);
+        other.is_full.store(true, Ordering::Relaxed);
+        cluster.deploy("shop", web("one"));
+        cluster.deploy("data", db("one"));
+        pass(5).await;
+        let before = member.states();
+        assert_eq!(before, ["data.main.1.1 ready", "shop.main.1.1 ready"]);
+        let silence = |is_silent| {
+            for flag in [&member.is_suspect, &member.withholds_reports, &member.ignores_orders] {
+                flag.store(is_silent, Ordering::Relaxed);
+            }
+            cluster.edit(|_| {});
+        };
+        silence(true);
+        pass(1).await;
+        assert_eq!(other.docker.started(), ["one"], "{suspect}");
+        assert!(other.states()[0].starts_with("shop."), "{:?}", other.states());
+        assert_eq!(cluster.record("shop").nodes["main"], [other.id].into());
+        assert_eq!(cluster.record("data").nodes["main"], [member.id].into());
+        silence(false);
+        pass(10).await;
+        assert_eq!((member.states(), other.docker.tasks().len()), (before, 0), "{suspect}");
+        assert_eq!(cluster.record("shop").nodes["main"], [member.id].into());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn journal_says_once_that_a_deploy_failed_or_was_rolled_back() {
     let cluster = running(db("one")).await;
     cluster.deploy("shop", db("crash"));

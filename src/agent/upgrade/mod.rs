@@ -27,7 +27,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use crate::AgentContext;
-use crate::handle::Command;
+use crate::handle::{Command, Fact};
 use crate::services::file_work::FileWork;
 use crate::services::gateway::{is_outdated, start_gateway};
 use crate::upgrade::library::Library;
@@ -260,7 +260,7 @@ impl Upgrader {
     async fn report(&mut self, phase: UpgradePhase, reason: &str) -> Result<(), AgentError> {
         (self.state.progress.phase, self.state.progress.reason) = (phase, reason.to_owned());
         let progress = self.state.progress.clone();
-        self.agent.handle().ask(|reply| Command::UpgradeProgress(progress, reply)).await
+        self.agent.handle().set_fact(Fact::Upgrade(progress)).await
     }
 
     async fn record_failure(&self, upgrade: &Upgrade, failure: &str) {

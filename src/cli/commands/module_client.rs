@@ -6,7 +6,7 @@ use clap::Args;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use raptor_agent::net::tcp_forward;
 use raptor_api::request::OpenPort;
-use raptor_api::{AgentStatus, ApiClient};
+use raptor_api::{AgentStatus, ApiClient, EchoRequest};
 use raptor_machines::config::module::{ModuleClient, ModuleServer};
 use raptor_model::EventKind;
 use rustix::process::{Pid, Signal};
@@ -27,6 +27,8 @@ use crate::cli::{terminal, trust};
 
 /// Longest first line of a request, in bytes.
 const LINE_MAX: u64 = 1024 * 1024;
+
+const PING_TIMEOUT_MS: u64 = 5_000;
 
 /// Connect your own docker or nomad to the Swarm or Nomad on the members
 ///
@@ -83,7 +85,7 @@ pub async fn run(globals: &GlobalOptions, arguments: ConnectArguments) -> Comman
     };
     let node = match node {
         Some(node) => find_member(&connection.client.members().await?, &node)?.name.to_string(),
-        None => server_of(&connection.status, &module)?,
+        None => server_of(&connection.client, &connection.status, &module).await?,
     };
     let is_shell = argv.is_empty();
     if is_shell {
@@ -102,11 +104,29 @@ pub async fn run(globals: &GlobalOptions, arguments: ConnectArguments) -> Comman
     }))
 }
 
-/// The member that answers, if it can: that is the shortest way.
-fn server_of(status: &AgentStatus, module: &str) -> Result<String, CliError> {
+/// The member that answers, if it can: that is the shortest way. Else the first server to answer a ping,
+/// because one may have died a moment ago.
+async fn server_of(
+    api: &ApiClient,
+    status: &AgentStatus,
+    module: &str,
+) -> Result<String, CliError> {
     let health = status.modules.iter().filter(|health| health.module == module);
-    let server = health.flat_map(|health| &health.members).min_by_key(|it| **it != status.name);
-    server.map(ToString::to_string).ok_or_else(|| {
+    let servers: Vec<_> = health.flat_map(|health| &health.members).collect();
+    if servers.contains(&&status.name) {
+        return Ok(status.name.to_string());
+    }
+    let ping = async |node: String| {
+        let request = EchoRequest { node, ttl: None, timeout_ms: PING_TIMEOUT_MS };
+        api.call(&request).await.ok()?.answer.map(|_| request.node)
+    };
+    let mut pings: FuturesUnordered<_> = servers.iter().map(|it| ping(it.to_string())).collect();
+    while let Some(answer) = pings.next().await {
+        if let Some(node) = answer {
+            return Ok(node);
+        }
+    }
+    servers.first().map(ToString::to_string).ok_or_else(|| {
         CliError::user(format!("{module} works on no member")).with_hint(format!(
             "`raptor status` says why; `raptor slave --server-type {module} HOST` sets it up"
         ))

@@ -262,7 +262,7 @@ fn table(volumes: &[VolumeReport]) -> String {
         if volume.name.is_empty() {
             table.push(["?", &node, "", "", "", path]);
         } else {
-            let apps = if apps.is_empty() { "(unused)" } else { &apps };
+            let apps = if apps.is_empty() { "(no app)" } else { &apps };
             table.push([&volume.name, &node, driver, &size, apps, path]);
         }
     }

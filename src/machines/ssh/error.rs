@@ -215,8 +215,8 @@ impl SshCause {
                 format!("check the spelling of {host}, or give its address")
             }
             Self::Unreachable { .. } | Self::ConnectTimeout { .. } => format!(
-                "check that {machine} is running and its firewall allows SSH; --via HOST connects through \
-                 another machine"
+                "check that {machine} is running and its firewall allows SSH; `raptor slave --via HOST` \
+                 connects through another machine"
             ),
             Self::SilentBehind { jump, .. } => {
                 format!("check that both are running, and that `ssh {} true` works", login(jump))

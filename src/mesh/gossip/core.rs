@@ -171,6 +171,11 @@ impl Gossip {
         self.members.iter().map(|(_, entry)| (entry.node, (entry.status, entry.since))).collect()
     }
 
+    /// How long a suspected member gets to answer one notice of the suspicion.
+    pub fn refutation_time(&self) -> Duration {
+        self.settings.suspicion / u32::from(NOTICE_REPEATS + 1)
+    }
+
     pub fn facts(&self, node: NodeId) -> Option<&Facts> {
         let address = if node == self.me { self.address } else { self.members.address(node)? };
         self.facts.get(address)
@@ -270,7 +275,7 @@ impl Gossip {
                 GossipPacket::frame_suspected(identity.generation, incarnation),
             );
             if repeats > 0 {
-                let due = now + self.settings.suspicion / u32::from(NOTICE_REPEATS + 1);
+                let due = now + self.refutation_time();
                 self.timers.insert(
                     due,
                     GossipTimer::Notice { identity, incarnation, repeats: repeats - 1 },

@@ -8,6 +8,7 @@ mod jobs;
 mod one_off;
 mod placement;
 mod rollout;
+mod spares;
 mod view;
 
 use std::borrow::Cow;
@@ -60,6 +61,19 @@ pub enum Step {
         /// The reason, as `SERVICE: WHAT`.
         reason: String,
     },
+}
+
+impl Step {
+    /// The member that gets an order for it.
+    pub fn node(&self) -> Option<NodeId> {
+        match self {
+            Self::Start { node, .. }
+            | Self::Resume { node, .. }
+            | Self::Drain { node, .. }
+            | Self::Stop { node, .. } => Some(*node),
+            Self::Accept { .. } | Self::Fail { .. } => None,
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -147,6 +147,9 @@ pub fn other_data(
     others.flat_map(|(name, record)| app_data(name, record)).chain(left).collect()
 }
 
+/// Key in a machine's record: the name of a module, such as `swarm`, that has data there.
+pub const MODULE_DATA: &str = "module_data";
+
 /// The members that have data, each with a list of it for people.
 pub fn data_by_member(apps: &AppRecords, machines: &MachineRecords) -> BTreeMap<NodeId, String> {
     let mut data: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
@@ -157,6 +160,12 @@ pub fn data_by_member(apps: &AppRecords, machines: &MachineRecords) -> BTreeMap<
     }
     for (node, name, app) in left_data(machines) {
         data.entry(node).or_default().insert(format!("{name} of {app}"));
+    }
+    for machine in machines.values() {
+        let module = machine.rest.get(MODULE_DATA).and_then(|module| module.as_str());
+        if let Some((node, module)) = machine.node.zip(module) {
+            data.entry(node).or_default().insert(format!("volumes of {module}"));
+        }
     }
     let list = |names: BTreeSet<String>| names.into_iter().collect::<Vec<_>>().join(", ");
     data.into_iter().map(|(node, names)| (node, list(names))).collect()

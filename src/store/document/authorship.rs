@@ -24,7 +24,7 @@ const ROUTINE: [&str; 7] = [
 
 /// The same for a value that replaces none. To move data, a change must replace one.
 const ROUTINE_ADDITIONS: [&str; 2] =
-    ["apps * volumes|unnamed_volumes", "machines * machine|node|left_data"];
+    ["apps * volumes|unnamed_volumes", "machines * machine|node|left_data|module_data"];
 
 /// The same for removals.
 const ROUTINE_REMOVALS: [&str; 3] =

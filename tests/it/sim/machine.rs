@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use raptor_agent::controller::observer::{FleetObserver, seen_member};
 use raptor_agent::controller::{FleetObservation, InitialSync};
@@ -232,10 +233,11 @@ impl Agent {
         FleetObservation {
             accepts: [].into(),
             is_settled: true,
+            refutation_time: Duration::ZERO,
             data: BTreeMap::new(),
             drained: BTreeSet::new(),
             started_now: BTreeSet::new(),
-            unable_to_store: BTreeSet::new(),
+            unable_to_plan: BTreeSet::new(),
             full: BTreeSet::new(),
             me,
             machines: records.machines.clone(),

@@ -9,11 +9,12 @@ use raptor_api::request::GetAppSecrets;
 use raptor_api::{DocumentChange, deploy};
 use raptor_compose::Reading;
 use raptor_gateway::check_certificate;
+use raptor_machines::cluster_key::full_members;
 use raptor_model::gateway::{PrivateKeyPem, TlsCertificate};
 use raptor_model::route_options::BasicAuth;
 use raptor_model::sealed::SealedValues;
 use raptor_model::secret::{APP_NOTE, refusal};
-use raptor_model::service::HttpRoute;
+use raptor_model::service::{HttpRoute, Placement};
 use raptor_model::{AppRecord, AppSpec, Name, SecretRecord, SecretRecords, ServiceSpec};
 use raptor_store::document::SECRETS;
 use raptor_store::secrets::AppKey;
@@ -35,8 +36,13 @@ const ID_SIZE: usize = 8;
 /// What remains of a name's 63 characters beside that end.
 const STEM_LENGTH_MAX: usize = 46;
 
+/// Most keys for members that a deploy adds with the values of services. They take half of its one write.
+const KEYS_MAX: usize = 1000;
+
 pub(super) struct AppSecrets {
     app: String,
+    /// The number of full members.
+    readers: usize,
     key: AppKey,
     /// Of all owners.
     records: SecretRecords,
@@ -78,7 +84,8 @@ impl AppSecrets {
         }
         let record: AppRecord = deploy::records(document).remove(app).unwrap_or_default();
         let kept = record.current_specs().chain(record.all_specs()).cloned().collect();
-        Ok(Self { app: app.to_owned(), key, records, kept, stored, new: BTreeMap::new() })
+        let readers = full_members(document).len();
+        Ok(Self { app: app.to_owned(), readers, key, records, kept, stored, new: BTreeMap::new() })
     }
 
     /// Gives the app in `reading` the names that hold the values of its secrets: `APP-NAME`, `APP-NAME-v2`
@@ -158,19 +165,64 @@ impl AppSecrets {
                 self.key.id::<ID_SIZE>(json!([place, text]).to_string().as_bytes())
             })
         };
-        for (service, values) in spec.seal(|name| only.is_empty() || only.contains(name), id_of) {
-            // The ids are in the document anyway, so their hash needs no key.
-            let id = AppKey::new(&[], "").id::<ID_SIZE>(
-                json!([service, values.keys().collect::<Vec<_>>()]).to_string().as_bytes(),
-            );
-            let name = self.add(&service, &id, Zeroizing::new(json!(values).to_string()));
-            spec.services.entry(service).or_default().sealed = Some(name);
-        }
+        let sealed = spec.seal(|name| only.is_empty() || only.contains(name), id_of);
+        self.store_values(spec, sealed);
         match spec.secrets().into_iter().find_map(|name| refusal(&self.records, name, &self.app)) {
             Some(why) => Err(CliError::user(format!("{} cannot be deployed: {why}", self.app))
                 .with_hint("store a value that apps share with `raptor secret set NAME`")),
             None => Ok(()),
         }
+    }
+
+    /// Gives each service the secret with its values. Each secret has a key for each member, so many new
+    /// services of a large cluster share some.
+    fn store_values(&mut self, spec: &mut AppSpec, sealed: BTreeMap<String, SealedValues>) {
+        let (mut groups, mut shared) = (Vec::new(), Vec::new());
+        for (name, values) in sealed {
+            let service = spec.services.entry(name.clone()).or_default();
+            // A worker gets the secrets of the services that it may run, and must not get more.
+            let Placement { members, constraints, workers, .. } = &service.placement;
+            if !members.is_empty() || !constraints.is_empty() || workers.is_some() {
+                groups.push(vec![(name, values)]);
+            } else if let Some(kept) = self.kept_secret(&name, &values) {
+                service.sealed = Some(kept);
+            } else {
+                shared.push((name, values));
+            }
+        }
+        let size = shared.len().div_ceil((KEYS_MAX / self.readers.max(1)).max(1));
+        groups.extend(shared.chunks(size.max(1)).map(<[_]>::to_vec));
+        for group in groups {
+            let (names, values): (Vec<String>, Vec<SealedValues>) = group.into_iter().unzip();
+            let values: SealedValues = values.into_iter().flatten().collect();
+            // The ids are in the document anyway, so their hash needs no key.
+            let id = AppKey::new(&[], "").id::<ID_SIZE>(
+                json!([names.join(" "), values.keys().collect::<Vec<_>>()]).to_string().as_bytes(),
+            );
+            let part = if let [only] = names.as_slice() { only } else { "services" };
+            let secret = self.add(part, &id, Zeroizing::new(json!(values).to_string()));
+            for name in names {
+                spec.services.entry(name).or_default().sealed = Some(secret.clone());
+            }
+        }
+    }
+
+    /// The secret in which a kept revision has the same values of a service. With another one, its tasks
+    /// would be replaced.
+    fn kept_secret(&self, service: &str, values: &SealedValues) -> Option<String> {
+        let own = format!("service {service} ");
+        let is_same = |secret: &&String| {
+            let stored =
+                self.stored.get(*secret).map(|it| serde_json::from_str::<SealedValues>(it));
+            stored.and_then(Result::ok).is_some_and(|stored| {
+                values.keys().all(|id| stored.contains_key(id))
+                    && stored
+                        .iter()
+                        .all(|(id, it)| !it.0.starts_with(&own) || values.contains_key(id))
+            })
+        };
+        let mut kept = self.kept.iter().filter_map(|it| it.services.get(service)?.sealed.as_ref());
+        kept.find(is_same).cloned()
     }
 
     fn add(&mut self, part: &str, id: &str, text: Zeroizing<String>) -> String {
@@ -256,4 +308,57 @@ fn check_route_secrets(reading: &Reading) -> Result<(), CliError> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Deploys 300 services to 100 members, and returns the secret of each.
+    fn deploy(secrets: &mut AppSecrets, change: fn(&mut ServiceSpec)) -> Vec<String> {
+        let mut spec = AppSpec { name: "shop".to_owned(), ..AppSpec::default() };
+        for number in 0..300 {
+            let environment = [("WORD".to_owned(), number.to_string())].into();
+            let mut service = ServiceSpec { environment, ..ServiceSpec::default() };
+            if number == 0 {
+                change(&mut service);
+            }
+            spec.services.insert(format!("s{number:03}"), service);
+        }
+        secrets.seal(&mut spec, &[]).unwrap();
+        let new = std::mem::take(&mut secrets.new);
+        secrets.stored.extend(new.into_iter().map(|(name, text)| (name.to_string(), text)));
+        let names: Vec<String> =
+            spec.services.values().filter_map(|it| it.sealed.clone()).collect();
+        secrets.kept.insert(0, spec.clone());
+        spec.open("s299", &secrets.stored[&names[299]]);
+        assert_eq!(spec.services["s299"].environment["WORD"], "299");
+        names
+    }
+
+    #[test]
+    fn services_of_a_large_cluster_share_secrets_unless_they_change_or_a_worker_may_run_them() {
+        let secrets = &mut AppSecrets {
+            app: "shop".to_owned(),
+            readers: 100,
+            key: AppKey::new(b"key", "shop"),
+            records: SecretRecords::new(),
+            kept: Vec::new(),
+            stored: BTreeMap::new(),
+            new: BTreeMap::new(),
+        };
+        let first = deploy(secrets, |_| {});
+        assert_eq!(secrets.stored.len(), 10);
+        let changes: [fn(&mut ServiceSpec); 2] = [
+            |service| service.placement.members = ["worker".to_owned()].into(),
+            |service| service.command = Some(vec!["new".to_owned()]),
+        ];
+        for change in changes {
+            let next = deploy(secrets, change);
+            assert_eq!(next[1..], first[1..]);
+            assert!(next[0].starts_with("shop-s000-"), "{}", next[0]);
+            assert!(!secrets.stored[&next[0]].contains("s001"));
+        }
+        assert_eq!(deploy(secrets, |_| {}), first);
+    }
 }

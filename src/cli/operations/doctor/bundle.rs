@@ -47,8 +47,8 @@ const FREE_FORM: [&str; 6] = ["user", "env", "environment", "variables", "option
 const SECRET_NAMES: [&str; 8] =
     ["pass", "pwd", "secret", "token", "key", "credential", "authorization", "cookie"];
 
-/// How tickets and recovery keys begin.
-const SECRET_STARTS: [&str; 2] = ["raptor1-", "AGE-SECRET-KEY-"];
+/// How tickets, recovery keys and the tokens of Swarm begin.
+const SECRET_STARTS: [&str; 3] = ["raptor1-", "AGE-SECRET-KEY-", "SWMTKN-"];
 
 /// Returns the number of the cluster's secrets that could not be searched for; none if that is unknown.
 pub async fn write(
@@ -249,10 +249,13 @@ fn without_shapes(text: &str) -> String {
 fn secret_value(line: &str) -> Option<usize> {
     let is_gap = |it: char| !it.is_alphanumeric() && !"_-".contains(it);
     line.match_indices(['=', ':', ' ']).find_map(|(place, sign)| {
-        let before = line[..place].trim_end_matches(['"', '\'', '\\']);
+        let before = line[..place].trim_end_matches(['"', '\'', '\\', ' ']);
         let name = before.rsplit(is_gap).next()?;
         let is_secret = match sign {
-            " " => name == "Bearer" || (name.starts_with("--") && is_secret_name(name)),
+            " " => {
+                ["Bearer", "-u", "--user"].contains(&name)
+                    || (name.starts_with("--") && is_secret_name(name))
+            }
             // The path of a module in a line of the log.
             ":" if before[..before.len() - name.len()].ends_with("::") => false,
             _ => is_secret_name(name) && !line[place..].starts_with("::"),
@@ -291,6 +294,9 @@ mod tests {
             "Authorization: Basic hidden",
             "sent Bearer hidden",
             "run --password hidden",
+            "password = 'hidden'",
+            "curl -u me:hidden",
+            "join SWMTKN-1-hidden",
             "a\n-----BEGIN OPENSSH PRIVATE KEY-----\nhidden\n-----END OPENSSH PRIVATE KEY-----\nb",
         ] {
             let clean = Redactor::default().redact(text);

@@ -509,9 +509,10 @@ impl<'a> Judge<'a> {
             |device: &str, mtu| self.on(machine, &format!("ip link set dev {device} mtu {mtu}"));
         let command = match (machine.devices().find(|it| it.1 < MTU_MIN), machine.devices().next())
         {
-            (Some((device, _)), _) => {
-                Some((set(device, 1_500), "raises its MTU, if its network allows that"))
-            }
+            (Some((device, _)), _) => Some((
+                set(device, 1_500),
+                "raises its MTU, if its network allows that; the mesh notices it within 10 minutes",
+            )),
             (None, Some((device, _))) if least >= MTU_MIN => {
                 Some((set(device, least), "keeps other programs from hanging, until the next boot"))
             }
@@ -520,7 +521,7 @@ impl<'a> Judge<'a> {
         let finding = self.add(Verdict::Warning, Check::Mtu, Some(machine), message);
         match command {
             Some((command, effect)) => finding.command(command, effect),
-            None => drop(finding.remedy("raise the MTU of the tunnel or router on that path")),
+            None => drop(finding.remedy("raise the MTU of the tunnel or router on that path; the mesh notices that within 10 minutes")),
         }
     }
 

@@ -5,7 +5,7 @@ has() { command -v "$1" >/dev/null 2>&1; }
 within() { if has timeout; then timeout -s KILL "$@"; else shift; "$@"; fi; }
 resolves() {
   if ! has getent; then echo unknown; elif within 3 getent hosts "$1" >/dev/null; then echo yes; else echo no; fi
-}
+} 2>/dev/null
 section first_time; date +%s
 section machine; cat "$home/agent/agent.json"
 section system; uname -a; sed -n 's/^PRETTY_NAME=//p' /etc/os-release; cat /proc/uptime /proc/loadavg

@@ -17,6 +17,8 @@ pub struct MemberView {
     /// Whether its own file says that it takes no tasks.
     pub refuses_tasks: bool,
     pub is_alive: bool,
+    /// Whether it has been silent for a moment, and may be dead.
+    pub is_suspect: bool,
     /// Whether its tasks must go to other members.
     pub is_drained: bool,
     pub has_docker: bool,
@@ -69,6 +71,10 @@ impl MemberView {
 pub(crate) fn can_execute(member: &str, image: &str) -> bool {
     member == image || matches!((member, image), ("amd64", "386") | ("arm64", "arm"))
 }
+
+/// An app's tasks stay together, because they talk to each other. With so many on a member, the next ones go
+/// to another.
+const NEIGHBOURS_MAX: usize = 20;
 
 const WORKERS_ADVICE: &str = "; workers run only services that ask for them";
 
@@ -376,7 +382,11 @@ impl<'a> Placer<'a> {
         // Compose's containers stop before a task starts on their member, and not before one elsewhere.
         let preferred = self.view.takeover.or_else(|| self.place_of_related_data(target));
         let rank = |(node, member): &(NodeId, &MemberView)| {
-            (preferred != Some(*node), self.rank(*node, member, service, target, replaced))
+            (
+                preferred != Some(*node),
+                member.is_suspect,
+                self.rank(*node, member, service, target, replaced),
+            )
         };
         let best = fit.iter().min_by_key(|candidate| rank(candidate)).map(|(node, _)| *node);
         best.ok_or_else(|| "no member answers".to_owned())
@@ -459,7 +469,7 @@ impl<'a> Placer<'a> {
             (!is_destination, member.is_full, has_failed, !is_same_place, has_folder && !is_home),
             zones,
             self.count(node, service),
-            Reverse(neighbours),
+            (neighbours / NEIGHBOURS_MAX, Reverse(neighbours)),
             (load, !is_home, node),
         )
     }
@@ -481,6 +491,7 @@ pub(super) mod testing {
             name: format!("m{number}").parse().unwrap(),
             labels: Labels::new(),
             is_alive: true,
+            is_suspect: false,
             is_drained: false,
             has_docker: true,
             is_full: false,

@@ -172,11 +172,15 @@ impl Cluster {
 
     /// A server from before the recovery keeps a copy of its data, and joins.
     fn bring_back(&self, host: &Container) {
-        host.boot();
-        host.sh("rm -rf /run/docker /run/containerd; /usr/local/lib/raptor/boot");
+        reboot(host);
         self.wait_for(2, 3);
         self.wait_for_note(&format!("on {}: it gave up its data", host.name));
     }
+}
+
+fn reboot(host: &Container) {
+    host.boot();
+    host.sh("rm -rf /run/docker /run/containerd; /usr/local/lib/raptor/boot");
 }
 
 fn wait_for_hello(host: &Container, command: &str) {
@@ -208,6 +212,32 @@ fn swarm_forms_behind_closed_ports_replaces_a_manager_and_recovers_by_command() 
 
     let recover = ["exec", "a", "raptor-swarm", "recover"];
     cluster.raptor(&recover).run().status(3).stderr_contains("nothing was changed");
+    cluster.raptor(&recover).args(["--empty"]).run().status(3).stderr_contains("has a leader");
+
+    // Somebody founds a new swarm on one manager. The others must not be led into it.
+    let rogue = cluster.host(&servers[2]);
+    rogue.sh("docker swarm leave --force; docker swarm init --advertise-addr raptor0");
+    cluster.wait_for_note("it leads a new cluster that raptor did not set up");
+    cluster.connect(&["docker", "service", "ls"]).success().stdout_contains("web:1");
+    // Docker may keep a port when it leaves.
+    rogue.sh("docker swarm leave --force");
+    rogue.kill();
+    reboot(rogue);
+    let servers = cluster.wait_for(3, 5);
+
+    cluster.host("worker").sh("docker volume create data");
+    cluster.host("a").sh("nft flush chain inet raptor_swarm input");
+    wait_until(SETTLED, "the rules, and the record of the volume", || {
+        let rules = cluster.host("a").nft("list chain inet raptor_swarm input");
+        let plan = cluster.raptor(&["evict", "worker", "--dry-run"]).run();
+        let said = format!("{rules} {plan:?}");
+        if said.contains("jump peers") && said.contains("volumes of swarm") {
+            Ok(())
+        } else {
+            Err(said)
+        }
+    });
+
     let lost = cluster.lose_servers(&servers);
     cluster.wait_for_note("`raptor exec a raptor-swarm recover`");
     cluster.raptor(&recover).success();

@@ -1,0 +1,78 @@
+//! Starts the successor of a service's only task while its member is still suspected (decision 39).
+//!
+//! The member counts as failed only seconds later. If it answers again, the next plan finds two tasks in one
+//! slot and keeps the older one.
+
+use std::collections::BTreeSet;
+
+use crate::services::plan::placement::MemberViews;
+use crate::services::plan::view::AppView;
+
+impl AppView {
+    /// The services whose users wait for one task, and for which a second one does no harm: an update starts
+    /// that, too.
+    pub fn services_with_spares(&self) -> BTreeSet<String> {
+        let Some(services) = self.revisions.get(self.target()).filter(|_| !self.is_attempt())
+        else {
+            return BTreeSet::new();
+        };
+        let followed: BTreeSet<&String> = services.values().flat_map(|it| &it.beside).collect();
+        let services = services.iter().filter(|(name, it)| {
+            (it.replicas == 1 && it.has_ports && it.job.is_none() && !it.is_global)
+                && !(it.is_stop_first || it.has_data || it.is_bound())
+                && (it.holds.is_empty() && it.beside.is_none())
+                && !(followed.contains(name) || self.is_paused(name))
+        });
+        services.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Forgets the tasks of these services on suspected members, so that the plan replaces them.
+    pub fn ignore_suspects(&mut self, members: &MemberViews) {
+        if members.values().any(|member| member.is_suspect) {
+            let services = self.services_with_spares();
+            self.tasks.retain(|task| {
+                !services.contains(&task.service)
+                    || !members.get(&task.node).is_some_and(|member| member.is_suspect)
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::services::plan::placement::testing::{members, node};
+    use crate::services::plan::tests::{ready, target, update};
+    use crate::services::plan::{HostResource, JobKind, ServiceTarget, Step, plan};
+
+    fn steps(change: fn(&mut ServiceTarget)) -> Vec<Step> {
+        let mut web = ServiceTarget { has_ports: true, ..target(1, "1") };
+        change(&mut web);
+        let tasks = (1..=web.replicas).map(|slot| ready(slot, "1")).collect();
+        let mut view = AppView { desired: "a".into(), ..update(web.clone(), web, tasks) };
+        let mut members = members(2);
+        members.get_mut(&node(1)).unwrap().is_suspect = true;
+        view.ignore_suspects(&members);
+        assert_eq!(view.tasks.is_empty(), !view.services_with_spares().is_empty());
+        if view.tasks.is_empty() { plan(&view, &members).steps } else { Vec::new() }
+    }
+
+    #[test]
+    fn only_task_on_a_suspected_member_gets_a_spare_if_it_may_run_twice() {
+        let (service, revision) = ("web".to_owned(), "a".into());
+        assert_eq!(steps(|_| {}), [Step::Start { service, slot: 1, revision, node: node(2) }]);
+        let others: [fn(&mut ServiceTarget); 8] = [
+            |web| web.replicas = 2,
+            |web| web.has_ports = false,
+            |web| web.is_stop_first = true,
+            |web| web.has_data = true,
+            |web| web.is_global = true,
+            |web| web.job = Some(JobKind::Scheduled),
+            |web| web.binds = [HostResource::Exclusive("web".to_owned())].into(),
+            |web| web.holds = [HostResource::Port(80)].into(),
+        ];
+        for (index, change) in others.into_iter().enumerate() {
+            assert_eq!(steps(change), [], "{index}");
+        }
+    }
+}
