@@ -340,8 +340,11 @@ tend_server() {
 without_leader() {
     if has_majority || [ "$total" = 0 ]; then
         pause=1
-        note problem "it has no leader${why:+: $(one_line "$why")}; wait for the election. If the other\
- ${server}s cannot be mended, $(recovery --force) goes on without them"
+        advice="wait for the election"
+        if lasts leaderless 60; then
+            advice="check the other ${server}s. If they cannot be mended, $(recovery --force) goes on without them"
+        fi
+        note problem "it has no leader${why:+: $(one_line "$why")}; $advice"
         return
     fi
     note problem "the quorum is lost: $left of $total ${server}s are left; start the others. If they are\
@@ -492,8 +495,9 @@ choose_servers() {
             extra="$id $place"
             continue
         else
-            [ "$health" = joining ] || is_sound=
-            note problem "the $server $other is $health; start it. After $replace_after_s s another full\
+            advice=wait
+            [ "$health" = joining ] || is_sound= advice="start it"
+            note problem "the $server $other is $health; $advice. After $replace_after_s s another full\
  member with the server type $server_type takes its place"
             # One whose machine runs may only be slow. It can join again, and so needs no successor.
             lasts "server-$place" "$replace_after_s" || continue

@@ -15,11 +15,15 @@ api() {
     curl --silent --max-time 10 --noproxy '*' --header "@$private/header" "$@" "http://127.0.0.1:4646/v1$path"
 }
 
-# Until the ACLs have their first token, whoever asks first gets it.
+# Until the ACLs have their first token, whoever asks first gets it. And while Nomad restarts, any user could
+# listen on its port and be sent the token.
 rules() {
     first='ip daddr 127.0.0.1 tcp dport 4646 meta skuid != 0 reject with tcp reset'
     [ ! -e "$data/has-acl" ] || first=
-    closed_ports 4646-4648 4648 "$first"
+    answer='oifname "lo" tcp sport 4646 tcp flags & (syn | ack) == syn | ack'
+    closed_ports 4646-4648 4648 "$first
+        $answer meta skuid 0 accept
+        $answer drop"
 }
 
 set_role() { echo "$1" >"$data/role" && sync "$data/role"; }
@@ -57,7 +61,13 @@ renew_credentials() {
     stamp=$(list_secrets | grep -E "^$cluster-(ca|gossip-key|token) ")
     [ "$(echo "$stamp" | wc -l)" = 3 ] || return
     [ "$role $stamp" != "$(cat "$private/stamp" 2>/dev/null)" ] || return
-    certificate "$role" >"$private/certificate" || return
+    if ! certificate "$role" >"$private/certificate"; then
+        note problem "it makes no certificate from the secret $cluster-ca, and so keeps its old secrets;\
+ after \`raptor secret rm $cluster-ca\` there is a new one"
+        # The next round must say so, too.
+        due=-999
+        return 1
+    fi
     if [ "$role" = server ]; then
         token=$(read_secret token) && key=$(read_secret gossip-key) || return
         echo "$token" >"$private/token"
@@ -215,6 +225,13 @@ demote() {
     api "/operator/raft/peer?id=$1" --request DELETE
 } >/dev/null
 
-maintain() { ! is_due || create_secrets; }
+maintain() {
+    # A server passes a request about a client on to it, with the token.
+    workers=$(awk 'NR == FNR { if ($5 == "worker") name[$2] = $1; next } $1 in name { print name[$1] }' \
+        "$members" "$nodes" | xargs)
+    [ -z "$workers" ] || note warning "a raptor worker is a client ($workers), and Nomad gives it your token\
+ when you ask for its status, logs or files; give a machine that you distrust another server type"
+    ! is_due || create_secrets
+}
 
 main "$@"

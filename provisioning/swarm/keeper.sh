@@ -22,7 +22,18 @@ post() { timeout=60 api "$1" --header 'Content-Type: application/json' --data-bi
 addresses() { printf '"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": "%s:2377"' "$address"; }
 rules() { closed_ports '2377, 7946' '4789, 7946'; }
 
+# A node that has joined looks for its own address at each start of Docker, by the route to the manager that
+# invited it. Without that route, as before the agent runs, Docker would not start at all.
+pin_address() {
+    [ -n "${root:-}" ] || root=$(api /info 2>/dev/null | jq -r '.DockerRootDir // empty')
+    file=$root/swarm/docker-state.json
+    grep -qsF '"LocalAddr":""' "$file" && grep -qF "\"AdvertiseAddr\":\"$address:" "$file" || return 0
+    (umask 077 && jq -c --arg it "$address" '.LocalAddr = $it' "$file" >"$file.new") &&
+        sync "$file.new" && mv -f "$file.new" "$file"
+}
+
 run() {
+    pin_address
     [ -e /proc/net/ip_vs ] || modprobe -q ip_vs 2>/dev/null ||
         note warning "the kernel has no IPVS, so the addresses of services and the ingress ports do not\
  work; install the kernel's module ip_vs, or use \`endpoint_mode: dnsrr\` and ports with \`mode: host\`"
@@ -110,24 +121,23 @@ serve() { api /info | jq -re .Swarm.NodeID; }
 promote() { docker node promote "$1" >/dev/null; }
 demote() { timeout 30 docker node demote "$1" >/dev/null; }
 
-# The secret follows the swarm's token. If it was deleted, both of the swarm's tokens are replaced.
+# If the secret was deleted or rotated, both of the swarm's tokens are replaced, and it gets the new one.
 share_token() {
     [ -z "${shared:-}" ] || is_due || return 0
     secrets=$(list_secrets) && swarm=$(api /swarm) || return
     stamp=$(printf '%s\n' "$secrets" | grep "^$cluster-join-token ")
     token=$(printf %s "$swarm" | jq -r .JoinTokens.Worker)
     [ "$stamp $token" != "${shared:-}" ] || return 0
-    shared=
-    if [ -z "$stamp" ]; then
+    shared= stored=
+    [ -z "$stamp" ] || stored=$(read_secret join-token) || return
+    if [ "$stored" = "$token" ]; then
+        shared="$stamp $token"
+    else
         index=$(printf %s "$swarm" | jq .Version.Index)
         printf %s "$swarm" | jq .Spec |
             post "/swarm/update?version=$index&rotateWorkerToken=true&rotateManagerToken=true" &&
             token=$(api /swarm | jq -re .JoinTokens.Worker) || return
-    fi
-    if [ "$(read_secret join-token)" != "$token" ]; then
         printf %s "$token" | store_secret join-token "joins the swarm as a worker"
-    else
-        shared="$stamp $token"
     fi
 }
 

@@ -93,13 +93,13 @@ impl Core {
         let (records, is_worker) = (self.fleet_records(), self.own_role().is_worker());
         let mut wanted = if is_worker { BTreeMap::new() } else { records.artefacts.clone()? };
         let own = program::own_architecture();
-        for (architecture, ProgramFile { sha256, bytes }) in
-            records.upgrade.iter().flat_map(|it| &it.programs)
-        {
+        let Some(upgrade) = &records.upgrade else { return Some(wanted) };
+        for (architecture, ProgramFile { sha256, bytes }) in &upgrade.programs {
             if !is_worker || own.as_ref() == Some(architecture) {
                 let artefact =
                     Artefact { sha256: sha256.clone(), bytes: *bytes, ..Artefact::default() };
-                wanted.insert(format!("upgrade for {architecture}"), artefact);
+                // With the id, a second attempt wakes the fetcher: the first may have found a damaged file.
+                wanted.insert(format!("upgrade {} for {architecture}", upgrade.id), artefact);
             }
         }
         Some(wanted)

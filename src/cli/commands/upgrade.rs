@@ -62,7 +62,7 @@ pub struct UpgradeArguments {
     /// Members that upgrade at the same time [default: a quarter of them, at most 10]
     #[arg(long, value_name = "N")]
     pub batch: Option<NonZeroUsize>,
-    /// Time for a new agent to become healthy, before its member goes back
+    /// Time for a new agent to become healthy, before its member goes back; 10s to 1h
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_timeout)]
     pub timeout: Duration,
     /// End the upgrade; each member keeps the program that it has

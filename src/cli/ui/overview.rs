@@ -1,7 +1,7 @@
 //! The first page: one sentence, and the problems and warnings of `raptor status`. Pure.
 
 use raptor_api::problems::cluster_problems;
-use raptor_api::{AgentStatus, AppState, AppStatus};
+use raptor_api::{AgentStatus, AppState, AppStatus, ModuleHealth};
 use raptor_model::Problem;
 use raptor_planner::machines::{BlockReason, FleetPlan};
 use serde::Serialize;
@@ -15,6 +15,7 @@ pub struct Overview {
     warnings: Vec<Problem>,
     plan: Vec<String>,
     paused: bool,
+    modules: Vec<ModuleHealth>,
 }
 
 impl Overview {
@@ -27,6 +28,7 @@ impl Overview {
             warnings,
             plan: plan_lines(fleet),
             paused: fleet.waits.iter().any(|wait| wait.why == BlockReason::Paused),
+            modules: status.modules.clone(),
         }
     }
 }

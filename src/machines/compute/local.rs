@@ -264,6 +264,9 @@ pub(super) fn sweep(cluster_folder: &Path) -> Result<(), ComputeCause> {
 /// Waits for the lock that guards changes to the folder `machines`, which is created if needed.
 pub(super) async fn lock_machines(machines: &Path) -> Result<FileLock, ComputeCause> {
     const TIMEOUT: Duration = Duration::from_secs(30);
+    // The time limit is for other commands. The hundredth machine of this one waits for all before it.
+    static QUEUE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let _turn = QUEUE.lock().await;
     create_folder(machines)?;
     let path = machines.join(".lock");
     let locked = announced("another raptor command that changes machines", FileLock::wait(&path));

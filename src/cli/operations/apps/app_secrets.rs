@@ -358,7 +358,7 @@ mod tests {
             assert_eq!(next[1..], first[1..]);
             assert!(next[0].starts_with("shop-s000-"), "{}", next[0]);
             assert!(!secrets.stored[&next[0]].contains("s001"));
+            assert_eq!(deploy(secrets, change), next);
         }
-        assert_eq!(deploy(secrets, |_| {}), first);
     }
 }

@@ -71,6 +71,8 @@ function Details({ member, routes, addressOf }) {
       ${[ping, trace, evict].map((action) => html`<${ActionButton} action=${action(name)} />`)}
     </div>
     <${Command} words="ssh ${quote(name)}" />
+    <${Command} words="doctor ${quote(name)}" />
+    <${Command} words="agent logs ${quote(name)}" />
     <${Facts} rows=${facts} />
     <${Tasks} name=${name} />
     <${Links} name=${name} addressOf=${addressOf} />`;

@@ -49,6 +49,12 @@ function Healing({ plan, paused }) {
     <//>`;
 }
 
+function Modules({ modules }) {
+  const row = ({ module, summary, members: names }) =>
+    html`<li><strong>${module}</strong> ${summary} <span class="muted">on ${names.join(", ")}</span></li>`;
+  return html`<${Card} title="Modules"><ul class="plan">${modules.map(row)}</ul><//>`;
+}
+
 function verdictOf(problems, warnings, summary) {
   if (!isLive.value) return ["idle", "Unknown", "The cluster does not answer. This is its last known state."];
   if (problems.length > 0) return ["bad", count(problems.length, "problem"), summary];
@@ -57,7 +63,7 @@ function verdictOf(problems, warnings, summary) {
 }
 
 export function Overview() {
-  const { summary, problems, warnings, plan, paused } = overview.value;
+  const { summary, problems, warnings, plan, paused, modules = [] } = overview.value;
   const latest = events.value.slice(-EVENTS_SHOWN).reverse();
   const [tone, verdict, headline] = verdictOf(problems, warnings, summary);
   return html`
@@ -70,6 +76,7 @@ export function Overview() {
       <div class="stack">
         ${problems.length > 0 && html`<${Problems} title="What is wrong" tone="bad" problems=${problems} />`}
         ${warnings.length > 0 && html`<${Problems} title="Warnings" tone="warning" problems=${warnings} />`}
+        ${modules.length > 0 && html`<${Modules} modules=${modules} />`}
         <${Healing} plan=${plan} paused=${paused} />
         <${Card} title="Latest activity" aside=${html`<a href=${href("activity")}>All activity</a>`}>
           <ul class="events">${latest.map(eventRow)}</ul>

@@ -172,15 +172,11 @@ impl Cluster {
 
     /// A server from before the recovery keeps a copy of its data, and joins.
     fn bring_back(&self, host: &Container) {
-        reboot(host);
+        host.boot();
+        host.sh("rm -rf /run/docker /run/containerd; /usr/local/lib/raptor/boot");
         self.wait_for(2, 3);
         self.wait_for_note(&format!("on {}: it gave up its data", host.name));
     }
-}
-
-fn reboot(host: &Container) {
-    host.boot();
-    host.sh("rm -rf /run/docker /run/containerd; /usr/local/lib/raptor/boot");
 }
 
 fn wait_for_hello(host: &Container, command: &str) {
@@ -210,20 +206,32 @@ fn swarm_forms_behind_closed_ports_replaces_a_manager_and_recovers_by_command() 
         "docker run --rm --network back web:1 /busybox timeout 5 /busybox wget -qO- http://web/";
     wait_for_hello(cluster.host("a"), fetch);
 
+    // With an empty one, Docker does not start while the manager that invited it has no route.
+    let local_address = "jq -r .LocalAddr /var/lib/docker/swarm/docker-state.json";
+    assert_ne!(cluster.host("worker").sh(local_address).trim(), "");
+
+    let token = || cluster.host("a").sh("docker swarm join-token --quiet manager");
+    let stolen = token();
+    cluster.raptor(&["secret", "rotate", "swarm-join-token"]).stdin("new").success();
+    wait_until(
+        SETTLED,
+        "a new token",
+        || if token() == stolen { Err("the old one") } else { Ok(()) },
+    );
+    let worker = cluster.site.destination(cluster.host("worker"));
+    let other_type = cluster.site.slave(&["--role", "worker", "--server-type", "docker", &worker]);
+    other_type.run().stderr_contains("does not start with live-restore");
+
     let recover = ["exec", "a", "raptor-swarm", "recover"];
     cluster.raptor(&recover).run().status(3).stderr_contains("nothing was changed");
     cluster.raptor(&recover).args(["--empty"]).run().status(3).stderr_contains("has a leader");
 
     // Somebody founds a new swarm on one manager. The others must not be led into it.
-    let rogue = cluster.host(&servers[2]);
-    rogue.sh("docker swarm leave --force; docker swarm init --advertise-addr raptor0");
+    cluster
+        .host(&servers[1])
+        .sh("docker swarm leave --force; docker swarm init --advertise-addr raptor0");
     cluster.wait_for_note("it leads a new cluster that raptor did not set up");
     cluster.connect(&["docker", "service", "ls"]).success().stdout_contains("web:1");
-    // Docker may keep a port when it leaves.
-    rogue.sh("docker swarm leave --force");
-    rogue.kill();
-    reboot(rogue);
-    let servers = cluster.wait_for(3, 5);
 
     cluster.host("worker").sh("docker volume create data");
     cluster.host("a").sh("nft flush chain inet raptor_swarm input");
@@ -269,6 +277,17 @@ fn nomad_forms_behind_closed_ports_replaces_a_server_and_recovers_by_a_setting()
         worker.sh("sed /-----/d /var/lib/raptor-nomad/private/cert.pem | base64 -d | tr -cd a-z.");
     assert!(names.contains("client.global.nomad") && !names.contains("server.global"), "{names}");
     assert!(worker.sh("curl -s http://127.0.0.1:4646/v1/nodes").contains("Permission denied"));
+
+    cluster.wait_for_note("a raptor worker is a client (worker)");
+    // Only root may answer on the port to which tokens are sent.
+    let answers = |user: u32, address: &str| {
+        let script = format!(
+            "setpriv --reuid {user} busybox httpd -p {address}:4646 -h /image </dev/null >/dev/null 2>&1 &&
+            {{ curl --silent --max-time 2 http://{address}:4646/ || true; }}"
+        );
+        worker.sh(&script)
+    };
+    assert_eq!([answers(0, "127.0.0.2"), answers(65534, "127.0.0.3")], ["hello\n", ""]);
 
     let job = cluster.site.sandbox.path().join("web.nomad");
     std::fs::write(&job, JOB).unwrap();
