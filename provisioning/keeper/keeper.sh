@@ -124,7 +124,6 @@ keep() {
             publish
         elif [ ! -d $home/agent ] && has_ended; then
             # raptor was removed. The ports stay closed for as long as its cluster is behind them.
-            rm -f "$data/epoch"
             release
             pause=10
         elif [ -n "$name" ]; then
@@ -162,7 +161,7 @@ main() {
 #   list_nodes        on a server: sets `leader` to an address, and prints ADDRESS client|server HEALTH ID for
 #                     each node, where HEALTH is ready, joining or down; fails without a quorum
 #   identity          on a server with a leader: prints what tells its cluster from one that is founded later
-#   has_ended         true if this machine is not in the cluster that it has joined
+#   has_ended         true if nothing runs here of the cluster that this machine has joined
 #   contents          prints what users have stored
 #   local_data        prints the names of data on this machine that Docker does not know
 #   found             begins an empty cluster
@@ -342,7 +341,8 @@ without_leader() {
         pause=1
         advice="wait for the election"
         if lasts leaderless 60; then
-            advice="check the other ${server}s. If they cannot be mended, $(recovery --force) goes on without them"
+            advice="check the other ${server}s. If they cannot be mended, $(recovery --force) goes on\
+ without them"
         fi
         note problem "it has no leader${why:+: $(one_line "$why")}; $advice"
         return

@@ -78,10 +78,12 @@ list_nodes() {
 
 identity() { api /swarm 2>/dev/null | jq -re .ID; }
 
+# The epoch goes too: a later swarm on this machine is its owner's.
 has_ended() {
     is_ours || return 0
     place=$(api /info 2>/dev/null | jq -re '.Swarm | select(.LocalNodeState | IN("active", "inactive"))
-        | "at \(.NodeAddr)"') && [ "$place" != "at $(cut -d ' ' -f 2 "$data/epoch")" ]
+        | "at \(.NodeAddr)"') && [ "$place" != "at $(cut -d ' ' -f 2 "$data/epoch")" ] &&
+        rm "$data/epoch"
 }
 
 local_data() { :; }
