@@ -25,7 +25,7 @@ const LIMIT: Duration = Duration::from_secs(300);
 /// Reading the list of a thousand processes takes a while.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Waits until the processors are half idle. All members share them, and a change keeps them busy for minutes:
+/// Waits until the processors are half idle. All members share them, and a change keeps them busy for long:
 /// late answers cause suspicions, and those cause more work.
 fn settle() {
     let ticks = || -> Vec<u64> {
