@@ -1,5 +1,5 @@
 //! 300 process services on 100 `local` members: a deploy, an update of one, and the death of ten members. It
-//! counts the processes, and does not ask raptor.
+//! counts the processes, and does not ask raptor. `-- --half` takes 50 members.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
@@ -14,9 +14,8 @@ use std::time::{Duration, Instant};
 use serde_json::{Map, Value, json};
 use support::process::{kill, processes_with};
 use support::user::{LocalMachine, User};
-use support::{time, until};
+use support::{is_asked, time, until};
 
-const MEMBERS: usize = 100;
 const SERVICES: usize = 300;
 const DEATHS: usize = 10;
 
@@ -60,7 +59,8 @@ fn wait_for(seconds: &str, services: usize) {
 
 fn main() {
     let (user, folder) = (User::new(), tempfile::tempdir().unwrap());
-    let machines = user.spawn_local(MEMBERS);
+    let members = if is_asked("--half") { 50 } else { 100 };
+    let machines = user.spawn_local(members);
     settle();
     // The fraction of the seconds tells this run's processes from others, and the update from the rest.
     let [old, new] = [1, 2].map(|it| format!("3600.{}{it}", std::process::id()));
@@ -83,7 +83,7 @@ fn main() {
         println!("{title}: {took:.1?}; the command ends after {:.1?}, {status}", began.elapsed());
         settle();
     };
-    deploy(&format!("deploy of {SERVICES} services on {MEMBERS} members"), &old, SERVICES);
+    deploy(&format!("deploy of {SERVICES} services on {members} members"), &old, SERVICES);
     deploy("update of one", &new, 1);
     let count = || running(&old).len() + running(&new).len();
     println!("tasks: {}", count());
