@@ -24,11 +24,8 @@ const FILE_SIZE_MAX: u64 = 64 * 1024;
 
 const FILE_COUNT_MAX: usize = 32;
 
-/// Of one file.
-const LINES_MAX: usize = 16;
-
 /// Bytes of all reports in a member's facts.
-const SUMMARY_SIZE_MAX: usize = 2100;
+const SUMMARY_SIZE_MAX: usize = 2048;
 
 /// Each with its word and the most characters of a line. What does not fit is left out from the end, so these
 /// leave room for a problem.
@@ -108,13 +105,7 @@ fn summary(reports: &[(String, Option<String>)]) -> Vec<ModuleReport> {
             "problem: its health is unknown, because it has stopped reporting; `raptor slave` starts it \
              again. If it was removed, delete `health/{module}` in raptor's home there"
         );
-        for line in report
-            .as_ref()
-            .unwrap_or(&silent)
-            .lines()
-            .filter(|line| !line.is_empty())
-            .take(LINES_MAX)
-        {
+        for line in report.as_ref().unwrap_or(&silent).lines().filter(|line| !line.is_empty()) {
             let known = LEVELS.iter().find_map(|(level, word, length)| {
                 Some((*level, line.strip_prefix(word)?, *length))
             });
@@ -124,10 +115,13 @@ fn summary(reports: &[(String, Option<String>)]) -> Vec<ModuleReport> {
         }
     }
     lines.sort_by_key(|line| line.level);
-    while json!(lines).to_string().len() > SUMMARY_SIZE_MAX {
-        lines.pop();
-    }
-    lines
+    // As a JSON list: one bracket, and a comma or the other bracket after each.
+    let mut size = 1;
+    let fits = |line: &ModuleReport| {
+        size += json!(line).to_string().len() + 1;
+        size <= SUMMARY_SIZE_MAX
+    };
+    lines.into_iter().take_while(fits).collect()
 }
 
 #[cfg(test)]
@@ -166,7 +160,12 @@ mod tests {
         let long = "𝄞".repeat(999);
         let report = format!("warning: {long}\nproblem: {long}\nproblem: {long}\nok: {long}\n");
         let told = summary(&[("swarm".to_owned(), Some(report))]);
+        assert!(json!(told).to_string().len() <= SUMMARY_SIZE_MAX);
         let levels: Vec<Level> = told.iter().map(|line| line.level).collect();
         assert_eq!(levels, [Level::Ok, Level::Problem]);
+
+        let late = format!("{}problem: down\ndata: db\n", "warning: slow\n".repeat(100));
+        let told = summary(&[("swarm".to_owned(), Some(late))]);
+        assert_eq!([told[0].level, told[1].level], [Level::Data, Level::Problem]);
     }
 }
