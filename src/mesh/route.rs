@@ -34,7 +34,7 @@ pub type Routes = BTreeMap<Ipv6Addr, Route>;
 
 /// Computes the routes of `own`. Its `links` count as given. A link between two others counts if both
 /// advertise it, with the worse of their metrics. A destination keeps its first hop from `before` unless the
-/// best path is better by over an eighth and 2 ms (5 ms to leave the direct link, nothing to return to it).
+/// best path is better by over an eighth and 2 ms (5 ms to leave the direct link, nothing for fewer hops).
 /// The old first hop is kept only if it is closer to the destination than `own`, so members that see the same
 /// links never send a packet back and forth.
 pub fn compute(
@@ -64,11 +64,11 @@ pub fn compute(
 
 /// Whether to keep a route although `best` costs less.
 fn is_kept(kept: &Route, best: &ShortestPath) -> bool {
-    let gain_us = match (kept.hops, best.hops) {
-        (1, _) => GAIN_OVER_OWN_US,
-        (_, 1) => return false,
-        _ => GAIN_US,
-    };
+    // A detour would otherwise outlive its cause: in a fast network no path is ever better by `GAIN_US`.
+    if best.hops < kept.hops {
+        return false;
+    }
+    let gain_us = if kept.hops == 1 { GAIN_OVER_OWN_US } else { GAIN_US };
     kept.cost_us <= best.cost_us + (best.cost_us / GAIN_PART).max(gain_us)
 }
 

@@ -161,6 +161,24 @@ fn direct_link_is_left_only_for_a_big_gain_and_reused_once_cheaper() {
 }
 
 #[test]
+fn detour_to_a_member_behind_a_neighbour_ends_when_the_link_recovers() {
+    let links =
+        |own| Links::from([((0, 1), own), ((0, 2), 1_100), ((1, 2), 1_050), ((1, 3), 1_100)]);
+    let routes = |own: u32, before: &Routes| {
+        compute(name(0), &neighbours(0, &links(own)), &states(4, &links(own)), before)
+    };
+    let around = routes(9_000, &Routes::new());
+    assert_eq!(around[&name(3)].hops, 3);
+    let back = routes(1_100, &around);
+    assert_eq!((back[&name(1)].hops, back[&name(3)].hops), (1, 2));
+    assert_eq!(
+        routes(2_500, &back)[&name(3)].hops,
+        2,
+        "a small gain does not bring the detour back"
+    );
+}
+
+#[test]
 fn link_advertised_by_only_one_end_is_ignored() {
     let mut states = LinkStateDb::default();
     let claim = BTreeMap::from([(name(2), metric(HOP_COST_US))]);

@@ -112,11 +112,13 @@ fn keyboard_alone_pings_a_member_and_returns(sandbox: &Sandbox, browser: &Browse
 
 // 12
 fn hops_and_reasons_are_those_of_the_command(sandbox: &Sandbox, browser: &Browser, ui: &Ui) {
-    // A leaf has only one link, so the others reach it through its parent.
-    sandbox.kill_machine("local-4");
+    // Two leaves leave only one path between any two members, whatever round trips a busy computer measures.
     let leaf = json!({"mesh": {"link_mode": "leaf", "parent": "local-1"}});
-    fs::write(sandbox.machine("local-4").join("mutable_config.json"), leaf.to_string()).unwrap();
-    boot(sandbox, "local-4");
+    for name in ["local-3", "local-4"] {
+        sandbox.kill_machine(name);
+        fs::write(sandbox.machine(name).join("mutable_config.json"), leaf.to_string()).unwrap();
+        boot(sandbox, name);
+    }
     browser.open(&ui.page("map?view=hops&from=local-2"));
     browser.click("local-4, alive, 2 hops");
     browser.wait_for(".panel h3", "Route from local-2: 2 hops");
