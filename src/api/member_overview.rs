@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use raptor_model::display::printable_prefix;
 use raptor_model::{
     Facts, Labels, MachineRecord, MachineRecords, Member, Name, NatKind, NodeId, Problem,
     ProblemKind, Role, Selectable, Status, Timestamp,
@@ -231,7 +232,7 @@ pub fn make_names_unique(members: &mut BTreeMap<NodeId, MemberRecord>) {
 
 /// A text from a member's facts, without characters that could control a terminal.
 fn shown(text: &str) -> String {
-    text.chars().filter(|character| !character.is_control()).take(SHOWN_LENGTH_MAX).collect()
+    printable_prefix(text, SHOWN_LENGTH_MAX)
 }
 
 /// Longest text that is shown, in characters.

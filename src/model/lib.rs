@@ -6,6 +6,7 @@ pub mod action;
 pub mod app;
 pub mod certificate;
 pub mod cluster;
+pub mod display;
 pub mod event;
 pub mod exposure;
 pub mod facts;

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_model::display::abridged_list;
 use raptor_model::version::is_newer;
 use raptor_model::{Name, NodeId, Problem, ProblemKind, Role, Status, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -109,7 +110,7 @@ pub struct UpgradeProgress {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub upgrade: String,
     pub phase: UpgradePhase,
-    /// Why it has failed, is skipped, or does not get on.
+    /// Why it has failed, is skipped, or does not get on. If it is done: why nothing had to change.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
 }
@@ -313,12 +314,7 @@ fn warning(message: String, remedy: &str) -> Problem {
 }
 
 pub fn names(members: &[&UpgradeMember]) -> String {
-    let shown: Vec<&str> =
-        members.iter().take(NAMES_MAX).map(|member| member.name.as_str()).collect();
-    match members.len() - shown.len() {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
-    }
+    abridged_list(members.iter().map(|member| &member.name), NAMES_MAX)
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use raptor_machines::config::Home;
 use raptor_machines::initialise;
 use raptor_mesh::interfaces;
 use raptor_mesh::tun::ban_filter::BanFilter;
+use raptor_model::display::abridged_list;
 use raptor_model::{ClusterId, Name, NodeId, Role, Status, Timestamp};
 use raptor_store::bans::{BanEntry, BanList, ENTRIES_MAX, ProtectedAddresses};
 use raptor_sys::clock::wall_clock;
@@ -283,11 +284,7 @@ pub(crate) fn warnings(problems: impl IntoIterator<Item = (Name, String)>) -> Ve
 /// `a, b, c, d, e and 3 more`.
 pub(crate) fn some_names(mut names: Vec<Name>) -> String {
     names.sort();
-    let shown: Vec<&str> = names.iter().take(NAMES_MAX).map(Name::as_str).collect();
-    match names.len() - shown.len() {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
-    }
+    abridged_list(names, NAMES_MAX)
 }
 
 /// Removes the rules of the member in `home`, whose agent must not make new ones.

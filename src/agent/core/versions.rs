@@ -6,6 +6,7 @@ use std::time::Duration;
 use raptor_api::AgentError;
 use raptor_machines::config::Artefact;
 use raptor_machines::program;
+use raptor_model::display::printable_prefix;
 use raptor_model::version::{ADDITIONS, PROTOCOL_MIN};
 use raptor_model::{Facts, FieldChange, Moment, NodeId, Status, is_mass_failure};
 use raptor_planner::upgrade::{ProgramFile, UpgradeMember, UpgradeProgress, UpgradeView};
@@ -176,7 +177,7 @@ impl Core {
 }
 
 fn shown(text: &str) -> String {
-    text.chars().filter(|character| !character.is_control()).take(TEXT_LENGTH_MAX).collect()
+    printable_prefix(text, TEXT_LENGTH_MAX)
 }
 
 fn progress_of(facts: &Facts) -> Option<UpgradeProgress> {

@@ -1,6 +1,7 @@
 //! `raptor context`
 
 use clap::Subcommand;
+use raptor_model::display::abridged_list;
 use raptor_model::{ClusterId, Genesis, Name};
 use serde::Serialize;
 
@@ -185,13 +186,8 @@ impl Report for Contexts {
         let mut table = Table::new(["Current", "Cluster", "Connections"]);
         for (name, context) in &self.contexts {
             let mark = if self.current.as_ref() == Some(name) { "*" } else { "" };
-            let shown: Vec<String> =
-                context.connections.iter().take(SHOWN).map(ToString::to_string).collect();
-            let more = match context.connections.len() - shown.len() {
-                0 => String::new(),
-                more => format!(" and {more} more"),
-            };
-            table.push([mark.to_owned(), name.to_string(), shown.join(", ") + &more]);
+            let connections = abridged_list(&context.connections, SHOWN);
+            table.push([mark.to_owned(), name.to_string(), connections]);
         }
         text.push(table.render());
     }

@@ -11,6 +11,7 @@ use raptor_agent::configuration_problems;
 use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::config::{Problem, jsonc};
 use raptor_model::FieldChange;
+use raptor_model::display::abridged_list;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -212,20 +213,11 @@ fn change_at(change: &FieldChange, path: String) -> DocumentChange {
 /// The note for the log if the user gives none.
 fn summary(changes: &[FieldChange]) -> String {
     const SHOWN: usize = 3;
-    let shown: Vec<String> = changes
-        .iter()
-        .take(SHOWN)
-        .map(|change| match change {
-            FieldChange::Set { path, .. } | FieldChange::SetExact { path, .. } => {
-                format!("set {path}")
-            }
-            FieldChange::Unset { path } => format!("unset {path}"),
-        })
-        .collect();
-    match changes.len().saturating_sub(SHOWN) {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
-    }
+    let described = changes.iter().map(|change| match change {
+        FieldChange::Set { path, .. } | FieldChange::SetExact { path, .. } => format!("set {path}"),
+        FieldChange::Unset { path } => format!("unset {path}"),
+    });
+    abridged_list(described, SHOWN)
 }
 
 pub(super) fn describe(changes: &[FieldChange]) -> Vec<String> {

@@ -1,0 +1,34 @@
+//! Keeps lists and foreign texts short enough for one line of a message.
+
+use std::fmt::Display;
+
+/// `a, b and 3 more`: the first `shown_max` items, and how many follow.
+pub fn abridged_list<T: Display>(items: impl IntoIterator<Item = T>, shown_max: usize) -> String {
+    let mut items = items.into_iter();
+    let shown: Vec<String> = items.by_ref().take(shown_max).map(|it| it.to_string()).collect();
+    match items.count() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
+/// The first `length_max` characters of `text`, without those that could control a terminal.
+pub fn printable_prefix(text: &str, length_max: usize) -> String {
+    text.chars().filter(|character| !character.is_control()).take(length_max).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_counts_only_what_it_leaves_out() {
+        assert_eq!(abridged_list(["a", "b"], 2), "a, b");
+        assert_eq!(abridged_list(["a", "b", "c"], 2), "a, b and 1 more");
+    }
+
+    #[test]
+    fn prefix_is_cut_by_characters_and_has_no_escape() {
+        assert_eq!(printable_prefix("é\x1b[2Jx", 4), "é[2J");
+    }
+}
