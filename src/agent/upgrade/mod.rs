@@ -121,8 +121,11 @@ impl Upgrader {
             }
         };
         if program.sha256 == self.own_sha256().await {
-            let failure = self.replace_gateway(upgrade.timeout_ms).await.err();
-            return self.end(failure).await.map(|()| true);
+            let outcome = match self.replace_gateway(upgrade.timeout_ms).await {
+                Ok(()) => UpgradeState::unchanged(&upgrade.id),
+                Err(failure) => UpgradeState::ended(&upgrade.id, Some(failure)),
+            };
+            return self.end_with(outcome).await.map(|()| true);
         }
         if failure.is_some() {
             return self.report(UpgradePhase::Idle, "").await.map(|()| false);
@@ -248,7 +251,11 @@ impl Upgrader {
 
     /// Remembers the outcome, so that this upgrade does not undo what a person installs here later.
     async fn end(&mut self, failure: Option<String>) -> Result<(), AgentError> {
-        self.state = UpgradeState::ended(&self.state.progress.upgrade, failure);
+        self.end_with(UpgradeState::ended(&self.state.progress.upgrade, failure)).await
+    }
+
+    async fn end_with(&mut self, outcome: UpgradeState) -> Result<(), AgentError> {
+        self.state = outcome;
         if let Err(error) = self.state.save(&self.home) {
             tracing::warn!(error, "the outcome of the upgrade is not on disk");
         }

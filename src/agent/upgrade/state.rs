@@ -66,6 +66,13 @@ impl UpgradeState {
         let (upgrade, reason) = (upgrade.to_owned(), failure.unwrap_or_default());
         Self { progress: UpgradeProgress { upgrade, phase, reason }, trial: None }
     }
+
+    /// The state after an upgrade to the program that runs here anyway.
+    pub(super) fn unchanged(upgrade: &str) -> Self {
+        let mut state = Self::ended(upgrade, None);
+        "it had this program already".clone_into(&mut state.progress.reason);
+        state
+    }
 }
 
 fn file_of(home: &Home) -> PathBuf {

@@ -154,7 +154,7 @@ struct UpgradeResult {
 struct MemberResult {
     name: Name,
     build: String,
-    /// `upgraded`, `failed`, `skipped`, `away` or `pending`.
+    /// `upgraded`, `unchanged`, `failed`, `skipped`, `away` or `pending`.
     result: &'static str,
     reason: Option<String>,
 }
@@ -164,7 +164,8 @@ impl UpgradeResult {
         let result = |member: &UpgradeMember| {
             let why = || Some(upgrade::lag(upgrade, member).0);
             let (result, reason) = match upgrade.phase_of(member) {
-                UpgradePhase::Done => ("upgraded", None),
+                UpgradePhase::Done if member.reason().is_empty() => ("upgraded", None),
+                UpgradePhase::Done => ("unchanged", Some(member.reason().to_owned())),
                 UpgradePhase::Failed => ("failed", why()),
                 UpgradePhase::Skipped => ("skipped", why()),
                 _ if member.obstacle().is_some() => ("skipped", why()),
@@ -186,7 +187,7 @@ impl Report for UpgradeResult {
     fn text(&self, text: &mut Text) {
         let mut table = Table::new(["Node", "Build", "Result"]);
         for MemberResult { name, build, result, reason } in &self.members {
-            let reason = reason.as_ref().filter(|_| *result == "skipped");
+            let reason = reason.as_ref().filter(|_| *result != "failed");
             let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
             let build = if build.is_empty() { "-" } else { build };
             table.push([name.to_string(), build.to_owned(), format!("{result}{reason}")]);
@@ -475,7 +476,8 @@ fn show(progress: &dyn Progress, upgrade: &Upgrade, member: &UpgradeMember) {
         UpgradePhase::Waiting => progress.stage(name, "waiting for its turn"),
         UpgradePhase::Restarting => progress.stage(name, "restarting its agent"),
         UpgradePhase::Checking => progress.stage(name, "checking the new agent"),
-        UpgradePhase::Done => progress.done(name, "upgraded"),
+        UpgradePhase::Done if reason.is_empty() => progress.done(name, "upgraded"),
+        UpgradePhase::Done => progress.done(name, "unchanged"),
         UpgradePhase::Failed => progress.failed(name, "not upgraded"),
         UpgradePhase::Skipped => progress.failed(name, "skipped"),
     }

@@ -67,7 +67,8 @@ fn installed_members_are_upgraded_without_losing_a_connection_between_them() {
 
     wait_for_agreement(&[&near, &far], 2);
     let next = NextProgram::healthy(site.sandbox.path());
-    upgrade(&next).success();
+    assert_eq!(upgrade(&next).success().stdout.matches("upgraded").count(), 2);
+    assert_eq!(upgrade(&next).success().stdout.matches("unchanged").count(), 2);
     for host in [&near, &far] {
         assert_eq!(programs(host).trim(), next.sha256, "on {}", host.name);
         assert_eq!(host.sh("ls /usr/local/lib/raptor/releases | wc -l").trim(), "2");

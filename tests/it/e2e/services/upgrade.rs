@@ -113,7 +113,9 @@ fn upgrade_survives_interruptions_keeps_the_tasks_and_reaches_a_member_that_was_
     let result = resumed.finish(LIMIT).status(3).stdout_json();
     let results: Vec<&Value> =
         result["members"].as_array().unwrap().iter().map(|it| &it["result"]).collect();
-    assert_eq!(results, ["upgraded", "upgraded", "away", "skipped"], "{result}");
+    // The first got the program from the interrupted command, and on a busy computer so may the second.
+    assert!(results[1] == "upgraded" || results[1] == "unchanged", "{result}");
+    assert_eq!([results[0], results[2], results[3]], ["unchanged", "away", "skipped"], "{result}");
     assert_eq!(
         ["local-1", "local-2", "local-4"].map(|it| runs(sandbox, it, &next)),
         [true, true, false]
