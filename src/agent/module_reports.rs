@@ -57,7 +57,9 @@ pub struct ModuleReport {
 impl ModuleReport {
     /// `names` are the members that have said it.
     pub(crate) fn problem(&self, names: &str) -> Problem {
-        let text = format!("{} on {names}: {}", self.module, self.text);
+        // A worker chooses the name too, and could blame another member or forge a remedy with it.
+        let module = self.module.replace(|it: char| !it.is_ascii_alphanumeric() && it != '-', "_");
+        let text = format!("{module} on {names}: {}", self.text);
         Problem::from_error(ProblemKind::Module, &text, "see the module's log there")
             .warning_if(self.level == Level::Warning)
             .of_member(names)
@@ -148,6 +150,8 @@ mod tests {
         let warning = told()[3].problem("a, b");
         assert!(warning.is_warning());
         assert_eq!([warning.message, warning.remedy], ["swarm on a, b: slow", "wait"]);
+        let forged = ModuleReport { module: "x on a: y; `rm`".to_owned(), ..told()[2].clone() };
+        assert_eq!(forged.problem("w").message, "x_on_a__y___rm_ on w: nonsense");
 
         for time in [SystemTime::now() - 2 * AGE_MAX, SystemTime::now() + 2 * AGE_MAX] {
             fs::File::open(&file).unwrap().set_modified(time).unwrap();
