@@ -13,7 +13,7 @@ use crate::executor::{MachineExecutor, WithHint};
 use crate::initialise;
 
 /// The default. It installs nothing that a computer lacks.
-const BASIC_MODULE: &str = "headless";
+pub const BASIC_MODULE: &str = "headless";
 
 /// The modules of a server type. What is unknown is refused elsewhere.
 pub fn modules_of<'m>(

@@ -12,6 +12,7 @@ use raptor_machines::config::Home;
 use raptor_machines::executor::destroy::uninstall_on;
 use raptor_machines::executor::{DestroyContext, ExecutorSettings, PendingCluster, UninstallError};
 use raptor_machines::machine_file::MachineFile;
+use raptor_machines::needs::BASIC_MODULE;
 use raptor_machines::ssh::{Command, InstallPaths, SshTarget};
 use raptor_model::{
     ClusterId, Genesis, MachineRecord, Name, NodeId, Plan, RequestId, Status, Timestamp,
@@ -67,6 +68,13 @@ impl Removal {
         rules.retain(|_, rule| !rule.has_ended(wall_clock()));
         for replacement in remove::replacements(&plan, &known.world, &rules) {
             globals.note(&replacement);
+        }
+        let has_modules = |name: &str| {
+            let server_type = known.config.server_types.get(name);
+            server_type.is_some_and(|it| it.modules.iter().any(|module| module != BASIC_MODULE))
+        };
+        for leftover in remove::leftovers(&plan, &known.world, has_modules) {
+            globals.note(&leftover);
         }
         let is_all = matches!(request, DestroyRequest::All);
         if let Some(connection) = known.connection.as_ref().filter(|_| !is_all) {

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raptor_model::display::abridged_list;
 use raptor_model::{
     DEFAULT_RULE, MachineRecord, Name, NodeId, Plan, PlanAction, Role, ScalingRules, Selectable,
     Status, Timestamp, is_mass_failure,
@@ -12,6 +13,9 @@ use raptor_model::{
 use crate::machines::cluster_state::{
     Checked, ClusterState, KnownMember, MachineRef, ResolveError,
 };
+
+/// In one message.
+const NAMES_MAX: usize = 8;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EvictError {
@@ -290,6 +294,30 @@ pub fn replacements(plan: &Plan, cluster: &ClusterState, rules: &ScalingRules) -
         ));
     }
     messages
+}
+
+/// For each server type: the machines of `plan` that lose raptor, but keep what that type has installed.
+pub fn leftovers(
+    plan: &Plan,
+    cluster: &ClusterState,
+    has_modules: impl Fn(&str) -> bool,
+) -> Vec<String> {
+    let mut by_type = BTreeMap::<&str, Vec<&Name>>::new();
+    for step in &plan.steps {
+        if let PlanAction::Forget { request_id, name, uninstalls: true } = &step.action
+            && let Some(record) = cluster.machines.get(request_id)
+            && has_modules(&record.server_type)
+        {
+            by_type.entry(&record.server_type).or_default().push(name);
+        }
+    }
+    let message = |(server_type, names)| {
+        format!(
+            "what the server type {server_type} has installed stays on {}, with its data, and keeps running",
+            abridged_list(names, NAMES_MAX)
+        )
+    };
+    by_type.into_iter().map(message).collect()
 }
 
 #[cfg(test)]
