@@ -171,11 +171,7 @@ fn target(globals: &GlobalOptions, ssh: &SshEndpoint) -> SshTarget {
     target
 }
 
-async fn log_in(
-    globals: &GlobalOptions,
-    mut target: SshTarget,
-    members: Option<&Context>,
-) -> Result<(Arc<dyn Host>, bool), FailureCause> {
+fn with_settings(globals: &GlobalOptions, mut target: SshTarget) -> Result<SshTarget, String> {
     let config = configuration::loaded(globals, None).map_err(|error| error.render(false))?;
     let ssh = config.config.ssh;
     target.connect_timeout = ssh.connect_timeout();
@@ -186,6 +182,15 @@ async fn log_in(
     target.options =
         ssh.options.iter().map(|(option, value)| format!("{option}={value}")).collect();
     target.sudo_password.clone_from(&globals.sudo_password);
+    Ok(target)
+}
+
+async fn log_in(
+    globals: &GlobalOptions,
+    target: SshTarget,
+    members: Option<&Context>,
+) -> Result<(Arc<dyn Host>, bool), FailureCause> {
+    let mut target = with_settings(globals, target)?;
     let sudo = !target.destination.is_root();
     let mut host = OpenSshHost::connect(target.clone()).await;
     // The address may belong to another member in the meantime. Then its key is known, too.
@@ -243,8 +248,25 @@ pub async fn open_machine(
     endpoint: &Endpoint,
     recorded: Option<(RequestId, &[String])>,
 ) -> Result<(Arc<dyn Host>, bool), FailureCause> {
+    log_in(globals, machine_target(globals, endpoint, recorded)?, None).await
+}
+
+/// The `ssh` command with which a person logs in as [`open_machine`] does.
+pub fn login_command(
+    globals: &GlobalOptions,
+    endpoint: &Endpoint,
+    recorded: Option<(RequestId, &[String])>,
+) -> Result<Vec<String>, String> {
+    Ok(with_settings(globals, machine_target(globals, endpoint, recorded)?)?.command_line())
+}
+
+fn machine_target(
+    globals: &GlobalOptions,
+    endpoint: &Endpoint,
+    recorded: Option<(RequestId, &[String])>,
+) -> Result<SshTarget, String> {
     let mut target = match endpoint {
-        Endpoint::Unix(_) => return Err(format!("{endpoint} has no login").into()),
+        Endpoint::Unix(_) => return Err(format!("{endpoint} has no login")),
         Endpoint::Ssh(ssh) => target(globals, ssh),
         Endpoint::Spawned { request_id, destination } => {
             spawned_target(globals, *request_id, destination)
@@ -253,7 +275,7 @@ pub async fn open_machine(
     if let Some((request_id, keys)) = recorded.filter(|(_, keys)| !keys.is_empty()) {
         (target.host_key_alias, target.host_keys) = (Some(request_id.to_string()), keys.to_vec());
     }
-    log_in(globals, target, None).await
+    Ok(target)
 }
 
 #[cfg(test)]

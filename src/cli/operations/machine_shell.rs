@@ -188,6 +188,15 @@ impl Target {
         matches!(self.endpoint, Some(Endpoint::Unix(_)))
     }
 
+    fn recorded(&self) -> Option<(RequestId, &[String])> {
+        self.request_id.map(|id| (id, self.host_keys.as_slice()))
+    }
+
+    /// The `ssh` command for a person. None if no login is known.
+    pub fn login_command(&self, globals: &GlobalOptions) -> Option<Vec<String>> {
+        endpoint::login_command(globals, self.endpoint.as_ref()?, self.recorded()).ok()
+    }
+
     /// A shell that needs no agent. None if no login is known.
     pub async fn direct(&self, globals: &GlobalOptions) -> Option<Result<Shell, FailureCause>> {
         let endpoint = self.endpoint.as_ref()?;
@@ -199,8 +208,7 @@ impl Target {
                 let way = Way::Host(Arc::new(LocalHost::new(&self.name, "/")), false);
                 return Ok(Shell { way, variables: format!("home={home} program={program}") });
             }
-            let recorded = self.request_id.map(|id| (id, self.host_keys.as_slice()));
-            let (host, sudo) = endpoint::open_machine(globals, endpoint, recorded).await?;
+            let (host, sudo) = endpoint::open_machine(globals, endpoint, self.recorded()).await?;
             Ok(Shell { way: Way::Host(host, sudo), variables: "home=".to_owned() })
         };
         Some(tried(opening).await)

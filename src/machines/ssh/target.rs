@@ -89,6 +89,17 @@ impl SshTarget {
         arguments
     }
 
+    /// An `ssh` command for a person, which logs in with the same keys and trusts the same host keys.
+    pub fn command_line(&self) -> Vec<String> {
+        let mut options = vec![known_hosts_option(&self.known_hosts, self.host_keys.is_empty())];
+        options.extend(self.options.iter().cloned().chain(self.own_options()));
+        let mut words = vec!["ssh".to_owned()];
+        words.extend(self.file_arguments());
+        words.extend(as_arguments(&options));
+        words.extend(destination_arguments(&self.destination));
+        words
+    }
+
     /// Arguments that make `ssh` print its configuration for this target.
     pub(crate) fn query_arguments(&self) -> Vec<String> {
         let mut words = vec!["-G".to_owned()];

@@ -89,7 +89,8 @@ pub async fn write(
             sections.map(|(name, text)| format!("=== {name}\n{text}\n")).collect();
         files.push((format!("{folder}/member.json"), member));
         files.push((format!("{folder}/survey.txt"), json!(survey.concat())));
-        files.extend(machine.log.as_ref().map(|log| (format!("{folder}/agent.log"), json!(log))));
+        let logs = machine.logs.iter().filter(|(_, log)| !log.is_empty());
+        files.extend(logs.map(|(file, log)| (format!("{folder}/{file}"), json!(log))));
     }
     for (_, content) in &mut files {
         redactor.redact_all(content);

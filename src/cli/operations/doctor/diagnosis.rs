@@ -126,6 +126,8 @@ pub struct Machine {
     pub target: Target,
     /// None if this computer has no login for it.
     pub login: Option<Result<(), FailureCause>>,
+    /// The words of an `ssh` command that logs in.
+    pub login_command: Option<Vec<String>>,
     /// The whole sections of `survey.sh`.
     pub survey: BTreeMap<String, String>,
     /// Why the survey is not complete.
@@ -134,7 +136,8 @@ pub struct Machine {
     /// Seconds that its clock is at least ahead of this computer's; negative if behind.
     pub clock_s: Option<i64>,
     pub mesh: Option<MeshView>,
-    pub log: Option<String>,
+    /// By their names in the bundle.
+    pub logs: BTreeMap<&'static str, String>,
 }
 
 impl Machine {
@@ -238,6 +241,13 @@ pub fn diagnose(cluster: &Cluster) -> Diagnosis {
     Diagnosis { checks, findings }
 }
 
+/// The names in `... on a, b: text`. A member's own text follows the colon, so it cannot blame another.
+fn subjects(message: &str) -> impl Iterator<Item = &str> {
+    let head = message.split_once(": ").map_or("", |(head, _)| head);
+    let words = head.split([' ', ',']).filter(|word| !word.is_empty());
+    words.skip_while(|word| *word != "on").skip(1)
+}
+
 struct Judge<'a> {
     cluster: &'a Cluster,
     findings: Vec<Finding>,
@@ -274,28 +284,21 @@ impl<'a> Judge<'a> {
     fn on(&self, machine: &Machine, script: &str) -> String {
         let is_silent = machine.agent.is_none() || !machine.target.is_alive();
         let (raptor, name) = (&self.cluster.raptor, machine.name());
-        let (destination, via, key) = match &machine.target.endpoint {
+        let destination = match &machine.target.endpoint {
             Some(Endpoint::Unix(_)) => return script.to_owned(),
-            Some(Endpoint::Ssh(ssh)) if is_silent => {
-                (&ssh.destination, ssh.via.as_ref(), ssh.identity_file.as_ref())
-            }
+            Some(Endpoint::Ssh(ssh)) if is_silent => Some(&ssh.destination),
             Some(Endpoint::Spawned { .. }) if is_silent && self.cluster.status.is_some() => {
                 return format!("{raptor} ssh {name} {}", quote(script));
             }
-            Some(Endpoint::Spawned { destination, .. }) if is_silent => (destination, None, None),
-            _ => return format!("{raptor} exec {name} {}", quote(script)),
+            Some(Endpoint::Spawned { destination, .. }) if is_silent => Some(destination),
+            _ => None,
         };
-        let options = [
-            ("-i", key.map(|path| path.display().to_string())),
-            ("-J", via.map(ToString::to_string)),
-            ("-p", destination.port.map(|port| port.to_string())),
-        ];
-        let mut words = vec!["ssh".to_owned()];
-        words.extend(options.into_iter().filter_map(|it| Some([it.0.to_owned(), it.1?])).flatten());
+        let Some((destination, login)) = destination.zip(machine.login_command.as_ref()) else {
+            return format!("{raptor} exec {name} {}", quote(script));
+        };
         let with_sudo = format!("sudo sh -c {}", quote(script));
-        words.push(destination.login());
-        words.push(if destination.is_root() { script.to_owned() } else { with_sudo });
-        quote_all(&words)
+        let remote = if destination.is_root() { script } else { &with_sudo };
+        format!("{} {}", quote_all(login), quote(remote))
     }
 
     fn ssh(&mut self, machine: &Machine) {
@@ -414,10 +417,49 @@ impl<'a> Judge<'a> {
             return self.ok(Check::Firewall, machine);
         };
         let message = format!("{kind} on {} seems to block UDP port {port}", machine.name());
+        self.open_firewall(result, machine, message, (kind, &script));
+    }
+
+    fn open_firewall(
+        &mut self,
+        result: Verdict,
+        machine: &Machine,
+        message: String,
+        (kind, script): (&str, &str),
+    ) {
         let is_kept = ["ufw", "firewalld"].contains(&kind);
         let effect = if is_kept { "opens it" } else { "opens it; add that to the saved rules too" };
-        let command = self.on(machine, &script);
+        let command = self.on(machine, script);
         self.add(result, Check::Firewall, Some(machine), message).command(command, effect);
+    }
+
+    /// Whether the machine now has a finding with a command, in place of its agent's `problem`.
+    fn explain(&mut self, result: Verdict, machine: &Machine, problem: &Problem) -> bool {
+        let Problem { kind, message, .. } = problem;
+        if message.contains("Docker does not answer") {
+            let is_it = |it: &&mut Finding| {
+                it.check == Check::Docker
+                    && it.node.as_deref() == Some(machine.name())
+                    && it.command.is_some()
+            };
+            let Some(finding) = self.findings.iter_mut().find(is_it) else { return false };
+            finding.result = finding.result.min(result);
+            return true;
+        }
+        let blocked = message.split_once("firewall blocks traffic from members on ");
+        let (ProblemKind::Network, Some((_, interface))) = (kind, blocked) else { return false };
+        // A member has written the name, which must not reach a shell as anything else.
+        if !interface.chars().all(|it| it.is_ascii_alphanumeric() || "-_".contains(it)) {
+            return false;
+        }
+        let listing = |kind: &str| machine.section(kind).unwrap_or_default();
+        let Some((kind, script)) = firewall::for_interface(listing, interface) else {
+            return false;
+        };
+        let message =
+            format!("{kind} on {} blocks traffic from members on {interface}", machine.name());
+        self.open_firewall(result, machine, message, (kind, &script));
+        true
     }
 
     /// Members dial only their neighbours on the rings, so only there does a missing link prove something.
@@ -685,6 +727,14 @@ impl<'a> Judge<'a> {
         let has_disk = |it: &&Machine| message.starts_with(&format!("the disk of {} ", it.name()));
         if let Some(machine) = self.cluster.machines.iter().find(has_disk) {
             return self.full_disk(result, machine, message);
+        }
+        let mut unexplained = subjects(message).count().max(1);
+        for machine in &self.cluster.machines {
+            let is_subject = subjects(message).any(|name| name == machine.name());
+            unexplained -= usize::from(is_subject && self.explain(result, machine, problem));
+        }
+        if unexplained == 0 {
+            return;
         }
         let check = match kind {
             ProblemKind::Member if is_explained => return,

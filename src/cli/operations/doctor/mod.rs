@@ -35,6 +35,10 @@ const OUTPUT_LENGTH_MAX: u64 = 2 << 20;
 
 const SURVEY: &str = include_str!("survey.sh");
 
+/// The logs of a machine in the bundle, and the scripts that print them.
+const LOGS: [(&str, &str); 2] =
+    [("agent.log", "agent_log 5000"), ("modules.log", include_str!("module_logs.sh"))];
+
 /// Key in the document's `backups` for the last `raptor backup`. The others are names of targets.
 pub const MANUAL_BACKUP: &str = "by hand";
 
@@ -83,9 +87,10 @@ async fn machine(
     globals: &GlobalOptions,
     targets: &Targets,
     target: &Target,
-    with_log: bool,
+    with_logs: bool,
 ) -> Machine {
-    let mut machine = Machine { target: target.clone(), ..Machine::default() };
+    let login_command = target.login_command(globals);
+    let mut machine = Machine { target: target.clone(), login_command, ..Machine::default() };
     // Logins that are bound to fail would only fill the machine's log.
     let is_tried = targets.has_logins || target.is_here() || !target.is_alive();
     let direct = if is_tried { target.direct(globals).await } else { None };
@@ -101,9 +106,9 @@ async fn machine(
             let (text, failure) = output(&shell, SURVEY).await;
             machine.set_survey(&text, began, wall_clock());
             machine.failure = failure;
-            if with_log {
-                let (log, failure) = output(&shell, "agent_log 5000").await;
-                machine.log = Some(log + &failure.unwrap_or_default());
+            for (file, script) in LOGS.into_iter().filter(|_| with_logs) {
+                let (log, failure) = output(&shell, script).await;
+                machine.logs.insert(file, log + &failure.unwrap_or_default());
             }
         }
         Err(cause) => machine.failure = Some(format!("no SSH login works, and {}", cause.why)),

@@ -246,6 +246,14 @@ fn swarm_forms_behind_closed_ports_replaces_a_manager_and_recovers_by_command() 
         }
     });
 
+    let leftover = "what the server type swarm has installed stays on worker";
+    cluster.raptor(&["destroy", "worker", "--dry-run"]).run().stderr_contains(leftover);
+    let bundle = cluster.site.sandbox.path().join("bundle.tar.gz");
+    cluster.raptor(&["doctor", "a", &format!("--bundle={}", bundle.display())]).run();
+    let log = "raptor-doctor/machines/a/modules.log";
+    let unpack = cluster.site.sandbox.program("tar").arg("-xzOf").arg(&bundle).arg(log);
+    unpack.success().stdout_contains("founded the cluster");
+
     let lost = cluster.lose_servers(&servers);
     cluster.wait_for_note("`raptor exec a raptor-swarm recover`");
     cluster.raptor(&recover).success();

@@ -44,7 +44,8 @@ fn machine(number: u8) -> Machine {
         ..Target::default()
     };
     let mesh = Some(serde_json::from_value(mesh).unwrap());
-    let mut machine = Machine { target, login: Some(Ok(())), mesh, ..Machine::default() };
+    let (login, login_command) = (Some(Ok(())), Some(vec!["ssh".to_owned(), name.to_owned()]));
+    let mut machine = Machine { target, login, login_command, mesh, ..Machine::default() };
     let survey = format!(
         "\n=== first_time\n{NOW_S}\n=== process\n7\n=== status\n{all}\n=== host_keys\nssh-ed25519 {name}\n\
          === devices\neth0 1500\n=== host_name\nyes\n=== mesh_name\nyes\n\
@@ -120,7 +121,7 @@ fn silent_agent_is_mended_over_ssh() {
             set(it, "disk", "title\n/dev/a 9 9 0 100% /");
         })
     };
-    let ssh = "two: ssh -p 23 ann@10.0.0.1 'sudo sh -c ";
+    let ssh = "two: ssh two 'sudo sh -c ";
     let dead = silent("");
     assert!(dead[0].starts_with(&format!("Problem Disk {ssh}")), "{dead:?}");
     assert!(
@@ -143,6 +144,39 @@ fn firewall_is_blamed_only_where_a_link_is_missing() {
         cut_off[0].starts_with("Problem Firewall two: ssh") && cut_off[0].contains("--dport 4863")
     );
     assert_eq!(cut_off[1..], ["Problem Udp two: ", "NotChecked Nat two: ", "NotChecked Mtu two: "]);
+}
+
+#[test]
+fn problem_of_an_agent_is_listed_once_and_with_the_command_that_mends_it() {
+    let told = |kind, message: &str, section: &str, text: &str| {
+        found(|it| {
+            set(it, section, text);
+            it.status.as_mut().unwrap().set_problems(vec![Problem::new(kind, message, "mend it")]);
+        })
+    };
+    let restart = "Docker two: raptor exec two 'service docker stop; service docker start'";
+    for (kind, message) in [
+        (ProblemKind::Engine, "Docker does not answer on two: it hangs"),
+        (ProblemKind::Module, "swarm on two: Docker does not answer"),
+    ] {
+        assert_eq!(told(kind, message, "docker", "failed: "), [format!("Problem {restart}")]);
+    }
+    let both = "swarm on one, two: Docker does not answer";
+    assert_eq!(
+        told(ProblemKind::Module, both, "docker", "failed: ").len(),
+        2,
+        "one is unexplained"
+    );
+
+    let blocked = |subject: &str, interface: &str| {
+        let message =
+            format!("on {subject}: two's firewall blocks traffic from members on {interface}");
+        told(ProblemKind::Network, &message, "ufw", "Status: active")
+    };
+    let allow = "Problem Firewall two: raptor exec two 'ufw allow in on raptor0'";
+    assert_eq!(blocked("two", "raptor0"), [allow]);
+    assert_eq!(blocked("one", "eth0"), ["Problem Firewall : "], "one speaks about two");
+    assert_eq!(blocked("two", "$(reboot)"), ["Problem Firewall : "]);
 }
 
 #[test]
