@@ -171,6 +171,7 @@ impl Core {
                 rtt_ms: link.rtt_ms,
             })
             .collect();
+        let (modules, module_problems) = self.module_status();
         let mut status = AgentStatus {
             node: self.me(),
             name: self.own_name(),
@@ -193,12 +194,12 @@ impl Core {
             members: self.member_count(),
             links,
             is_journal_incomplete: !self.parts.controller.journal.problems().is_empty(),
-            modules: self.module_status().0,
+            modules,
             problems: Vec::new(),
             warnings: Vec::new(),
             details: Vec::new(),
         };
-        status.set_problems(self.known_problems());
+        status.set_problems([self.known_problems(), module_problems].concat());
         status
     }
 

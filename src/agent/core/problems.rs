@@ -173,10 +173,10 @@ impl Core {
         let problems = told.into_iter().map(|((subsystem, text, is_worker), names)| {
             mark_advice(subsystem.describe(&bans::some_names(names), &text), &text, is_worker)
         });
-        problems.chain(self.module_status().1).collect()
+        problems.collect()
     }
 
-    /// All but those of the apps and of the plan for the machines.
+    /// All but those of the apps, of the modules and of the plan for the machines.
     pub(super) fn known_problems(&self) -> Vec<Problem> {
         use ProblemKind::{Clock, Document, Journal, Member, Network};
         let (controller, members) = (&self.parts.controller, self.document_members());

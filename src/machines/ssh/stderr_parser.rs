@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raptor_model::SshDestination;
+use raptor_model::display::printable_prefix;
 
 use crate::ssh::error::SshCause;
 use crate::ssh::shell::Elevation;
@@ -245,11 +246,9 @@ pub(crate) fn first_line(text: &str) -> String {
 }
 
 fn printable_lines(text: &str) -> impl Iterator<Item = String> {
-    let lines = text.split(['\n', '\r']).map(|line| {
-        let line = without_colours(line);
-        let plain = line.chars().filter(|character| !character.is_control()).take(LINE_LENGTH_MAX);
-        plain.collect::<String>().trim().to_owned()
-    });
+    let lines = text
+        .split(['\n', '\r'])
+        .map(|line| printable_prefix(&without_colours(line), LINE_LENGTH_MAX).trim().to_owned());
     lines.filter(|line| !line.is_empty())
 }
 

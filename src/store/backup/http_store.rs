@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use raptor_model::display::printable_prefix;
 use raptor_model::root_cause::innermost;
 use raptor_sys::http;
 use raptor_sys::secret_string::SecretString;
@@ -117,12 +118,7 @@ impl HttpStore {
     }
 
     pub(super) fn refused(&self, step: &str, answer: &HttpAnswer) -> BackupStoreError {
-        let body = String::from_utf8_lossy(&answer.body);
-        let message: String = body
-            .chars()
-            .filter(|character| !character.is_control())
-            .take(MESSAGE_LENGTH_MAX)
-            .collect();
+        let message = printable_prefix(&String::from_utf8_lossy(&answer.body), MESSAGE_LENGTH_MAX);
         let detail = if message.trim().is_empty() { String::new() } else { format!(": {message}") };
         self.fail(step, format!("the server answered {}{detail}", answer.status))
     }

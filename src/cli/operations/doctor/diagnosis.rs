@@ -126,7 +126,7 @@ pub struct Machine {
     pub target: Target,
     /// None if this computer has no login for it.
     pub login: Option<Result<(), FailureCause>>,
-    /// The words of an `ssh` command that logs in.
+    /// If it is silent: the words of an `ssh` command that logs in.
     pub login_command: Option<Vec<String>>,
     /// The whole sections of `survey.sh`.
     pub survey: BTreeMap<String, String>,
@@ -162,6 +162,11 @@ impl Machine {
 
     fn name(&self) -> &str {
         &self.target.name
+    }
+
+    /// Whether `raptor exec` cannot reach it.
+    pub fn is_silent(&self) -> bool {
+        self.agent.is_none() || !self.target.is_alive()
     }
 
     /// A `local` member has no machine of its own.
@@ -282,7 +287,7 @@ impl<'a> Judge<'a> {
 
     /// The command that runs `script` on the machine as the agent's user.
     fn on(&self, machine: &Machine, script: &str) -> String {
-        let is_silent = machine.agent.is_none() || !machine.target.is_alive();
+        let is_silent = machine.is_silent();
         let (raptor, name) = (&self.cluster.raptor, machine.name());
         let destination = match &machine.target.endpoint {
             Some(Endpoint::Unix(_)) => return script.to_owned(),
@@ -728,12 +733,13 @@ impl<'a> Judge<'a> {
         if let Some(machine) = self.cluster.machines.iter().find(has_disk) {
             return self.full_disk(result, machine, message);
         }
-        let mut unexplained = subjects(message).count().max(1);
-        for machine in &self.cluster.machines {
-            let is_subject = subjects(message).any(|name| name == machine.name());
-            unexplained -= usize::from(is_subject && self.explain(result, machine, problem));
-        }
-        if unexplained == 0 {
+        let machines = &self.cluster.machines;
+        let explain = |name| {
+            let machine = machines.iter().find(|it| it.name() == name);
+            machine.is_some_and(|machine| self.explain(result, machine, problem))
+        };
+        let explained: Vec<bool> = subjects(message).map(explain).collect();
+        if !explained.is_empty() && !explained.contains(&false) {
             return;
         }
         let check = match kind {

@@ -89,8 +89,7 @@ async fn machine(
     target: &Target,
     with_logs: bool,
 ) -> Machine {
-    let login_command = target.login_command(globals);
-    let mut machine = Machine { target: target.clone(), login_command, ..Machine::default() };
+    let mut machine = Machine { target: target.clone(), ..Machine::default() };
     // Logins that are bound to fail would only fill the machine's log.
     let is_tried = targets.has_logins || target.is_here() || !target.is_alive();
     let direct = if is_tried { target.direct(globals).await } else { None };
@@ -112,6 +111,9 @@ async fn machine(
             }
         }
         Err(cause) => machine.failure = Some(format!("no SSH login works, and {}", cause.why)),
+    }
+    if machine.is_silent() {
+        machine.login_command = target.login_command(globals);
     }
     if let Some(name) = machine.section("machine").and_then(name_in)
         && target.member.is_none()
