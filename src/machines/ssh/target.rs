@@ -208,6 +208,20 @@ mod tests {
         SshTarget::new(text.parse().unwrap(), PathBuf::from("/h/known_hosts"))
     }
 
+    #[test]
+    fn command_for_a_person_has_the_port_the_user_the_jump_host_and_the_own_known_hosts() {
+        let mut target = target("ann@10.0.0.1:23");
+        (target.host_key_alias, target.host_keys) =
+            (Some("id".into()), vec!["ssh-ed25519 A".into()]);
+        assert_eq!(
+            target.command_line().join(" "),
+            "ssh -o UserKnownHostsFile=\"/h/known_hosts\" -o HostKeyAlias=id -p 23 -l ann -- 10.0.0.1"
+        );
+        target.via = vec!["jump".parse().unwrap()];
+        let has_jump = |word: &String| word.starts_with("ProxyCommand=") && word.ends_with(" jump");
+        assert!(target.command_line().iter().any(has_jump), "{:?}", target.command_line());
+    }
+
     fn arguments(target: &SshTarget) -> String {
         let words = target.master_arguments(Path::new("/run/x"));
         words.iter().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")

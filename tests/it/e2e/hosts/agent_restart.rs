@@ -19,6 +19,7 @@ fn slave_command_restarts_the_dead_agent_of_the_only_member() {
     host.sh("pkill -9 -f 'agent (run|supervise)'");
     site.sandbox.raptor(["members"]).run().status(1).stderr_contains("no agent answers");
     let finding = wait_for_finding(|| site.sandbox.raptor([""; 0]), "agent", "one");
+    assert!(finding["command"].as_str().unwrap().starts_with("ssh -i "), "{finding}");
     // The command must log in without a terminal, and without the user's own known hosts.
     let (login, _) = finding["command"].as_str().unwrap().split_once(" '/usr/local/bin").unwrap();
     site.sandbox.program("sh").args(["-c", &format!("{login} true")]).success();
