@@ -313,7 +313,8 @@ pub fn leftovers(
     }
     let message = |(server_type, names)| {
         format!(
-            "what the server type {server_type} has installed stays on {}, with its data, and keeps running",
+            "what the server type {server_type} has installed stays on {}, with its data, and keeps \
+             running; stop or remove it there if you do not need it",
             abridged_list(names, NAMES_MAX)
         )
     };
