@@ -38,6 +38,7 @@ use crate::presence::Leases;
 use crate::ring::RingState;
 use crate::secrets::Vault;
 use crate::services::AppsHandle;
+use crate::services::copies::Copies;
 use crate::services::data_guard::DataGuard;
 
 /// Limit of members on which one `exec` runs in parallel.
@@ -70,6 +71,7 @@ pub struct AgentContext {
     images: Images,
     volumes: PathBuf,
     data_guard: DataGuard,
+    copies: Arc<Copies>,
     services: PathBuf,
     ring: Arc<RingState>,
     pub(crate) presence: Arc<Mutex<Leases>>,
@@ -98,6 +100,7 @@ impl AgentContext {
             images,
             volumes,
             data_guard: DataGuard::new(home),
+            copies: Arc::new(Copies::new(home)),
             services: home.services_folder(),
             ring,
             presence: Arc::default(),
@@ -167,6 +170,10 @@ impl AgentContext {
         &self.data_guard
     }
 
+    pub(crate) fn copies(&self) -> &Copies {
+        &self.copies
+    }
+
     pub fn volumes_folder(&self) -> &Path {
         &self.volumes
     }
@@ -215,6 +222,27 @@ impl AgentContext {
         R: Request<Answer: DeserializeOwned>,
     {
         Ok(self.api_of(node).call(request).await?)
+    }
+
+    /// Like [`Self::call`], but an error names the member, and one that has failed is not tried.
+    pub(crate) async fn call_member<R>(
+        &self,
+        node: NodeId,
+        request: &R,
+    ) -> Result<R::Answer, AgentError>
+    where
+        R: Request<Answer: DeserializeOwned>,
+    {
+        let member = self.handle.ask(|reply| Command::Find(node.to_string(), reply)).await?;
+        if !matches!(member.status, Status::Alive | Status::Suspect) {
+            return Err(AgentError::Unavailable(format!("{} does not answer", member.name)));
+        }
+        self.call(node, request).await.map_err(|error| match error {
+            AgentError::Unavailable(why) => {
+                AgentError::Unavailable(format!("{}: {}", member.name, without_id(&member, &why)))
+            }
+            other => other,
+        })
     }
 
     /// What the members will do with the fleet, as this member plans it.

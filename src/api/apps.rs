@@ -6,6 +6,7 @@ use std::time::Duration;
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::gateway::{ListenerError, ListenerReport};
 use raptor_model::service::PortProtocol;
+use raptor_model::snapshot::{CopyReport, CopyStatus};
 use raptor_model::{
     Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Problem, Revision, ServiceSpec,
     Severity, TaskId, Timestamp, UnnamedVolume,
@@ -49,6 +50,9 @@ pub struct AppStatus {
     /// During a deploy, those that the last good revision does not have. Nobody misses them yet.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub new_services: BTreeSet<String>,
+    /// Its volumes that are copied.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<CopyStatus>,
     /// Those that its services do not show. [`crate::problems`] makes the whole list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
@@ -92,6 +96,7 @@ pub struct AppReport {
     pub services: Vec<ServiceReport>,
     /// The last lines of the task because of which the last attempt failed.
     pub log: Vec<String>,
+    pub volumes: Vec<CopyStatus>,
     /// See [`AppStatus::problems`].
     pub problems: Vec<Problem>,
 }
@@ -361,6 +366,7 @@ pub struct MemberReport {
     pub listeners: Vec<ListenerReport>,
     /// The addresses by which it has decided who reaches them.
     pub network: MemberNetwork,
+    pub copies: CopyReport,
 }
 
 /// Why an engine does not list its containers. In JSON it is a string: `hangs`, or the error.

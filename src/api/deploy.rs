@@ -2,9 +2,13 @@
 
 use raptor_model::gateway::ListenerError;
 use raptor_model::service::Replicas;
-use raptor_model::{AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, NodeId, Revision};
+use raptor_model::snapshot::Generation;
+use raptor_model::{
+    AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, MachineRecords, NodeId, RequestId,
+    Revision,
+};
 use raptor_planner::services::survey::DataPlan;
-use raptor_store::document::APPS;
+use raptor_store::document::{APPS, MACHINES};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -75,6 +79,47 @@ pub fn set(app: &str, keys: &[&str], value: Value) -> DocumentChange {
     DocumentChange::Set { path: app_path(app, keys), value }
 }
 
+/// The changes that give the data `key` to `owner`, which begins with [`Generation::content`]. A change of
+/// owner is a new generation.
+pub fn set_owner(
+    (app, record): (&str, &AppRecord),
+    key: &str,
+    owner: NodeId,
+    content: &str,
+) -> Vec<DocumentChange> {
+    let mut changes = vec![set(app, &["volumes", key], json!(owner))];
+    let generation = record.generation(key);
+    match record.volumes.get(key).copied() {
+        Some(previous) if previous == owner => changes.clear(),
+        previous => {
+            if let Some(previous_owner) = previous.or(generation.map(|it| it.owner)) {
+                let epoch = generation.map_or(0, |it| it.epoch).saturating_add(1);
+                let new = Generation { epoch, owner, previous_owner, content: content.to_owned() };
+                let id = format!("{epoch}-{}", owner.short());
+                changes.push(set(app, &["generations", key, &id], json!(new)));
+            }
+        }
+    }
+    changes
+}
+
+/// The change that keeps rules from removing a machine with data that no app uses. None for a member without
+/// a machine's record: no rule removes that.
+pub fn leave_data(
+    machines: &MachineRecords,
+    node: NodeId,
+    name: &str,
+    app: &str,
+) -> Option<DocumentChange> {
+    let (request_id, _) = machines.iter().find(|(_, machine)| machine.node == Some(node))?;
+    Some(DocumentChange::Set { path: left_data_path(*request_id, name), value: json!(app) })
+}
+
+pub fn left_data_path(machine: RequestId, name: &str) -> String {
+    let machine = FieldPath::root().join(MACHINES).join(machine.to_string());
+    machine.join("left_data").join(name).to_string()
+}
+
 /// The revision that runs now.
 pub fn running_spec(record: &AppRecord) -> Option<&AppSpec> {
     record.spec(record.last_good.as_ref().unwrap_or(record.desired.revision()))
@@ -97,6 +142,8 @@ pub fn choose_services<'n>(
         spec.services.insert(name.clone(), service.clone());
     }
     spec.volumes.extend(new.volumes.clone());
+    spec.copy_policies.retain(|key, _| !key.is_empty() && !new.volumes.contains_key(key));
+    spec.copy_policies.extend(new.copy_policies.clone());
     spec.networks.extend(new.networks.clone());
     Ok(spec)
 }
@@ -106,9 +153,7 @@ pub fn data_changes(app: &str, record: Option<&AppRecord>, plan: &DataPlan) -> V
     let new = AppRecord::default();
     let (record, mut changes) = (record.unwrap_or(&new), Vec::new());
     for (key, node) in &plan.volumes {
-        if record.volumes.get(key) != Some(node) {
-            changes.push(set(app, &["volumes", key], json!(node)));
-        }
+        changes.extend(set_owner((app, record), key, *node, ""));
     }
     for (path, state) in &plan.host_paths {
         if record.host_paths.get(path).cloned().unwrap_or_default() != *state {

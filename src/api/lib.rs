@@ -18,6 +18,7 @@ pub mod one_off;
 pub mod problems;
 pub mod request;
 pub mod ring;
+pub mod snapshots;
 pub mod terminal_frame;
 pub mod transport;
 pub mod types;

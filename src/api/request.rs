@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Method;
+use raptor_model::snapshot::StoreReport;
 use raptor_model::{Event, EventKind, Member, NewEvent, NodeId, Timestamp};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
@@ -25,6 +26,11 @@ use crate::bans::{
 };
 use crate::one_off::{PlaceRun, RunPlace, RunRequest, RunUpdate, StartRun};
 use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
+use crate::snapshots::{
+    CheckStore, CloseStore, ForgetSnapshot, GetStoreFile, ListOwnSnapshots, ListSnapshots,
+    ListStoreFiles, OpenStore, PutStoreFile, RecoverVolume, Recovery, RestoreSnapshots, Restored,
+    SnapshotList, StoreCheck, StoreSession, TakeSnapshot,
+};
 use crate::{
     AdmitRequest, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
     CertificateStatus, CommandRequest, DocumentLogLine, EchoReport, EchoRequest, ExecEvent,
@@ -135,6 +141,12 @@ routes! {
     POST   "/v1/volumes"                      CreateVolume => (), SLOW;
     DELETE "/v1/volumes"                      RemoveVolume => (), SLOW;
     POST   "/v1/volumes/swap"                 SwapVolume => bool, UNLIMITED;
+    POST   "/v1/volumes/recover"              RecoverVolume => Recovery, UNLIMITED;
+    GET    "/v1/snapshots"                    ListSnapshots => SnapshotList, SLOW;
+    POST   "/v1/snapshots"                    TakeSnapshot => NodeId, UNLIMITED;
+    DELETE "/v1/snapshots"                    ForgetSnapshot => (), UNLIMITED;
+    POST   "/v1/snapshots/check"              CheckStore => StoreCheck, UNLIMITED;
+    POST   "/v1/snapshots/restore"            RestoreSnapshots => Restored, UNLIMITED;
 
     GET    "/v1/images"                       ListImages => Vec<AppImage>, QUICK;
     POST   "/v1/images/find"                  FindImages => Vec<ImageReport>, SLOW;
@@ -154,6 +166,12 @@ routes! {
     POST   "/v1/apps/{app}/logs"              GetOwnLogs => JsonLines<Option<LogRecord>>, UNLIMITED;
     POST   "/v1/presence"                     RenewPresence => Vec<Presence>, QUICK;
     GET    "/v1/volumes/own"                  ListOwnVolumes => Vec<VolumeReport>, QUICK;
+    GET    "/v1/snapshots/own"                ListOwnSnapshots => Vec<StoreReport>, QUICK;
+    POST   "/v1/stores"                       OpenStore => StoreSession, UNLIMITED;
+    POST   "/v1/stores/{session}"             CloseStore => Option<u64>, SLOW;
+    GET    "/v1/stores/{session}/{kind}"      ListStoreFiles => Vec<(String, u32)>, SLOW;
+    GET    "/v1/stores/{session}/{kind}/{id}" GetStoreFile => Bytes, UNLIMITED;
+    PUT    "/v1/stores/{session}/{kind}/{id}" PutStoreFile => (), UNLIMITED;
     POST   "/v1/survey/own"                   SurveyMember => Inventory, SLOW;
     POST   "/v1/ring/lap"                     NextLap => NextLapAnswer, QUICK;
     GET    "/v1/ring/token"                   OfferToken => TokenChallenge, QUICK;

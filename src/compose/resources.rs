@@ -1,6 +1,8 @@
 //! What services share: volumes, networks, configs and secrets.
 
 use raptor_model::service::{Mount, MountSource, NetworkSpec, Runtime, SecretMount, VolumeSpec};
+use raptor_model::snapshot::{CopyPolicy, INTERVAL_MIN};
+use raptor_model::time::millis;
 use raptor_model::{Name, ServiceSpec};
 use zeroize::Zeroizing;
 
@@ -28,6 +30,10 @@ fn external(reader: &mut Reader<'_>, map: &Map) -> (bool, Option<String>) {
 
 pub(super) fn read_volumes(reader: &mut Reader<'_>) {
     let known = ["driver", "driver_opts", "external", "labels", "name"];
+    let own = reader.root.get("x-raptor").and_then(|node| reader.notes.section(node, &["volumes"]));
+    if let Some(defaults) = own.and_then(|own| own.get("volumes")) {
+        read_copy_policy(reader, "", defaults);
+    }
     let Some(volumes) = reader.root.get("volumes").and_then(Node::map) else { return };
     for (key, node) in volumes {
         let mut volume = VolumeSpec::default();
@@ -45,12 +51,45 @@ pub(super) fn read_volumes(reader: &mut Reader<'_>) {
             volume.labels =
                 map.get("labels").map(|node| notes.plain_pairs(node)).unwrap_or_default();
             if let Some(node) = map.get("x-raptor") {
-                let reason = "raptor keeps no copies of volumes, so a volume takes no `x-raptor`";
-                notes.refuse(node.place, reason, "Remove it, and use `raptor volume backup`");
+                let policy = read_copy_policy(reader, key, node);
+                let is_foreign =
+                    volume.external || volume.driver.is_some() || !volume.driver_options.is_empty();
+                if is_foreign && policy != CopyPolicy::default() && policy.copies != Some(0) {
+                    let reason = "raptor copies no volume that is external or has a driver";
+                    reader.notes.refuse(node.place, reason, "Remove its `x-raptor`");
+                }
             }
         }
         reader.reading.app.volumes.insert(key.clone(), volume);
     }
+}
+
+/// Stores `{copies: 1, every: 5m, pause: 1s}` for the volume `key`, or for all if that is empty.
+fn read_copy_policy(reader: &mut Reader<'_>, key: &str, node: &Node) -> CopyPolicy {
+    let notes = &mut reader.notes;
+    let Some(map) = notes.section(node, &["copies", "every", "pause", "failover"]) else {
+        return CopyPolicy::default();
+    };
+    let mut duration = |name: &str, (least, most): (u64, u64), range: &str| {
+        let (node, value) = map.get(name).and_then(|it| Some((it, notes.duration_ms(it)?)))?;
+        if !(least..=most).contains(&value) {
+            notes.refuse(node.place, format!("`{name}` must be between {range}"), "");
+        }
+        Some(value)
+    };
+    let policy = CopyPolicy {
+        every_ms: duration("every", (millis(INTERVAL_MIN), 168 * 3_600_000), "10s and 168h"),
+        pause_ms: duration("pause", (1, 600_000), "1ms and 10m"),
+        copies: map.get("copies").and_then(|node| notes.number(node)),
+    };
+    if let Some(node) = map.get("failover").filter(|node| node.text() != Some("manual")) {
+        let advice = "Write `manual`: `raptor volume recover` starts from the copy";
+        notes.refuse(node.place, "raptor has no automatic failover of volumes", advice);
+    }
+    if policy != CopyPolicy::default() {
+        reader.reading.app.copy_policies.insert(key.to_owned(), policy);
+    }
+    policy
 }
 
 pub(super) fn read_networks(reader: &mut Reader<'_>) {

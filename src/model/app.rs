@@ -13,6 +13,7 @@ use crate::exposure::PortConsent;
 use crate::identity::NodeId;
 use crate::job::{JobRun, JobTrigger};
 use crate::service::AppSpec;
+use crate::snapshot::Generation;
 use crate::time::Timestamp;
 
 /// An app. Each revision is one string, so that two deploys at the same time never mix.
@@ -49,7 +50,13 @@ pub struct AppRecord {
     /// path, a path of the project folder (`./data`), or the name of an exclusive service.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<String, NodeId>,
-    /// The same for global services, which have data of their own on each member where they have run.
+    /// By key of [`Self::volumes`] and id, the changes of its member. [`Self::read`] applies the latest.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub generations: BTreeMap<String, BTreeMap<String, Generation>>,
+    /// By owner, the members that keep the snapshots of its volumes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub standbys: BTreeMap<NodeId, BTreeSet<NodeId>>,
+    /// Like [`Self::volumes`] for global services, which have data of their own on each member where they have run.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub global_volumes: BTreeMap<String, BTreeSet<NodeId>>,
     /// The volumes that the file does not name, by their name on their member.
@@ -102,7 +109,7 @@ pub struct AppRecord {
 impl AppRecord {
     /// Reads all fields that it can. An app that is left out would count as removed, and lose its tasks.
     pub fn read(json: &str) -> Self {
-        serde_json::from_str(json).unwrap_or_else(|error| {
+        let mut record = serde_json::from_str(json).unwrap_or_else(|error| {
             let mut fields: Map<String, Value> = serde_json::from_str(json).unwrap_or_default();
             fields.retain(|key, value| {
                 key != "revisions" && Self::deserialize(serde_json::json!({key: value})).is_ok()
@@ -112,7 +119,16 @@ impl AppRecord {
                 record.desired = "unreadable".into();
             }
             Self { unreadable: Some(error.to_string()), ..record }
-        })
+        });
+        for (key, owner) in &mut record.volumes {
+            *owner = latest(record.generations.get(key)).map_or(*owner, |it| it.owner);
+        }
+        record
+    }
+
+    /// The one that counts for a key of [`Self::volumes`]; none while its first member has it.
+    pub fn generation(&self, key: &str) -> Option<&Generation> {
+        latest(self.generations.get(key))
     }
 
     /// None if the document lacks the revision, or this version cannot read it.
@@ -144,6 +160,11 @@ impl AppRecord {
     pub fn all_specs(&self) -> impl Iterator<Item = &AppSpec> {
         self.revisions.values().filter_map(|stored| stored.spec().ok())
     }
+}
+
+/// Of equal epochs, the one with the highest id.
+fn latest(generations: Option<&BTreeMap<String, Generation>>) -> Option<&Generation> {
+    generations?.values().max_by_key(|generation| generation.epoch)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

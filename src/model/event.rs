@@ -33,6 +33,8 @@ pub enum EventKind {
     Ban,
     /// An upgrade to the version `subject` was started or cancelled.
     Upgrade,
+    /// The volume `subject` was restored, recovered or forked, or lost a snapshot.
+    Volume,
     /// A kind of a newer version of raptor.
     #[serde(other)]
     Unknown,

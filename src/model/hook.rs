@@ -27,6 +27,8 @@ pub enum HookEvent {
     DeployFailed,
     /// A task has ended many times without becoming ready. Runs on its member.
     TaskFailing,
+    /// The copy of a volume is older than two intervals. Runs on the member that plans the apps.
+    CopyLate,
     /// Somebody ran `raptor events send`. Runs once on each machine that was a member then.
     UserEvent,
     /// The ring's token has arrived. Runs on that member.
@@ -34,7 +36,7 @@ pub enum HookEvent {
 }
 
 impl HookEvent {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::AfterStartInstance,
         Self::AfterSlave,
         Self::AfterMesh,
@@ -43,6 +45,7 @@ impl HookEvent {
         Self::Deployed,
         Self::DeployFailed,
         Self::TaskFailing,
+        Self::CopyLate,
         Self::UserEvent,
         Self::Tick,
     ];
@@ -58,6 +61,7 @@ impl HookEvent {
             Self::Deployed => "deployed",
             Self::DeployFailed => "deploy_failed",
             Self::TaskFailing => "task_failing",
+            Self::CopyLate => "copy_late",
             Self::UserEvent => "user_event",
             Self::Tick => "tick",
         }

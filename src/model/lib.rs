@@ -34,6 +34,7 @@ pub mod schedule;
 pub mod sealed;
 pub mod secret;
 pub mod service;
+pub mod snapshot;
 pub mod ssh;
 pub mod task;
 pub mod text_decoding;

@@ -40,6 +40,7 @@ pub enum ProblemKind {
     Upgrade,
     Fleet,
     Deploy,
+    Volume,
     Service,
     Task,
     Job,

@@ -20,6 +20,7 @@ use crate::label::Selector;
 use crate::member::MemberAttributes;
 use crate::route_options::RouteOptions;
 use crate::schedule::Schedule;
+use crate::snapshot::CopyPolicy;
 
 /// What a process writes where it wants the number of a free port: in its command or environment.
 pub const PORT_VARIABLE: &str = "$PORT";
@@ -359,6 +360,13 @@ impl ServiceSpec {
     /// Whether its tasks write to a volume or a folder of the machine. Then they stay where their data is.
     pub fn has_local_data(&self) -> bool {
         self.mounts.iter().any(Mount::is_local_data)
+    }
+
+    /// Whether it writes data that a recovery can give to another member.
+    pub fn has_own_volume(&self) -> bool {
+        let is_of_machine = |mount: &Mount| matches!(mount.source, MountSource::HostPath { .. });
+        self.replicas != Replicas::Global
+            && self.mounts.iter().any(|mount| mount.is_local_data() && !is_of_machine(mount))
     }
 
     /// `USER` or `USER:GROUP`, by name or number, if the file says so.
@@ -709,6 +717,9 @@ pub struct AppSpec {
     /// Its volumes by the name that mounts use.
     #[serde(skip_serializing_if = "is_default")]
     pub volumes: BTreeMap<String, VolumeSpec>,
+    /// By the key of a volume. The empty key has the defaults, also for volumes without a key.
+    #[serde(skip_serializing_if = "is_default")]
+    pub copy_policies: BTreeMap<String, CopyPolicy>,
     /// Its networks by the name that services use.
     #[serde(skip_serializing_if = "is_default")]
     pub networks: BTreeMap<String, NetworkSpec>,

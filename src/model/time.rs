@@ -20,20 +20,38 @@ impl Timestamp {
     }
 
     pub fn after(self, duration: Duration) -> Self {
-        let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        Self(self.0.saturating_add(millis))
+        Self(self.0.saturating_add(millis(duration)))
+    }
+
+    pub fn before(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub(millis(duration)))
     }
 
     /// Time since `earlier`; zero when that is in the future.
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
+
+    /// `2026-12-29 14:04:05`, in UTC.
+    pub fn date_and_time(self) -> String {
+        self.to_string().chars().take(19).collect::<String>().replace('T', " ")
+    }
+
+    /// `14:04:05 UTC`, with the date unless that is the one of `now`.
+    pub fn time_of_day(self, now: Self) -> String {
+        let (text, today) = (self.date_and_time(), now.date_and_time());
+        format!("{} UTC", text.strip_prefix(&today[..11]).unwrap_or(&text))
+    }
+}
+
+pub fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl From<SystemTime> for Timestamp {
     fn from(time: SystemTime) -> Self {
         let elapsed = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self(u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
+        Self(millis(elapsed))
     }
 }
 

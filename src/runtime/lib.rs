@@ -29,6 +29,8 @@ pub use docker::{
 pub use error::{TaskCause, TaskError};
 pub use process::{ProcessRuntime, ProcessSettings};
 
+pub type Labels = BTreeMap<String, String>;
+
 /// How long a program may take to stop if its service says nothing. Compose has the same default.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
 
@@ -58,9 +60,9 @@ pub trait TaskRuntime: Send + Sync {
         Ok(Vec::new())
     }
 
-    /// Whether its engine has this volume.
-    async fn has_volume(&self, _name: &str) -> Result<bool, TaskError> {
-        Ok(false)
+    /// None if its engine lacks the volume.
+    async fn volume_labels(&self, _name: &str) -> Result<Option<Labels>, TaskError> {
+        Ok(None)
     }
 
     /// Sets a task up. Nothing of it runs, also after a reboot.

@@ -1,6 +1,7 @@
 //! Processes and their groups: reads them from `/proc` (empty on systems other than Linux), ends a program
 //! together with its children, and keeps the end of its standard error for messages.
 
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::future::ready;
 use std::os::unix::ffi::OsStrExt;
@@ -85,6 +86,27 @@ pub fn all() -> impl Iterator<Item = ProcessStat> {
 
 pub fn group_members(group: i32) -> Vec<ProcessStat> {
     all().filter(|process| process.group == group).collect()
+}
+
+/// The members of these groups and all their descendants, which may have begun groups of their own.
+pub fn families(groups: &[i32]) -> BTreeSet<i32> {
+    let all: Vec<Stat> = all().filter_map(|process| stat(process.pid)).collect();
+    let mut found = BTreeSet::new();
+    loop {
+        let is_new = |it: &&Stat| {
+            !found.contains(&it.pid) && (groups.contains(&it.pgrp) || found.contains(&it.ppid))
+        };
+        let new: Vec<i32> = all.iter().filter(is_new).map(|process| process.pid).collect();
+        if new.is_empty() {
+            return found;
+        }
+        found.extend(new);
+    }
+}
+
+/// False while it can still run: a signal stops it only when it leaves the kernel.
+pub fn is_stopped(pid: i32) -> bool {
+    stat(pid).is_none_or(|process| matches!(process.state, 'T' | 't' | 'Z' | 'X' | 'x'))
 }
 
 pub fn runs_with_argument(argument: &Path) -> bool {

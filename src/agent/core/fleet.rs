@@ -15,6 +15,7 @@ use raptor_model::{
     Facts, Member, Moment, NodeId, Problem, RequestId, Role, ScalingRule, Status, Timestamp,
 };
 use raptor_planner::machines::SeenMember;
+use raptor_planner::services::copies::last_copies;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::os::has_cap_net_admin;
 use serde_json::{Value, json};
@@ -94,6 +95,11 @@ impl Core {
         };
         let started_now = members.keys().filter(is_new).copied().collect();
         let records = self.fleet_records();
+        let mut data = records.data.clone();
+        let answers = |node| members.get(&node).is_some_and(|it| it.status == Status::Alive);
+        for (node, copy) in last_copies(&records.apps, answers) {
+            data.entry(node).or_insert(copy);
+        }
         FleetObservation {
             me,
             machines: records.machines.clone(),
@@ -104,7 +110,7 @@ impl Core {
             is_settled,
             refutation_time: self.parts.gossip.refutation_time(),
             drained: records.drained.clone(),
-            data: records.data.clone(),
+            data,
             started_now,
             unable_to_plan,
             full,

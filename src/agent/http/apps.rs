@@ -43,6 +43,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// notices what the coordinator cannot announce: its own death, a successor, or a new certificate.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
+/// How long a command for a task waits for the end of a snapshot's pause.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(8);
+
 /// A deploy that the coordinator does not know after this time is a problem.
 const PICK_UP_TIME: Duration = Duration::from_secs(10);
 
@@ -69,7 +72,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(|agent, GetMemberReport { after }| async move { Ok(agent.apps().own_report(after).await) })
         .json(|agent, PerformActions(actions)| async move { agent.apps().act(actions).await })
         .json(|agent, GetLastLines { task }| async move { Ok(agent.apps().last_lines(&task).await) })
-        .json(|agent, GetOwnCommand(request)| async move { own_command(&agent, &request) })
+        .json(|agent, GetOwnCommand(request)| async move { own_command(&agent, &request).await })
         .lines(|agent, GetOwnLogs(query)| async move {
             Ok(app_logs::own(agent.apps().logs(&query.app, &query)))
         })
@@ -295,6 +298,7 @@ fn status(app: &str, record: &AppRecord, known: Option<&Reports>) -> AppStatus {
         revision: report.revision.clone(),
         services: if known.is_none() { unknown(record) } else { report.services.clone() },
         new_services: if state == AppState::Deploying { new_services(record) } else { [].into() },
+        volumes: report.volumes.clone(),
         problems: report.problems.iter().cloned().chain(unattended(app, record, report)).collect(),
     }
 }
@@ -354,6 +358,7 @@ fn removing(app: &str, report: &AppReport) -> AppStatus {
         revision: report.revision.clone(),
         services: report.services.clone(),
         new_services: BTreeSet::new(),
+        volumes: Vec::new(),
         problems: Vec::new(),
     }
 }
@@ -371,13 +376,18 @@ async fn plan(agent: AgentContext, request: PlanRequest) -> Result<Vec<Step>, Ag
     .await
 }
 
-fn own_command(agent: &AgentContext, request: &CommandRequest) -> Result<TaskCommand, AgentError> {
+async fn own_command(
+    agent: &AgentContext,
+    request: &CommandRequest,
+) -> Result<TaskCommand, AgentError> {
+    // After a longer pause the engine says why it refuses.
+    let _ = timeout(PAUSE_TIMEOUT, agent.apps().gates.pass(&request.app)).await;
     Ok(TaskCommand { node: agent.me(), argv: agent.apps().command(&request.app, request)? })
 }
 
 /// The command for a task of this member, else of another.
 async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCommand, AgentError> {
-    match own_command(&agent, &request) {
+    match own_command(&agent, &request).await {
         Err(AgentError::NotFound(_)) => {}
         command => return command,
     }

@@ -63,7 +63,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 /// Goes on when the caller hangs up: somebody else may need the image.
-async fn detached<T: Send + 'static>(
+pub(super) async fn detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, AgentError>> + Send + 'static,
 ) -> Result<T, AgentError> {
     tokio::spawn(work).await.map_err(|error| AgentError::Bug(error.to_string()))?

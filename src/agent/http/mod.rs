@@ -6,5 +6,6 @@ mod bans;
 mod files;
 pub(crate) mod peers;
 pub mod server;
+mod snapshots;
 mod volumes;
 mod watch;

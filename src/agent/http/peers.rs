@@ -9,6 +9,10 @@ use raptor_api::request::{
     ListOwnVolumes, PerformActions, RemoveVolume, RenewPresence, SurveyMember, SwapVolume,
 };
 use raptor_api::ring::{NextLap, OfferToken, PassToken};
+use raptor_api::snapshots::{
+    CheckStore, CloseStore, ForgetSnapshot, GetStoreFile, ListOwnSnapshots, ListStoreFiles,
+    OpenStore, PutStoreFile, RestoreSnapshots, TakeSnapshot,
+};
 use raptor_api::{
     AgentError, BringImage, ExportImage, FindImages, FindLayers, PinImage, PlanRequest,
     PrefetchImage, Request,
@@ -40,7 +44,16 @@ macro_rules! routes_of {
 type RouteList = &'static [(Method, &'static str)];
 
 /// Their handlers look at the worker's grant.
-static OF_WORKERS: RouteList = routes_of![GetAppReports, FindImages, ExportImage];
+static OF_WORKERS: RouteList = routes_of![
+    GetAppReports,
+    FindImages,
+    ExportImage,
+    OpenStore,
+    ListStoreFiles,
+    GetStoreFile,
+    PutStoreFile,
+    CloseStore,
+];
 
 /// What keeps the cluster working, and starts no program that the caller chooses.
 static OF_MEMBERS: RouteList = routes_of![
@@ -60,6 +73,7 @@ static OF_MEMBERS: RouteList = routes_of![
     PushBans,
     PinImage,
     ListOwnVolumes,
+    ListOwnSnapshots,
     SurveyMember,
 ];
 
@@ -70,6 +84,15 @@ static FOR_TASKS: RouteList = routes_of![
     CreateVolume,
     RemoveVolume,
     SwapVolume,
+    TakeSnapshot,
+    RestoreSnapshots,
+    ForgetSnapshot,
+    CheckStore,
+    OpenStore,
+    ListStoreFiles,
+    GetStoreFile,
+    PutStoreFile,
+    CloseStore,
     FindImages,
     FindLayers,
     ExportImage,

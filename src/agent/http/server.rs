@@ -43,7 +43,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::handle::{Command, ReplySender};
-use crate::http::{apps, bans, files, peers, volumes, watch};
+use crate::http::{apps, bans, files, peers, snapshots, volumes, watch};
 use crate::net::tcp_forward::carry;
 use crate::net::udp_over_stream;
 use crate::{AgentContext, ring};
@@ -60,6 +60,7 @@ static ROUTER: LazyLock<Router> = LazyLock::new(|| {
         apps::routes,
         bans::routes,
         volumes::routes,
+        snapshots::routes,
         files::routes,
         watch::routes,
     ];

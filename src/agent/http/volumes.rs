@@ -23,15 +23,9 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes.json(list_own).json(list).json(create).json(remove).json(swap)
 }
 
-async fn own(agent: &AgentContext) -> Result<OwnVolumes, AgentError> {
-    let apps = agent.handle().ask(Command::Apps).await?;
-    let (folder, guard) = (agent.volumes_folder().to_owned(), agent.data_guard().clone());
-    Ok(OwnVolumes { folder, guard, me: agent.me(), apps, vault: Arc::clone(agent.vault()) })
-}
-
 async fn list_own(agent: AgentContext, _: ListOwnVolumes) -> Result<Vec<VolumeReport>, AgentError> {
     let cluster = agent.handle().ask(Command::Status).await?.cluster_id;
-    Ok(own(&agent).await?.list(cluster).await)
+    Ok(OwnVolumes::of(&agent).await?.list(cluster).await)
 }
 
 /// The volumes of all members. Those of a member that does not answer are known from the apps.
@@ -104,7 +98,7 @@ async fn create(agent: AgentContext, request: CreateVolume) -> Result<(), AgentE
     let CreateVolume(volume) = &request;
     match other_member(&agent, volume).await? {
         Some(node) => agent.call(node, &request).await,
-        None => own(&agent).await?.create(volume.driver, &volume.name).await,
+        None => OwnVolumes::of(&agent).await?.create(volume.driver, &volume.name).await,
     }
 }
 
@@ -112,7 +106,7 @@ async fn remove(agent: AgentContext, request: RemoveVolume) -> Result<(), AgentE
     let RemoveVolume(volume) = &request;
     match other_member(&agent, volume).await? {
         Some(node) => agent.call(node, &request).await,
-        None => own(&agent).await?.remove(volume.driver, &volume.name).await,
+        None => OwnVolumes::of(&agent).await?.remove(volume.driver, &volume.name).await,
     }
 }
 
@@ -120,7 +114,7 @@ async fn swap(agent: AgentContext, request: SwapVolume) -> Result<bool, AgentErr
     let SwapVolume { volume, with } = &request;
     match other_member(&agent, volume).await? {
         Some(node) => agent.call(node, &request).await,
-        None => own(&agent).await?.swap(volume.driver, &volume.name, with).await,
+        None => OwnVolumes::of(&agent).await?.swap(volume.driver, &volume.name, with).await,
     }
 }
 

@@ -181,6 +181,7 @@ impl KnownApp {
             is_settled: plan.is_settled,
             services: services.into_iter().map(report).collect(),
             log: Vec::new(),
+            volumes: Vec::new(),
             problems: self.deaf_servers(name, members),
         }
     }

@@ -1,4 +1,5 @@
-//! Keeps the engine from starting a container after a boot, before what it depends on is there.
+//! Keeps the engine from starting a container after a boot, before what it depends on is there, or before
+//! this member knows that it still owns the container's volumes.
 //!
 //! Docker has no restart policy for "when it ends, but not at a boot". So such a container mounts an empty
 //! file that lives in memory. After a boot the file is gone, the engine's start fails, and the container
@@ -22,7 +23,7 @@ use crate::services::file_work::FileWork;
 /// the file cannot be made.
 pub(super) async fn option(spec: &TaskSpec, is_job: bool) -> Option<String> {
     let service = &spec.service;
-    let waits = (is_job || !service.depends_on.is_empty())
+    let waits = (is_job || !service.depends_on.is_empty() || service.has_own_volume())
         && service.runtime != Runtime::Process
         && service.restart.condition != RestartCondition::Never;
     if !waits {

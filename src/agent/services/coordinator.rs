@@ -13,15 +13,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::deploy::{app_path, set};
+use raptor_api::deploy::{app_path, set, set_owner};
 use raptor_api::problems::unknown;
 use raptor_api::{
     AppReport, DockerProblem, DocumentChange, MemberReport, TaskAction, WriteRequest,
 };
 use raptor_model::service::FailureAction;
+use raptor_model::snapshot::CopyStatus;
 use raptor_model::{
     AppRecord, AppRecords, Attempt, ClusterId, EventKind, HookEvent, Moment, NodeId, Problem,
-    Revision, Status,
+    Revision, Status, Timestamp,
 };
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::plan::{MemberViews, ProgramState, plan_all, with_load};
@@ -37,6 +38,8 @@ use crate::secrets::Vault;
 use crate::services::app::{
     KnownApp, KnownApps, KnownReport, KnownReports, apps_with_tasks, removed_app,
 };
+use crate::services::copies::check_stores;
+use crate::services::copy_records::{assess, awaits_news, changed_standbys};
 use crate::services::data_records::changed_data;
 use crate::services::handle::AppsHandle;
 use crate::services::hooks::AppHooks;
@@ -110,6 +113,8 @@ struct Term {
     /// By app, when its last plan had steps.
     busy_at: BTreeMap<String, Moment>,
     recoveries: Recoveries,
+    /// By member that does not answer.
+    silent_since: BTreeMap<NodeId, Timestamp>,
     futures: JoinSet<()>,
     news: mpsc::Sender<News>,
     news_queue: mpsc::Receiver<News>,
@@ -154,6 +159,7 @@ struct Prefetch {
     revision: Revision,
     members: BTreeSet<NodeId>,
     nodes: BTreeMap<String, BTreeSet<NodeId>>,
+    standbys: BTreeSet<NodeId>,
     spares: SpareImages,
 }
 
@@ -263,6 +269,7 @@ impl Coordinator {
         for (node, known) in reports.iter_mut().filter(|it| seen.members[it.0].role.is_worker()) {
             let grant = grants.get(node).cloned().unwrap_or_default();
             self.check_worker(term, (*node, &grant), records, &mut known.report);
+            check_stores(&mut known.report.copies.stores, *node, (&grants, records));
         }
         term.read_apps(records, &self.vault, &reports);
         let (views, members) = term.views(now, seen, &reports);
@@ -280,11 +287,17 @@ impl Coordinator {
         let mut wait =
             if seen.members.values().any(is_in_doubt) { BUSY_INTERVAL } else { IDLE_INTERVAL };
         for (name, plan) in &mut plans {
-            wait = wait.min(interval(&views[name], plan));
+            let (record, view) = (&term.known[name].record, &views[name]);
+            wait = wait.min(interval(view, plan));
+            if awaits_news(record, (self.me, now.elapsed()), seen) {
+                plan.steps.retain(|step| !matches!(step, Step::Resume { .. }));
+            }
+            let standbys = changed_standbys((record, view), &members, seen, &reports);
+            decisions.add(format!("choose the standbys of {name}"), standbys);
             if !plan.steps.is_empty() {
                 term.busy_at.insert(name.clone(), now);
             }
-            self.decide(term, &views[name], plan, &reports, &mut decisions);
+            self.decide(term, view, plan, &reports, &mut decisions);
         }
         self.report(term, seen, &plans, &reports);
         // The place of data, a job's run and a worker's slot must be known before their task starts.
@@ -432,7 +445,12 @@ impl Coordinator {
             let spares = term.prefetches.get(name).into_iter().flat_map(|it| it.spares.warnings());
             let gateways = members.values().filter_map(gateway_problem);
             let report = term.known[name].report(name, plan, members, wall_clock());
-            let mut report = AppReport { log, ..report };
+            let app = (name.as_str(), &term.known[name].record);
+            let (volumes, problems) =
+                assess(app, (seen, members), &term.silent_since, wall_clock());
+            self.notify_late(name, &volumes);
+            let mut report = AppReport { log, volumes, ..report };
+            report.problems.extend(problems);
             report.problems.extend(silent.iter().cloned().chain(gateways).chain(spares));
             report.problems.extend(members.values().flat_map(protection_warnings));
             if let Some(app) = term.known[name].target_spec() {
@@ -449,6 +467,20 @@ impl Coordinator {
             }
             is_new
         });
+    }
+
+    /// Runs the hooks for each volume whose copy was not late in the last report.
+    fn notify_late(&self, app: &str, volumes: &[CopyStatus]) {
+        let last = self.apps.reports.borrow();
+        let last = last.as_ref().and_then(|reports| reports.get(app));
+        for CopyStatus { volume, copied_at, .. } in volumes.iter().filter(|it| it.is_late) {
+            if !last.is_some_and(|last| {
+                last.volumes.iter().any(|it| it.volume == *volume && it.is_late)
+            }) {
+                let details = json!({"app": app, "volume": volume, "copied_at": copied_at});
+                self.hooks.notify(HookEvent::CopyLate, details);
+            }
+        }
     }
 
     /// Writes, and waits until the change is seen here: otherwise the next plan would repeat it. False if
@@ -507,6 +539,7 @@ impl Term {
             prefetches: BTreeMap::new(),
             busy_at: BTreeMap::new(),
             recoveries: Recoveries::default(),
+            silent_since: BTreeMap::new(),
             futures: JoinSet::new(),
             news,
             news_queue,
@@ -600,7 +633,13 @@ impl Term {
         for (_, member) in self.members.extract_if(.., |node, _| is_gone(node)) {
             member.watch.abort();
         }
+        self.silent_since.retain(|node, _| is_gone(node));
         for (node, member) in &seen.members {
+            if !member.answers() {
+                self.silent_since
+                    .entry(*node)
+                    .or_insert_with(|| wall_clock().before(member.status_for));
+            }
             if let Some(watched) = self.members.get_mut(node).filter(|_| member.is_restarting) {
                 watched.since = now;
             }
@@ -685,16 +724,27 @@ impl Term {
         });
         let open: BTreeSet<NodeId> = open.map(|(node, _)| *node).collect();
         let (revision, nodes) = (view.target().clone(), nodes(view));
+        let standbys: BTreeSet<NodeId> = self.known[app]
+            .record
+            .standbys
+            .values()
+            .flatten()
+            .filter(|it| open.contains(it))
+            .copied()
+            .collect();
         let is_same = |last: &Prefetch| {
-            last.revision == revision && last.members == open && last.nodes == nodes
+            (&last.revision, &last.members, &last.nodes, &last.standbys)
+                == (&revision, &open, &nodes, &standbys)
         };
         if let Some(spec) = self.known[app].target_spec()
             && !self.prefetches.get(app).is_some_and(is_same)
         {
             let members = with_load(members, views.values().filter(|other| other.name != app));
-            let spares = SpareImages::keep((&**spec, view), &nodes, &members, link);
-            self.prefetches
-                .insert(app.to_owned(), Prefetch { revision, members: open, nodes, spares });
+            let spares = SpareImages::keep((&**spec, view), (&nodes, &standbys), &members, link);
+            self.prefetches.insert(
+                app.to_owned(),
+                Prefetch { revision, members: open, nodes, standbys, spares },
+            );
         }
     }
 }
@@ -778,7 +828,7 @@ pub(super) fn placed(
 ) -> Vec<DocumentChange> {
     let mut changes = Vec::new();
     for (key, node) in volumes {
-        changes.push(set(app, &["volumes", key], json!(node)));
+        changes.extend(set_owner((app, record), key, *node, ""));
     }
     // The last known members stay while a service has no task: its requests wait there.
     for (service, nodes) in

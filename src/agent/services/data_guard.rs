@@ -1,7 +1,8 @@
 //! Keeps a task from starting on empty data where it had data before.
 //!
-//! The member notes each volume and written path once it has existed for an app. A note is an empty file
-//! called `HASH.APP.CREATED`: it appears in one step, and counts for no later app of the same name.
+//! The member notes each volume and written path once it has existed for an app. A note is a file called
+//! `HASH.APP.CREATED`, which counts for no later app of the same name. That of a Docker volume has a hash of
+//! its labels: one that somebody has deleted and made again by hand has others.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -16,8 +17,8 @@ use raptor_machines::config::artefact_store::digest_of;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec};
 use raptor_model::{AppRecord, TaskSpec, Timestamp};
 use raptor_planner::services::volumes::{name_unnamed_volumes, project_volume, restore_marker};
-use raptor_runtime::TaskRuntime;
-use raptor_sys::files::{FileError, create_folder, open_or_create, sync_folder};
+use raptor_runtime::{Labels, TaskRuntime};
+use raptor_sys::files::{FileError, create_folder, sync_folder, write_atomic};
 
 use crate::services::file_work::FileWork;
 use crate::services::runtime_watch::explain;
@@ -48,7 +49,7 @@ impl DataGuard {
         name_unnamed_volumes(spec, record, &of_image);
         for (driver, key, name) in volumes(spec) {
             let marker = restore_marker(&name);
-            if self.has_volume(runtime, driver, &marker).await? {
+            if self.identity(runtime, driver, &marker).await?.is_some() {
                 return Err(format!(
                     "a restore of the volume {name} has not ended: run `raptor volume restore` again, or \
                      accept what is there with `raptor volume rm {marker}`"
@@ -62,13 +63,15 @@ impl DataGuard {
             // The document learns of an unnamed volume only when it exists.
             let is_recorded =
                 record.unnamed_volumes.contains_key(&name) && record.volumes.contains_key(&name);
-            let note = self.note_path(&self.key(driver, &name), spec.id.app(), record);
-            if (is_recorded || exists(&note).await)
-                && !self.has_volume(runtime, driver, &name).await?
+            let found = self.identity(runtime, driver, &name).await?;
+            let key = self.key(driver, &name);
+            if (is_recorded && found.is_none())
+                || self.is_lost(&key, (spec.id.app(), record), found.as_deref()).await
             {
+                let state = if found.is_some() { "was replaced by another" } else { "is missing" };
                 return Err(format!(
-                    "the volume {name} is missing: `raptor volume restore {name} FILE` brings a backup \
-                     back, and `raptor volume create {name}` begins with an empty one"
+                    "the volume {name} {state}: `raptor volume recover {name}` brings its copy back, and \
+                     `raptor volume create {name}` begins anew"
                 ));
             }
         }
@@ -101,7 +104,7 @@ impl DataGuard {
             return Err(format!("{path} does not exist on its member: mount or create it there"));
         }
         FileWork::CreatePath(path.into()).run::<()>().await?;
-        self.note(path, spec.id.app(), record).await
+        self.note(path, (spec.id.app(), record), String::new()).await
     }
 
     /// Notes the data of a task that is set up and does not run yet.
@@ -116,13 +119,13 @@ impl DataGuard {
                 // The runtime of processes would do so only as it starts the program.
                 create_folder(&self.volumes.join(&name)).map_err(|error| chain(&error))?;
             }
-            if self.has_volume(runtime, driver, &name).await? {
-                self.note(&self.key(driver, &name), spec.id.app(), record).await?;
+            if let Some(identity) = self.identity(runtime, driver, &name).await? {
+                self.note(&self.key(driver, &name), (spec.id.app(), record), identity).await?;
             }
         }
         for mount in &spec.service.mounts {
             if let (MountSource::HostPath { path }, true) = (&mount.source, mount.is_local_data()) {
-                self.note(path, spec.id.app(), record).await?;
+                self.note(path, (spec.id.app(), record), String::new()).await?;
             }
         }
         Ok(())
@@ -136,22 +139,35 @@ impl DataGuard {
         }
     }
 
+    /// An empty `identity` fits any, until the next task notes the real one.
     pub(super) async fn note(
         &self,
         key: &str,
-        app: &str,
-        record: &AppRecord,
+        (app, record): (&str, &AppRecord),
+        identity: String,
     ) -> Result<(), String> {
         let (folder, note) = (self.notes.clone(), self.note_path(key, app, record));
         blocking(move || {
-            if note.exists() {
+            if fs::read_to_string(&note).is_ok_and(|noted| noted == identity) {
                 return Ok(());
             }
             create_folder(&folder)?;
-            open_or_create(&note).map_err(FileError::new("create", &note))?;
-            sync_folder(&folder)
+            write_atomic(&note, identity.as_bytes())
         })
         .await
+    }
+
+    /// True if the app has had the volume `key` here, and `found` is the identity of none or another.
+    pub(super) async fn is_lost(
+        &self,
+        key: &str,
+        (app, record): (&str, &AppRecord),
+        found: Option<&str>,
+    ) -> bool {
+        match tokio::fs::read_to_string(self.note_path(key, app, record)).await {
+            Ok(noted) => found.is_none_or(|found| !noted.is_empty() && noted != found),
+            Err(error) => found.is_none() && error.kind() != io::ErrorKind::NotFound,
+        }
     }
 
     /// The notes of all apps about `key`, also of removed apps.
@@ -167,21 +183,27 @@ impl DataGuard {
         self.notes.join(format!("{}.{app}.{created}", digest_of(key.as_bytes())))
     }
 
-    async fn has_volume(
+    /// None if there is no such volume.
+    async fn identity(
         &self,
         runtime: &dyn TaskRuntime,
         driver: VolumeDriver,
         name: &str,
-    ) -> Result<bool, String> {
-        match driver {
-            VolumeDriver::Docker => runtime.has_volume(name).await.map_err(|error| explain(&error)),
-            VolumeDriver::Folder => Ok(exists(&self.volumes.join(name)).await),
+    ) -> Result<Option<String>, String> {
+        if driver == VolumeDriver::Folder {
+            return Ok(exists(&self.volumes.join(name)).await.then(String::new));
         }
+        let labels = runtime.volume_labels(name).await.map_err(|error| explain(&error))?;
+        Ok(labels.as_ref().map(identity_of))
     }
 }
 
+pub(super) fn identity_of(labels: &Labels) -> String {
+    digest_of(&serde_json::to_vec(labels).unwrap_or_default())
+}
+
 /// The volumes in which a task has data: the driver, the key in the file and the name of each.
-fn volumes(spec: &TaskSpec) -> Vec<(VolumeDriver, String, String)> {
+pub(super) fn volumes(spec: &TaskSpec) -> Vec<(VolumeDriver, String, String)> {
     let is_process = spec.service.runtime == Runtime::Process;
     let driver = if is_process { VolumeDriver::Folder } else { VolumeDriver::Docker };
     let volume = |mount: &Mount| {

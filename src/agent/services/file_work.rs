@@ -58,6 +58,15 @@ pub(crate) enum FileWork {
         old: PathBuf,
         new: PathBuf,
     },
+    Replace {
+        old: PathBuf,
+        new: PathBuf,
+    },
+    ReplacePart {
+        old: PathBuf,
+        new: PathBuf,
+        part: PathBuf,
+    },
     Sizes(Vec<String>),
     Space(PathBuf),
     SetHosts {
@@ -138,6 +147,10 @@ impl FileWork {
             Self::CreateBootMarker => answer(boot_marker::create()),
             Self::RemoveFolder(folder) => outcome(volumes::remove_folder(&folder)),
             Self::Exchange { old, new } => outcome(volumes::exchange(&old, &new)),
+            Self::Replace { old, new } => outcome(volumes::replace(&old, &new)),
+            Self::ReplacePart { old, new, part } => {
+                outcome(volumes::replace_part(&old, &new, &part))
+            }
             Self::Sizes(folders) => {
                 answer(folders.iter().map(|it| volumes::size(Path::new(it))).collect::<Vec<_>>())
             }
@@ -168,7 +181,7 @@ pub fn serve_file_work() -> io::Result<String> {
 
 /// The next agent does not know of this process, which would change data under its tasks. All work here
 /// survives being cut off.
-fn end_with_agent() {
+pub(super) fn end_with_agent() {
     let output = io::stdout();
     // Without flags, this waits until the pipe has no reader.
     while poll(&mut [PollFd::new(&output, PollFlags::empty())], None) == Err(Errno::INTR) {}

@@ -15,8 +15,10 @@ use raptor_api::{
 use raptor_machines::config::{AcceptConfig, GatewayConfig};
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::{GatewayMachine, GatewayStatus};
+use raptor_model::snapshot::CopyReport;
 use raptor_model::{
     AppRecord, AppRecords, Attempt, ClusterId, JobTrigger, LogQuery, Moment, NodeId, TaskPhase,
+    Timestamp,
 };
 use raptor_planner::services::plan::{MemberViews, with_load};
 use raptor_planner::services::{AppView, Step, TaskState, Traffic, dry_run};
@@ -29,6 +31,7 @@ use tokio::time::{Instant, timeout};
 use crate::controller::FleetObservation;
 use crate::secrets::Vault;
 use crate::services::app::KnownApp;
+use crate::services::copies::Gates;
 use crate::services::gateway::{Gateway, Table};
 use crate::services::known_task::OwnTasks;
 use crate::services::logs::{AccessLogs, PreviousLogs};
@@ -71,6 +74,9 @@ pub struct AppsHandle {
     /// From this machine's own file.
     pub accept: AcceptConfig,
     pub reports: Arc<watch::Sender<AppReports>>,
+    /// Of this member.
+    pub(super) copies: Arc<watch::Sender<CopyReport>>,
+    pub(crate) gates: Gates,
     pub(super) has_had_apps: Arc<AtomicBool>,
     pub(super) views: Arc<watch::Sender<AppViews>>,
     pub(super) own: Arc<watch::Sender<OwnTasks>>,
@@ -285,7 +291,18 @@ impl AppsHandle {
             ready = ready.with(&labels, f64::from(u8::from(task.state == ReportedState::Ready)));
             restarts = restarts.with(&labels, f64::from(task.restarts));
         }
+        let mut ages = MetricFamily::new(
+            "raptor_volume_copy_age_seconds",
+            MetricKind::Gauge,
+            "Age of the newest copy of an app's volumes on this member; without one, the time waited for it.",
+        );
+        let owned = self.copies.borrow().owned.clone();
+        for (app, report) in owned.iter().filter(|(_, it)| it.since != Timestamp::default()) {
+            let newest = report.copied_at.values().max().unwrap_or(&report.since);
+            ages = ages.with(&[("app", app)], wall_clock().since(*newest).as_secs_f64());
+        }
         let mut families = vec![ready, restarts];
+        families.extend((!owned.is_empty()).then_some(ages));
         if let Some(LocalTasks { cluster, gateway, .. }) = self.local.get() {
             let status = gateway.status().await.unwrap_or_default();
             families.extend(route_metrics(&cluster.to_string(), &status));

@@ -26,7 +26,8 @@ pub(super) fn to_resume(tasks: &[KnownTask], now: Moment, asked_at: Moment) -> V
     let may_run = |task: &&KnownTask| {
         let Some(service) = task.service() else { return false };
         // Its engine would have started it, if the files of its secrets had been there.
-        if service.depends_on.is_empty() && !service.secrets.is_empty() {
+        if service.depends_on.is_empty() && !service.secrets.is_empty() && !service.has_own_volume()
+        {
             return true;
         }
         let is_met = |other: &KnownTask| {

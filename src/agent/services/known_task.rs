@@ -10,6 +10,7 @@ use raptor_api::{BlockedPort, DockerProblem, MemberReport, MemberTask, ReportedS
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::ListenerReport;
 use raptor_model::service::{HealthTest, RestartCondition};
+use raptor_model::snapshot::CopyReport;
 use raptor_model::{
     AppSpec, Fingerprint, Health, Moment, Revision, ServiceSpec, Severity, TaskExit, TaskId,
     TaskPhase, TaskStatus,
@@ -428,6 +429,7 @@ pub(super) struct OwnTasks {
     pub(super) tasks: BTreeMap<TaskId, KnownTask>,
     pub(super) listeners: Vec<ListenerReport>,
     pub(super) network: MemberNetwork,
+    pub(super) copies: CopyReport,
 }
 
 impl OwnTasks {
@@ -464,6 +466,7 @@ impl OwnTasks {
             tasks,
             listeners: self.listeners.clone(),
             network: self.network.clone(),
+            copies: self.copies.clone(),
         }
     }
 }

@@ -151,6 +151,7 @@ impl TaskManager {
             gateway: GatewayLink::new(Arc::clone(&local.gateway)),
             records: Arc::clone(&apps.records),
             takeovers,
+            gates: apps.gates.clone(),
             wake: Arc::new(Notify::new()),
         };
         let mut runtimes = BTreeMap::new();
@@ -182,7 +183,8 @@ impl TaskManager {
         let mut secrets = self.context.preparer.vault.subscribe();
         let (mut records, mut deaths) =
             (self.apps.records.subscribe(), self.apps.dead_members.subscribe());
-        let mut machine = self.apps.machine.subscribe();
+        let (mut machine, mut copies) =
+            (self.apps.machine.subscribe(), self.apps.copies.subscribe());
         let (mut network, mut grants) =
             (self.apps.network.subscribe(), self.apps.grants.subscribe());
         // Without the document, all tasks would seem to belong to removed apps.
@@ -202,6 +204,7 @@ impl TaskManager {
                 Ok(()) = records.changed() => self.read_apps(),
                 Ok(()) = deaths.changed() => {}
                 Ok(()) = machine.changed() => {}
+                Ok(()) = copies.changed() => {}
                 Ok(()) = proxies.changed() => {}
                 Ok(()) = secrets.changed() => {}
                 Ok(()) = network.changed() => {}
@@ -710,6 +713,7 @@ impl TaskManager {
                 tasks,
                 listeners: published.reports.clone().unwrap_or_default(),
                 network: self.apps.network.borrow().clone(),
+                copies: self.apps.copies.borrow().clone(),
             })
         });
     }

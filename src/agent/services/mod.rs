@@ -8,6 +8,8 @@ mod app;
 mod boot_marker;
 mod cloud_metadata;
 mod coordinator;
+pub(crate) mod copies;
+mod copy_records;
 pub(crate) mod data_guard;
 mod data_records;
 pub(crate) mod file_work;
@@ -72,6 +74,7 @@ use crate::services::service_names::ServiceNames;
 use crate::services::takeover::Takeovers;
 use crate::services::task_spec::TaskPreparer;
 
+pub use copies::{serve_copier, serve_guard};
 pub use file_work::serve_file_work;
 pub(crate) use gateway::start_gateway;
 pub use handle::AppsHandle;
@@ -126,6 +129,7 @@ impl AppController {
         tokio::join!(
             coordinator.run(),
             self.manage_tasks(hooks),
+            copies::run(&self.context),
             run_hooks(&self.home, self.context.handle(), events)
         );
     }

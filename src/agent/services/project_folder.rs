@@ -256,7 +256,7 @@ impl ProjectFolders {
         let mounted = applied.digests.keys().filter(|place| is_within(&top, place));
         if let Some(lost) = mounted.map(|place| root.join(place)).find(is_lost) {
             return Err(io::Error::other(format!(
-                "{} is missing on its member: `raptor volume restore {} FILE` brings a backup back; to \
+                "{} is missing on its member: `raptor volume restore {} --at TIME` brings it back; to \
                  begin empty, create it there with `mkdir -p` or `touch`",
                 lost.display(),
                 project_volume(app)

@@ -23,6 +23,7 @@ use tokio::time::{sleep, timeout};
 use crate::exec::process;
 use crate::services::boot_marker;
 use crate::services::cloud_metadata::MetadataGuard;
+use crate::services::copies::Gates;
 use crate::services::data_guard::DataGuard;
 use crate::services::gateway::GatewayLink;
 use crate::services::known_task::KnownTask;
@@ -60,6 +61,7 @@ pub(super) struct RunnerContext {
     pub(super) gateway: GatewayLink,
     pub(super) records: Arc<watch::Sender<Option<Arc<AppRecords>>>>,
     pub(super) takeovers: Arc<Takeovers>,
+    pub(super) gates: Gates,
     /// Makes the manager publish and report again.
     pub(super) wake: Arc<Notify>,
 }
@@ -137,6 +139,7 @@ impl TaskRunner {
             spec.service.restart.condition = RestartCondition::Never;
         }
         self.unless_stopped(self.watch.runtime.fetch(&spec, &stage)).await??;
+        self.unless_stopped(self.context.gates.pass(self.id.app())).await?;
         let (runtime, record) = (self.watch.runtime.as_ref(), self.record());
         let admitted = self.context.guard.admit(runtime, &record, &mut spec);
         self.unless_stopped(admitted).await?.map_err(StepAbort::Failed)?;
@@ -177,9 +180,7 @@ impl TaskRunner {
     /// task has been removed.
     async fn start(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
         self.create_with_data(spec).await?;
-        if self.task.borrow().is_stopping {
-            return Err(StepAbort::Stopped);
-        }
+        self.unless_stopped(self.context.gates.pass(self.id.app())).await?;
         Ok(self.watch.runtime.start(spec).await?)
     }
 
@@ -216,6 +217,7 @@ impl TaskRunner {
         loop {
             self.wait_for(|task| task.must_resume.then_some(())).await;
             boot_marker::ensure().await;
+            self.context.gates.pass(self.id.app()).await;
             let error = match self.restore_secrets().await {
                 Ok(()) => {
                     self.watch.runtime.resume(&self.id).await.err().map(|error| explain(&error))

@@ -30,10 +30,11 @@ pub(super) struct SpareImages {
 }
 
 impl SpareImages {
-    /// `nodes` are the members that run each service.
+    /// `nodes` are the members that run each service. The app's `standbys` get all its images: one of them
+    /// may be the only survivor.
     pub(super) fn keep(
         (spec, view): (&AppSpec, &AppView),
-        nodes: &BTreeMap<String, BTreeSet<NodeId>>,
+        (nodes, standbys): (&BTreeMap<String, BTreeSet<NodeId>>, &BTreeSet<NodeId>),
         members: &MemberViews,
         link: &Arc<dyn MemberLink>,
     ) -> Self {
@@ -45,7 +46,8 @@ impl SpareImages {
             // A service that cannot move needs its image all the same when its data is restored elsewhere.
             let any_other = || {
                 let (holder, own) = only?;
-                let mut others = members.iter().filter(|(node, _)| **node != holder);
+                let first = members.iter().filter(|(node, _)| standbys.contains(node));
+                let mut others = first.chain(members).filter(|(node, _)| **node != holder);
                 let other = others.find(|(_, it)| {
                     let is_open = it.is_alive && !it.is_drained && !it.is_full;
                     is_open && it.has_docker && it.architecture == own.architecture
@@ -53,6 +55,12 @@ impl SpareImages {
                 other.map(|(node, _)| *node)
             };
             let Some(node) = successor(view, members, name).or_else(any_other) else { continue };
+            let runs_it =
+                |other: &NodeId| nodes.get(name).is_some_and(|nodes| nodes.contains(other));
+            for standby in standbys.iter().filter(|other| **other != node && !runs_it(other)) {
+                let failure = watch::Sender::default();
+                keepers.spawn(keep_copy(Arc::clone(link), *standby, image.clone(), failure));
+            }
             let (failure, failures) = watch::channel(None);
             keepers.spawn(keep_copy(Arc::clone(link), node, image.clone(), failure));
             if let (Some((_, holder)), Some(other)) = (only, members.get(&node)) {

@@ -23,9 +23,11 @@ use rustix::io::Errno;
 use serde::Deserialize;
 use tokio::time::timeout;
 
+use crate::AgentContext;
+use crate::handle::Command;
 use crate::secrets::Vault;
 use crate::services::DOCKER;
-use crate::services::data_guard::DataGuard;
+use crate::services::data_guard::{DataGuard, identity_of};
 use crate::services::file_work::FileWork;
 
 const NAME_LENGTH_MAX: usize = 128;
@@ -61,6 +63,12 @@ struct EngineVolume {
 }
 
 impl OwnVolumes {
+    pub(crate) async fn of(agent: &AgentContext) -> Result<Self, AgentError> {
+        let apps = agent.handle().ask(Command::Apps).await?;
+        let (folder, guard) = (agent.volumes_folder().to_owned(), agent.data_guard().clone());
+        Ok(Self { folder, guard, me: agent.me(), apps, vault: Arc::clone(agent.vault()) })
+    }
+
     /// All folders, the volumes of the engine that `cluster` has made or used, and what apps miss here.
     pub(crate) async fn list(&self, cluster: ClusterId) -> Vec<VolumeReport> {
         let (used, mut reports) = (app_volumes(&self.apps), Vec::new());
@@ -78,8 +86,10 @@ impl OwnVolumes {
             Ok(Err(error)) => (None, Vec::new(), Some(chain(&error))),
             Err(_) => (None, Vec::new(), Some("its Docker engine does not answer".to_owned())),
         };
+        let mut identities = BTreeMap::new();
         for EngineVolume { name, mountpoint, labels, .. } in volumes {
             let labels = labels.unwrap_or_default();
+            identities.insert(name.clone(), identity_of(&labels));
             // `raptor volume create` names no cluster.
             let is_ours = labels.contains_key("raptor.volume")
                 && labels.get("raptor.cluster").is_none_or(|owner| *owner == cluster.to_string());
@@ -95,6 +105,13 @@ impl OwnVolumes {
             let driver = VolumeDriver::of(&volume);
             let found = reports.iter_mut().find(|it| it.name == volume.name && it.driver == driver);
             if let Some(report) = found {
+                let key = self.guard.key(driver, &volume.name);
+                let identity = Some(identities.get(&key).map_or("", String::as_str));
+                if self.guard.is_lost(&key, (&volume.app, &self.apps[&volume.app]), identity).await
+                {
+                    report.error = Some("it was replaced by another of the same name".to_owned());
+                    report.is_missing = true;
+                }
                 report.apps.push(volume.app);
                 continue;
             }
@@ -140,6 +157,9 @@ impl OwnVolumes {
                 return Err(AgentError::Unavailable(why));
             }
             let mut options = vec!["--label=raptor.volume=true".to_owned()];
+            options.extend(
+                declared.labels.iter().map(|(key, value)| format!("--label={key}={value}")),
+            );
             options.extend(declared.driver.map(|driver| format!("--driver={driver}")));
             options.extend(
                 declared.driver_options.iter().map(|(key, value)| format!("--opt={key}={value}")),
@@ -147,10 +167,16 @@ impl OwnVolumes {
             let options: Vec<&str> = options.iter().map(String::as_str).collect();
             docker(&[&["volume", "create"], options.as_slice(), &["--", name]].concat()).await?;
         }
-        for volume in &uses {
+        self.accept(driver, name).await
+    }
+
+    /// Lets the apps that use a volume start with the one that is here.
+    async fn accept(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
+        for volume in self.uses(driver, name) {
             let Some(record) = self.apps.get(&volume.app) else { continue };
             let key = self.guard.key(driver, name);
-            self.guard.note(&key, &volume.app, record).await.map_err(AgentError::Unavailable)?;
+            let noted = self.guard.note(&key, (&volume.app, record), String::new()).await;
+            noted.map_err(AgentError::Unavailable)?;
         }
         Ok(())
     }
@@ -204,7 +230,7 @@ impl OwnVolumes {
         }
         let folders = (self.find(driver, name).await?, self.find(driver, with).await?);
         let is_swapped = match folders {
-            (Some(Content::Folder(old)), Some(Content::Folder(new))) => {
+            (Some(Content::Folder(old, _)), Some(Content::Folder(new, _))) => {
                 FileWork::Exchange { old, new }
                     .run::<bool>()
                     .await
@@ -218,25 +244,71 @@ impl OwnVolumes {
         } else if self.find(driver, &marker).await?.is_some() {
             self.remove(driver, &marker).await?;
         }
+        self.accept(driver, name).await?;
         Ok(is_swapped)
     }
 
+    /// Gives `name` the content of `with`, or only the paths `parts` of it.
+    pub(super) async fn replace(
+        &self,
+        (driver, name): (VolumeDriver, &str),
+        with: &str,
+        parts: &[String],
+    ) -> Result<(), AgentError> {
+        if parts.is_empty() && self.swap(driver, name, with).await? {
+            return Ok(());
+        }
+        let (old, new) = (self.folder_of(driver, name).await?, self.folder_of(driver, with).await?);
+        if parts.is_empty() {
+            FileWork::Replace { old, new }.run::<()>().await.map_err(AgentError::Unavailable)?;
+            return self.remove(driver, &restore_marker(name)).await;
+        }
+        for part in parts {
+            let work =
+                FileWork::ReplacePart { old: old.clone(), new: new.clone(), part: part.into() };
+            work.run::<()>().await.map_err(AgentError::Unavailable)?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn folder_of(
+        &self,
+        driver: VolumeDriver,
+        name: &str,
+    ) -> Result<PathBuf, AgentError> {
+        match self.find(driver, name).await? {
+            Some(Content::Folder(folder, _)) => Ok(folder),
+            _ => {
+                Err(AgentError::Conflict(format!("the volume {name} is no folder of this member")))
+            }
+        }
+    }
+
     /// None if there is no such volume.
-    async fn find(&self, driver: VolumeDriver, name: &str) -> Result<Option<Content>, AgentError> {
+    pub(super) async fn find(
+        &self,
+        driver: VolumeDriver,
+        name: &str,
+    ) -> Result<Option<Content>, AgentError> {
         if driver == VolumeDriver::Folder {
             let folder = self.folder.join(name);
-            return Ok(folder.exists().then_some(Content::Folder(folder)));
+            return Ok(folder.exists().then_some(Content::Folder(folder, String::new())));
         }
         let (_, volumes) = engine_volumes().await.map_err(|error| unavailable(&error))?;
         Ok(volumes.into_iter().find(|volume| volume.name == name).map(|volume| {
             let is_plain =
                 volume.driver == "local" && volume.options.unwrap_or_default().is_empty();
-            if is_plain { Content::Folder(volume.mountpoint.into()) } else { Content::Elsewhere }
+            let identity = identity_of(&volume.labels.unwrap_or_default());
+            if is_plain {
+                Content::Folder(volume.mountpoint.into(), identity)
+            } else {
+                Content::Elsewhere
+            }
         }))
     }
 
     /// How apps use this volume, on whichever member.
-    fn uses(&self, driver: VolumeDriver, name: &str) -> Vec<AppVolume> {
+    pub(super) fn uses(&self, driver: VolumeDriver, name: &str) -> Vec<AppVolume> {
         let mut uses = app_volumes(&self.apps);
         uses.retain(|volume| volume.name == name && VolumeDriver::of(volume) == driver);
         uses
@@ -244,8 +316,9 @@ impl OwnVolumes {
 }
 
 /// Where the files of a volume are.
-enum Content {
-    Folder(PathBuf),
+pub(super) enum Content {
+    /// With the identity that the [`DataGuard`] knows it by.
+    Folder(PathBuf, String),
     /// Only the engine reaches them.
     Elsewhere,
 }
@@ -284,6 +357,36 @@ pub(super) fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
     }
 }
 
+/// Like [`exchange`] in three steps, for a file system that has no other way.
+pub(super) fn replace(old: &Path, new: &Path) -> Result<(), FileError> {
+    let aside = new.with_added_extension("old");
+    let rename =
+        |from: &Path, to: &Path| fs::rename(from, to).map_err(FileError::new("move", from));
+    let is_there = old.symlink_metadata().is_ok();
+    is_there.then(|| rename(old, &aside)).transpose()?;
+    rename(new, old)?;
+    is_there.then(|| rename(&aside, new)).transpose()?;
+    sync_folder(old.parent().unwrap_or(old))
+}
+
+/// Does that for one path in both folders. No link may lead out of them: tasks have written both.
+pub(super) fn replace_part(old: &Path, new: &Path, part: &Path) -> Result<(), FileError> {
+    for root in [old, new] {
+        let above: Vec<PathBuf> = part.ancestors().skip(1).map(|it| root.join(it)).collect();
+        for folder in above.iter().rev() {
+            let _ = fs::create_dir(folder);
+            if !folder.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+                return Err(FileError::new("open", folder)(ErrorKind::NotADirectory.into()));
+            }
+        }
+    }
+    // A folder above it may have brought it along.
+    if new.join(part).symlink_metadata().is_err() {
+        return Ok(());
+    }
+    replace(&old.join(part), &new.join(part))
+}
+
 /// What identifies the engine, and its volumes. Not the engine's own id: copies of a disk share that.
 async fn engine_volumes() -> Result<(Option<String>, Vec<EngineVolume>), DockerError> {
     let client = DockerClient::new(DOCKER);
@@ -308,7 +411,7 @@ pub(super) fn size(folder: &Path) -> Option<u64> {
 }
 
 /// The same names as Docker's.
-fn check_name(name: &str) -> Result<(), AgentError> {
+pub(super) fn check_name(name: &str) -> Result<(), AgentError> {
     let is_sound = (1..=NAME_LENGTH_MAX).contains(&name.len())
         && name.as_bytes()[0].is_ascii_alphanumeric()
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));

@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use raptor_agent::AgentFailure;
 use raptor_agent::bans::{self, logins};
 use raptor_agent::net::interface;
-use raptor_agent::services::serve_file_work;
+use raptor_agent::services::{serve_copier, serve_file_work, serve_guard};
 use raptor_api::request::{GetMetrics, StopAgent};
 use raptor_api::{AgentStatus, ApiClient, ClientError, MetricFamily, metrics};
 use raptor_machines::compute::{SupervisorRecord, local};
@@ -426,6 +426,10 @@ pub enum TaskCommand {
     Exec(ExecArguments),
     /// Work on files for an agent whose sandbox forbids that; reads and prints JSON
     Files,
+    /// Take, unpack, prune or check snapshots for the agent that has started this
+    Copy,
+    /// Pause the writers of volumes for a snapshot, and let them go on in time
+    Pause,
     /// Do for the gateway that has started this what it needs root for
     GatewayHelper,
     /// Print a file or folder as an archive, for `raptor cp`
@@ -471,8 +475,12 @@ pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CliError> {
             print(&answer.map_err(|error| CliError::caused(ErrorKind::User, &error))?)?;
             Ok(ExitStatus::DONE)
         }
-        TaskCommand::GatewayHelper => {
-            let ended = clone3_fallback::enable().and_then(|()| raptor_gateway::serve_helper());
+        TaskCommand::Copy | TaskCommand::Pause | TaskCommand::GatewayHelper => {
+            let ended = clone3_fallback::enable().and_then(|()| match command {
+                TaskCommand::Copy => serve_copier(),
+                TaskCommand::Pause => serve_guard(),
+                _ => raptor_gateway::serve_helper(),
+            });
             ended.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
             Ok(ExitStatus::DONE)
         }

@@ -17,6 +17,7 @@ use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::copies::EarlierData;
 use crate::cli::operations::apps::current::with_dependencies;
 use crate::cli::operations::apps::deploy::{DeployPlan, Deployed, Deployment, FailureKind};
 use crate::cli::operations::apps::{Project, build_images, drop_needless_builds};
@@ -184,7 +185,9 @@ impl Report for DeployPlan {
 
 /// The services of a deploy, one in a line.
 fn summary(
-    DeployPlan { app, revision, changes, data, files, open, needs_consent, workers, .. }: &DeployPlan,
+    DeployPlan {
+        app, revision, changes, data, copies, files, open, needs_consent, workers, ..
+    }: &DeployPlan,
 ) -> String {
     let differing = changes.iter().filter(|change| change.change != ChangeKind::Keep).count();
     let count = changes.len();
@@ -211,7 +214,7 @@ fn summary(
     for (worker, items) in workers {
         let _ = writeln!(text, "  worker {worker} gets: {}", items.join(", "));
     }
-    for finding in data {
+    for finding in data.iter().chain(copies) {
         let _ = writeln!(text, "  {finding}");
     }
     for line in files.lines() {
@@ -255,6 +258,13 @@ impl Report for Deployed {
                     "{services} ran in the new revision: data may have been changed"
                 ));
             }
+            if let Some(EarlierData { name, volumes }) = &self.snapshot {
+                for volume in volumes {
+                    error = error.with_detail(format!(
+                        "`raptor volume restore {volume} --at {name}` brings back its data from before"
+                    ));
+                }
+            }
             return text
                 .fail(remedy(self, failure.kind).into_iter().fold(error, CliError::with_hint));
         }
@@ -266,6 +276,9 @@ impl Report for Deployed {
             for warning in ports.chain(note).chain(notices) {
                 text.note(format!("warning: {}: {warning}", service.service));
             }
+        }
+        for line in &self.copies {
+            text.note(line);
         }
         for place in &self.published {
             text.line(place);

@@ -20,8 +20,10 @@ use crate::cli::operations::journal;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text, print_line, printable};
 
-const KINDS: [&str; 10] =
-    ["note", "user", "machine", "deploy", "rollback", "secret", "exec", "ssh", "ban", "upgrade"];
+const KINDS: [&str; 11] = [
+    "note", "user", "machine", "deploy", "rollback", "secret", "exec", "ssh", "ban", "upgrade",
+    "volume",
+];
 
 /// The watch begins with so many events, to cover the time since the list was read.
 const OVERLAP: usize = 500;

@@ -92,7 +92,10 @@ fn entry(command: Command) -> Entry {
             handles_interrupt: command.waits(),
             ..Entry::interruptible(command, service::run)
         },
-        Command::Volume(command) => Entry::new(command, volume::run),
+        Command::Volume(command) => Entry {
+            handles_interrupt: command.waits(),
+            ..Entry::interruptible(command, volume::run)
+        },
         Command::Image(command) => Entry::new(command, image::run),
 
         Command::Status(arguments) => Entry::new(arguments, status::status),

@@ -1,29 +1,33 @@
 //! `raptor volume`: the data of services.
 
+mod snapshots;
+
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
-use clap::{Args, Subcommand, ValueEnum};
-use raptor_api::deploy::{records, set};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use raptor_api::deploy::{records, set_owner};
 use raptor_api::request::{CreateVolume, ListVolumes};
 use raptor_api::{AppStatus, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_machines::config::Home;
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::recovery_key;
 use raptor_model::Name;
+use raptor_model::snapshot::CopyStatus;
 use raptor_planner::services::volumes::AppVolume;
 use raptor_store::backup::{BackupLocation, Credentials, store};
 use raptor_store::secrets::age;
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::wait::announced;
 use serde::Serialize;
-use serde_json::json;
 use zeroize::Zeroizing;
 
 use crate::cli::commands::backup;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::check_readable;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::volumes::{
@@ -31,23 +35,88 @@ use crate::cli::operations::volumes::{
 };
 use crate::cli::operations::{secrets, throwaway};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text, bytes};
+use crate::cli::output::{Report, Table, Text, bytes, format_duration};
 use crate::cli::trust;
 
-/// Manage volumes: data that outlives services
+/// Manage volumes: data that outlives services and machines
+///
+/// Every five minutes, the member that has an app's volumes sends a snapshot of them to another member.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor volume ls
-  raptor volume create media
-  raptor volume backup shop_db /mnt/backups
-  raptor volume restore shop_db /mnt/backups/volume-shop_db-2026-12-23T02-00-00Z.raptor
+  raptor volume history shop_db
+  raptor volume restore shop_db --at 2h     back to the data of two hours ago
+  raptor volume recover shop_db             its member is dead: start from the copy
   raptor volume rm shop_db")]
 pub enum VolumeCommand {
-    /// List every copy of the volumes on all members, and the apps that use them
+    /// List the volumes on all members, the apps that use them, and how old their copies are
     #[command(after_long_help = "Examples:
   raptor volume ls
   raptor volume ls -o json")]
     Ls,
+    /// List the snapshots and forks of a volume
+    ///
+    /// The last 6 stay, one for each of 24 hours and 7 days, and 5 from before deploys. Those with another
+    /// name stay until `raptor volume forget`.
+    #[command(after_long_help = "Examples:
+  raptor volume history shop_db")]
+    History {
+        /// Volume
+        name: String,
+    },
+    /// Take a snapshot now, and keep it until it is forgotten
+    ///
+    /// It has all volumes of the same app on the same member, at one moment.
+    #[command(after_long_help = "Examples:
+  raptor volume snapshot shop_db
+  raptor volume snapshot shop_db before-import")]
+    Snapshot {
+        /// Volume
+        name: String,
+
+        /// Name of the snapshot [default: manual-TIME]
+        snapshot: Option<String>,
+    },
+    /// Start the services of a dead member from the latest copy of their volumes
+    ///
+    /// It needs one member that has a copy, and says how old that is before it asks. The app's other volumes
+    /// on the dead member come along. If that member returns, its newer writes are kept as a fork. This also
+    /// brings back a volume that somebody has deleted.
+    #[command(after_long_help = "Examples:
+  raptor volume recover shop_db
+  raptor volume recover shop_db --node web-2")]
+    Recover {
+        /// Volume
+        name: String,
+
+        /// The member that gets it [default: the one that has the copy]
+        #[arg(long)]
+        node: Option<Name>,
+    },
+    /// Delete a snapshot or a fork
+    #[command(after_long_help = "Examples:
+  raptor volume forget shop_db fork-web-1-20261229-143102")]
+    Forget {
+        /// Volume
+        name: String,
+
+        /// Name or id of the snapshot
+        snapshot: String,
+    },
+    /// Read all snapshots of a volume, and remove what is damaged
+    ///
+    /// The members also do this once a week.
+    #[command(after_long_help = "Examples:
+  raptor volume check shop_db
+  raptor volume check shop_db --restic")]
+    Check {
+        /// Volume
+        name: String,
+
+        /// Only print how the program restic opens the snapshots
+        #[arg(long)]
+        restic: bool,
+    },
     /// Create an empty volume, for files that say `external: true` or in place of a lost one
     ///
     /// A service whose volume is missing does not start; this lets it begin empty. If the volume's member is
@@ -55,9 +124,11 @@ pub enum VolumeCommand {
     #[command(after_long_help = "Examples:
   raptor volume create media
   raptor volume create media --driver folder     for services that run as processes
-  raptor volume create shop_db --node web-2      its member is gone, and there is no backup")]
+  raptor volume create shop_db --node web-2      its member is gone, and there is no copy")]
     Create(CreateArguments),
     /// Delete a volume and its data
+    ///
+    /// Its snapshots stay for 7 days.
     ///
     /// An absolute path that a removed app has left is only forgotten: its files stay, and rules may remove
     /// its machine again.
@@ -72,7 +143,7 @@ pub enum VolumeCommand {
         #[arg(long)]
         node: Option<Name>,
     },
-    /// Write an encrypted copy of a volume to a backup target
+    /// Write a volume of at most 1 GiB to a backup target, encrypted
     ///
     /// TARGET is the same as for `raptor backup`. The copy is made while the services run: stop those that
     /// write all the time first. Only the recovery key opens it.
@@ -80,16 +151,58 @@ pub enum VolumeCommand {
   raptor volume backup shop_db /mnt/backups
   raptor volume backup shop_db s3://my-backups/volumes --secret s3-key")]
     Backup(CopyArguments),
-    /// Replace the content of a volume by a backup
+    /// Go back to a snapshot, or to a backup
     ///
-    /// The backup is unpacked beside the old data and checked before it takes its place. If the member that
-    /// had the volume is gone, name another: the services that use it move there.
+    /// With --at, the snapshot is unpacked beside the volume. Then the services that use the volume stop, its
+    /// data is saved as the snapshot before-restore-TIME, and they start again with the old data.
+    ///
+    /// With FILE, stop those services first; the volume's last snapshot has what is replaced. If the member
+    /// that had the volume is gone, name another: the services move there.
     #[command(after_long_help = "Examples:
-  raptor service stop shop/db
-  raptor volume restore shop_db /mnt/backups/volume-shop_db-2026-12-23T02-00-00Z.raptor
-  raptor service start shop/db
-  raptor volume restore shop_db /mnt/backups/volume-shop_db-2026-12-23T02-00-00Z.raptor --node web-2")]
-    Restore(CopyArguments),
+  raptor volume restore shop_db --at 14:04
+  raptor volume restore shop_db --at before-restore     undo that
+  raptor volume restore shop_db --at fork --as old_db   look at the writes of a member that was given up
+  raptor volume restore shop_db /mnt/backups/volume-shop_db-2026-12-23T02-00-00Z.raptor")]
+    Restore(RestoreArguments),
+}
+
+impl VolumeCommand {
+    /// True if the members go on after Ctrl-C, which the command then says.
+    pub fn waits(&self) -> bool {
+        matches!(self, Self::Recover { .. } | Self::Restore(RestoreArguments { at: Some(_), .. }))
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("source").required(true).args(["file", "at"]))]
+pub struct RestoreArguments {
+    /// Volume
+    pub name: String,
+
+    /// A file of `raptor volume backup`, or its address
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    pub file: Option<String>,
+
+    /// A snapshot's name or id, `latest`, or the last one until a time in UTC (14:04, 2026-12-29 14:04) or so
+    /// long ago (2h)
+    #[arg(long, value_name = "TIME_OR_NAME")]
+    pub at: Option<String>,
+
+    /// Unpack the snapshot into a new volume of this name
+    #[arg(long = "as", value_name = "NEW", conflicts_with = "file")]
+    pub new_name: Option<String>,
+
+    /// The member that has the volume, or gets it
+    #[arg(long)]
+    pub node: Option<Name>,
+
+    /// Secret of the cluster with the credentials for FILE
+    #[arg(long, value_name = "NAME", conflicts_with = "at")]
+    pub secret: Option<String>,
+
+    /// File with these credentials, mode 0600
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["secret", "at"])]
+    pub credentials_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -121,11 +234,11 @@ pub struct CopyArguments {
     /// Volume
     pub name: String,
 
-    /// Where the copy is: a file that ends in .raptor, or an address; for `backup` also a folder
+    /// A folder, a file that ends in .raptor, or an address
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub target: String,
 
-    /// The member that has the volume, or gets it
+    /// The member that has the volume
     #[arg(long)]
     pub node: Option<Name>,
 
@@ -170,7 +283,12 @@ enum VolumeChange {
 impl Report for VolumeChanged {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, _: &mut Text) {}
+    fn text(&self, text: &mut Text) {
+        match &self.change {
+            VolumeChange::Restored(name) => text.note(format!("{name} has the data of the backup")),
+            VolumeChange::Created(_) | VolumeChange::Deleted(_) | VolumeChange::Forgotten(_) => {}
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -188,16 +306,43 @@ impl Report for VolumeBackup {
     }
 }
 
-impl Report for Vec<VolumeReport> {
+#[derive(Debug, Serialize)]
+struct VolumeRow {
+    #[serde(flatten)]
+    volume: VolumeReport,
+    /// None if it is not copied.
+    copy: Option<CopyStatus>,
+}
+
+impl Report for Vec<VolumeRow> {
     fn text(&self, text: &mut Text) {
         text.push(table(self));
     }
 }
 
-pub async fn run(globals: &GlobalOptions, command: VolumeCommand) -> CommandResult<'_> {
+pub async fn run(
+    globals: &GlobalOptions,
+    command: VolumeCommand,
+    interrupt: Interrupt,
+) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
     match command {
-        VolumeCommand::Ls => Ok(connection.client.call(&ListVolumes).await?.into()),
+        VolumeCommand::Ls => Ok(list(&connection).await?.into()),
+        VolumeCommand::History { name } => {
+            Ok(snapshots::history(globals, &connection, &name).await?.into())
+        }
+        VolumeCommand::Snapshot { name, snapshot } => {
+            snapshots::take(globals, connection, name, snapshot).await
+        }
+        VolumeCommand::Recover { name, node } => {
+            snapshots::recover(globals, connection, (name, node), interrupt).await
+        }
+        VolumeCommand::Forget { name, snapshot } => {
+            snapshots::forget(globals, connection, name, snapshot).await
+        }
+        VolumeCommand::Check { name, restic } => {
+            snapshots::check(globals, connection, name, restic).await
+        }
         VolumeCommand::Create(arguments) => create(globals, connection, arguments).await,
         VolumeCommand::Rm { name, node } if name.starts_with('/') => {
             // The record has neither a trailing slash nor a doubled one.
@@ -224,8 +369,40 @@ pub async fn run(globals: &GlobalOptions, command: VolumeCommand) -> CommandResu
                 Ok(back_up(globals, &connection, &volume, &arguments).await?.into())
             }))
         }
-        VolumeCommand::Restore(arguments) => restore(globals, connection, arguments).await,
+        VolumeCommand::Restore(RestoreArguments { name, at: Some(at), new_name, node, .. }) => {
+            let rollback = snapshots::Rollback { volume: name, at, new_name, node };
+            rollback.run(globals, connection, interrupt).await
+        }
+        VolumeCommand::Restore(RestoreArguments {
+            name,
+            file,
+            node,
+            secret,
+            credentials_file,
+            ..
+        }) => {
+            let target = file.unwrap_or_default();
+            restore(
+                globals,
+                connection,
+                CopyArguments { name, target, node, secret, credentials_file },
+            )
+            .await
+        }
     }
+}
+
+async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CliError> {
+    let (volumes, apps) =
+        tokio::try_join!(connection.client.call(&ListVolumes), connection.client.apps())?;
+    let row = |volume: VolumeReport| {
+        let mut copies =
+            apps.iter().filter(|it| volume.apps.contains(&it.app)).flat_map(|it| &it.volumes);
+        let copy =
+            copies.find(|copy| copy.volume == volume.name && copy.owner == volume.node).cloned();
+        VolumeRow { volume, copy }
+    };
+    Ok(volumes.into_iter().map(row).collect())
 }
 
 /// Changes only the document: the files of an absolute path are the person's.
@@ -248,9 +425,32 @@ async fn forget(
     }))
 }
 
-fn table(volumes: &[VolumeReport]) -> String {
-    let mut table = Table::new(["Volume", "Node", "Driver", "Size", "Apps", "Path"]);
-    for volume in volumes {
+/// Who has the copy, the time whose writes a recovery would lose, the last pause, and the traffic.
+fn copy_cells(copy: &CopyStatus) -> [String; 4] {
+    let standbys: Vec<&str> = copy.standbys.iter().map(Name::as_str).collect();
+    let age = copy.copied_at.map(|at| format_duration(wall_clock().since(at)));
+    [
+        standbys.join(","),
+        age.unwrap_or_else(|| "all".to_owned()),
+        format!("{:.2}s", Duration::from_millis(copy.pause_ms).as_secs_f64()),
+        copy.sent_bytes_per_day.map(bytes).unwrap_or_default(),
+    ]
+}
+
+fn table(volumes: &[VolumeRow]) -> String {
+    let mut table = Table::new([
+        "Volume",
+        "Node",
+        "Driver",
+        "Size",
+        "Apps",
+        "Copy on",
+        "At risk",
+        "Pause",
+        "Sent a day",
+        "Path",
+    ]);
+    for VolumeRow { volume, copy } in volumes {
         let driver = match volume.driver {
             VolumeDriver::Docker => "docker",
             VolumeDriver::Folder => "folder",
@@ -260,10 +460,22 @@ fn table(volumes: &[VolumeReport]) -> String {
         let path = volume.error.as_ref().unwrap_or(&volume.path);
         let apps = volume.apps.join(",");
         if volume.name.is_empty() {
-            table.push(["?", &node, "", "", "", path]);
+            table.push(["?", &node, "", "", "", "", "", "", "", path]);
         } else {
             let apps = if apps.is_empty() { "(no app)" } else { &apps };
-            table.push([&volume.name, &node, driver, &size, apps, path]);
+            let [standbys, age, pause, sent] = &copy.as_ref().map(copy_cells).unwrap_or_default();
+            table.push([
+                &volume.name,
+                &node,
+                driver,
+                &size,
+                apps,
+                standbys,
+                age,
+                pause,
+                sent,
+                path,
+            ]);
         }
     }
     table.render()
@@ -283,8 +495,8 @@ fn find<'v>(
         (Some(VolumeReport { node, error: Some(error), .. }), None) => {
             let place = node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
             Err(CliError::user(format!("the volume {name}{place}: {error}")).with_hint(
-                "`raptor volume restore --node NAME` brings a backup of it to a member, and `raptor volume \
-                 create --node NAME` an empty one",
+                "`raptor volume recover` starts from its copy, `raptor volume restore --node NAME` from a \
+                 backup, and `raptor volume create --node NAME` empty",
             ))
         }
         (Some(volume), None) => Ok(volume),
@@ -515,15 +727,17 @@ async fn record_member(
     let (members, document) =
         (connection.client.members().await?, connection.client.document().await?);
     let Some(new) = members.iter().find(|member| member.name == *node) else { return Ok(()) };
-    let (mut summary, mut changes) = (String::new(), Vec::new());
+    let (apps, mut summary, mut changes) = (records(&document), String::new(), Vec::new());
     let stays = |volume: &AppVolume| {
         let owner = members.iter().find(|member| Some(member.id) == volume.node);
         owner.is_some_and(|owner| owner.id == new.id || staying.contains(&owner.name))
     };
     for volume in uses.iter().filter(|it| !stays(it) && !it.placed_by.is_empty()) {
         let AppVolume { app, name, .. } = volume;
-        changes
-            .extend(volume.placed_by.iter().map(|key| set(app, &["volumes", key], json!(new.id))));
+        let Some(record) = apps.get(app) else { continue };
+        changes.extend(
+            volume.placed_by.iter().flat_map(|key| set_owner((app, record), key, new.id, "")),
+        );
         changes.extend(volume.node.and_then(|old| leave(&document, old, name, app)));
         summary = format!("the volume {name} is on {node}");
     }

@@ -3,19 +3,18 @@
 
 use std::path::Path;
 
-use raptor_api::deploy::{app_path, records, set};
+use raptor_api::deploy::{app_path, leave_data, left_data_path, records, set};
 use raptor_api::request::{CreateVolume, ListVolumes, RemoveVolume, SwapVolume};
 use raptor_api::{
     ApiClient, DocumentChange, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest,
 };
 use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::executor::machine_records::machines;
-use raptor_model::{AppRecords, FieldPath, MachineRecords, Member, Name, NodeId, RequestId};
+use raptor_model::{AppRecords, MachineRecords, Member, Name, NodeId};
 use raptor_planner::services::volumes::{
     AppVolume, app_data, app_volumes, data_name, project_volume, restore_marker,
 };
 use raptor_store::backup::catalog::ARCHIVE_SIZE_MAX;
-use raptor_store::document::MACHINES;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::file_id;
 use raptor_sys::wait::announced;
@@ -409,18 +408,7 @@ pub fn leave_app_data(document: &Value, app: &str) -> Vec<DocumentChange> {
 
 /// None for a member without a machine's record: no rule removes that.
 pub fn leave(document: &Value, node: NodeId, name: &str, app: &str) -> Option<DocumentChange> {
-    let (request_id, _) =
-        machines(document).into_iter().find(|(_, machine)| machine.node == Some(node))?;
-    Some(DocumentChange::Set { path: left_data_path(request_id, name), value: json!(app) })
-}
-
-fn left_data_path(machine: RequestId, name: &str) -> String {
-    FieldPath::root()
-        .join(MACHINES)
-        .join(machine.to_string())
-        .join("left_data")
-        .join(name)
-        .to_string()
+    leave_data(&machines(document), node, name, app)
 }
 
 /// The machine on which a removed app has left an absolute path, and the change that forgets that.
@@ -485,6 +473,7 @@ fn forget(document: &Value, node: NodeId, name: &str) -> Vec<DocumentChange> {
                 let unset =
                     |field: &str| DocumentChange::Unset { path: app_path(app, &[field, key]) };
                 changes.push(unset("volumes"));
+                changes.extend(record.generations.get(key).map(|_| unset("generations")));
                 changes.extend(record.unnamed_volumes.get(key).map(|_| unset("unnamed_volumes")));
             }
         }
@@ -503,7 +492,11 @@ pub fn with_lost_data(text: String, data: &[String]) -> String {
     if data.is_empty() {
         return text;
     }
-    format!("{text}, and give up data that exists nowhere else ({})", data.join("; "))
+    format!(
+        "{text}, and give up data ({}); only a volume that has a copy on a member that stays starts again, \
+         without its latest writes",
+        data.join("; ")
+    )
 }
 
 /// `shop_db (1.2 GB), shop_media (size unknown)`.

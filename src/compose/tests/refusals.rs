@@ -11,11 +11,23 @@ fn refusals(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn copies_of_a_volume_are_refused() {
-    let text = "services: {db: {image: x, volumes: ['db:/db']}}
-volumes: {db: {x-raptor: {copies: 1, every: 10s}}}";
-    let found = refusals(text);
-    assert!(found.len() == 1 && found[0].contains("keeps no copies"), "{found:?}");
+fn copy_settings_that_would_have_no_effect_are_refused() {
+    let file = |volume: &str| {
+        format!("services: {{db: {{image: x, volumes: ['db:/db']}}}}\nvolumes: {{db: {volume}}}")
+    };
+    for (volume, expected) in [
+        ("{x-raptor: {every: 9s}}", "between 10s and"),
+        ("{x-raptor: {failover: 2m}}", "no automatic failover"),
+        ("{x-raptor: {copys: 1}}", "Did you mean `copies`"),
+        ("{external: true, x-raptor: {copies: 1}}", "external or has a driver"),
+    ] {
+        let found = refusals(&file(volume));
+        assert!(found.len() == 1 && found[0].contains(expected), "{found:?}");
+    }
+    let sound = file("{x-raptor: {copies: 2, every: 10s, failover: manual}}");
+    let policies = read_text(&(sound + "\nx-raptor: {volumes: {pause: 3s}}")).app.copy_policies;
+    assert_eq!((policies["db"].copies, policies["db"].every_ms), (Some(2), Some(10_000)));
+    assert_eq!(policies[""].pause_ms, Some(3000));
 }
 
 #[test]

@@ -177,6 +177,11 @@ impl Home {
         self.root.join("volumes")
     }
 
+    /// The stores that this member keeps for others.
+    pub fn snapshots_folder(&self) -> PathBuf {
+        self.root.join("snapshots")
+    }
+
     pub fn log_file(&self) -> PathBuf {
         self.agent_folder().join("agent.log")
     }

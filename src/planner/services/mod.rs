@@ -2,6 +2,7 @@
 
 pub mod build_platform;
 pub mod changes;
+pub mod copies;
 pub mod desired;
 pub mod exposure;
 pub mod plan;

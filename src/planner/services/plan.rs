@@ -9,6 +9,7 @@ mod one_off;
 mod placement;
 mod rollout;
 mod spares;
+mod standbys;
 mod view;
 
 use std::borrow::Cow;
@@ -24,6 +25,7 @@ pub use dry_run::dry_run;
 pub use one_off::place_one_off;
 pub(crate) use placement::can_execute;
 pub use placement::{MemberView, MemberViews, successor};
+pub use standbys::choose_standbys;
 pub use view::{
     AppView, Condition, EXIT_UNKNOWN, HostResource, JobKind, JobRuns, Need, ProgramState,
     ServiceTarget, TaskState, TaskView, Traffic,

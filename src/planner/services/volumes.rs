@@ -57,24 +57,27 @@ pub fn data_keys(spec: &AppSpec, service: &ServiceSpec) -> Vec<String> {
 
 /// The volumes of all apps, in the revisions that run or must run: one entry for each member that has one.
 pub fn app_volumes(apps: &AppRecords) -> Vec<AppVolume> {
+    apps.iter().flat_map(|(app, record)| volumes_of(app, record)).collect()
+}
+
+/// The same for one app.
+pub fn volumes_of(app: &str, record: &AppRecord) -> Vec<AppVolume> {
     let mut found: Vec<AppVolume> = Vec::new();
-    for (app, record) in apps {
-        let of_app = record.current_specs().flat_map(|spec| {
-            spec.services.keys().flat_map(move |name| service_volumes(app, record, spec, name))
-        });
-        for volume in of_app {
-            let is_same = |known: &&mut AppVolume| {
-                (&known.app, &known.name, known.is_container, known.node)
-                    == (&volume.app, &volume.name, volume.is_container, volume.node)
-            };
-            match found.iter_mut().find(is_same) {
-                Some(known) => {
-                    known.placed_by.extend(volume.placed_by);
-                    known.services.retain(|service| !volume.services.contains(service));
-                    known.services.extend(volume.services);
-                }
-                None => found.push(volume),
+    let of_app = record.current_specs().flat_map(|spec| {
+        spec.services.keys().flat_map(move |name| service_volumes(app, record, spec, name))
+    });
+    for volume in of_app {
+        let is_same = |known: &&mut AppVolume| {
+            (&known.name, known.is_container, known.node)
+                == (&volume.name, volume.is_container, volume.node)
+        };
+        match found.iter_mut().find(is_same) {
+            Some(known) => {
+                known.placed_by.extend(volume.placed_by);
+                known.services.retain(|service| !volume.services.contains(service));
+                known.services.extend(volume.services);
             }
+            None => found.push(volume),
         }
     }
     found

@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use hyper::Method;
+use hyper::{Method, StatusCode};
 use raptor_model::Health;
 use raptor_model::service::HealthTest;
 use raptor_sys::docker::{DockerError, Engine};
@@ -26,6 +26,8 @@ use crate::health::{HealthSchedule, accepts, answers_http, monitor, monitor_port
 
 /// How long a new agent waits for the first results, so that it does not take running tasks for new ones.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
+
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(super) struct HealthMonitors {
@@ -159,7 +161,13 @@ async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<b
     let path = format!("/containers/{container}/exec");
     // Its output tells when it has ended.
     let body = json!({"Cmd": argv, "AttachStdout": true, "AttachStderr": true});
-    let Created { id } = engine.call(Method::POST, &path, Some(&body)).await?.json(&path).await?;
+    let mut created = engine.call(Method::POST, &path, Some(&body)).await?;
+    // It is paused for a snapshot. The check's own timeout ends the wait.
+    while created.status() == StatusCode::CONFLICT {
+        tokio::time::sleep(PAUSE_POLL_INTERVAL).await;
+        created = engine.call(Method::POST, &path, Some(&body)).await?;
+    }
+    let Created { id } = created.json(&path).await?;
     let body = json!({"Detach": false, "Tty": false});
     let mut answer = engine.call(Method::POST, &format!("/exec/{id}/start"), Some(&body)).await?;
     while answer.chunk().await?.is_some() {}

@@ -38,7 +38,7 @@ use crate::docker::arguments::{ContainerArguments, container_name};
 use crate::docker::events::{ContainerCache, Events};
 use crate::docker::health::{HealthMonitors, OpenPorts};
 use crate::docker::status::Container;
-use crate::{LOG_QUEUE, TaskCause, TaskError, TaskRuntime};
+use crate::{LOG_QUEUE, Labels, TaskCause, TaskError, TaskRuntime};
 
 pub use archive::{ImageFile, ImageFiles};
 pub use images::{DockerImages, Image, ImageRequest, ImageSource, NamedLocks, Stage};
@@ -303,10 +303,16 @@ impl TaskRuntime for DockerRuntime {
         image.map(Image::volumes).map_err(TaskError::new(spec.id.clone(), START))
     }
 
-    async fn has_volume(&self, name: &str) -> Result<bool, TaskError> {
+    async fn volume_labels(&self, name: &str) -> Result<Option<Labels>, TaskError> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Volume {
+            labels: Option<Labels>,
+        }
         let path = format!("/volumes/{}", encode(name));
-        let found = async { self.engine().await?.get::<serde::de::IgnoredAny>(&path).await };
-        found.await.map(|found| found.is_some()).map_err(TaskError::new(None, "look for a volume"))
+        let found = async { self.engine().await?.get::<Volume>(&path).await };
+        let found = found.await.map_err(TaskError::new(None, "look for a volume"))?;
+        Ok(found.map(|volume| volume.labels.unwrap_or_default()))
     }
 
     async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {

@@ -229,7 +229,7 @@ impl TaskFolder {
             {
                 let name = volume_name(spec, name);
                 return Err(io::Error::other(format!(
-                    "its volume is missing; `raptor volume restore {name} FILE` brings a backup back"
+                    "its volume is missing; `raptor volume recover {name}` brings its copy back"
                 )));
             }
         }

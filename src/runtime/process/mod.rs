@@ -199,6 +199,17 @@ impl Shared {
     }
 }
 
+/// The tasks in the folder `tasks` whose program runs, each with its process group.
+pub fn running_tasks(tasks: &Path) -> io::Result<Vec<(TaskSpec, i32)>> {
+    let running = |folder: TaskFolder| {
+        let program = folder.state().program?;
+        ProcessStat::read(program.pid).filter(|it| it.start_ticks == program.start_ticks)?;
+        Some((folder.spec().ok()?, program.pid))
+    };
+    let all = if tasks.exists() { TaskFolder::all(tasks)? } else { [].into() };
+    Ok(all.into_values().filter_map(running).collect())
+}
+
 /// The program's file, which systemd and people can start.
 fn program_file(program: &Path) -> PathBuf {
     installed_program(program).unwrap_or_else(|_| program.to_owned())

@@ -13,7 +13,7 @@ use crate::document::{Document, HistoryEntry, Hlc, MEMBERS, RecordedValue};
 
 /// What members write by themselves, and what opens no way in. `*` is any key; all below a path counts too.
 const ROUTINE: [&str; 7] = [
-    "apps * nodes|slots|worker_slots|servers|unready|global_volumes|host_paths",
+    "apps * nodes|slots|worker_slots|servers|unready|standbys|global_volumes|host_paths",
     "apps * job_triggers|job_runs|observed_jobs|last_good|previous_good|failed|moved|moves|restarts",
     "secrets * values * keys|recovery|exposed",
     "members * endpoints|ipv4|former_ipv4",

@@ -32,6 +32,19 @@ pub const O_PATH: OFlags = OFlags::PATH;
 pub const MSG_CMSG_CLOEXEC: RecvFlags = RecvFlags::CMSG_CLOEXEC;
 pub const MSG_NOSIGNAL: SendFlags = SendFlags::NOSIGNAL;
 
+/// Whether the file system sets a file's time when a program writes to a mapped page that was flushed.
+/// These are ext2 to ext4, XFS, btrfs, F2FS, and an overlay, which nearly always lies on one of them.
+pub fn times_mapped_writes(file: impl AsFd) -> bool {
+    const MAGIC_NUMBERS: [i128; 5] = [0xEF53, 0x5846_5342, 0x9123_683E, 0xF2F5_2010, 0x794C_7630];
+    let kind = rustix::fs::fstatfs(file).map(|system| i128::from(system.f_type) & 0xFFFF_FFFF);
+    kind.is_ok_and(|kind| MAGIC_NUMBERS.contains(&kind))
+}
+
+/// Creates a pipe or a device that only this user may open.
+pub fn mknod(path: &Path, kind: rustix::fs::FileType, device: u64) -> io::Result<()> {
+    Ok(rustix::fs::mknodat(CWD, path, kind, Mode::RUSR | Mode::WUSR, device)?)
+}
+
 /// A file without a name, in memory.
 pub fn anonymous_file() -> io::Result<File> {
     Ok(rustix::fs::memfd_create("raptor", MemfdFlags::CLOEXEC)?.into())

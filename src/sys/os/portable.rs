@@ -40,6 +40,14 @@ pub fn fcntl_setpipe_size(_pipe: impl AsFd, _bytes: usize) -> Result<usize> {
     Err(Errno::NOSYS)
 }
 
+pub fn times_mapped_writes(_file: impl AsFd) -> bool {
+    false
+}
+
+pub fn mknod(_path: &Path, _kind: rustix::fs::FileType, _device: u64) -> io::Result<()> {
+    Err(Errno::NOSYS.into())
+}
+
 pub fn syncfs(_file: impl AsFd) -> Result<()> {
     Err(Errno::NOSYS)
 }

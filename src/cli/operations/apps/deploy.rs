@@ -32,6 +32,7 @@ use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::app_secrets::AppSecrets;
+use crate::cli::operations::apps::copies::{self, EarlierData};
 use crate::cli::operations::apps::effects::Effects;
 use crate::cli::operations::apps::exposure::{self, Networks};
 use crate::cli::operations::apps::jobs::{unknown_outcomes, wait_for_jobs};
@@ -73,6 +74,9 @@ pub struct DeployPlan {
     /// The volumes, folders and containers that it finds on the members.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<String>,
+    /// Whether its new data is copied.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<String>,
     #[serde(skip_serializing_if = "FileChanges::is_empty")]
     pub files: FileChanges,
     /// By service, where its ports will be open.
@@ -99,6 +103,11 @@ pub struct Deployed {
     pub downtime_seconds: BTreeMap<String, f64>,
     /// After a failure: the jobs, and the services with data, of which a task of the new revision has run.
     pub may_have_written: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<EarlierData>,
+    /// Where its new volumes are copied to, as sentences.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<String>,
     /// After a failed takeover: whether Compose's containers were seen to run again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_compose_back: Option<bool>,
@@ -249,6 +258,7 @@ impl Deployment {
             revision: self.attempt.revision().clone(),
             changes,
             data: self.data.findings.clone(),
+            copies: copies::plan_lines(self.record.as_ref(), &self.spec),
             files: self.files.changes.clone(),
             open: self.exposure.open.clone(),
             needs_consent: self.exposure.questions.clone(),
@@ -321,6 +331,10 @@ impl Deployment {
             sent = self.files.upload.send(client, progress) => sent?,
             () = stop.raised() => return Err(CliError::interrupted()),
         }
+        let snapshot = tokio::select! {
+            saved = copies::save_data(client, (self.record.as_ref(), &self.spec), progress) => saved,
+            () = stop.raised() => return Err(CliError::interrupted()),
+        };
         let note = format!("deploy {app} {}", self.attempt.revision());
         let request =
             WriteRequest { note, changes: [self.writes.clone(), self.data_changes()].concat() };
@@ -329,10 +343,9 @@ impl Deployment {
             |verb| AuditEvent::new(EventKind::Deploy, app, &format!("{verb} {app} {revision}"));
         journal::write_document(client, &request, Some(event("started to deploy"))).await?;
         if detach {
-            return Ok(self.result(
-                DeployOutcome { result: DeployResult::Started, status: None, error: None },
-                false,
-            ));
+            let started =
+                DeployOutcome { result: DeployResult::Started, status: None, error: None };
+            return Ok(Deployed { snapshot, ..self.result(started, false) });
         }
         let has_earlier = self.record.as_ref().is_some_and(|it| it.last_good.is_some());
         let (mut outcome, effects) =
@@ -349,10 +362,14 @@ impl Deployment {
             && self.plan().await.is_ok_and(|plan| {
                 plan.steps.iter().any(|step| matches!(step, Step::Fail { task: None, .. }))
             });
-        let mut deployed = self.result(outcome, has_no_member);
+        let mut deployed = Deployed { snapshot, ..self.result(outcome, has_no_member) };
         deployed.downtime_seconds = effects.downtime_seconds();
         if is_given_up {
             deployed.may_have_written = effects.writers();
+        } else {
+            // The deploy is done, whatever becomes of the connection.
+            deployed.copies =
+                copies::announce(client, app, self.record.as_ref()).await.unwrap_or_default();
         }
         if let Some(takeover) = self.data.takeover.as_ref().filter(|_| is_given_up) {
             globals.note_for_people("waiting for Compose's containers to run again");
@@ -389,6 +406,8 @@ impl Deployment {
             error: error.map(|message| DeployFailure { kind, message, log }),
             downtime_seconds: BTreeMap::new(),
             may_have_written: Vec::new(),
+            snapshot: None,
+            copies: Vec::new(),
             is_compose_back: None,
             running,
         }

@@ -5,6 +5,7 @@
 
 mod app_secrets;
 pub mod change;
+pub mod copies;
 pub mod current;
 pub mod deploy;
 pub mod effects;

@@ -62,6 +62,8 @@ pub struct Config {
     pub certificates: CertificatesConfig,
     /// The gateways, which open the ports of services. Only settings in the replicated document count.
     pub gateway: GatewayConfig,
+    /// Copies of volumes. Only settings in the replicated document count.
+    pub volumes: VolumesConfig,
     /// Commands to run after events, by name.
     pub hooks: Hooks,
     /// What this machine lets the cluster do on it. Only its own file can set this.
@@ -93,6 +95,7 @@ impl Default for Config {
             backup: BackupConfig::default(),
             certificates: CertificatesConfig::default(),
             gateway: GatewayConfig::default(),
+            volumes: VolumesConfig::default(),
             hooks: Hooks::new(),
             accept: AcceptConfig::default(),
             user: Map::new(),
@@ -513,6 +516,15 @@ pub struct GatewayConfig {
     pub trusted_proxies: Vec<AddressRange>,
     /// The ports on which connections of these proxies begin with a header of the PROXY protocol.
     pub proxy_protocol_ports: Vec<u16>,
+}
+
+/// Copies of volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct VolumesConfig {
+    /// The most bytes per second that a member sends to its standbys; 0: no limit.
+    pub max_rate: u64,
 }
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";

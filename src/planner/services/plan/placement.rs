@@ -52,7 +52,7 @@ impl MemberView {
     }
 
     /// Whether the image exists for its architecture.
-    fn can_execute(&self, target: &ServiceTarget) -> bool {
+    pub(super) fn can_execute(&self, target: &ServiceTarget) -> bool {
         let (own, wanted) = (self.architecture.as_str(), &target.placement.architectures);
         own.is_empty() || wanted.is_empty() || wanted.iter().any(|image| can_execute(own, image))
     }
@@ -333,7 +333,7 @@ impl<'a> Placer<'a> {
                     }
                     HostResource::Volume(_) => format!(
                         "{name} does not answer, and has its data ({key}); \
-                         `raptor volume restore {key} FILE --node NAME` brings a backup to another"
+                         `raptor volume recover {key}` starts from a copy"
                     ),
                     _ => format!("{name} does not answer, and has its data ({key})"),
                 });

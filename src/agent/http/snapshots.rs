@@ -1,0 +1,81 @@
+//! Snapshots of volumes, and the files of their stores.
+
+use axum::Json;
+use axum::body::to_bytes;
+use axum::response::IntoResponse;
+use raptor_api::AgentError;
+use raptor_api::snapshots::{
+    CheckStore, CloseStore, ForgetSnapshot, GetStoreFile, ListOwnSnapshots, ListSnapshots,
+    ListStoreFiles, PutStoreFile, RecoverVolume, RestoreSnapshots, TakeSnapshot,
+};
+use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
+
+use crate::http::files::detached;
+use crate::http::server::Routes;
+use crate::services::copies::{blocking, list_all, recover, restore, take_now};
+
+/// What changes data goes on when its caller hangs up: half a restore helps nobody.
+pub(super) fn routes(routes: Routes) -> Routes {
+    store_routes(routes)
+        .json(|agent, ListSnapshots| async move { list_all(&agent).await })
+        .json(|agent, ListOwnSnapshots| async move { Ok(agent.copies().stores.list(agent.me()).await) })
+        .json(|agent, request: RecoverVolume| detached(async move { recover(&agent, &request).await }))
+        .json(|agent, request: TakeSnapshot| async move {
+            if request.node != agent.me() {
+                return agent.call_member(request.node, &request).await;
+            }
+            take_now(&agent, &request).await
+        })
+        .json(|agent, request: RestoreSnapshots| async move {
+            if request.node != agent.me() {
+                return agent.call_member(request.node, &request).await;
+            }
+            detached(async move { restore(&agent, &request).await }).await
+        })
+        .json(|agent, request: ForgetSnapshot| async move {
+            if request.node != agent.me() {
+                return agent.call_member(request.node, &request).await;
+            }
+            agent.copies().stores.forget(&agent, &request.store, &request.id).await
+        })
+        .json(|agent, request: CheckStore| async move {
+            if request.node != agent.me() {
+                return agent.call_member(request.node, &request).await;
+            }
+            let CheckStore { store, only_locates, .. } = request;
+            detached(async move { agent.copies().stores.check_now(&agent, &store, only_locates).await }).await
+        })
+}
+
+fn store_routes(routes: Routes) -> Routes {
+    routes
+        .json(|agent, request| async move { agent.copies().stores.open(&agent, request).await })
+        .json(|agent, CloseStore { session, outcome }| {
+            detached(async move { agent.copies().stores.close(&agent, &session, outcome).await })
+        })
+        .json(|agent, ListStoreFiles { session, kind }| async move {
+            let (files, kind) =
+                (agent.copies().stores.files(&agent, &session, false)?, parse(kind)?);
+            blocking(move || files.list(kind)).await
+        })
+        .raw(|agent, GetStoreFile { session, kind, id }, _| async move {
+            let (files, kind) =
+                (agent.copies().stores.files(&agent, &session, false)?, parse(kind)?);
+            Ok(blocking(move || files.read(kind, &id)).await?.into_response())
+        })
+        .raw(|agent, PutStoreFile(GetStoreFile { session, kind, id }), http| async move {
+            let (stores, kind) = (&agent.copies().stores, parse(kind)?);
+            stores.files(&agent, &session, false)?;
+            if matches!(kind, FileKind::Config | FileKind::Key) {
+                return Err(AgentError::Forbidden("a store keeps its key".to_owned()));
+            }
+            let content = to_bytes(http.into_body(), StoreFolder::FILE_SIZE_MAX).await;
+            let content = content.map_err(|error| AgentError::Unavailable(error.to_string()))?;
+            let files = stores.files(&agent, &session, true)?;
+            Ok(Json(blocking(move || files.write(kind, &id, content)).await?).into_response())
+        })
+}
+
+fn parse(kind: String) -> Result<FileKind, AgentError> {
+    serde_json::from_value(kind.into()).map_err(|error| AgentError::Invalid(error.to_string()))
+}

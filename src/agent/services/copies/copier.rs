@@ -1,0 +1,275 @@
+//! The copier is the process `raptor agent task copy`. The agent's sandbox hides the volumes, and a panic or a
+//! large index must not take the agent along.
+//!
+//! It gets one [`Job`] on standard input, and then sends [`Call`]s, which the agent answers one at a time.
+//! So the agent alone decides which store it reaches, and how fast. Each message is a line of JSON with a
+//! length, and so many bytes.
+
+use std::collections::BTreeSet;
+use std::io::{self, BufRead as _, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raptor_api::AgentError;
+use raptor_snapshots::{
+    FileKind, Pause, SnapshotError, SnapshotRequest, Store, StoreFiles, StoreFolder, Writers, take,
+};
+use raptor_sys::file_lock::wait_for_folder;
+use raptor_sys::files::OWN_PROGRAM;
+use raptor_sys::process::{last_bytes, last_lines};
+use raptor_sys::sync::lock;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+
+use crate::exec::process::RunningProgram;
+use crate::services::copies::guard::{Guard, WriterList};
+use crate::services::file_work::end_with_agent;
+
+/// [`perform`] shows the answer to each. It has no `Debug`, so that no log gets a password.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Job {
+    Take {
+        password: String,
+        request: SnapshotRequest,
+        pause_max: Duration,
+    },
+    Unpack {
+        password: String,
+        scratch: PathBuf,
+        snapshot: String,
+        volume: String,
+        folder: PathBuf,
+    },
+    /// Lets go on what a killed guard has left paused.
+    Resume {
+        scratch: PathBuf,
+    },
+    Create {
+        password: String,
+        folder: PathBuf,
+    },
+    Prune {
+        password: String,
+        folder: PathBuf,
+        kept: BTreeSet<String>,
+        has_room: bool,
+    },
+    Check {
+        password: String,
+        folder: PathBuf,
+        kept: BTreeSet<String>,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Call {
+    List(FileKind),
+    Read(FileKind, String),
+    Write(FileKind, String),
+    /// The answer is a [`WriterList`]. No new writer starts until the next call.
+    FindWriters,
+    Resumed,
+    Done(Result<Value, SnapshotError>),
+}
+
+pub(super) type Answer = Result<(Value, Bytes), AgentError>;
+
+/// What the agent does for a copier.
+pub(super) trait Calls: Send {
+    fn answer(&mut self, call: Call, content: Bytes) -> impl Future<Output = Answer> + Send;
+}
+
+/// For the jobs that need nothing but the files of this machine.
+impl Calls for () {
+    fn answer(&mut self, _: Call, _: Bytes) -> impl Future<Output = Answer> + Send {
+        std::future::ready(Err(AgentError::Bug("this job has no session".to_owned())))
+    }
+}
+
+fn header(message: &impl Serialize, content: &[u8]) -> io::Result<Vec<u8>> {
+    Ok((serde_json::to_string(&(message, content.len()))? + "\n").into_bytes())
+}
+
+/// Kills only the process that it has started. The guard must live on, and the copier ends with its output.
+struct Running(Option<RunningProgram>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.take().into_iter().for_each(RunningProgram::release);
+    }
+}
+
+impl Job {
+    /// Dropping the future ends the job. All of them survive that.
+    pub(super) async fn run<T: DeserializeOwned>(
+        self,
+        calls: &mut impl Calls,
+    ) -> Result<T, SnapshotError> {
+        let failed = |why: String| SnapshotError::Unavailable(format!("the copying process {why}"));
+        let argv = [OWN_PROGRAM, "agent", "task", "copy"].map(str::to_owned);
+        let program = RunningProgram::spawn(&argv, |command| {
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        });
+        let mut program = program.map_err(|error| failed(format!("does not start: {error}")))?;
+        let child = &mut program.child;
+        let (pipes, errors) = (child.stdin.take().zip(child.stdout.take()), child.stderr.take());
+        let running = Running(Some(program));
+        let converse = async {
+            let _running = running;
+            let (mut input, output) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
+            let mut output = BufReader::new(output);
+            input.write_all(&header(&self, &[])?).await?;
+            loop {
+                let mut line = String::new();
+                output.read_line(&mut line).await?;
+                let (call, length): (Call, usize) = serde_json::from_str(&line)?;
+                if let Call::Done(result) = call {
+                    return io::Result::Ok(result);
+                }
+                let mut content = vec![0; length.min(StoreFolder::FILE_SIZE_MAX)];
+                output.read_exact(&mut content).await?;
+                let (answer, content) = match calls.answer(call, content.into()).await {
+                    Ok((value, content)) => (Ok(value), content),
+                    Err(error) => (Err(error), Bytes::new()),
+                };
+                input.write_all(&header(&answer, &content)?).await?;
+                input.write_all(&content).await?;
+            }
+        };
+        match tokio::join!(converse, last_bytes(errors)) {
+            (Ok(result), _) => serde_json::from_value(result?).map_err(|it| failed(it.to_string())),
+            (Err(_), errors) => {
+                let words = last_lines(&errors.unwrap_or_default());
+                // `rustic_core` panics on some damaged files.
+                Err(if words.contains("panicked") {
+                    SnapshotError::Damaged(words)
+                } else {
+                    failed(format!("has ended early {words}").trim().to_owned())
+                })
+            }
+        }
+    }
+}
+
+/// The copier's end of the pipes.
+struct Agent;
+
+impl Agent {
+    fn receive<T: DeserializeOwned>() -> io::Result<(T, Bytes)> {
+        let (mut input, mut line) = (io::stdin().lock(), String::new());
+        input.read_line(&mut line)?;
+        let (message, length): (T, usize) = serde_json::from_str(&line)?;
+        let mut content = vec![0; length];
+        input.read_exact(&mut content)?;
+        Ok((message, content.into()))
+    }
+
+    fn send(call: &Call, content: &[u8]) -> io::Result<()> {
+        let mut output = io::stdout().lock();
+        output.write_all(&header(call, content)?)?;
+        output.write_all(content).and_then(|()| output.flush())
+    }
+
+    fn call<T: DeserializeOwned>(call: &Call, content: &[u8]) -> io::Result<(T, Bytes)> {
+        static TURN: Mutex<()> = Mutex::new(());
+        let _turn = lock(&TURN);
+        Self::send(call, content)?;
+        match Self::receive::<Result<T, AgentError>>()? {
+            (Ok(answer), content) => Ok((answer, content)),
+            (Err(AgentError::NotFound(_)), _) if matches!(call, Call::Read(..)) => {
+                Err(io::ErrorKind::NotFound.into())
+            }
+            (Err(error), _) => Err(io::Error::other(error)),
+        }
+    }
+}
+
+impl StoreFiles for Agent {
+    fn list(&self, kind: FileKind) -> io::Result<Vec<(String, u32)>> {
+        Ok(Self::call(&Call::List(kind), &[])?.0)
+    }
+
+    fn read(&self, kind: FileKind, id: &str) -> io::Result<Bytes> {
+        Ok(Self::call::<()>(&Call::Read(kind, id.to_owned()), &[])?.1)
+    }
+
+    fn write(&self, kind: FileKind, id: &str, content: Bytes) -> io::Result<()> {
+        Self::call::<()>(&Call::Write(kind, id.to_owned()), &content).map(drop)
+    }
+}
+
+struct GuardedWriters<'a> {
+    limit: Duration,
+    scratch: &'a Path,
+    guard: Option<Guard>,
+}
+
+fn broken(error: &dyn std::error::Error) -> SnapshotError {
+    SnapshotError::Unavailable(raptor_api::error::chain(error))
+}
+
+impl Writers for GuardedWriters<'_> {
+    fn pause(&mut self) -> Result<(), SnapshotError> {
+        let (writers, _) = Agent::call(&Call::FindWriters, &[]).map_err(|error| broken(&error))?;
+        if writers != WriterList::default() {
+            self.guard = Some(Guard::pause(writers, self.limit, self.scratch)?);
+        }
+        Ok(())
+    }
+
+    fn resume(&mut self) -> Result<Pause, SnapshotError> {
+        let pause = self.guard.take().map_or(Ok(Pause::Lasted(Duration::ZERO)), Guard::resume)?;
+        Agent::call::<()>(&Call::Resumed, &[]).map_err(|error| broken(&error))?;
+        Ok(pause)
+    }
+}
+
+/// Each job locks its folder, because the copier of an earlier agent may not have ended yet.
+fn perform(job: Job) -> Result<Value, SnapshotError> {
+    let alone = |folder: &Path| wait_for_folder(folder).map_err(|error| broken(&error));
+    Ok(match job {
+        Job::Take { password, request, pause_max } => {
+            let (_alone, scratch) = (alone(&request.scratch)?, request.scratch.as_path());
+            let store = Store::new(Agent, &password, Some(&scratch.join("cache")));
+            let mut writers = GuardedWriters { limit: pause_max, scratch, guard: None };
+            json!(take(&store, &request, &mut writers)?)
+        }
+        Job::Unpack { password, scratch, snapshot, volume, folder } => {
+            let (_alone, cache) = (alone(&scratch)?, scratch.join("cache"));
+            json!(Store::new(Agent, &password, Some(&cache)).unpack(&snapshot, &volume, &folder)?)
+        }
+        Job::Resume { scratch } => {
+            let _alone = alone(&scratch)?;
+            json!(Guard::pause(WriterList::default(), Duration::ZERO, &scratch)?.resume()?)
+        }
+        Job::Create { password, folder } => {
+            json!(Store::new(StoreFolder(folder), &password, None).create()?)
+        }
+        Job::Prune { password, folder, kept, has_room } => {
+            let _alone = alone(&folder)?;
+            json!(StoreFolder(folder).prune(&password, &kept, has_room)?)
+        }
+        Job::Check { password, folder, kept } => {
+            let _alone = alone(&folder)?;
+            json!(StoreFolder(folder).check(&password, &kept)?)
+        }
+    })
+}
+
+/// Does the job that standard input names.
+pub fn serve_copier() -> io::Result<()> {
+    std::thread::Builder::new().spawn(end_with_agent)?;
+    // Other threads of `rustic_core` would wait for ever for one that has panicked.
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        std::process::exit(1);
+    }));
+    let (job, _) = Agent::receive()?;
+    Agent::send(&Call::Done(perform(job)), &[])
+}

@@ -1,0 +1,89 @@
+//! Copies of volumes (`docs/volumes.md`). As an owner, a member takes snapshots ([`owner`]) and sends them to
+//! its standbys; as a standby, it keeps their [`stores`]. All that touches a volume's files or needs
+//! `rustic_core` runs in the [`copier`], a process of its own.
+
+mod copier;
+mod gate;
+mod guard;
+mod owner;
+mod recovery;
+mod restore;
+mod session;
+mod stores;
+
+use std::sync::{Arc, Mutex};
+
+use raptor_api::AgentError;
+use raptor_machines::config::Home;
+use raptor_model::AppRecords;
+use raptor_runtime::NamedLocks;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
+
+use crate::AgentContext;
+
+pub use copier::serve_copier;
+pub(crate) use gate::Gates;
+pub use guard::serve_guard;
+pub(crate) use owner::take_now;
+pub(super) use recovery::check_stores;
+pub(crate) use recovery::{list_all, recover};
+pub(crate) use restore::restore;
+pub(crate) use stores::Stores;
+
+/// Each takes up to 100 MB. With fewer, two first copies of large apps would hold up all others.
+const SCHEDULED_COPIERS_MAX: usize = 3;
+
+pub(crate) struct Copies {
+    home: Home,
+    pub(crate) stores: Stores,
+    /// By app: one snapshot or restore at a time.
+    work: NamedLocks,
+    /// The app whose volumes a restore wants, or has changed. Its scheduled snapshot begins anew.
+    restored: watch::Sender<String>,
+    copiers: Semaphore,
+    /// When `volumes.max_rate` allows the next byte.
+    next_byte: Mutex<Instant>,
+}
+
+impl Copies {
+    pub(crate) fn new(home: &Home) -> Self {
+        Self {
+            home: home.clone(),
+            stores: Stores::new(home.snapshots_folder()),
+            work: NamedLocks::default(),
+            restored: watch::Sender::default(),
+            copiers: Semaphore::new(SCHEDULED_COPIERS_MAX),
+            next_byte: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// The folder for an app's shadow and cache.
+    fn scratch(&self, app: &str) -> std::path::PathBuf {
+        self.home.services_folder().join("copies").join(app)
+    }
+}
+
+/// Runs as long as the agent.
+pub(super) async fn run(agent: &AgentContext) {
+    tokio::join!(owner::run(agent), stores::run(agent), recovery::follow_evictions(agent));
+}
+
+fn records(agent: &AgentContext) -> Arc<AppRecords> {
+    agent.apps().records.borrow().clone().unwrap_or_default()
+}
+
+fn unavailable(error: &dyn std::error::Error) -> AgentError {
+    AgentError::Unavailable(raptor_api::error::chain(error))
+}
+
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+) -> Result<T, AgentError> {
+    match tokio::task::spawn_blocking(work).await.map_err(|error| unavailable(&error))? {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            Err(AgentError::NotFound(error.to_string()))
+        }
+        done => done.map_err(|error| unavailable(&error)),
+    }
+}

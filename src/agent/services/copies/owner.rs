@@ -1,0 +1,465 @@
+//! Takes the snapshots of this member's volumes: on their schedule, on request, and as a fork when another
+//! member has taken a volume over.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raptor_api::snapshots::{SessionOutcome, TakeSnapshot};
+use raptor_api::{AgentError, VolumeDriver};
+use raptor_model::snapshot::{
+    LeftOut, OwnerReport, Snapshot, SnapshotKind, StoreId, UNASKED_SIZE_MAX,
+};
+use raptor_model::time::backoff;
+use raptor_model::{AppRecord, EventKind, NodeId};
+use raptor_planner::services::copies::{
+    LostVolume, VolumeGroup, epoch, lost_volumes, policy, volume_groups,
+};
+use raptor_planner::services::volumes::{AppVolume, restore_marker};
+use raptor_snapshots::{SnapshotRequest, Source, Taken};
+use raptor_sys::clock::wall_clock;
+use raptor_sys::files::{create_folder, file_id, write_atomic};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::AgentContext;
+use crate::handle::Command;
+use crate::services::copies::copier::Job;
+use crate::services::copies::guard::check_unwritten;
+use crate::services::copies::session::{Session, resume_writers};
+use crate::services::copies::{blocking, records, unavailable};
+use crate::services::volumes::{Content, OwnVolumes};
+
+/// The first snapshot after a deploy, a restore or the agent's start waits so long, for the tasks to settle.
+const FIRST_DELAY: Duration = Duration::from_secs(3);
+
+/// The pause after a first failure. It doubles up to the interval.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A single failure is usually a task that has restarted.
+const FAILURES_TOLD: u32 = 2;
+
+/// What one snapshot is made of.
+pub(super) struct Order<'a> {
+    pub(super) app: &'a str,
+    pub(super) record: &'a AppRecord,
+    pub(super) volumes: &'a [AppVolume],
+    pub(super) kind: SnapshotKind,
+    pub(super) name: &'a str,
+    pub(super) pause_max: Duration,
+    /// A fork of which all volumes have one of these contents is dropped.
+    pub(super) known_contents: &'a BTreeSet<String>,
+}
+
+#[derive(Default)]
+pub(super) struct Round {
+    pub(super) left_out: BTreeMap<String, LeftOut>,
+    pub(super) is_added: bool,
+    /// How long ago the volumes were as the store has them; none if it got nothing.
+    age: Option<Duration>,
+    pause_ms: u64,
+    sent_bytes_per_day: Option<u64>,
+}
+
+impl Order<'_> {
+    /// The volumes that can be copied, and why the others cannot.
+    pub(super) async fn sources(
+        &self,
+        agent: &AgentContext,
+    ) -> Result<(Vec<Source>, BTreeMap<String, LeftOut>), AgentError> {
+        let own = OwnVolumes::of(agent).await?;
+        let (mut sources, mut left_out) = (Vec::new(), BTreeMap::new());
+        for volume in self.volumes {
+            let (driver, name) = (VolumeDriver::of(volume), &volume.name);
+            let (folder, identity) = match own.find(driver, name).await? {
+                Some(Content::Folder(folder, identity)) => (Some(folder), Some(identity)),
+                _ => (None, None),
+            };
+            let (key, is_live) = (own.guard.key(driver, name), self.kind.is_of_live_data());
+            let is_lost = is_live
+                && (own.guard.is_lost(&key, (self.app, self.record), identity.as_deref()).await
+                    || own.find(driver, &restore_marker(name)).await?.is_some());
+            let why = match folder {
+                _ if is_lost => LeftOut::Missing,
+                None => LeftOut::NotCreated,
+                Some(folder) if is_unreadable(&folder) && volume.is_container => {
+                    LeftOut::Unreadable
+                }
+                Some(folder) => {
+                    let is_asked = !is_live || policy(self.record, volume).copies.is_some();
+                    let size_max = (!is_asked).then_some(UNASKED_SIZE_MAX);
+                    sources.push(Source { name: name.clone(), folder, size_max });
+                    continue;
+                }
+            };
+            left_out.insert(name.clone(), why);
+        }
+        Ok((sources, left_out))
+    }
+
+    /// Takes the snapshot into the store on `holder`. Needs the app's lock.
+    pub(super) async fn take(
+        &self,
+        agent: &AgentContext,
+        holder: NodeId,
+    ) -> Result<Round, AgentError> {
+        let (sources, mut left_out) = self.sources(agent).await?;
+        if sources.is_empty() {
+            return Ok(Round { left_out, ..Round::default() });
+        }
+        if !self.kind.is_of_live_data() {
+            check_unwritten(agent, &sources).await?;
+        }
+        let store = StoreId { app: self.app.to_owned(), owner: agent.me() };
+        let mut session = Session::open(agent, (holder, &store), true).await?;
+        let latest = session.store.latest.clone();
+        let is_same = |it: &&Snapshot| {
+            self.kind == SnapshotKind::Scheduled && self.describe((*it).clone()) == **it
+        };
+        let request = SnapshotRequest {
+            sources: sources.clone(),
+            scratch: agent.copies().scratch(self.app),
+            parent: latest.as_ref().map(|snapshot| snapshot.id.clone()),
+            unless_listing: latest.as_ref().filter(is_same).and_then(|it| it.listing.clone()),
+            host: agent.handle().ask(Command::Status).await?.name.to_string(),
+            tag: if self.name.is_empty() { "scheduled" } else { self.name }.to_owned(),
+        };
+        let (password, count) = (session.store.password.clone(), sources.len());
+        (session.sources, session.closes_gate) =
+            (sources, self.kind != SnapshotKind::BeforeRestore);
+        let Taken { snapshot, age, too_large } =
+            session.run(Job::Take { password, request, pause_max: self.pause_max }).await?;
+        let pause_ms = snapshot.as_ref().map_or(0, |snapshot| snapshot.pause_ms);
+        let outcome = match (snapshot, latest) {
+            (Some(new), _)
+                if new.volumes.values().all(|it| self.known_contents.contains(&it.content)) =>
+            {
+                SessionOutcome::Nothing
+            }
+            (Some(new), _) => {
+                let new = Snapshot { kind: self.kind, name: self.name.to_owned(), ..new };
+                SessionOutcome::Added { snapshot: Box::new(self.describe(new)), age }
+            }
+            (None, Some(latest)) if too_large.len() < count => {
+                SessionOutcome::Unchanged { id: latest.id, age }
+            }
+            (None, _) => SessionOutcome::Nothing,
+        };
+        left_out.extend(too_large.into_iter().map(|name| (name, LeftOut::TooLarge)));
+        let is_added = matches!(outcome, SessionOutcome::Added { .. });
+        let age = (!matches!(outcome, SessionOutcome::Nothing)).then_some(age);
+        let sent_bytes_per_day = session.close(outcome).await?;
+        Ok(Round { left_out, is_added, age, pause_ms, sent_bytes_per_day })
+    }
+
+    /// Adds what the document says about the volumes.
+    fn describe(&self, mut snapshot: Snapshot) -> Snapshot {
+        snapshot.computer = computer();
+        snapshot.app_created_at = self.record.created_at.unwrap_or_default();
+        for volume in self.volumes {
+            if let Some(taken) = snapshot.volumes.get_mut(&volume.name) {
+                (taken.epoch, taken.is_container) =
+                    (epoch(self.record, volume), volume.is_container);
+            }
+        }
+        snapshot
+    }
+
+    /// Tries each of `holders` and then this member, and returns the one that has the snapshot.
+    pub(super) async fn take_anywhere(
+        &self,
+        agent: &AgentContext,
+        holders: impl IntoIterator<Item = NodeId>,
+    ) -> Result<(NodeId, Round), AgentError> {
+        for holder in holders.into_iter().collect::<Vec<_>>() {
+            match self.take(agent, holder).await {
+                Ok(round) => return Ok((holder, round)),
+                Err(error) => tracing::warn!(app = self.app, %error, "a snapshot has failed"),
+            }
+        }
+        Ok((agent.me(), self.take(agent, agent.me()).await?))
+    }
+}
+
+/// See [`Snapshot::computer`].
+pub(super) fn computer() -> Option<String> {
+    file_id("/".as_ref())
+}
+
+fn is_unreadable(folder: &std::path::Path) -> bool {
+    !rustix::process::geteuid().is_root() && File::open(folder).is_err()
+}
+
+pub(super) fn standbys(agent: &AgentContext, record: &AppRecord) -> Vec<NodeId> {
+    record.standbys.get(&agent.me()).into_iter().flatten().copied().collect()
+}
+
+fn own_group(agent: &AgentContext, app: &str, record: &AppRecord) -> Option<VolumeGroup> {
+    volume_groups(app, record).into_iter().find(|group| group.owner == agent.me())
+}
+
+/// `20261229-140405`, for the name of a snapshot.
+pub(super) fn time_in_name() -> String {
+    wall_clock().date_and_time().replace(['-', ':'], "").replace(' ', "-")
+}
+
+/// Takes a snapshot that a person or a deploy asks for.
+pub(crate) async fn take_now(
+    agent: &AgentContext,
+    TakeSnapshot { app, kind, name, .. }: &TakeSnapshot,
+) -> Result<NodeId, AgentError> {
+    let _alone = agent.copies().work.lock(app).await;
+    let apps = records(agent);
+    let found = apps.get(app).and_then(|record| Some((record, own_group(agent, app, record)?)));
+    let (record, group) = found.filter(|_| kind.is_of_live_data()).ok_or_else(|| {
+        AgentError::Conflict(format!("this member has no volume of {app} that is copied"))
+    })?;
+    let (volumes, pause_max, known_contents) =
+        (&group.volumes, group.pause_max(), &BTreeSet::new());
+    let order = Order { app, record, volumes, kind: *kind, name, pause_max, known_contents };
+    // A second try costs less than a snapshot that lies only beside its data.
+    let (holder, round) = order.take_anywhere(agent, standbys(agent, record).repeat(2)).await?;
+    if !round.is_added {
+        let why = format!("no volume of {app} can be copied; `raptor status` says why");
+        return Err(AgentError::Conflict(why));
+    }
+    Ok(holder)
+}
+
+/// Keeps a [`Schedule`] for each app that has or has had data here, as long as the agent runs.
+pub(super) async fn run(agent: &AgentContext) {
+    let folder = agent.copies().scratch("");
+    let known = || -> Vec<String> {
+        let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
+        entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+    };
+    join_all(known().iter().map(|app| resume_writers(agent, app))).await;
+    let (mut changes, mut futures) = (agent.apps().records.subscribe(), JoinSet::new());
+    let mut schedules = BTreeMap::<String, AbortHandle>::new();
+    drop(changes.wait_for(Option::is_some).await);
+    loop {
+        let (apps, me) = (records(agent), agent.me());
+        let is_concerned = |app: &String| {
+            apps.get(app).is_some_and(|record| {
+                record.volumes.values().any(|node| *node == me)
+                    || !lost_volumes(app, record, me).is_empty()
+            })
+        };
+        while futures.try_join_next().is_some() {}
+        for (app, schedule) in schedules.extract_if(.., |app, _| !is_concerned(app)) {
+            schedule.abort();
+            agent.apps().copies.send_modify(|report| drop(report.owned.remove(&app)));
+        }
+        for app in apps.keys().filter(|app| is_concerned(app)) {
+            let start = || futures.spawn(Schedule::new(agent, app).run());
+            schedules.entry(app.clone()).or_insert_with(start);
+        }
+        for app in known().into_iter().filter(|app| !apps.contains_key(app)) {
+            let scratch = agent.copies().scratch(&app);
+            resume_writers(agent, &app).await;
+            // What stays is removed the next time.
+            let _ = blocking(move || fs::remove_dir_all(scratch)).await;
+        }
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+struct Schedule {
+    agent: AgentContext,
+    app: String,
+    report: OwnerReport,
+    /// By standby, when its next snapshot is due, and how many in a row have failed.
+    due: BTreeMap<NodeId, (Instant, u32)>,
+    /// When one of these changes, a snapshot is due soon.
+    basis: Option<(Vec<(String, u64)>, Duration, bool)>,
+    /// The same as in `due`, while a fork cannot be saved.
+    fork_due: (Instant, u32),
+}
+
+impl Schedule {
+    fn new(agent: &AgentContext, app: &str) -> Self {
+        Self {
+            agent: agent.clone(),
+            app: app.to_owned(),
+            report: OwnerReport::default(),
+            due: BTreeMap::new(),
+            basis: None,
+            fork_due: (Instant::now(), 0),
+        }
+    }
+
+    async fn run(mut self) {
+        let agent = self.agent.clone();
+        let (mut changes, mut restored) =
+            (agent.apps().records.subscribe(), agent.copies().restored.subscribe());
+        loop {
+            changes.mark_unchanged();
+            let record = records(&agent).get(&self.app).cloned().unwrap_or_default();
+            let group = own_group(&agent, &self.app, &record);
+            self.plan(&record, group.as_ref());
+            let has_fork = self.save_forks(&record).await;
+            self.publish();
+            let next = self.due.iter().map(|(node, (at, _))| (*at, *node)).min();
+            let app = self.app.clone();
+            let is_restored = async {
+                while restored.changed().await.is_ok() && *restored.borrow_and_update() != app {}
+            };
+            if let Some((group, (_, standby))) = group.zip(next.filter(|it| it.0 <= Instant::now()))
+            {
+                let is_standby = |apps: &Option<std::sync::Arc<raptor_model::AppRecords>>| {
+                    let record = apps.as_ref().and_then(|apps| apps.get(&app));
+                    record.is_some_and(|it| standbys(&agent, it).contains(&standby))
+                };
+                tokio::select! {
+                    () = self.copy(&record, &group, standby) => {}
+                    () = is_restored => self.basis = None,
+                    () = async { drop(changes.wait_for(|apps| !is_standby(apps)).await) } => {}
+                }
+                continue;
+            }
+            let wake =
+                next.map(|it| it.0).into_iter().chain(has_fork.then_some(self.fork_due.0)).min();
+            let news = async {
+                tokio::select! {
+                    _ = changes.changed() => {}
+                    () = is_restored => self.basis = None,
+                }
+            };
+            let _ =
+                timeout_at(wake.unwrap_or(Instant::now() + Duration::from_secs(3600)), news).await;
+        }
+    }
+
+    fn plan(&mut self, record: &AppRecord, group: Option<&VolumeGroup>) {
+        let standbys = group.map(|_| standbys(&self.agent, record)).unwrap_or_default();
+        self.due.retain(|node, _| standbys.contains(node));
+        self.report.errors.retain(|node, _| standbys.contains(node));
+        self.report.copied_at.retain(|node, _| standbys.contains(node));
+        let Some(group) = group else { return };
+        let epochs = group.volumes.iter().map(|it| (it.name.clone(), epoch(record, it))).collect();
+        let basis = Some((epochs, group.interval(), record.last_good.is_some()));
+        if self.basis != basis {
+            (self.basis, self.due) = (basis, BTreeMap::new());
+        }
+        // A database that is half set up would not start from its copy.
+        let delay = if record.last_good.is_some() { FIRST_DELAY } else { group.interval() };
+        for standby in standbys {
+            self.due.entry(standby).or_insert_with(|| {
+                self.report.since = wall_clock();
+                (Instant::now() + delay, 0)
+            });
+        }
+    }
+
+    fn publish(&self) {
+        self.agent.apps().copies.send_if_modified(|all| {
+            all.owned.insert(self.app.clone(), self.report.clone()).as_ref() != Some(&self.report)
+        });
+    }
+
+    async fn copy(&mut self, record: &AppRecord, group: &VolumeGroup, standby: NodeId) {
+        let copies = self.agent.copies();
+        let _turn = (copies.copiers.acquire().await, copies.work.lock(&self.app).await);
+        let order = Order {
+            app: &self.app,
+            record,
+            volumes: &group.volumes,
+            kind: SnapshotKind::Scheduled,
+            name: "",
+            pause_max: group.pause_max(),
+            known_contents: &BTreeSet::new(),
+        };
+        let (started, interval) = (Instant::now(), group.interval());
+        let due = match order.take(&self.agent, standby).await {
+            Ok(round) => {
+                let report = &mut self.report;
+                report.errors.remove(&standby);
+                report.copied_at.extend(round.age.map(|age| (standby, wall_clock().before(age))));
+                (report.pause_ms, report.sent_bytes_per_day) =
+                    (round.pause_ms, round.sent_bytes_per_day);
+                report.left_out = round.left_out;
+                // `status` should soon tell that a volume is there again.
+                let is_awaited =
+                    |why: &LeftOut| matches!(why, LeftOut::NotCreated | LeftOut::Missing);
+                let wait = if report.left_out.values().any(is_awaited) {
+                    interval.min(6 * RETRY_INTERVAL)
+                } else {
+                    interval
+                };
+                // A slow link gets a rest between two uploads.
+                ((started + wait).max(Instant::now() + wait / 10), 0)
+            }
+            Err(error) => {
+                tracing::warn!(app = self.app, %error, "a snapshot has failed");
+                let failures = self.due.get(&standby).map_or(0, |due| due.1);
+                if failures + 1 >= FAILURES_TOLD {
+                    self.report.errors.insert(standby, error.to_string());
+                }
+                (Instant::now() + backoff(RETRY_INTERVAL, interval, failures), failures + 1)
+            }
+        };
+        self.due.insert(standby, due);
+    }
+
+    /// Returns true if one is still to be saved.
+    async fn save_forks(&mut self, record: &AppRecord) -> bool {
+        let (scratch, created) = (self.agent.copies().scratch(&self.app), record.created_at);
+        let note = |lost: &LostVolume| {
+            let (name, created) = (&lost.volume.name, created.unwrap_or_default().as_millis());
+            scratch.join(format!("lost.{name}.{created}.{}", lost.epoch))
+        };
+        let mut lost = lost_volumes(&self.app, record, self.agent.me());
+        lost.retain(|lost| !note(lost).exists());
+        if lost.is_empty() {
+            self.report.fork_error = None;
+        }
+        if lost.is_empty() || Instant::now() < self.fork_due.0 {
+            return !lost.is_empty();
+        }
+        let (notes, folder): (Vec<_>, _) = (lost.iter().map(note).collect(), scratch.clone());
+        let saved = async {
+            self.save_fork(record, lost).await?;
+            let write = create_folder(&folder)
+                .and_then(|()| notes.iter().try_for_each(|it| write_atomic(it, b"")));
+            write.map_err(|error| unavailable(&error))
+        };
+        let (error, failures) = (saved.await.err(), self.fork_due.1);
+        self.fork_due = match &error {
+            Some(_) => (
+                Instant::now() + backoff(RETRY_INTERVAL, 60 * RETRY_INTERVAL, failures),
+                failures + 1,
+            ),
+            None => (Instant::now(), 0),
+        };
+        self.report.fork_error = error.as_ref().map(ToString::to_string);
+        error.is_some()
+    }
+
+    /// The volumes stay as they are, so a fork has two copies.
+    async fn save_fork(&self, record: &AppRecord, lost: Vec<LostVolume>) -> Result<(), AgentError> {
+        let (agent, app) = (&self.agent, self.app.as_str());
+        let me = agent.handle().ask(Command::Status).await?.name;
+        let known_contents = &lost.iter().flat_map(|it| it.known_contents.clone()).collect();
+        let volumes: &Vec<AppVolume> = &lost.into_iter().map(|lost| lost.volume).collect();
+        let (name, kind) = (&format!("fork-{me}-{}", time_in_name()), SnapshotKind::Fork);
+        let order =
+            Order { app, record, volumes, kind, name, pause_max: Duration::ZERO, known_contents };
+        // The coordinator stops their tasks, which may write until they end.
+        let (sources, deadline) =
+            (order.sources(agent).await?.0, Instant::now() + 6 * RETRY_INTERVAL);
+        while check_unwritten(agent, &sources).await.is_err() && Instant::now() < deadline {
+            sleep(RETRY_INTERVAL / 10).await;
+        }
+        let _alone = agent.copies().work.lock(app).await;
+        // The new owner usually has most of the data in its store.
+        let owners: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| volume.node).collect();
+        if order.take_anywhere(agent, owners).await?.1.is_added {
+            let text = format!("kept the newer writes of {app} on {me} as {name}");
+            agent.journal().record(EventKind::Volume, app, text, None);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,222 @@
+//! Recovers the volumes of a dead member. Any full member does it: it lets the new owner unpack the copies, and
+//! then writes the new generation, which the services follow.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raptor_api::deploy::{leave_data, set_owner};
+use raptor_api::request::{CreateVolume, ListOwnVolumes};
+use raptor_api::snapshots::{
+    ListOwnSnapshots, RecoverVolume, Recovery, RestoreMode, RestoreSnapshots, Restored,
+    SnapshotList, VolumeRestore,
+};
+use raptor_api::{AgentError, DocumentChange, VolumeDriver, VolumeRequest, WriteRequest};
+use raptor_model::snapshot::{Generation, Snapshot, StoreReport};
+use raptor_model::time::backoff;
+use raptor_model::{AppRecords, EventKind, MemberAttributes, NodeId, Status};
+use raptor_planner::services::copies::{RecoveryPlan, is_granted, plan_recovery};
+use raptor_planner::services::volumes::app_volumes;
+use raptor_planner::workers::Grants;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::AgentContext;
+use crate::controller::FleetObservation;
+use crate::handle::Command;
+use crate::services::copies::records;
+
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a volume's owner must have been evicted. `destroy --all` is over by then, or the standby is gone.
+const EVICTION_DELAY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(600);
+
+/// Takes a member's word only for itself, and that of a worker only for the volumes that it may have.
+pub(in crate::services) fn check_stores(
+    stores: &mut Vec<StoreReport>,
+    holder: NodeId,
+    (grants, apps): (&Grants, &AppRecords),
+) {
+    stores.retain(|store| store.holder == holder);
+    let Some(grant) = grants.get(&holder) else { return };
+    stores.retain_mut(|store| {
+        store.snapshots.retain(|snapshot| is_granted(grant, apps, &store.id.app, snapshot));
+        grant.apps.contains(&store.id.app)
+    });
+}
+
+pub(crate) async fn list_all(agent: &AgentContext) -> Result<SnapshotList, AgentError> {
+    let members = agent.handle().ask(Command::Members).await?;
+    let answers = members.iter().map(|member| async {
+        let asking = timeout(LIST_TIMEOUT, agent.call(member.id, &ListOwnSnapshots));
+        let answers = matches!(member.status, Status::Alive | Status::Suspect);
+        if answers { asking.await.ok()?.ok() } else { None }
+    });
+    let (answers, mut list) = (join_all(answers).await, SnapshotList::default());
+    let (grants, apps) = (Arc::clone(&agent.apps().grants.borrow()), records(agent));
+    for (member, answer) in members.iter().zip(answers) {
+        match answer {
+            Some(mut stores) => {
+                check_stores(&mut stores, member.id, (&grants, &apps));
+                list.stores.append(&mut stores);
+            }
+            None => list.silent.push(member.name.clone()),
+        }
+    }
+    Ok(list)
+}
+
+pub(crate) async fn recover(
+    agent: &AgentContext,
+    request: &RecoverVolume,
+) -> Result<Recovery, AgentError> {
+    let (list, name) = (list_all(agent).await?, &request.volume);
+    let seen = agent.handle().ask(Command::Fleet).await?;
+    if seen.members.get(&agent.me()).is_some_and(|me| me.role.is_worker()) {
+        return Err(AgentError::Forbidden("only a full member recovers a volume".to_owned()));
+    }
+    let apps = agent.handle().ask(Command::Apps).await?;
+    let answering = seen.members.iter().filter(|(_, member)| !list.silent.contains(&member.name));
+    let members: Vec<MemberAttributes> = answering
+        .map(|(id, it)| MemberAttributes {
+            id: *id,
+            name: it.name.clone(),
+            role: it.role,
+            labels: it.labels.clone(),
+        })
+        .collect();
+    let mut is_missing = false;
+    for owner in app_volumes(&apps).iter().filter(|it| it.name == *name).filter_map(|it| it.node) {
+        if members.iter().any(|member| member.id == owner) {
+            let own = timeout(LIST_TIMEOUT, agent.call(owner, &ListOwnVolumes)).await;
+            is_missing |=
+                own.into_iter().flatten().flatten().any(|it| it.name == *name && it.is_missing);
+        }
+    }
+    let plan = plan_recovery((&apps, name), (&members, request.target), &list.stores, is_missing)
+        .map_err(AgentError::Conflict)?;
+    if request.is_dry_run {
+        return Ok(Recovery { plan, restored: Restored::default() });
+    }
+    let restored = unpack(agent, &plan).await?;
+    let (app, owner) = (&plan.app, &plan.owner_name);
+    let names: Vec<&str> = plan.volumes.iter().map(|volume| volume.name.as_str()).collect();
+    let note = format!("recovered {} on {owner}", names.join(", "));
+    let changes =
+        generations((&plan, &restored), &*agent.handle().ask(Command::Apps).await?, &seen)?;
+    if !changes.is_empty() {
+        let request = WriteRequest { note: note.clone(), changes };
+        agent.handle().ask(|reply| Command::Write(request, reply)).await?;
+    }
+    agent.journal().record(EventKind::Volume, app, note, None);
+    Ok(Recovery { plan, restored })
+}
+
+async fn unpack(agent: &AgentContext, plan: &RecoveryPlan) -> Result<Restored, AgentError> {
+    let mut volumes = Vec::new();
+    for volume in &plan.volumes {
+        let (name, is_container) = (volume.name.clone(), volume.is_container);
+        let Some((store, holder, snapshot)) = volume.copy.clone() else {
+            let driver = if is_container { VolumeDriver::Docker } else { VolumeDriver::Folder };
+            agent
+                .call(plan.owner, &CreateVolume(VolumeRequest { name, driver, node: None }))
+                .await?;
+            continue;
+        };
+        let (source, keys) = (name.clone(), volume.keys.clone());
+        let Snapshot { id: snapshot, computer, .. } = snapshot;
+        volumes.push(VolumeRestore {
+            name,
+            is_container,
+            store,
+            holder,
+            snapshot,
+            source,
+            keys,
+            computer,
+        });
+    }
+    let is_in_place = plan.owner == plan.previous_owner;
+    let mode = if is_in_place { RestoreMode::Replace } else { RestoreMode::TakeOver };
+    agent
+        .call(
+            plan.owner,
+            &RestoreSnapshots { node: plan.owner, app: plan.app.clone(), volumes, mode },
+        )
+        .await
+}
+
+/// The changes that make the new owner count.
+fn generations(
+    (plan, restored): (&RecoveryPlan, &Restored),
+    apps: &AppRecords,
+    seen: &FleetObservation,
+) -> Result<Vec<DocumentChange>, AgentError> {
+    let (app, mut changes) = (plan.app.as_str(), Vec::new());
+    let is_lost = |key: &&String| {
+        apps.get(app).is_some_and(|it| it.volumes.get(*key) == Some(&plan.previous_owner))
+    };
+    let are_all_lost = plan.volumes.iter().flat_map(|it| &it.keys).all(|key| is_lost(&key));
+    let Some(record) = apps.get(app).filter(|_| are_all_lost) else {
+        let why = format!("somebody else has recovered or removed {app} meanwhile");
+        return Err(AgentError::Conflict(why));
+    };
+    if plan.owner == plan.previous_owner {
+        return Ok(changes);
+    }
+    for volume in &plan.volumes {
+        let taken =
+            volume.copy.as_ref().and_then(|(.., snapshot)| snapshot.volumes.get(&volume.name));
+        let is_shared = restored.shared.contains(&volume.name);
+        let content =
+            if is_shared { Generation::SAME_VOLUME } else { taken.map_or("", |it| &it.content) };
+        changes.extend(
+            volume.keys.iter().flat_map(|key| set_owner((app, record), key, plan.owner, content)),
+        );
+        let left = leave_data(&seen.machines, plan.previous_owner, &volume.name, app);
+        changes.extend(left.filter(|_| !is_shared));
+    }
+    // An exclusive service has a key of its own.
+    let is_exclusive = |name: &&String| {
+        record.current_specs().any(|spec| spec.services.get(*name).is_some_and(|it| it.exclusive))
+    };
+    for service in plan.services.iter().filter(is_exclusive).filter(is_lost) {
+        changes.extend(set_owner((app, record), service, plan.owner, ""));
+    }
+    Ok(changes)
+}
+
+/// Recovers the volumes of members that a person has destroyed or evicted: there is nothing to wait for.
+/// Only the coordinator has reports.
+pub(super) async fn follow_evictions(agent: &AgentContext) {
+    let mut reports = agent.apps().reports.subscribe();
+    let mut due = BTreeMap::<String, (Instant, u32)>::new();
+    loop {
+        let known = reports.borrow_and_update().clone().unwrap_or_default();
+        let mut orphans: Vec<_> = known.values().flat_map(|report| &report.volumes).collect();
+        orphans.retain(|status| status.owner.is_none() && status.copied_at.is_some());
+        due.retain(|name, _| orphans.iter().any(|status| status.volume == *name));
+        if orphans.is_empty() && reports.changed().await.is_err() {
+            return;
+        }
+        for volume in orphans.into_iter().map(|status| status.volume.clone()) {
+            let (at, tries) =
+                due.entry(volume.clone()).or_insert((Instant::now() + EVICTION_DELAY, 0));
+            if *at <= Instant::now() {
+                if let Err(error) =
+                    recover(agent, &RecoverVolume { volume, target: None, is_dry_run: false }).await
+                {
+                    tracing::warn!(%error, "a volume of an evicted member is not recovered");
+                }
+                (*at, *tries) = (
+                    Instant::now() + backoff(EVICTION_DELAY, RETRY_INTERVAL_MAX, *tries),
+                    *tries + 1,
+                );
+            }
+        }
+        if !due.is_empty() {
+            sleep(EVICTION_DELAY / 5).await;
+        }
+    }
+}

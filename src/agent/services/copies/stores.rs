@@ -1,0 +1,520 @@
+//! The stores that this member keeps. Each is a folder `APP.OWNER` with a restic repository, its password,
+//! and a catalog.
+//!
+//! Only the snapshots in the catalog count, so a draft or an interrupted upload is never offered. Nothing is
+//! deleted from a repository while a session is open, and a session that has ended cannot add to the catalog.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use data_encoding::HEXLOWER;
+use raptor_api::AgentError;
+use raptor_api::snapshots::{OpenStore, SessionOutcome, StoreCheck, StoreSession};
+use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport};
+use raptor_model::time::millis;
+use raptor_model::{EventKind, NodeId, Status, Timestamp};
+use raptor_planner::services::copies::{Retention, is_granted, retain, volume_groups};
+use raptor_runtime::NamedLocks;
+use raptor_snapshots::{StoreFolder, is_short_of_room};
+use raptor_sys::clock::{random, wall_clock};
+use raptor_sys::files::{create_folder, sync_folder, write_atomic};
+use raptor_sys::sync::lock;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, OwnedMutexGuard};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::AgentContext;
+use crate::handle::Command;
+use crate::http::peers::Caller;
+use crate::services::copies::copier::Job;
+use crate::services::copies::{blocking, records, unavailable};
+
+const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Limits for what one owner can make this member remember.
+const SESSIONS_MAX: usize = 16;
+const SNAPSHOTS_MAX: usize = 500;
+const SNAPSHOT_SIZE_MAX: usize = 64 * 1024;
+
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(60);
+const SESSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A prune reads all trees, so it waits until it is worth that.
+const EXPIRED_MIN: usize = 6;
+const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// However often owners ask for a check, or one fails.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(600);
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct Catalog {
+    snapshots: Vec<Snapshot>,
+    /// How many have left it since the last prune.
+    expired: usize,
+    pruned_at: Timestamp,
+    checked_at: Timestamp,
+    is_check_wanted: bool,
+    /// It is shown for a day.
+    notice: Option<(Timestamp, String)>,
+    /// When each snapshot of the last day arrived, and its bytes.
+    traffic: Vec<(Timestamp, u64)>,
+}
+
+struct OpenSession {
+    store: StoreId,
+    caller: Caller,
+    used_at: Instant,
+}
+
+pub(crate) struct Stores {
+    folder: PathBuf,
+    /// By the id of a store: for a change of its catalog, and for a prune or a check.
+    catalog_locks: NamedLocks,
+    upkeep_locks: NamedLocks,
+    sessions: Mutex<BTreeMap<String, OpenSession>>,
+    changed: Notify,
+}
+
+impl Stores {
+    pub(super) fn new(folder: PathBuf) -> Self {
+        Self {
+            folder,
+            catalog_locks: NamedLocks::default(),
+            upkeep_locks: NamedLocks::default(),
+            sessions: Mutex::default(),
+            changed: Notify::new(),
+        }
+    }
+
+    fn path(&self, store: &StoreId, name: &str) -> PathBuf {
+        self.folder.join(store.to_string()).join(name)
+    }
+
+    fn ids(&self) -> Vec<StoreId> {
+        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let ids: BTreeSet<StoreId> =
+            entries.filter_map(|it| it.file_name().to_str()?.parse().ok()).collect();
+        ids.into_iter().collect()
+    }
+
+    /// A store whose catalog cannot be read is left as it is: restic still opens it.
+    async fn catalog(&self, store: &StoreId) -> Result<Catalog, AgentError> {
+        let path = self.path(store, "catalog.json");
+        let read = blocking(move || Ok(serde_json::from_slice(&fs::read(path)?)?)).await;
+        read.map_err(|error| AgentError::Unavailable(format!("cannot read the catalog: {error}")))
+    }
+
+    async fn password(&self, store: &StoreId) -> Result<String, AgentError> {
+        let path = self.path(store, "password");
+        blocking(move || fs::read_to_string(path)).await
+    }
+
+    /// The change is on disk when this returns.
+    async fn change<T>(
+        &self,
+        store: &StoreId,
+        change: impl FnOnce(&mut Catalog) -> Result<T, AgentError>,
+    ) -> Result<T, AgentError> {
+        let alone = self.catalog_locks.lock(&store.to_string()).await;
+        let before = self.catalog(store).await?;
+        let (mut catalog, path) = (before.clone(), self.path(store, "catalog.json"));
+        let result = change(&mut catalog)?;
+        if catalog != before {
+            let write = move || {
+                let _alone = alone;
+                write_atomic(&path, &serde_json::to_vec(&catalog)?).map_err(io::Error::other)
+            };
+            blocking(write).await?;
+        }
+        Ok(result)
+    }
+
+    pub(crate) async fn list(&self, me: NodeId) -> Vec<StoreReport> {
+        let mut reports = Vec::new();
+        for id in self.ids() {
+            let (snapshots, notice) = match self.catalog(&id).await {
+                Ok(Catalog { snapshots, notice, .. }) => {
+                    (snapshots, notice.filter(|it| wall_clock().since(it.0) < DAY).map(|it| it.1))
+                }
+                Err(error) => (Vec::new(), Some(error.to_string())),
+            };
+            reports.push(StoreReport { id, holder: me, snapshots, notice });
+        }
+        reports
+    }
+
+    async fn publish(&self, agent: &AgentContext) {
+        let _in_order = self.catalog_locks.lock("").await;
+        let mut stores = self.list(agent.me()).await;
+        for StoreReport { snapshots, .. } in &mut stores {
+            let (mut covered, mut told) = (BTreeSet::new(), Vec::new());
+            for snapshot in snapshots.drain(..).rev() {
+                let is_live = snapshot.kind.is_of_live_data();
+                let is_latest = is_live && snapshot.volumes.keys().any(|it| !covered.contains(it));
+                covered.extend(
+                    snapshot.volumes.keys().filter(|_| is_live && !snapshot.is_damaged).cloned(),
+                );
+                if is_latest || snapshot.is_damaged || snapshot.kind == SnapshotKind::Fork {
+                    told.insert(0, snapshot);
+                }
+            }
+            *snapshots = told;
+        }
+        let is_short = is_short_of_room(agent.copies().home.root());
+        agent.apps().copies.send_if_modified(|report| {
+            let is_new = report.stores != stores || report.is_short_of_room != is_short;
+            (report.stores, report.is_short_of_room) = (stores, is_short);
+            is_new
+        });
+    }
+
+    pub(crate) async fn open(
+        &self,
+        agent: &AgentContext,
+        OpenStore { store, may_create }: OpenStore,
+    ) -> Result<StoreSession, AgentError> {
+        if let Caller::Worker(node) = agent.caller() {
+            let grants = agent.apps().grants.borrow();
+            let prefix = format!("{}/", store.app);
+            let runs_app = |it: &String| it.starts_with(&prefix);
+            if store.owner != node
+                || !grants.get(&node).is_some_and(|it| it.services.iter().any(runs_app))
+            {
+                return Err(AgentError::Forbidden("a worker uses only its own stores".to_owned()));
+            }
+        }
+        let _no_upkeep = self.upkeep_locks.lock(&store.to_string()).await;
+        if may_create && !self.path(&store, "").exists() {
+            self.create(&store).await?;
+        }
+        let (catalog, password) = (self.catalog(&store).await?, self.password(&store).await?);
+        let whole = catalog.snapshots.into_iter().filter(|snapshot| !snapshot.is_damaged);
+        let latest = whole.max_by_key(|snapshot| snapshot.kind.is_of_live_data());
+        if self.open_sessions(&store) >= SESSIONS_MAX {
+            return Err(AgentError::Unavailable("too many sessions use the store".to_owned()));
+        }
+        let (id, caller) = (random_text()?, agent.caller());
+        lock(&self.sessions)
+            .insert(id.clone(), OpenSession { store, caller, used_at: Instant::now() });
+        Ok(StoreSession { id, password, latest })
+    }
+
+    async fn create(&self, store: &StoreId) -> Result<(), AgentError> {
+        let (new, place) = (self.folder.join(format!(".new-{store}")), self.path(store, ""));
+        let (password, folder, now) = (random_text()?, new.clone(), wall_clock());
+        let catalog = Catalog { pruned_at: now, checked_at: now, ..Catalog::default() };
+        let job = Job::Create { password: password.clone(), folder: new.join("repository") };
+        blocking(move || {
+            // An agent that died may have left one.
+            let _ = fs::remove_dir_all(&folder);
+            let catalog = serde_json::to_vec(&catalog)?;
+            create_folder(&folder)
+                .and_then(|()| write_atomic(&folder.join("password"), password.as_bytes()))
+                .and_then(|()| write_atomic(&folder.join("catalog.json"), &catalog))
+                .map_err(io::Error::other)
+        })
+        .await?;
+        job.run::<()>(&mut ()).await.map_err(|error| unavailable(&error))?;
+        blocking(move || {
+            fs::rename(&new, place)?;
+            new.ancestors().skip(1).take(2).try_for_each(sync_folder).map_err(io::Error::other)
+        })
+        .await
+    }
+
+    fn open_sessions(&self, store: &StoreId) -> usize {
+        let mut sessions = lock(&self.sessions);
+        sessions.retain(|_, session| session.used_at.elapsed() < SESSION_TIMEOUT);
+        sessions.values().filter(|session| session.store == *store).count()
+    }
+
+    fn renew(&self, agent: &AgentContext, session: &str) -> Result<StoreId, AgentError> {
+        let mut sessions = lock(&self.sessions);
+        let open = sessions.get_mut(session).filter(|open| open.caller == agent.caller());
+        let open = open.ok_or_else(|| AgentError::Conflict("its session has ended".to_owned()))?;
+        open.used_at = Instant::now();
+        Ok(open.store.clone())
+    }
+
+    /// The repository of a session. To `write` to it needs room.
+    pub(crate) fn files(
+        &self,
+        agent: &AgentContext,
+        session: &str,
+        write: bool,
+    ) -> Result<StoreFolder, AgentError> {
+        let folder = self.path(&self.renew(agent, session)?, "repository");
+        if write && is_short_of_room(&folder) {
+            return Err(AgentError::Unavailable(
+                "its disk has no room for snapshots; free space there, or add a member".to_owned(),
+            ));
+        }
+        Ok(StoreFolder(folder))
+    }
+
+    /// Returns the bytes that the store gets in a day.
+    pub(crate) async fn close(
+        &self,
+        agent: &AgentContext,
+        session: &str,
+        outcome: SessionOutcome,
+    ) -> Result<Option<u64>, AgentError> {
+        let store = self.renew(agent, session)?;
+        if let (Caller::Worker(node), SessionOutcome::Added { snapshot, .. }) =
+            (agent.caller(), &outcome)
+        {
+            let grant = agent.apps().grants.borrow().get(&node).cloned().unwrap_or_default();
+            if !is_granted(&grant, &records(agent), &store.app, snapshot) {
+                return Err(AgentError::Forbidden("this worker has no such volume".to_owned()));
+            }
+        }
+        let closed = self.change(&store, |catalog| catalog.close(outcome, wall_clock())).await;
+        lock(&self.sessions).remove(session);
+        self.publish(agent).await;
+        self.changed.notify_one();
+        closed
+    }
+
+    pub(crate) async fn forget(
+        &self,
+        agent: &AgentContext,
+        store: &StoreId,
+        id: &str,
+    ) -> Result<(), AgentError> {
+        let forget = |catalog: &mut Catalog| {
+            catalog.snapshots.retain(|snapshot| snapshot.id != id);
+            // Whoever deletes a snapshot wants its data gone, or its room back.
+            catalog.expired += EXPIRED_MIN;
+            Ok(())
+        };
+        self.change(store, forget).await?;
+        self.publish(agent).await;
+        self.changed.notify_one();
+        Ok(())
+    }
+
+    /// None while a session is open.
+    async fn exclusive(&self, store: &StoreId) -> Option<OwnedMutexGuard<()>> {
+        let alone = self.upkeep_locks.lock(&store.to_string()).await;
+        (self.open_sessions(store) == 0).then_some(alone)
+    }
+
+    pub(crate) async fn check_now(
+        &self,
+        agent: &AgentContext,
+        store: &StoreId,
+        only_locates: bool,
+    ) -> Result<StoreCheck, AgentError> {
+        if !only_locates {
+            let _alone = loop {
+                match self.exclusive(store).await {
+                    Some(alone) => break alone,
+                    None => sleep(SESSION_POLL_INTERVAL).await,
+                }
+            };
+            let checked = self.check(agent, store).await;
+            self.publish(agent).await;
+            self.changed.notify_one();
+            checked?;
+        }
+        let mut snapshots = self.catalog(store).await?.snapshots;
+        snapshots.retain(|snapshot| snapshot.is_damaged);
+        Ok(StoreCheck {
+            repository: self.path(store, "repository").display().to_string(),
+            password_file: self.path(store, "password").display().to_string(),
+            damaged: snapshots.iter().map(|snapshot| snapshot.label().to_owned()).collect(),
+        })
+    }
+
+    async fn check(&self, agent: &AgentContext, store: &StoreId) -> Result<(), AgentError> {
+        let begin = |catalog: &mut Catalog| {
+            (catalog.checked_at, catalog.is_check_wanted) = (wall_clock(), true);
+            Ok(catalog.ids())
+        };
+        let (kept, folder) = (self.change(store, begin).await?, self.path(store, "repository"));
+        let job = Job::Check { password: self.password(store).await?, folder, kept };
+        let damaged: BTreeMap<String, Option<String>> =
+            job.run(&mut ()).await.map_err(|error| unavailable(&error))?;
+        let notice = format!("a check has found {} damaged snapshots", damaged.len());
+        if !damaged.is_empty() {
+            agent.journal().record(EventKind::Volume, &store.app, notice.clone(), None);
+        }
+        self.change(store, |catalog| {
+            catalog.snapshots.retain_mut(|snapshot| {
+                let Some(rest) = damaged.get(&snapshot.id) else { return true };
+                snapshot.is_damaged = true;
+                rest.as_ref().map(|id| snapshot.id.clone_from(id)).is_some()
+            });
+            catalog.expired += damaged.len() * EXPIRED_MIN;
+            catalog.notice = (!damaged.is_empty()).then(|| (wall_clock(), notice));
+            catalog.is_check_wanted = false;
+            Ok(())
+        })
+        .await
+    }
+
+    /// Lets snapshots expire, and prunes or checks the store if that is due.
+    async fn keep_up(&self, agent: &AgentContext, store: &StoreId) -> Result<(), AgentError> {
+        let Some(_alone) = self.exclusive(store).await else { return Ok(()) };
+        let (now, folder) = (wall_clock(), self.path(store, "repository"));
+        let (needed, is_short_of_room) = (needed(agent, store).await?, is_short_of_room(&folder));
+        let retention = Retention { now, needed, is_short_of_room };
+        let catalog = self.change(store, |catalog| Ok(catalog.expire(&retention).clone())).await?;
+        let since_check = now.since(catalog.checked_at);
+        let since_prune = now.since(catalog.pruned_at);
+        if catalog.snapshots.is_empty()
+            && retention.needed.is_empty()
+            && since_prune > SESSION_TIMEOUT
+        {
+            let (place, old) = (self.path(store, ""), self.folder.join(format!(".new-{store}")));
+            return blocking(move || {
+                fs::rename(place, &old).and_then(|()| fs::remove_dir_all(old))
+            })
+            .await;
+        }
+        if since_check > CHECK_INTERVAL
+            || (catalog.is_check_wanted && since_check > CHECK_INTERVAL_MIN)
+        {
+            return self.check(agent, store).await;
+        }
+        // Without a snapshot, a prune would delete what an interrupted first upload continues from.
+        let is_worth_it = catalog.expired >= EXPIRED_MIN
+            || (catalog.expired > 0 && (since_prune > PRUNE_INTERVAL || is_short_of_room))
+            || (is_short_of_room && since_prune > UPKEEP_INTERVAL);
+        if !is_worth_it {
+            return Ok(());
+        }
+        let (password, kept) = (self.password(store).await?, catalog.ids());
+        let job = Job::Prune { password, folder, kept, has_room: !is_short_of_room };
+        let pruned = job.run::<()>(&mut ()).await.map_err(|error| unavailable(&error));
+        self.change(store, |after| {
+            (after.expired, after.pruned_at) = (after.expired.saturating_sub(catalog.expired), now);
+            after.is_check_wanted |= pruned.is_err();
+            Ok(())
+        })
+        .await?;
+        pruned
+    }
+}
+
+impl Catalog {
+    fn ids(&self) -> BTreeSet<String> {
+        self.snapshots.iter().map(|snapshot| snapshot.id.clone()).collect()
+    }
+
+    fn close(
+        &mut self,
+        outcome: SessionOutcome,
+        now: Timestamp,
+    ) -> Result<Option<u64>, AgentError> {
+        match outcome {
+            SessionOutcome::Nothing => {}
+            SessionOutcome::FoundDamage if self.is_check_wanted => {}
+            SessionOutcome::FoundDamage => {
+                (self.is_check_wanted, self.checked_at) = (true, now.before(DAY))
+            }
+            SessionOutcome::Unchanged { id, age } => {
+                let same = self.snapshots.iter_mut().find(|it| it.id == id && !it.is_damaged);
+                same.ok_or_else(|| AgentError::Conflict("its snapshot is gone".to_owned()))?
+                    .current_at = now.before(age);
+                self.traffic.push((now, 0));
+            }
+            SessionOutcome::Added { snapshot, age } => {
+                let is_plain = |text: &str| {
+                    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
+                };
+                let is_sound =
+                    [&snapshot.id, &snapshot.name].into_iter().all(|text| is_plain(text))
+                        && serde_json::to_vec(&snapshot)
+                            .is_ok_and(|json| json.len() < SNAPSHOT_SIZE_MAX);
+                if !is_sound || self.snapshots.len() >= SNAPSHOTS_MAX {
+                    let why = "the store takes no such snapshot, or no more; `raptor volume forget` deletes one";
+                    return Err(AgentError::Invalid(why.to_owned()));
+                }
+                let at = now.before(age);
+                self.traffic.push((now, snapshot.sent_bytes));
+                self.snapshots.push(Snapshot {
+                    at,
+                    current_at: at,
+                    is_damaged: false,
+                    ..*snapshot
+                });
+            }
+        }
+        let recent =
+            self.traffic.iter().rev().take(SNAPSHOTS_MAX).filter(|it| now.since(it.0) < DAY);
+        self.traffic = recent.copied().collect::<Vec<_>>().into_iter().rev().collect();
+        // The first one was sent before the time that the others cover.
+        let Some(((first, _), later)) = self.traffic.split_first() else { return Ok(None) };
+        let bytes: u128 = later.iter().map(|(_, bytes)| u128::from(*bytes)).sum();
+        let per_day = (bytes * DAY.as_millis()).checked_div(millis(now.since(*first)).into());
+        Ok(per_day.and_then(|bytes| bytes.try_into().ok()))
+    }
+
+    fn expire(&mut self, retention: &Retention) -> &Self {
+        let count = self.snapshots.len();
+        retain(&mut self.snapshots, &Retention { is_short_of_room: false, ..retention.clone() });
+        // First a prune shows how much room the expired ones give back.
+        if retention.is_short_of_room && self.expired == 0 && self.snapshots.len() == count {
+            retain(&mut self.snapshots, retention);
+            if self.snapshots.len() < count {
+                let notice = "the oldest were deleted, because the disk is nearly full".to_owned();
+                self.notice = Some((retention.now, notice));
+            }
+        }
+        self.expired += count - self.snapshots.len();
+        self
+    }
+}
+
+fn random_text() -> Result<String, AgentError> {
+    Ok(HEXLOWER.encode(&random::<32>().map_err(|error| unavailable(&error))?))
+}
+
+/// See [`Retention::needed`]. While an owner is silent, nobody knows that its standby has a later copy.
+async fn needed(agent: &AgentContext, store: &StoreId) -> Result<BTreeSet<String>, AgentError> {
+    let (seen, apps) = (agent.handle().ask(Command::Fleet).await?, records(agent));
+    let Some(record) = apps.get(&store.app) else { return Ok(BTreeSet::new()) };
+    let is_standby = record.standbys.get(&store.owner).is_some_and(|it| it.contains(&agent.me()));
+    let mut groups = volume_groups(&store.app, record);
+    groups.retain(|group| {
+        (is_standby && group.owner == store.owner)
+            || seen.members.get(&group.owner).is_none_or(|owner| owner.status != Status::Alive)
+    });
+    Ok(groups.into_iter().flat_map(|group| group.volumes).map(|volume| volume.name).collect())
+}
+
+/// Keeps up all stores, as long as the agent runs.
+pub(super) async fn run(agent: &AgentContext) {
+    let stores = &agent.copies().stores;
+    // Without the document, no snapshot would seem to be needed.
+    drop(agent.apps().records.subscribe().wait_for(Option::is_some).await);
+    loop {
+        stores.publish(agent).await;
+        for store in stores.ids() {
+            // A record that this version cannot read may need any snapshot.
+            if records(agent).get(&store.app).is_some_and(|it| it.current_specs().next().is_none())
+            {
+                continue;
+            }
+            if let Err(error) = stores.keep_up(agent, &store).await {
+                tracing::warn!(%store, %error, "a store of snapshots cannot be kept up");
+                let notice = Some((wall_clock(), error.to_string()));
+                // The report tells if the catalog is at fault.
+                let _ =
+                    stores.change(&store, |it| Ok(std::mem::replace(&mut it.notice, notice))).await;
+            }
+        }
+        stores.publish(agent).await;
+        let _ = timeout(UPKEEP_INTERVAL, stores.changed.notified()).await;
+    }
+}

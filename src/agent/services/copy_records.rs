@@ -1,0 +1,85 @@
+//! The coordinator's part in the copies of volumes: it chooses the standbys, and says how safe each volume is.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_api::DocumentChange;
+use raptor_api::deploy::{app_path, set};
+use raptor_model::snapshot::CopyStatus;
+use raptor_model::{AppRecord, NodeId, Problem, Timestamp};
+use raptor_planner::services::AppView;
+use raptor_planner::services::copies::{self, CopyMember, volume_groups};
+use raptor_planner::services::plan::{MemberViews, choose_standbys};
+use serde_json::json;
+
+use crate::services::app::KnownReports;
+use crate::services::member_link::Membership;
+
+/// A standby that has not answered for so long is replaced.
+const ABSENCE_MAX: Duration = Duration::from_secs(600);
+
+/// After a boot, an owner that hears nobody keeps its tasks stopped for so long: another member may have
+/// taken its volumes over.
+const NEWS_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) fn changed_standbys(
+    (record, view): (&AppRecord, &AppView),
+    members: &MemberViews,
+    seen: &Membership,
+    reports: &KnownReports,
+) -> Vec<DocumentChange> {
+    let (app, groups) = (&view.name, volume_groups(&view.name, record));
+    let away = seen.members.iter().filter(|(_, it)| !it.answers() && it.status_for >= ABSENCE_MAX);
+    let short = reports.iter().filter(|(_, known)| known.report.copies.is_short_of_room);
+    let unfit: BTreeSet<NodeId> = away.map(|it| *it.0).chain(short.map(|it| *it.0)).collect();
+    let mut changes = Vec::new();
+    // Without a revision that this version can read, the groups are unknown.
+    if !view.revisions.contains_key(view.target()) {
+        return changes;
+    }
+    for owner in record.standbys.keys().filter(|owner| groups.iter().all(|it| it.owner != **owner))
+    {
+        changes
+            .push(DocumentChange::Unset { path: app_path(app, &["standbys", &owner.to_string()]) });
+    }
+    for group in &groups {
+        let current = record.standbys.get(&group.owner).cloned().unwrap_or_default();
+        let chosen = choose_standbys((group, &current), view, members, &unfit);
+        if chosen != current {
+            changes.push(set(app, &["standbys", &group.owner.to_string()], json!(chosen)));
+        }
+    }
+    changes
+}
+
+/// See [`NEWS_TIMEOUT`]. `uptime` is that of the coordinator `me`.
+pub(super) fn awaits_news(
+    record: &AppRecord,
+    (me, uptime): (NodeId, Duration),
+    seen: &Membership,
+) -> bool {
+    uptime < NEWS_TIMEOUT
+        && record.standbys.get(&me).is_some_and(|standbys| standbys.iter().any(|node| *node != me))
+        && seen.members.iter().all(|(node, member)| *node == me || !member.answers())
+}
+
+/// `silent_since` keeps its times from round to round, so that no message changes by a second.
+pub(super) fn assess(
+    (app, record): (&str, &AppRecord),
+    (seen, reports): (&Membership, &KnownReports),
+    silent_since: &BTreeMap<NodeId, Timestamp>,
+    now: Timestamp,
+) -> (Vec<CopyStatus>, Vec<Problem>) {
+    let members = seen.members.iter().map(|(node, member)| {
+        let report = reports.get(node).map(|known| &known.report.copies);
+        (
+            *node,
+            CopyMember {
+                name: &member.name,
+                report,
+                silent_since: silent_since.get(node).copied(),
+            },
+        )
+    });
+    copies::assess((app, record), &members.collect(), now)
+}

@@ -1,0 +1,184 @@
+//! Requests about the snapshots of volumes. One that names a `node` is passed on to that member.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport};
+use raptor_model::{Name, NodeId};
+use raptor_planner::services::copies::RecoveryPlan;
+use serde::{Deserialize, Serialize};
+
+/// The stores of all members.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListSnapshots;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct SnapshotList {
+    pub stores: Vec<StoreReport>,
+    /// The members that do not answer, and may have more.
+    pub silent: Vec<Name>,
+}
+
+/// The stores of the member that is asked.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListOwnSnapshots;
+
+/// Takes a snapshot of the volumes that `node` owns of an app. The answer is the member that keeps it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TakeSnapshot {
+    pub node: NodeId,
+    pub app: String,
+    pub kind: SnapshotKind,
+    pub name: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ForgetSnapshot {
+    pub node: NodeId,
+    pub store: StoreId,
+    pub id: String,
+}
+
+/// Reads all data of a store, and removes what is damaged.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CheckStore {
+    pub node: NodeId,
+    pub store: StoreId,
+    /// Only asks where it is.
+    #[serde(default)]
+    pub only_locates: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StoreCheck {
+    /// The folder and the file that restic needs, on the store's member.
+    pub repository: String,
+    pub password_file: String,
+    /// The snapshots that have lost data, as [`Snapshot::label`] names them.
+    pub damaged: Vec<String>,
+}
+
+/// Unpacks snapshots into volumes of `node`. What they replace is saved first, and the tasks that use it
+/// start again afterwards.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RestoreSnapshots {
+    pub node: NodeId,
+    pub app: String,
+    pub volumes: Vec<VolumeRestore>,
+    pub mode: RestoreMode,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RestoreMode {
+    Replace,
+    /// Refuses if a volume exists.
+    Create,
+    /// Refuses if the member has become the owner meanwhile, by another recovery.
+    TakeOver,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct VolumeRestore {
+    pub name: String,
+    pub is_container: bool,
+    pub store: StoreId,
+    pub holder: NodeId,
+    pub snapshot: String,
+    /// The volume's name in the snapshot.
+    pub source: String,
+    /// In a recovery, its keys in the app's record.
+    #[serde(default)]
+    pub keys: BTreeSet<String>,
+    /// In a recovery, [`Snapshot::computer`].
+    #[serde(default)]
+    pub computer: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Restored {
+    /// The name of the snapshot with what was replaced.
+    pub saved_as: Option<String>,
+    pub warnings: Vec<String>,
+    /// The volumes that stay as they are, because the dead member has used the same Docker engine.
+    #[serde(default)]
+    pub shared: BTreeSet<String>,
+}
+
+/// Starts a volume from its latest copy, with the others that its app has on the same member.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RecoverVolume {
+    pub volume: String,
+    /// The member that gets it; none: the one that has the copy, if it fits.
+    pub target: Option<NodeId>,
+    pub is_dry_run: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Recovery {
+    #[serde(flatten)]
+    pub plan: RecoveryPlan,
+    #[serde(flatten)]
+    pub restored: Restored,
+}
+
+/// Begins to use a store of the member that is asked. Nothing is deleted from it while a session is open.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OpenStore {
+    pub store: StoreId,
+    pub may_create: bool,
+}
+
+/// It has no `Debug`, so that no log gets it.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct StoreSession {
+    /// Random. It ends after two minutes without a request.
+    pub id: String,
+    pub password: String,
+    /// The latest snapshot that is whole.
+    pub latest: Option<Snapshot>,
+}
+
+/// `kind` is `config`, `key`, `index`, `snapshot` or `pack`. The answer has the id and the size of each.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListStoreFiles {
+    pub session: String,
+    pub kind: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetStoreFile {
+    pub session: String,
+    pub kind: String,
+    pub id: String,
+}
+
+/// The file is the body.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PutStoreFile(pub GetStoreFile);
+
+/// The answer is what the store has got in a day, if its snapshots tell that.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CloseStore {
+    pub session: String,
+    pub outcome: SessionOutcome,
+}
+
+/// Ages are by the owner's monotonic clock, so that its wall clock decides nothing.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SessionOutcome {
+    Nothing,
+    /// Only from here on does a snapshot count.
+    Added {
+        snapshot: Box<Snapshot>,
+        age: Duration,
+    },
+    /// The volumes were still as in the snapshot `id`.
+    Unchanged {
+        id: String,
+        age: Duration,
+    },
+    /// The store should be checked.
+    FoundDamage,
+}

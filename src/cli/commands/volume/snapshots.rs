@@ -1,0 +1,657 @@
+//! The commands of `raptor volume` that work on snapshots.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raptor_api::deploy::records;
+use raptor_api::snapshots::{
+    CheckStore, ForgetSnapshot, ListSnapshots, RecoverVolume, Recovery, RestoreMode,
+    RestoreSnapshots, Restored, StoreCheck, TakeSnapshot, VolumeRestore,
+};
+use raptor_api::{AppStatus, ReportedState, ServiceReport};
+use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId};
+use raptor_model::{EventKind, Member, Name, NodeId, Status, Timestamp};
+use raptor_planner::services::copies::{RecoveryPlan, volume_groups};
+use raptor_planner::services::volumes::{AppVolume, app_volumes};
+use raptor_sys::clock::wall_clock;
+use raptor_sys::wait::announced;
+use serde::Serialize;
+
+use crate::cli::commands::deploy::warn;
+use crate::cli::commands::volume::VolumePlan;
+use crate::cli::connect::Connection;
+use crate::cli::error::{CliError, ExitStatus};
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::{Waited, wait_until};
+use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::journal::{self, AuditEvent};
+use crate::cli::operations::volumes::uses;
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Table, Text, bytes, parse_duration};
+
+/// How long services may take to become ready with their new data.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+
+const NAME_LENGTH_MAX: usize = 64;
+
+/// The names that raptor gives begin so. Each also stands for the latest of its kind.
+const OWN_NAMES: [&str; 3] = ["before-deploy", "before-restore", "fork"];
+const LATEST: &str = "latest";
+
+/// One snapshot of one volume, on one member.
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct HistoryRow {
+    id: String,
+    name: String,
+    kind: SnapshotKind,
+    at: Timestamp,
+    size_bytes: u64,
+    /// The member that took it, and the one that keeps it. None if it has left.
+    owner: Option<Name>,
+    holder: Option<Name>,
+    is_damaged: bool,
+    /// All that it has.
+    volumes: Vec<String>,
+    #[serde(skip)]
+    place: (StoreId, NodeId, Snapshot),
+}
+
+impl Report for Vec<HistoryRow> {
+    fn text(&self, text: &mut Text) {
+        let mut table = Table::new(["Time (UTC)", "Snapshot", "Size", "Owner", "Copy on", "Name"]);
+        let name = |name: &Option<Name>| name.as_ref().map(Name::to_string).unwrap_or_default();
+        for row in self {
+            let damaged = if row.is_damaged { " (damaged)" } else { "" };
+            table.push([
+                &row.at.date_and_time(),
+                row.id.get(..8).unwrap_or(&row.id),
+                &bytes(row.size_bytes),
+                &name(&row.owner),
+                &name(&row.holder),
+                format!("{}{damaged}", row.name).trim(),
+            ]);
+        }
+        text.push(table.render());
+    }
+}
+
+/// The snapshots of a volume on all members that answer, the oldest first.
+pub(super) async fn history(
+    globals: &GlobalOptions,
+    connection: &Connection,
+    volume: &str,
+) -> Result<Vec<HistoryRow>, CliError> {
+    let client = &connection.client;
+    let (list, members) = (client.call(&ListSnapshots).await?, client.members().await?);
+    let name = |node| members.iter().find(|it| it.id == node).map(|member| member.name.clone());
+    let mut rows = Vec::new();
+    for store in &list.stores {
+        for snapshot in &store.snapshots {
+            let Some(taken) = snapshot.volumes.get(volume) else { continue };
+            rows.push(HistoryRow {
+                id: snapshot.id.clone(),
+                name: snapshot.name.clone(),
+                kind: snapshot.kind,
+                at: snapshot.at,
+                size_bytes: taken.size_bytes,
+                owner: name(store.id.owner),
+                holder: name(store.holder),
+                is_damaged: snapshot.is_damaged,
+                volumes: snapshot.volumes.keys().cloned().collect(),
+                place: (store.id.clone(), store.holder, snapshot.clone()),
+            });
+        }
+    }
+    for member in &list.silent {
+        globals.note(&format!("warning: {member} does not answer, and may have more snapshots"));
+    }
+    if rows.is_empty() {
+        let used = app_volumes(&records(&client.document().await?));
+        let stored =
+            list.stores.iter().flat_map(|it| &it.snapshots).flat_map(|it| it.volumes.keys());
+        let known: BTreeSet<&str> =
+            stored.chain(used.iter().map(|it| &it.name)).map(|it| &**it).collect();
+        if !known.contains(volume) {
+            return Err(CliError::unknown(
+                "volume",
+                volume,
+                known,
+                "`raptor volume ls` lists them",
+            ));
+        }
+    }
+    rows.sort_by_key(|row| row.at);
+    Ok(rows)
+}
+
+/// The end of the second, minute or day that `word` names in UTC; or so long before `now`.
+fn parse_time(word: &str, now: Timestamp) -> Option<Timestamp> {
+    let (word, today) = (word.trim_end_matches(" UTC"), now.date_and_time());
+    let parse = |text: String| {
+        let end =
+            " 23:59:59.999".get(text.len().checked_sub(10)?..).filter(|_| !text.ends_with('Z'));
+        let time = humantime::parse_rfc3339_weak(&format!("{text}{}", end.unwrap_or_default()));
+        time.ok().map(Timestamp::from)
+    };
+    let of_today = parse(format!("{}{word}", &today[..11])).filter(|_| word.contains(':'));
+    let day = Duration::from_secs(24 * 3600);
+    // The minute that has just begun ends after `now`.
+    let last = of_today.map(|it| if it.since(now).as_secs() > 60 { it.before(day) } else { it });
+    let ago = || parse_duration(word.trim_end_matches(" ago")).ok().map(|ago| now.before(ago));
+    last.or_else(|| parse(word.to_owned())).or_else(ago)
+}
+
+/// The snapshot that has this name or id, else the last one of that kind or time.
+fn choose<'a>(rows: &'a [HistoryRow], word: &str, now: Timestamp) -> Option<&'a HistoryRow> {
+    let last = |is_it: &dyn Fn(&HistoryRow) -> bool| rows.iter().rfind(|row| is_it(row));
+    let until =
+        if word == LATEST { Some(Timestamp::from_millis(u64::MAX)) } else { parse_time(word, now) };
+    last(&|row| is_named(row, word))
+        .or_else(|| last(&|row| OWN_NAMES.contains(&word) && row.name.starts_with(word)))
+        .or_else(|| {
+            last(&|row| Some(row.at) <= until && row.kind.is_of_live_data() && !row.is_damaged)
+        })
+}
+
+fn is_named(row: &HistoryRow, word: &str) -> bool {
+    (!word.is_empty() && row.name == word) || (word.len() >= 8 && row.id.starts_with(word))
+}
+
+fn no_snapshot(volume: &str, word: &str) -> CliError {
+    CliError::user(format!("{volume} has no snapshot {word:?}, by name, id or time"))
+        .with_hint(format!("`raptor volume history {volume}` lists them"))
+}
+
+#[derive(Debug, Serialize)]
+struct SnapshotTaken {
+    volume: String,
+    snapshot: String,
+    holders: Vec<Name>,
+}
+
+impl Report for SnapshotTaken {
+    fn text(&self, text: &mut Text) {
+        let holders: Vec<&str> = self.holders.iter().map(Name::as_str).collect();
+        text.line(format!(
+            "{}: {} has the snapshot {}",
+            self.volume,
+            holders.join(", "),
+            self.snapshot
+        ));
+    }
+}
+
+pub(super) async fn take(
+    globals: &GlobalOptions,
+    connection: Connection,
+    volume: String,
+    name: Option<String>,
+) -> CommandResult<'_> {
+    let time = wall_clock().date_and_time().replace(['-', ':'], "").replace(' ', "-");
+    let name = name.unwrap_or_else(|| format!("manual-{time}"));
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    let is_reserved = name == LATEST || OWN_NAMES.iter().any(|own| name.starts_with(own));
+    if is_reserved || !(1..=NAME_LENGTH_MAX).contains(&name.len()) || !name.bytes().all(is_plain) {
+        return Err(CliError::usage(format!("a snapshot cannot be called {name:?}")).with_hint(format!(
+            "use up to {NAME_LENGTH_MAX} letters, digits, '_', '.' and '-'; `latest` and names that begin \
+             with {} are raptor's",
+            OWN_NAMES.join(", ")
+        )));
+    }
+    if history(globals, &connection, &volume).await?.iter().any(|row| row.name == name) {
+        return Err(CliError::user(format!("{volume} has a snapshot {name} already"))
+            .with_hint(format!("`raptor volume forget {volume} {name}` deletes it")));
+    }
+    let apps = records(&connection.client.document().await?);
+    let mut groups: Vec<_> = apps.iter().flat_map(|(app, it)| volume_groups(app, it)).collect();
+    groups.retain(|group| group.volumes.iter().any(|it| it.name == volume));
+    if groups.is_empty() {
+        return Err(CliError::user(format!("raptor does not copy the volume {volume}")).with_hint(
+            "it copies those of deployed apps, unless they are external, have a driver, belong to a global \
+             service or say `copies: 0`",
+        ));
+    }
+    Ok(Outcome::change(
+        VolumePlan { plan: "take a snapshot of", volume: volume.clone() },
+        async move {
+            let (members, mut holders) = (connection.client.members().await?, Vec::new());
+            for group in groups {
+                let (node, kind) = (group.owner, SnapshotKind::Manual);
+                let request = TakeSnapshot { node, app: group.app, kind, name: name.clone() };
+                let holder = announced("the snapshot", connection.client.call(&request)).await?;
+                if holder == node && members.len() > 1 {
+                    globals.note(
+                        "warning: no other member has taken the snapshot; `raptor status` says why",
+                    );
+                }
+                holders.extend(members.iter().find(|it| it.id == holder).map(|it| it.name.clone()));
+            }
+            Ok(SnapshotTaken { volume, snapshot: name, holders }.into())
+        },
+    ))
+}
+
+#[derive(Debug, Serialize)]
+struct Forgotten {
+    forgotten: String,
+    volumes: Vec<String>,
+}
+
+impl Report for Forgotten {
+    fn text(&self, text: &mut Text) {
+        text.note(format!(
+            "deleted the snapshot {} of {}",
+            self.forgotten,
+            self.volumes.join(", ")
+        ));
+    }
+}
+
+pub(super) async fn forget(
+    globals: &GlobalOptions,
+    connection: Connection,
+    volume: String,
+    name: String,
+) -> CommandResult<'_> {
+    let mut rows = history(globals, &connection, &volume).await?;
+    rows.retain(|row| is_named(row, &name));
+    let volumes = rows.first().ok_or_else(|| no_snapshot(&volume, &name))?.volumes.clone();
+    let what = format!("{name} of {}", volumes.join(", "));
+    Ok(Outcome::change(
+        VolumePlan { plan: "delete the snapshot", volume: what.clone() },
+        async move {
+            confirm(globals, &format!("delete the snapshot {what}")).await?;
+            for HistoryRow { id, place: (store, node, _), .. } in rows {
+                connection.client.call(&ForgetSnapshot { node, store, id }).await?;
+            }
+            let event = AuditEvent::new(
+                EventKind::Volume,
+                &volume,
+                &format!("deleted the snapshot {what}"),
+            );
+            journal::record(&connection.client, vec![event]).await;
+            Ok(Forgotten { forgotten: name, volumes }.into())
+        },
+    ))
+}
+
+#[derive(Debug, Serialize)]
+struct Checked {
+    volume: String,
+    stores: Vec<CheckedStore>,
+    #[serde(skip)]
+    is_for_restic: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct CheckedStore {
+    holder: String,
+    #[serde(flatten)]
+    check: StoreCheck,
+}
+
+impl Report for Checked {
+    fn text(&self, text: &mut Text) {
+        for CheckedStore { holder, check } in &self.stores {
+            let StoreCheck { repository, password_file, damaged } = check;
+            text.line(if self.is_for_restic {
+                format!("on {holder}: restic --no-lock -r {repository} --password-file {password_file} snapshots")
+            } else if damaged.is_empty() {
+                format!("{holder}: all snapshots of {} are whole", self.volume)
+            } else {
+                format!("{holder}: damaged snapshots: {}", damaged.join(", "))
+            });
+        }
+        if self.exit_status() != ExitStatus::DONE {
+            text.fail(CliError::user(format!("snapshots of {} are damaged", self.volume)).with_hint(
+                "the damaged data is removed, and the next snapshot sends it again; check that member's disk",
+            ));
+        }
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        let is_whole = self.stores.iter().all(|store| store.check.damaged.is_empty());
+        if is_whole || self.is_for_restic { ExitStatus::DONE } else { ExitStatus::FAILED }
+    }
+}
+
+pub(super) async fn check(
+    globals: &GlobalOptions,
+    connection: Connection,
+    volume: String,
+    only_locates: bool,
+) -> CommandResult<'_> {
+    let rows = history(globals, &connection, &volume).await?;
+    if rows.is_empty() {
+        return Err(no_snapshot(&volume, LATEST));
+    }
+    let places: BTreeSet<_> =
+        rows.into_iter().map(|it| (it.holder, it.place.1, it.place.0)).collect();
+    Ok(Outcome::change(
+        VolumePlan { plan: "check the snapshots of", volume: volume.clone() },
+        async move {
+            let mut stores = Vec::new();
+            for (holder, node, store) in places {
+                let holder = holder.map(|name| name.to_string()).unwrap_or_default();
+                let (what, request) = (
+                    format!("{holder} to read its store"),
+                    CheckStore { node, store, only_locates },
+                );
+                stores.push(CheckedStore {
+                    check: announced(&what, connection.client.call(&request)).await?,
+                    holder,
+                });
+            }
+            Ok(Checked { volume, stores, is_for_restic: only_locates }.into())
+        },
+    ))
+}
+
+#[derive(Debug, Serialize)]
+struct SnapshotRestored {
+    restored: String,
+    node: Name,
+    snapshot: String,
+    at: Timestamp,
+    saved_as: Option<String>,
+}
+
+impl Report for SnapshotRestored {
+    fn text(&self, text: &mut Text) {
+        let Self { restored, node, at, .. } = self;
+        text.line(format!("{restored} on {node} has the data of {}", at.time_of_day(wall_clock())));
+        if let Some(name) = &self.saved_as {
+            text.note(format!(
+                "`raptor volume restore {restored} --at {name}` brings back what was there"
+            ));
+        }
+    }
+}
+
+/// What `volume restore --at` is asked for.
+pub(super) struct Rollback {
+    pub(super) volume: String,
+    pub(super) at: String,
+    pub(super) new_name: Option<String>,
+    pub(super) node: Option<Name>,
+}
+
+fn find_member<'a>(members: &'a [Member], name: &Name) -> Result<&'a Member, CliError> {
+    members.iter().find(|member| member.name == *name).ok_or_else(|| {
+        let known = members.iter().map(|member| member.name.as_str());
+        CliError::unknown("member", name.as_str(), known, "`raptor members` lists them")
+    })
+}
+
+impl Rollback {
+    /// The owner, if apps use the volume; else the member that is named, took the snapshot, or keeps it.
+    fn target<'a>(
+        &self,
+        members: &'a [Member],
+        uses: &[AppVolume],
+        row: &HistoryRow,
+    ) -> Result<&'a Member, CliError> {
+        let named = self.node.as_ref().map(|name| find_member(members, name)).transpose()?;
+        let owners: BTreeSet<NodeId> = uses.iter().filter_map(|volume| volume.node).collect();
+        let answering =
+            |node: NodeId| members.iter().find(|it| it.id == node && it.status == Status::Alive);
+        let (store, holder, _) = &row.place;
+        if owners.is_empty() || self.new_name.is_some() {
+            let mut likely =
+                owners.iter().chain([&store.owner, holder]).filter_map(|it| answering(*it));
+            return named
+                .or_else(|| likely.next())
+                .ok_or_else(|| CliError::user("no member answers"));
+        }
+        // Each member of a project folder has other paths of it.
+        let only = owners.first().filter(|_| owners.len() == 1).copied();
+        let node = named.map(|member| member.id).or(only).unwrap_or(store.owner);
+        answering(node).filter(|_| owners.contains(&node)).ok_or_else(|| {
+            let volume = &self.volume;
+            CliError::user(format!("{volume} can go back only on the member that has it, while that answers"))
+                .with_hint(format!(
+                    "`raptor volume recover {volume}` gives it to another; `--as NEW` unpacks the snapshot \
+                     anywhere"
+                ))
+        })
+    }
+
+    pub(super) async fn run(
+        self,
+        globals: &GlobalOptions,
+        connection: Connection,
+        interrupt: Interrupt,
+    ) -> CommandResult<'_> {
+        let (rows, now) = (history(globals, &connection, &self.volume).await?, wall_clock());
+        let row =
+            choose(&rows, &self.at, now).ok_or_else(|| no_snapshot(&self.volume, &self.at))?;
+        let (apps, members) =
+            (records(&connection.client.document().await?), connection.client.members().await?);
+        let target = self.target(&members, &uses(&apps, &self.volume), row)?.clone();
+        let (name, (store, holder, snapshot)) =
+            (self.new_name.clone().unwrap_or_else(|| self.volume.clone()), row.place.clone());
+        let mut users = uses(&apps, &name);
+        users.retain(|volume| volume.node == Some(target.id));
+        let services: Vec<(String, String)> = users
+            .iter()
+            .flat_map(|it| it.services.iter().map(|name| (it.app.clone(), name.clone())))
+            .collect();
+        let volume = VolumeRestore {
+            name: name.clone(),
+            is_container: snapshot.volumes.get(&self.volume).is_some_and(|it| it.is_container),
+            snapshot: snapshot.id.clone(),
+            source: self.volume,
+            keys: BTreeSet::new(),
+            computer: None,
+            holder,
+            store,
+        };
+        let mode = if self.new_name.is_some() { RestoreMode::Create } else { RestoreMode::Replace };
+        let app = users.first().map_or(&volume.store.app, |user| &user.app).clone();
+        let request = RestoreSnapshots { node: target.id, app, volumes: vec![volume], mode };
+        let damaged = if snapshot.is_damaged {
+            "what is left of the damaged snapshot"
+        } else {
+            "the snapshot"
+        };
+        let (label, time) = (snapshot.label().to_owned(), snapshot.at.time_of_day(now));
+        let what = format!("{name} on {} with {damaged} {label} of {time}", target.name);
+        Ok(Outcome::change(VolumePlan { plan: "fill volume", volume: what.clone() }, async move {
+            if mode == RestoreMode::Replace || snapshot.is_damaged {
+                let restarts: String = services
+                    .iter()
+                    .map(|(app, it)| format!("; {app}/{it} restarts"))
+                    .collect::<Vec<_>>()
+                    .concat();
+                confirm(globals, &format!("fill {what} (what is there is saved first{restarts})"))
+                    .await?;
+            }
+            let Restored { saved_as, warnings, .. } = until_interrupted(
+                "the snapshot to be unpacked",
+                connection.client.call(&request),
+                &interrupt,
+            )
+            .await?;
+            warn(globals, &warnings);
+            let event = AuditEvent::new(EventKind::Volume, &name, &format!("filled {what}"));
+            journal::record(&connection.client, vec![event]).await;
+            wait_for_services(globals, &connection, (&services, &target.name), &interrupt).await?;
+            Ok(SnapshotRestored {
+                restored: name,
+                node: target.name,
+                snapshot: label,
+                at: snapshot.at,
+                saved_as,
+            }
+            .into())
+        }))
+    }
+}
+
+async fn until_interrupted<T>(
+    what: &str,
+    work: impl Future<Output = Result<T, raptor_api::ClientError>>,
+    interrupt: &Interrupt,
+) -> Result<T, CliError> {
+    let mut interrupt = interrupt.clone();
+    tokio::select! {
+        done = announced(what, work) => Ok(done?),
+        () = interrupt.raised() => {
+            Err(CliError::interrupted().with_hint("the members go on; `raptor services` shows how far they are"))
+        }
+    }
+}
+
+/// The data is in place whatever this finds, so a service that is not ready is only a warning.
+async fn wait_for_services(
+    globals: &GlobalOptions,
+    connection: &Connection,
+    (services, node): (&[(String, String)], &Name),
+    interrupt: &Interrupt,
+) -> Result<(), CliError> {
+    let is_settled = |report: &ServiceReport| {
+        let mut here = report.tasks.iter().filter(|task| task.node.as_ref() == Some(node));
+        report.replicas == 0
+            || report.job.is_some()
+            || here.any(|task| task.state == ReportedState::Ready || task.restarts > 2)
+    };
+    let mut unready = Vec::new();
+    let waited =
+        wait_until(&connection.client, interrupt, READY_TIMEOUT, |apps: &[AppStatus]| {
+            let reports = apps.iter().flat_map(|app| app.services.iter().map(|it| (&app.app, it)));
+            let reports: Vec<_> = reports
+                .filter(|(app, it)| services.contains(&((*app).clone(), it.service.clone())))
+                .collect();
+            let is_unready =
+                |it: &ServiceReport| it.job.is_none() && it.ready == 0 && it.replicas > 0;
+            let lines = reports.iter().filter(|(_, report)| is_unready(report));
+            unready = lines
+                .map(|(app, it)| format!("{app}/{} is not ready: {}", it.service, it.note))
+                .collect();
+            reports.iter().all(|(_, report)| is_settled(report)).then_some(())
+        });
+    if !services.is_empty() && !matches!(waited.await?, Waited::Interrupted) {
+        warn(globals, &unready);
+    }
+    Ok(())
+}
+
+/// What a recovery does, as sentences.
+fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
+    let RecoveryPlan { app, owner_name, .. } = plan;
+    let services: Vec<String> = plan.services.iter().map(|name| format!("{app}/{name}")).collect();
+    let verb = if services.len() == 1 { "starts" } else { "start" };
+    let mut lines = vec![format!("{} {verb} on {owner_name}", services.join(", "))];
+    for volume in &plan.volumes {
+        lines.push(match &volume.copy {
+            Some((.., snapshot)) => {
+                let part = if snapshot.is_damaged {
+                    "what is left of the damaged copy"
+                } else {
+                    "the data"
+                };
+                format!(
+                    "{} gets {part} of {}",
+                    volume.name,
+                    snapshot.current_at.time_of_day(wall_clock())
+                )
+            }
+            None => format!("{} begins empty, because it has `copies: 0`", volume.name),
+        });
+    }
+    lines.extend(
+        plan.stranded.iter().map(|it| format!("{it} has no copy, so what uses it stays down")),
+    );
+    if !plan.fits_placement {
+        lines.push(format!("The file places services elsewhere than on {owner_name}"));
+    }
+    if let Some(previous) = previous.filter(|_| plan.owner != plan.previous_owner) {
+        lines.push(format!(
+            "If {previous} still runs, both write until they meet; then its newer writes are kept as a fork"
+        ));
+    }
+    lines
+}
+
+#[derive(Debug, Serialize)]
+struct RecoveryReport {
+    #[serde(flatten)]
+    recovery: Recovery,
+    #[serde(skip)]
+    lines: Vec<String>,
+}
+
+impl Report for RecoveryReport {
+    fn text(&self, text: &mut Text) {
+        for line in &self.lines {
+            text.line(line);
+        }
+    }
+}
+
+pub(super) async fn recover(
+    globals: &GlobalOptions,
+    connection: Connection,
+    (volume, node): (String, Option<Name>),
+    interrupt: Interrupt,
+) -> CommandResult<'_> {
+    let members = connection.client.members().await?;
+    let target = node.map(|name| find_member(&members, &name).map(|it| it.id)).transpose()?;
+    let mut request = RecoverVolume { volume, target, is_dry_run: true };
+    let planned =
+        announced("the members to list their copies", connection.client.call(&request)).await?;
+    let previous = members.iter().find(|member| member.id == planned.plan.previous_owner);
+    let lines = describe(&planned.plan, previous.map(|member| &member.name));
+    (request.target, request.is_dry_run) = (Some(planned.plan.owner), false);
+    Ok(Outcome::change(RecoveryReport { recovery: planned, lines: lines.clone() }, async move {
+        confirm(globals, &format!("{}. Go on", lines.join(". "))).await?;
+        let recovering = connection.client.call(&request);
+        let recovery = until_interrupted("the copy to be unpacked", recovering, &interrupt).await?;
+        let Recovery { plan, restored } = &recovery;
+        warn(globals, &restored.warnings);
+        let awaited = plan.services.iter().filter(|_| plan.stranded.is_empty());
+        let services: Vec<_> = awaited.map(|name| (plan.app.clone(), name.clone())).collect();
+        wait_for_services(globals, &connection, (&services, &plan.owner_name), &interrupt).await?;
+        let mut unpacked = plan.clone();
+        unpacked.volumes.retain(|volume| !restored.shared.contains(&volume.name));
+        let mut lines = describe(&unpacked, None);
+        lines.extend(
+            restored
+                .shared
+                .iter()
+                .map(|it| format!("{it} is on the same engine, and keeps its data")),
+        );
+        lines[0] = format!("{} is recovered on {}", plan.app, plan.owner_name);
+        lines.extend(
+            restored.saved_as.iter().map(|name| format!("What was there is kept as {name}")),
+        );
+        Ok(RecoveryReport { recovery, lines }.into())
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_is_the_end_of_what_it_names_in_utc() {
+        let at = |text: &str| Timestamp::from(humantime::parse_rfc3339(text).unwrap());
+        let now = at("2026-12-29T14:07:30Z");
+        for (word, expected) in [
+            ("14:04", "2026-12-29T14:04:59.999Z"),
+            ("14:07", "2026-12-29T14:07:59.999Z"),
+            ("14:04:05 UTC", "2026-12-29T14:04:05.999Z"),
+            ("22:00", "2026-12-28T22:00:59.999Z"),
+            ("2026-12-01", "2026-12-01T23:59:59.999Z"),
+            ("2026-12-01 08:15", "2026-12-01T08:15:59.999Z"),
+            ("2026-12-01T08:15:02Z", "2026-12-01T08:15:02Z"),
+            ("2h", "2026-12-29T12:07:30Z"),
+        ] {
+            assert_eq!(parse_time(word, now), Some(at(expected)), "{word}");
+        }
+        for word in ["", "14", "yesterday", "25:00", "ééééééé:ééé"] {
+            assert_eq!(parse_time(word, now), None, "{word}");
+        }
+    }
+}

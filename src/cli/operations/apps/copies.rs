@@ -1,0 +1,112 @@
+//! What a deploy does and says about the copies of an app's volumes.
+
+use std::time::Duration;
+
+use raptor_api::ApiClient;
+use raptor_api::deploy::{records, running_spec};
+use raptor_api::snapshots::TakeSnapshot;
+use raptor_model::snapshot::SnapshotKind;
+use raptor_model::{AppRecord, AppSpec, NodeId, Progress};
+use raptor_planner::services::copies::{copied_data, volume_groups};
+use raptor_sys::wait::announced;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::cli::error::CliError;
+use crate::cli::output::format_duration;
+
+/// A first copy may take hours, and must not hold up a deploy.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The snapshot from before a deploy.
+#[derive(Debug, Serialize)]
+pub struct EarlierData {
+    pub name: String,
+    pub volumes: Vec<String>,
+}
+
+/// A line for each piece of data that is new in `spec`, or whose copies begin or end with it.
+pub(super) fn plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<String> {
+    let before = record.and_then(running_spec).map(copied_data).unwrap_or_default();
+    let line = |(name, why): (String, Option<&str>)| match why {
+        Some(why) => format!("{name} is not copied to another member ({why})"),
+        None => format!("{name} is copied"),
+    };
+    copied_data(spec)
+        .into_iter()
+        .filter(|(name, why)| before.get(name) != Some(why))
+        .map(line)
+        .collect()
+}
+
+/// Takes a snapshot of all copied volumes, if `spec` changes an image of the app.
+pub(super) async fn save_data(
+    client: &ApiClient,
+    (record, spec): (Option<&AppRecord>, &AppSpec),
+    progress: &dyn Progress,
+) -> Option<EarlierData> {
+    let (record, old) = record.and_then(|it| Some((it, it.spec(it.last_good.as_ref()?)?)))?;
+    let is_known = |image| old.services.values().flat_map(|it| it.images()).any(|old| old == image);
+    if spec.services.values().flat_map(|service| service.images()).all(is_known) {
+        return None;
+    }
+    let (name, mut volumes) = (format!("before-deploy-{}", spec.revision()), Vec::new());
+    for group in volume_groups(&spec.name, record) {
+        let (node, kind) = (group.owner, SnapshotKind::BeforeDeploy);
+        let request = TakeSnapshot { node, app: group.app, kind, name: name.clone() };
+        let names: Vec<String> = group.volumes.into_iter().map(|volume| volume.name).collect();
+        let why =
+            match timeout(SNAPSHOT_TIMEOUT, announced("a snapshot", client.call(&request))).await {
+                Ok(Ok(_)) => {
+                    volumes.extend(names);
+                    continue;
+                }
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "it takes longer than a minute".to_owned(),
+            };
+        progress.warn(&format!(
+            "there is no snapshot of {} from before this deploy: {why}",
+            names.join(", ")
+        ));
+    }
+    (!volumes.is_empty()).then_some(EarlierData { name, volumes })
+}
+
+/// Says where the volumes are copied to that were not before the deploy.
+pub(super) async fn announce(
+    client: &ApiClient,
+    app: &str,
+    before: Option<&AppRecord>,
+) -> Result<Vec<String>, CliError> {
+    let Some(record) = records(&client.document().await?).remove(app) else {
+        return Ok(Vec::new());
+    };
+    let before = before.filter(|record| record.last_good.is_some());
+    let known = before.map(|record| volume_groups(app, record)).unwrap_or_default();
+    let known: Vec<&String> = known.iter().flat_map(|it| &it.volumes).map(|it| &it.name).collect();
+    let (members, mut lines) = (client.members().await?, Vec::new());
+    let name = |node: &NodeId| members.iter().find(|it| it.id == *node).map(|it| it.name.as_str());
+    for group in volume_groups(app, &record) {
+        let names = group.volumes.iter().map(|it| &it.name).filter(|it| !known.contains(it));
+        let names = names.map(String::as_str).collect::<Vec<_>>().join(", ");
+        let standbys = record.standbys.get(&group.owner).into_iter().flatten();
+        let others: Vec<&str> =
+            standbys.filter(|it| **it != group.owner).filter_map(name).collect();
+        let place = match others.join(", ") {
+            _ if names.is_empty() => continue,
+            others if others.is_empty() => "another member as soon as there is one".to_owned(),
+            others => others,
+        };
+        let (owner, every) =
+            (name(&group.owner).unwrap_or_default(), format_duration(group.interval()));
+        lines.push(format!("raptor copies {names} from {owner} to {place}, every {every}"));
+    }
+    if !lines.is_empty() {
+        lines.push(
+            "Tasks that write pause for a moment then. `x-raptor: {copies: 0}` at a volume switches it off, \
+             and `x-raptor: {volumes: {copies: 0}}` at the top of the file for all"
+                .to_owned(),
+        );
+    }
+    Ok(lines)
+}

@@ -1,0 +1,245 @@
+//! Snapshots of volumes: what a file asks for, who owns the data, and what the members report.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::identity::NodeId;
+use crate::name::Name;
+use crate::service::is_default;
+use crate::task::TaskId;
+use crate::time::Timestamp;
+
+/// The shortest `every` that a file may ask for.
+pub const INTERVAL_MIN: Duration = Duration::from_secs(10);
+
+/// A larger volume is copied only if its file names `copies`.
+pub const UNASKED_SIZE_MAX: u64 = 10_000_000_000;
+
+/// `x-raptor` of a volume. What is none comes from the app's `x-raptor.volumes`, else it is the default.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct CopyPolicy {
+    /// How many other members keep its snapshots.
+    #[serde(skip_serializing_if = "is_default")]
+    pub copies: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub every_ms: Option<u64>,
+    /// The longest pause of the tasks that write it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub pause_ms: Option<u64>,
+}
+
+impl CopyPolicy {
+    pub fn or(self, other: Self) -> Self {
+        Self {
+            copies: self.copies.or(other.copies),
+            every_ms: self.every_ms.or(other.every_ms),
+            pause_ms: self.pause_ms.or(other.pause_ms),
+        }
+    }
+}
+
+/// One change of the member that has a piece of data. It is never changed, and the highest epoch counts: the
+/// clock of a member that was cut off must not give it the data back.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Generation {
+    /// From 1. The first owner has epoch 0, and no record.
+    pub epoch: u64,
+    pub owner: NodeId,
+    pub previous_owner: NodeId,
+    /// The [`SnapshotVolume::content`] with which the owner began; empty if that was no snapshot.
+    #[serde(default)]
+    pub content: String,
+}
+
+impl Generation {
+    /// The content if both members use one Docker engine, so that the new owner has the very same volume.
+    pub const SAME_VOLUME: &str = "same";
+}
+
+/// `APP.OWNER`: names the store in which a member keeps the snapshots that one owner takes of one app.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct StoreId {
+    pub app: String,
+    pub owner: NodeId,
+}
+
+impl fmt::Display for StoreId {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}.{}", self.app, self.owner)
+    }
+}
+
+impl FromStr for StoreId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        // It becomes the name of a folder, as the id of a task does.
+        let parts = text.split_once('.').filter(|(app, _)| TaskId::new(app, "a", 1, 1).is_ok());
+        let id = parts.and_then(|(app, owner)| {
+            Some(Self { app: app.to_owned(), owner: owner.parse().ok()? })
+        });
+        id.ok_or("the id of a store is APP.OWNER")
+    }
+}
+
+impl TryFrom<String> for StoreId {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
+    }
+}
+
+impl From<StoreId> for String {
+    fn from(id: StoreId) -> Self {
+        id.to_string()
+    }
+}
+
+/// Why a snapshot was taken, which decides how long it stays.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SnapshotKind {
+    #[default]
+    Scheduled,
+    BeforeDeploy,
+    /// What a restore has replaced.
+    BeforeRestore,
+    /// The writes of an owner that has lost its volume to another member.
+    Fork,
+    /// A person asked for it. So is a kind of a newer version: it never expires.
+    #[serde(other)]
+    Manual,
+}
+
+impl SnapshotKind {
+    /// Whether it shows the data that the app went on with.
+    pub fn is_of_live_data(self) -> bool {
+        !matches!(self, Self::BeforeRestore | Self::Fork)
+    }
+}
+
+/// Some volumes of one app at one moment. Its times are by the clock of the member that keeps it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Snapshot {
+    /// As restic names it: 64 hexadecimal digits.
+    pub id: String,
+    pub kind: SnapshotKind,
+    /// Empty for a scheduled one.
+    pub name: String,
+    pub at: Timestamp,
+    /// When its owner found last that nothing had changed since.
+    pub current_at: Timestamp,
+    /// Tells apps of the same name apart.
+    pub app_created_at: Timestamp,
+    /// By name.
+    pub volumes: BTreeMap<String, SnapshotVolume>,
+    /// A hash of the names, sizes and times of all files; none if a later write may not show in these.
+    pub listing: Option<String>,
+    /// The same for members that share their files and their Docker engine.
+    pub computer: Option<String>,
+    /// What it added to its store.
+    pub sent_bytes: u64,
+    pub pause_ms: u64,
+    /// True if a check has found that some of its data is lost.
+    pub is_damaged: bool,
+}
+
+impl Snapshot {
+    /// Its name, else the beginning of its id.
+    pub fn label(&self) -> &str {
+        if self.name.is_empty() { self.id.get(..8).unwrap_or(&self.id) } else { &self.name }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SnapshotVolume {
+    pub size_bytes: u64,
+    /// A hash of its names, owners, modes and bytes, but not of its times. It is the same in all stores.
+    pub content: String,
+    /// That of the [`Generation`] in which it was taken.
+    pub epoch: u64,
+    /// Whether the Docker engine keeps it.
+    pub is_container: bool,
+}
+
+/// A store as the member that keeps it knows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreReport {
+    pub id: StoreId,
+    pub holder: NodeId,
+    /// In the order of their arrival.
+    pub snapshots: Vec<Snapshot>,
+    /// What has gone wrong with it lately, for people.
+    #[serde(default)]
+    pub notice: Option<String>,
+}
+
+/// What a member tells the coordinator about copies.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CopyReport {
+    /// Of the scheduled snapshots, each has only the latest of each volume.
+    pub stores: Vec<StoreReport>,
+    /// True if its disk has no room for more snapshots.
+    pub is_short_of_room: bool,
+    /// By app, for the volumes that it owns.
+    pub owned: BTreeMap<String, OwnerReport>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OwnerReport {
+    /// Since when its agent has tried to copy them.
+    pub since: Timestamp,
+    /// By standby, the moment whose data that has.
+    pub copied_at: BTreeMap<NodeId, Timestamp>,
+    /// By standby, why the last attempts have failed.
+    pub errors: BTreeMap<NodeId, String>,
+    /// By name, the volumes that it leaves out.
+    pub left_out: BTreeMap<String, LeftOut>,
+    /// Why it cannot save the writes that it has made to a volume which another member owns now.
+    pub fork_error: Option<String>,
+    pub pause_ms: u64,
+    /// Projected from the snapshots of the last day but the first.
+    pub sent_bytes_per_day: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LeftOut {
+    /// No task has needed it yet.
+    NotCreated,
+    Missing,
+    /// See [`UNASKED_SIZE_MAX`].
+    TooLarge,
+    /// Only root reads the volumes of the Docker engine.
+    Unreadable,
+}
+
+/// How safe one volume of an app is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyStatus {
+    pub volume: String,
+    /// None if it has left the cluster.
+    pub owner: Option<Name>,
+    /// The owner itself, if no other member can be one.
+    pub standbys: Vec<Name>,
+    /// The moment whose data a recovery would bring back; none if there is no copy.
+    pub copied_at: Option<Timestamp>,
+    pub every_ms: u64,
+    pub is_late: bool,
+    /// That of the last snapshot.
+    pub pause_ms: u64,
+    pub sent_bytes_per_day: Option<u64>,
+    /// The names of its forks.
+    pub forks: Vec<String>,
+}

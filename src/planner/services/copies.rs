@@ -1,0 +1,212 @@
+//! Copies of volumes: which are made, which snapshots stay, how safe each volume is, and what a recovery does.
+
+mod recovery;
+mod retention;
+mod status;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_model::service::{MountSource, Replicas};
+use raptor_model::snapshot::{CopyPolicy, Generation, Snapshot, StoreReport};
+use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
+
+use crate::services::desired::volume_name;
+use crate::services::volumes::{AppVolume, project_volume, volumes_of};
+use crate::workers::Grant;
+
+pub use recovery::{RecoveredVolume, RecoveryPlan, plan_recovery};
+pub use retention::{Retention, retain};
+pub use status::{CopyMember, assess};
+
+pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(300);
+const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
+
+/// The copied volumes of one app on one member. They share each snapshot, so that a database fits its
+/// uploads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VolumeGroup {
+    pub app: String,
+    pub owner: NodeId,
+    pub volumes: Vec<AppVolume>,
+    /// The most copies, the shortest interval and the longest pause that the file names for any of them.
+    policy: CopyPolicy,
+}
+
+impl VolumeGroup {
+    pub fn copies(&self) -> usize {
+        self.policy.copies.unwrap_or(1) as usize
+    }
+
+    pub fn interval(&self) -> Duration {
+        self.policy.every_ms.map_or(DEFAULT_INTERVAL, Duration::from_millis)
+    }
+
+    pub fn pause_max(&self) -> Duration {
+        self.policy.pause_ms.map_or(DEFAULT_PAUSE, Duration::from_millis)
+    }
+
+    pub fn services(&self) -> BTreeSet<&String> {
+        self.volumes.iter().flat_map(|volume| &volume.services).collect()
+    }
+}
+
+/// `key` is empty for a volume that the file does not declare.
+fn policy_in(spec: &AppSpec, key: &str) -> CopyPolicy {
+    let of = |key: &str| spec.copy_policies.get(key).copied().unwrap_or_default();
+    of(key).or(of(""))
+}
+
+fn declaring_spec<'a>(record: &'a AppRecord, volume: &AppVolume) -> Option<&'a AppSpec> {
+    record.current_specs().find(|it| volume.key.is_empty() || it.volumes.contains_key(&volume.key))
+}
+
+pub fn policy(record: &AppRecord, volume: &AppVolume) -> CopyPolicy {
+    declaring_spec(record, volume).map(|spec| policy_in(spec, &volume.key)).unwrap_or_default()
+}
+
+const SWITCHED_OFF: &str = "`copies: 0`";
+
+/// Why the volume `key` is not copied; none if it is.
+fn exclusion(spec: &AppSpec, key: &str) -> Option<&'static str> {
+    match spec.volumes.get(key) {
+        Some(volume) if volume.external => Some("external"),
+        Some(volume) if volume.driver.is_some() || !volume.driver_options.is_empty() => {
+            Some("it has a driver or its options")
+        }
+        _ => (policy_in(spec, key).copies == Some(0)).then_some(SWITCHED_OFF),
+    }
+}
+
+fn is_copied(record: &AppRecord, volume: &AppVolume) -> bool {
+    !volume.placed_by.is_empty()
+        && declaring_spec(record, volume).is_some_and(|it| exclusion(it, &volume.key).is_none())
+}
+
+/// The data that a file names, each with the reason why it is not copied, if it is not.
+pub fn copied_data(spec: &AppSpec) -> BTreeMap<String, Option<&'static str>> {
+    let mut data = BTreeMap::new();
+    for (name, service) in &spec.services {
+        for mount in &service.mounts {
+            let (name, why) = match &mount.source {
+                MountSource::Volume { name: key, .. } if !key.is_empty() => {
+                    (volume_name(spec, key), exclusion(spec, key))
+                }
+                _ if !mount.is_local_data() => continue,
+                MountSource::HostPath { path } => (path.clone(), Some("a folder of the machine")),
+                MountSource::Project { .. } => (project_volume(&spec.name), exclusion(spec, "")),
+                _ => (format!("{} of {name}", mount.target), exclusion(spec, "")),
+            };
+            let is_global = service.replicas == Replicas::Global;
+            data.insert(name, why.or(is_global.then_some("of a global service")));
+        }
+    }
+    data
+}
+
+pub fn volume_groups(app: &str, record: &AppRecord) -> Vec<VolumeGroup> {
+    let mut groups = BTreeMap::new();
+    let volumes = if record.volumes.is_empty() { Vec::new() } else { volumes_of(app, record) };
+    for volume in volumes.into_iter().filter(|volume| is_copied(record, volume)) {
+        let (Some(owner), own) = (volume.node, policy(record, &volume)) else { continue };
+        let group = groups.entry(owner).or_insert_with(|| VolumeGroup {
+            app: app.to_owned(),
+            owner,
+            volumes: Vec::new(),
+            policy: own,
+        });
+        group.policy = CopyPolicy {
+            copies: group.policy.copies.max(own.copies),
+            every_ms: group.policy.every_ms.into_iter().chain(own.every_ms).min(),
+            pause_ms: group.policy.pause_ms.max(own.pause_ms),
+        };
+        group.volumes.push(volume);
+    }
+    groups.into_values().collect()
+}
+
+/// The epoch in which a volume is with its present owner.
+pub fn epoch(record: &AppRecord, volume: &AppVolume) -> u64 {
+    let generations = volume.placed_by.iter().filter_map(|key| record.generation(key));
+    generations.map(|generation| generation.epoch).max().unwrap_or(0)
+}
+
+/// The last epoch in which `node` has got or lost the volume; none if it never has.
+fn last_change(record: &AppRecord, volume: &AppVolume, node: NodeId) -> Option<u64> {
+    let all = volume.placed_by.iter().filter_map(|key| record.generations.get(key)).flatten();
+    let own = all.filter(|(_, it)| it.owner == node || it.previous_owner == node);
+    own.map(|(_, generation)| generation.epoch).max()
+}
+
+/// A volume that a member has owned, and whose files there no app uses now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LostVolume {
+    pub volume: AppVolume,
+    /// The last epoch that concerned that member.
+    pub epoch: u64,
+    /// What the later owners began with. Files with another content are a fork.
+    pub known_contents: BTreeSet<String>,
+}
+
+pub fn lost_volumes(app: &str, record: &AppRecord, node: NodeId) -> Vec<LostVolume> {
+    let volumes = if record.generations.is_empty() { Vec::new() } else { volumes_of(app, record) };
+    let lost = |volume: &AppVolume| {
+        let is_used = volumes.iter().any(|it| it.name == volume.name && it.node == Some(node));
+        let epoch = last_change(record, volume, node)?;
+        let all = volume.placed_by.iter().filter_map(|key| record.generations.get(key)).flatten();
+        let known_contents: BTreeSet<String> = all.map(|(_, it)| it.content.clone()).collect();
+        (!is_used && !known_contents.contains(Generation::SAME_VOLUME) && is_copied(record, volume))
+            .then(|| LostVolume { volume: volume.clone(), epoch, known_contents })
+    };
+    volumes.iter().filter_map(lost).collect()
+}
+
+/// The snapshot from which a volume is recovered. One of its present owner beats all of earlier ones, and a
+/// later epoch an earlier one, whatever the clocks say.
+pub fn latest_copy<'a>(
+    record: &AppRecord,
+    volume: &AppVolume,
+    stores: impl IntoIterator<Item = &'a StoreReport>,
+) -> Option<(&'a StoreReport, &'a Snapshot)> {
+    let is_owner = |store: &StoreReport| Some(store.id.owner) == volume.node;
+    let stores = stores.into_iter().filter(|store| {
+        store.id.app == volume.app
+            && (is_owner(store) || last_change(record, volume, store.id.owner).is_some())
+    });
+    let is_usable = |snapshot: &&Snapshot| {
+        snapshot.kind.is_of_live_data()
+            && snapshot.app_created_at == record.created_at.unwrap_or_default()
+            && snapshot.volumes.contains_key(&volume.name)
+    };
+    // Of equals, the last one wins.
+    let latest = stores.filter_map(|store| {
+        Some((store, store.snapshots.iter().filter(is_usable).max_by_key(|it| !it.is_damaged)?))
+    });
+    latest.max_by_key(|(store, snapshot)| {
+        let epoch = snapshot.volumes.get(&volume.name).map(|it| it.epoch);
+        (!snapshot.is_damaged, is_owner(store), epoch, snapshot.current_at)
+    })
+}
+
+/// The standbys of owners that do not answer, each with its copies for people. No rule may remove these.
+pub fn last_copies(apps: &AppRecords, answers: impl Fn(NodeId) -> bool) -> Vec<(NodeId, String)> {
+    let mut copies = Vec::new();
+    for (app, record) in apps {
+        for (owner, standbys) in record.standbys.iter().filter(|(owner, _)| !answers(**owner)) {
+            let others = standbys.iter().filter(|node| *node != owner);
+            copies.extend(others.map(|node| (*node, format!("the last copy of {app}'s data"))));
+        }
+    }
+    copies
+}
+
+/// Whether a worker may speak for all volumes of a snapshot: each is one of a service that it may run.
+pub fn is_granted(grant: &Grant, apps: &AppRecords, app: &str, snapshot: &Snapshot) -> bool {
+    let volumes = apps.get(app).map(|record| volumes_of(app, record)).unwrap_or_default();
+    snapshot.volumes.keys().all(|name| {
+        let mut services = volumes.iter().filter(|it| it.name == *name).flat_map(|it| &it.services);
+        services.any(|service| grant.runs(app, service))
+    })
+}

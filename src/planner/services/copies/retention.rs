@@ -1,0 +1,64 @@
+//! Which snapshots of a store stay.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raptor_model::Timestamp;
+use raptor_model::snapshot::{Snapshot, SnapshotKind};
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// The length of a period in milliseconds, and of how many periods the last snapshot stays. Like restic, it
+/// counts only periods that have one, so that neither an outage nor a wrong clock empties a store.
+const PERIODS: [(u64, usize); 3] = [(1, 6), (HOUR_MS, 24), (24 * HOUR_MS, 7)];
+
+const BEFORE_DEPLOY_MAX: usize = 5;
+
+/// How long snapshots stay after their volume was deleted, or has got another owner or standby.
+const GRACE: Duration = Duration::from_secs(7 * 24 * 3600);
+
+#[derive(Debug, Clone, Default)]
+pub struct Retention {
+    pub now: Timestamp,
+    /// The volumes for which this store has or may have the latest copy.
+    pub needed: BTreeSet<String>,
+    /// Drops the older half of the history.
+    pub is_short_of_room: bool,
+}
+
+/// Removes the snapshots that expire. Only a person deletes forks, manual snapshots and what a restore saved.
+pub fn retain(snapshots: &mut Vec<Snapshot>, retention: &Retention) {
+    let is_recent = |snapshot: &Snapshot| retention.now.since(snapshot.current_at) < GRACE;
+    let is_needed = |name: &String| retention.needed.contains(name);
+    let newest_first = || snapshots.iter().enumerate().rev();
+    let of_kind = |kind| {
+        newest_first().filter(move |(_, it)| {
+            it.kind == kind && !it.is_damaged && (is_recent(it) || it.volumes.keys().any(is_needed))
+        })
+    };
+    let mut kept: BTreeSet<usize> =
+        of_kind(SnapshotKind::BeforeDeploy).take(BEFORE_DEPLOY_MAX).map(|it| it.0).collect();
+    for (length, count) in PERIODS {
+        let mut periods = BTreeSet::new();
+        let last = of_kind(SnapshotKind::Scheduled)
+            .filter(|(_, snapshot)| periods.insert(snapshot.at.as_millis() / length));
+        kept.extend(last.take(count).map(|(index, _)| index));
+    }
+    if retention.is_short_of_room {
+        kept = kept.iter().skip(kept.len().div_ceil(2)).copied().collect();
+    }
+    // The latest of each volume, also if it is missing from later ones. A damaged one does not count.
+    let mut covered = BTreeSet::new();
+    for (index, snapshot) in newest_first().filter(|(_, it)| it.kind.is_of_live_data()) {
+        let mut names = snapshot.volumes.keys().filter(|name| !covered.contains(name));
+        if names.any(|name| is_needed(name) || is_recent(snapshot)) {
+            kept.insert(index);
+        }
+        covered.extend(snapshot.volumes.keys().filter(|_| !snapshot.is_damaged));
+    }
+    let mut indexes = 0..;
+    snapshots.retain(|snapshot| {
+        indexes.next().is_some_and(|index| kept.contains(&index))
+            || !matches!(snapshot.kind, SnapshotKind::Scheduled | SnapshotKind::BeforeDeploy)
+    });
+}

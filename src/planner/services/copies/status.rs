@@ -1,0 +1,264 @@
+//! How safe the volumes of an app are, from the reports of the members.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raptor_model::display::{abridged_list, printable_prefix};
+use raptor_model::snapshot::{
+    CopyReport, CopyStatus, LeftOut, OwnerReport, Snapshot, SnapshotKind, StoreReport,
+};
+use raptor_model::time::millis;
+use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
+
+use crate::services::copies::{VolumeGroup, latest_copy, volume_groups};
+use crate::services::volumes::AppVolume;
+
+/// Added to two intervals: a short one may be less than an upload takes.
+const UPLOAD_TIME: Duration = Duration::from_secs(20);
+
+const NAMES_MAX: usize = 3;
+const REASON_LENGTH_MAX: usize = 400;
+
+#[derive(Debug, Clone)]
+pub struct CopyMember<'a> {
+    pub name: &'a Name,
+    /// None until it has reported, and while it does not answer.
+    pub report: Option<&'a CopyReport>,
+    /// None while it answers.
+    pub silent_since: Option<Timestamp>,
+}
+
+struct Assessment<'a> {
+    app: &'a str,
+    record: &'a AppRecord,
+    members: &'a BTreeMap<NodeId, CopyMember<'a>>,
+    now: Timestamp,
+    problems: Vec<Problem>,
+}
+
+/// The state of each copied volume of an app, and what is wrong.
+pub fn assess(
+    (app, record): (&str, &AppRecord),
+    members: &BTreeMap<NodeId, CopyMember<'_>>,
+    now: Timestamp,
+) -> (Vec<CopyStatus>, Vec<Problem>) {
+    let mut assessment = Assessment { app, record, members, now, problems: Vec::new() };
+    let groups = volume_groups(app, record);
+    let statuses = groups.iter().flat_map(|group| assessment.group(group)).collect();
+    assessment.check_stores();
+    (statuses, assessment.problems)
+}
+
+fn names<'a>(volumes: impl IntoIterator<Item = &'a AppVolume>) -> String {
+    abridged_list(volumes.into_iter().map(|volume| &volume.name), NAMES_MAX)
+}
+
+impl<'a> Assessment<'a> {
+    fn stores(&self) -> impl Iterator<Item = &'a StoreReport> + use<'a> {
+        let (app, reports) = (self.app, self.members.values().filter_map(|member| member.report));
+        reports.flat_map(|report| &report.stores).filter(move |store| store.id.app == app)
+    }
+
+    fn name(&self, node: NodeId) -> &'a str {
+        self.members.get(&node).map_or("a former member", |member| member.name.as_str())
+    }
+
+    fn add(&mut self, message: String, remedy: impl Into<String>, is_harmless: bool) {
+        self.problems
+            .push(Problem::new(ProblemKind::Volume, message, remedy).warning_if(is_harmless));
+    }
+
+    fn group(&mut self, group: &VolumeGroup) -> Vec<CopyStatus> {
+        let owner = self.members.get(&group.owner);
+        let own = owner.and_then(|owner| owner.report?.owned.get(self.app));
+        let standbys = self.record.standbys.get(&group.owner).cloned().unwrap_or_default();
+        let is_silent = owner.is_none_or(|owner| owner.silent_since.is_some());
+        let mut is_late = is_silent;
+        if is_silent {
+            self.check_silent_owner(group);
+        } else if let Some(own) = own {
+            for standby in &standbys {
+                is_late |= self.check_standby(group, own, *standby);
+            }
+            self.check_left_out(group, own);
+            let others = standbys.iter().filter(|node| **node != group.owner).count();
+            // The user of one machine knows that it is one.
+            if !standbys.is_empty() && others < group.copies() && self.members.len() > 1 {
+                let (volumes, wanted) = (names(&group.volumes), group.copies());
+                let message =
+                    format!("{volumes}: {others} of {wanted} copies are on other members");
+                self.add(message, "add a member or bring one back, or lower `copies`", true);
+            }
+        }
+        let status = |volume: &AppVolume| {
+            // A copy beside the data counts only where there can be no other.
+            let counts =
+                |it: &&StoreReport| it.holder != group.owner || standbys.contains(&it.holder);
+            let copy = latest_copy(self.record, volume, self.stores().filter(counts));
+            let has_fork = |it: &&Snapshot| {
+                it.kind == SnapshotKind::Fork && it.volumes.contains_key(&volume.name)
+            };
+            let forks = self.stores().flat_map(|store| &store.snapshots).filter(has_fork);
+            let left_out = own.and_then(|own| own.left_out.get(&volume.name));
+            CopyStatus {
+                volume: volume.name.clone(),
+                owner: owner.map(|owner| owner.name.clone()),
+                standbys: standbys
+                    .iter()
+                    .filter_map(|it| Some(self.members.get(it)?.name.clone()))
+                    .collect(),
+                copied_at: copy.filter(|(_, it)| !it.is_damaged).map(|(_, it)| it.current_at),
+                every_ms: millis(group.interval()),
+                is_late: is_late || left_out.is_some_and(|why| *why != LeftOut::NotCreated),
+                pause_ms: own.map_or(0, |own| own.pause_ms),
+                sent_bytes_per_day: own.and_then(|own| own.sent_bytes_per_day),
+                forks: forks.map(|fork| fork.name.clone()).collect(),
+            }
+        };
+        group.volumes.iter().map(status).collect()
+    }
+
+    fn check_silent_owner(&mut self, group: &VolumeGroup) {
+        let state = match self.members.get(&group.owner) {
+            Some(CopyMember { name, silent_since: Some(since), .. }) => {
+                format!("{name} has not answered since {}", since.time_of_day(self.now))
+            }
+            _ => "its member has left the cluster".to_owned(),
+        };
+        let mut by_copy = BTreeMap::<_, Vec<&AppVolume>>::new();
+        for volume in &group.volumes {
+            by_copy.entry(self.describe_copy(volume)).or_default().push(volume);
+        }
+        for (copy, volumes) in by_copy {
+            let (first, names) = (&volumes[0].name, names(volumes.iter().copied()));
+            let remedy = if copy.is_some() {
+                format!("`raptor volume recover {first}` starts from that copy")
+            } else {
+                format!(
+                    "bring a member back, or begin empty: `raptor volume create {first} --node NAME`"
+                )
+            };
+            let copy = copy.unwrap_or_else(|| "No member that answers has a copy".to_owned());
+            self.add(format!("{names}: {state}. {copy}"), remedy, false);
+        }
+    }
+
+    fn describe_copy(&self, volume: &AppVolume) -> Option<String> {
+        let (store, snapshot) = latest_copy(self.record, volume, self.stores())?;
+        let (holder, time) = (self.name(store.holder), snapshot.current_at.time_of_day(self.now));
+        let kind = if snapshot.is_damaged { "damaged copy" } else { "copy" };
+        Some(format!("{holder} has a {kind} from {time}"))
+    }
+
+    /// Returns whether the copy there is late.
+    fn check_standby(&mut self, group: &VolumeGroup, own: &OwnerReport, standby: NodeId) -> bool {
+        let volumes: Vec<&AppVolume> =
+            group.volumes.iter().filter(|it| !own.left_out.contains_key(&it.name)).collect();
+        let copied_at = |volume: &&AppVolume| {
+            if self.members.get(&standby).is_none_or(|member| member.report.is_none()) {
+                return own.copied_at.get(&standby).copied();
+            }
+            let there =
+                self.stores().filter(|it| it.holder == standby && it.id.owner == group.owner);
+            let copy = latest_copy(self.record, volume, there).filter(|(_, it)| !it.is_damaged);
+            copy.map(|(_, snapshot)| snapshot.current_at)
+        };
+        let Some(oldest) = volumes.iter().map(copied_at).min() else { return false };
+        let limit = group.interval().saturating_mul(2).saturating_add(UPLOAD_TIME);
+        let is_late = self.now.since(oldest.unwrap_or(own.since)) > limit;
+        let error = own.errors.get(&standby).map(|it| printable_prefix(it, REASON_LENGTH_MAX));
+        if is_late || error.is_some() {
+            let (names, standby) = (names(volumes), self.name(standby));
+            let state = match oldest {
+                Some(at) => format!("the copy on {standby} is from {}", at.time_of_day(self.now)),
+                None => format!("{standby} has no copy yet"),
+            };
+            let error = error.unwrap_or_else(|| {
+                "its upload takes long; raise `every` or `volumes.max_rate`, or wait".to_owned()
+            });
+            let remedy = "raptor tries again; `copies: 0` in a volume's `x-raptor` switches it off";
+            let (why, remedy) = error.split_once("; ").unwrap_or((&error, remedy));
+            self.add(format!("{names}: {state}: {why}"), remedy, !is_late);
+        }
+        is_late
+    }
+
+    fn check_left_out(&mut self, group: &VolumeGroup, own: &OwnerReport) {
+        let owner = self.name(group.owner);
+        for volume in &group.volumes {
+            let name = &volume.name;
+            match (own.left_out.get(name), self.describe_copy(volume)) {
+                (Some(LeftOut::Missing), Some(copy)) => {
+                    let remedy = format!("`raptor volume recover {name}` brings that copy back");
+                    self.add(format!("{name} is missing on {owner}. {copy}"), remedy, false);
+                }
+                (Some(LeftOut::Missing), None) => {
+                    let remedy = format!("`raptor volume create {name}` begins with an empty one");
+                    self.add(
+                        format!("{name} is missing on {owner}, and has no copy"),
+                        remedy,
+                        false,
+                    );
+                }
+                (Some(LeftOut::TooLarge), _) => {
+                    let remedy =
+                        "write `copies: 1` into its `x-raptor`, or `copies: 0` to do without";
+                    self.add(
+                        format!("{name} is not copied: it has more than 10 GB"),
+                        remedy,
+                        false,
+                    );
+                }
+                (Some(LeftOut::Unreadable), _) => {
+                    let message = format!("{name} is not copied: the agent of {owner} is not root");
+                    self.add(message, "run raptor as root there, or set `copies: 0`", true);
+                }
+                (Some(LeftOut::NotCreated) | None, _) => {}
+            }
+        }
+    }
+
+    /// Forks, and what has gone wrong with snapshots that stay.
+    fn check_stores(&mut self) {
+        for store in self.stores() {
+            let (owner, holder) = (self.name(store.id.owner), self.name(store.holder));
+            for snapshot in &store.snapshots {
+                let Some(volume) = snapshot.volumes.keys().next() else { continue };
+                let (all, name) =
+                    (abridged_list(snapshot.volumes.keys(), NAMES_MAX), &snapshot.name);
+                let forget = format!("`raptor volume forget {volume} {name}` deletes");
+                if snapshot.is_damaged && !name.is_empty() {
+                    let message = format!("{all}: the snapshot {name} on {holder} is damaged");
+                    self.add(message, format!("a restore brings what is left; {forget} it"), false);
+                } else if snapshot.kind == SnapshotKind::Fork {
+                    let message =
+                        format!("{all}: {owner} had newer writes. They are kept as {name}");
+                    let unpack = format!("`raptor volume restore {volume} --at {name} --as NEW`");
+                    self.add(message, format!("{unpack} unpacks them, {forget} them"), false);
+                }
+            }
+            if let Some(notice) = &store.notice {
+                let notice = printable_prefix(notice, REASON_LENGTH_MAX);
+                let message = format!("the snapshots of {} on {holder}: {notice}", self.app);
+                self.add(
+                    message,
+                    "check the disk there; `raptor volume check` reads them again",
+                    true,
+                );
+            }
+        }
+        for member in self.members.values() {
+            let own = member.report.and_then(|report| report.owned.get(self.app));
+            if let Some(error) = own.and_then(|own| own.fork_error.as_ref()) {
+                let (name, error) = (member.name, printable_prefix(error, REASON_LENGTH_MAX));
+                let message =
+                    format!("{name} cannot save its newer writes of {}: {error}", self.app);
+                self.add(
+                    message,
+                    "they stay in the unused volume that `raptor volume ls` shows",
+                    false,
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,272 @@
+use raptor_model::identity::testing::key;
+use raptor_model::service::Mount;
+use raptor_model::snapshot::{
+    CopyReport, LeftOut, OwnerReport, SnapshotKind, SnapshotVolume, StoreId,
+};
+use raptor_model::{MemberAttributes, Name, Role, ServiceSpec, Timestamp};
+use serde_json::json;
+
+use super::*;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn node(number: u64) -> NodeId {
+    key(number).node_id()
+}
+
+/// Minutes after 2026-12-29 14:00.
+fn at(minutes: u32) -> Timestamp {
+    Timestamp::from_millis(1_798_552_800_000).after(MINUTE * minutes)
+}
+
+/// `db` writes `shop_db`, `shop_cache`, `photos` and `/srv`, all on member 1, whose standby is member 2.
+fn shop() -> AppRecord {
+    let volume = |name: &str| json!({"target": name, "source": {"type": "volume", "name": name}});
+    let path = json!({"target": "srv", "source": {"type": "host_path", "path": "/srv"}});
+    let mounts: Vec<Mount> =
+        serde_json::from_value(json!([volume("db"), volume("cache"), volume("photos"), path]))
+            .unwrap();
+    let spec = json!({
+        "name": "shop",
+        "services": {"db": ServiceSpec { mounts, ..ServiceSpec::default() }},
+        "volumes": {"db": {}, "cache": {}, "photos": {"name": "photos", "external": true}},
+        "copy_policies": {"cache": {"copies": 0}},
+    });
+    AppRecord {
+        desired: "a".into(),
+        revisions: [("a".into(), spec.to_string().into())].into(),
+        volumes: ["shop_db", "shop_cache", "photos", "/srv"]
+            .map(|it| (it.to_owned(), node(1)))
+            .into(),
+        standbys: [(node(1), [node(2)].into())].into(),
+        ..AppRecord::default()
+    }
+}
+
+fn snapshot(minute: u32, epoch: u64) -> Snapshot {
+    let volume = SnapshotVolume { epoch, ..SnapshotVolume::default() };
+    Snapshot {
+        id: minute.to_string(),
+        at: at(minute),
+        current_at: at(minute),
+        volumes: [("shop_db".to_owned(), volume)].into(),
+        ..Snapshot::default()
+    }
+}
+
+fn store((owner, holder): (u64, u64), snapshots: Vec<Snapshot>) -> StoreReport {
+    let id = StoreId { app: "shop".to_owned(), owner: node(owner) };
+    StoreReport { id, holder: node(holder), snapshots, notice: None }
+}
+
+/// The record after these changes of the owner of `shop_db`: epoch, from, to.
+fn recovered(changes: &[(u64, u64, u64)]) -> AppRecord {
+    let mut record = shop();
+    for &(epoch, from, to) in changes {
+        let content = format!("content {epoch}");
+        let generation = Generation { epoch, owner: node(to), previous_owner: node(from), content };
+        record
+            .generations
+            .entry("shop_db".to_owned())
+            .or_default()
+            .insert(format!("{epoch}-{to}"), generation);
+    }
+    AppRecord::read(&json!(record).to_string())
+}
+
+#[test]
+fn only_own_volumes_are_copied_and_the_rest_is_named() {
+    let record = shop();
+    let [group] = &volume_groups("shop", &record)[..] else { panic!() };
+    let names: Vec<&str> = group.volumes.iter().map(|volume| volume.name.as_str()).collect();
+    assert_eq!((names, group.copies(), group.interval()), (vec!["shop_db"], 1, 5 * MINUTE));
+    let data = copied_data(record.current_specs().next().unwrap());
+    let expected = json!({
+        "/srv": "a folder of the machine", "photos": "external", "shop_cache": "`copies: 0`", "shop_db": null,
+    });
+    assert_eq!(json!(data), expected);
+}
+
+#[test]
+fn highest_epoch_owns_a_volume_and_every_other_owner_may_have_a_fork() {
+    let record = recovered(&[(1, 1, 2), (1, 1, 3), (2, 2, 4)]);
+    assert_eq!(record.volumes["shop_db"], node(4));
+    let has_lost = [1, 2, 3, 4, 5].map(|it| !lost_volumes("shop", &record, node(it)).is_empty());
+    assert_eq!(has_lost, [true, true, true, false, false]);
+}
+
+#[test]
+fn recovery_never_goes_by_the_clock_of_a_member_that_has_lost() {
+    let record = recovered(&[(1, 1, 2)]);
+    let volume = &volumes_of("shop", &record)[0];
+    let fork = Snapshot { kind: SnapshotKind::Fork, ..snapshot(50, 1) };
+    let namesake = Snapshot { app_created_at: at(0), ..snapshot(51, 1) };
+    let damaged = Snapshot { is_damaged: true, ..snapshot(52, 1) };
+    let stores = [
+        store((1, 3), vec![snapshot(1440, 0)]),
+        // Its holder's clock was set back between the two.
+        store((2, 3), vec![snapshot(9, 1), snapshot(8, 1), fork, namesake, damaged]),
+        store((5, 3), vec![snapshot(60, 9)]),
+    ];
+    assert_eq!(latest_copy(&record, volume, &stores).unwrap().1.id, "8");
+    assert_eq!(latest_copy(&record, volume, [&stores[0], &stores[2]]).unwrap().1.id, "1440");
+}
+
+#[test]
+fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
+    let apps: AppRecords = [("shop".to_owned(), shop())].into();
+    let member = |number: u64, role| MemberAttributes {
+        id: node(number),
+        name: format!("m{number}").parse().unwrap(),
+        role,
+        labels: [].into(),
+    };
+    let members = [
+        member(3, Role::Full),
+        member(2, Role::Full),
+        member(4, Role::Worker),
+        member(1, Role::Full),
+    ];
+    let stores = [store((1, 2), vec![snapshot(4, 0)])];
+    let plan = |count: usize, wanted: Option<u64>, stores: &[StoreReport], is_missing| {
+        plan_recovery((&apps, "shop_db"), (&members[..count], wanted.map(node)), stores, is_missing)
+    };
+    let found = plan(3, None, &stores, false).unwrap();
+    let copies: Vec<_> =
+        found.volumes.iter().map(|it| (it.name.as_str(), it.copy.is_some())).collect();
+    assert_eq!((found.owner, copies), (node(2), vec![("shop_db", true), ("shop_cache", false)]));
+    assert_eq!(found.stranded, ["/srv".to_owned(), "photos".to_owned()].into());
+    assert_eq!(plan(3, Some(3), &stores, false).unwrap().owner, node(3));
+    assert!(plan(3, Some(4), &stores, false).unwrap_err().contains("worker"));
+    assert!(plan(3, None, &[], false).unwrap_err().contains("no member that answers has a copy"));
+    assert!(plan(4, None, &stores, false).unwrap_err().contains("on m1, which answers"));
+    let in_place = plan(4, None, &stores, true).unwrap();
+    assert_eq!((in_place.owner, in_place.volumes.len(), in_place.stranded.len()), (node(1), 1, 0));
+}
+
+/// The problems at `minute`. The owner `a` is silent since 14:07 if it has no report.
+fn problems(own: Option<OwnerReport>, snapshots: Vec<Snapshot>, minute: u32) -> Vec<String> {
+    let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
+    let owner = own.map(|own| CopyReport {
+        owned: [("shop".to_owned(), own)].into(),
+        ..CopyReport::default()
+    });
+    let standby = CopyReport { stores: vec![store((1, 2), snapshots)], ..CopyReport::default() };
+    let silent_since = owner.is_none().then(|| at(7));
+    let members = [
+        (node(1), CopyMember { name: &names[0], report: owner.as_ref(), silent_since }),
+        (node(2), CopyMember { name: &names[1], report: Some(&standby), silent_since: None }),
+    ];
+    let (_, problems) = assess(("shop", &shop()), &members.into(), at(minute));
+    problems.iter().map(|it| format!("{:?}: {it}", it.severity)).collect()
+}
+
+#[test]
+fn status_says_how_old_the_copy_really_is() {
+    let own = OwnerReport {
+        since: at(0),
+        copied_at: [(node(2), at(14))].into(),
+        ..OwnerReport::default()
+    };
+    assert_eq!(problems(Some(own.clone()), vec![snapshot(4, 0)], 14), Vec::<String>::new());
+    assert_eq!(problems(Some(own.clone()), Vec::new(), 10), Vec::<String>::new());
+    let failing =
+        OwnerReport { errors: [(node(2), "it is full; free space".into())].into(), ..own.clone() };
+    let missing =
+        OwnerReport { left_out: [("shop_db".into(), LeftOut::Missing)].into(), ..own.clone() };
+    let fork = Snapshot { kind: SnapshotKind::Fork, name: "fork-a".to_owned(), ..snapshot(4, 0) };
+    for (own, snapshots, minute, expected) in [
+        (
+            None,
+            vec![snapshot(4, 0)],
+            8,
+            "Problem: shop_db: a has not answered since 14:07:00 UTC. b has a copy from 14:04:00 UTC; \
+             `raptor volume recover shop_db` starts",
+        ),
+        (
+            None,
+            Vec::new(),
+            1500,
+            "since 2026-12-29 14:07:00 UTC. No member that answers has a copy",
+        ),
+        (
+            Some(own.clone()),
+            vec![snapshot(4, 0)],
+            15,
+            "Problem: shop_db: the copy on b is from 14:04:00",
+        ),
+        (Some(own.clone()), Vec::new(), 11, "Problem: shop_db: b has no copy yet"),
+        (
+            Some(failing),
+            vec![snapshot(4, 0)],
+            9,
+            "Warning: shop_db: the copy on b is from 14:04:00 UTC: it is full; free",
+        ),
+        (
+            Some(missing),
+            vec![snapshot(4, 0)],
+            5,
+            "Problem: shop_db is missing on a. b has a copy from",
+        ),
+        (
+            Some(own),
+            vec![snapshot(4, 0), fork],
+            5,
+            "Problem: shop_db: a had newer writes. They are kept as fork-a",
+        ),
+    ] {
+        let found = problems(own, snapshots, minute);
+        assert!(found.len() == 1 && found[0].contains(expected), "{found:?}");
+    }
+}
+
+#[test]
+fn history_thins_out_and_keeps_what_a_person_must_decide_on() {
+    let named = |minute, kind| Snapshot { kind, ..snapshot(minute, 0) };
+    let mut snapshots = vec![named(0, SnapshotKind::Fork), named(1, SnapshotKind::Manual)];
+    snapshots.extend((2..9).map(|minute| named(minute, SnapshotKind::BeforeDeploy)));
+    let mut retention = Retention { needed: ["shop_db".to_owned()].into(), ..Retention::default() };
+    for minute in (10..20 * 1440).step_by(5) {
+        snapshots.push(snapshot(minute, 0));
+        retention.now = at(minute);
+        retain(&mut snapshots, &retention);
+    }
+    let count =
+        |snapshots: &[Snapshot], kind| snapshots.iter().filter(|it| it.kind == kind).count();
+    // The newest is of all three periods, and yesterday's last is among the hours.
+    assert_eq!(count(&snapshots, SnapshotKind::Scheduled), 6 + 23 + 5);
+    assert_eq!(count(&snapshots, SnapshotKind::BeforeDeploy), 5);
+
+    let ids = |change: &dyn Fn(&mut Retention)| {
+        let (mut snapshots, mut retention) = (snapshots.clone(), retention.clone());
+        change(&mut retention);
+        (0..10).for_each(|_| retain(&mut snapshots, &retention));
+        snapshots.into_iter().map(|snapshot| snapshot.id).collect::<Vec<_>>()
+    };
+    assert_eq!(ids(&|it| it.now = at(1_000_000)).len(), snapshots.len());
+    assert_eq!(ids(&|it| it.is_short_of_room = true), ["0", "1", "28795"]);
+    assert_eq!(
+        ids(&|it| (it.needed, it.now) = ([].into(), at(28_795 + 7 * 1440 - 1))),
+        ["0", "1", "28795"]
+    );
+    assert_eq!(ids(&|it| (it.needed, it.now) = ([].into(), at(28_795 + 7 * 1440))), ["0", "1"]);
+}
+
+#[test]
+fn last_snapshot_of_a_missing_volume_is_not_pushed_out_by_the_others() {
+    let without = |minute| Snapshot {
+        volumes: [("other".to_owned(), SnapshotVolume::default())].into(),
+        ..snapshot(minute, 0)
+    };
+    let mut snapshots: Vec<_> = [snapshot(0, 0)].into_iter().chain((1..20).map(without)).collect();
+    let needed = ["shop_db".to_owned(), "other".to_owned()].into();
+    retain(&mut snapshots, &Retention { now: at(20), needed, is_short_of_room: false });
+    assert_eq!((snapshots.len(), snapshots[0].id.as_str()), (7, "0"));
+}
+
+#[test]
+fn standby_of_a_silent_owner_counts_as_having_data() {
+    let apps: AppRecords = [("shop".to_owned(), shop())].into();
+    assert_eq!(last_copies(&apps, |_| true), []);
+    assert_eq!(last_copies(&apps, |it| it != node(1))[0].0, node(2));
+}

@@ -1,0 +1,290 @@
+//! Lists the files of volumes, and turns them into restic's nodes and back.
+//!
+//! Root reads a volume while a container changes it. So no path is resolved as a whole: a folder that has
+//! become a link would lead to the machine's files. `rustic_core`'s own walker does that, and its look-up of
+//! users' names crashes a static program.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::path::{Path, PathBuf};
+
+use data_encoding::{BASE64, HEXLOWER};
+use rustic_core::jiff::Timestamp;
+use rustic_core::repofile::{Metadata, Node, NodeType};
+use rustic_core::{IndexedTree, Repository, TreeId};
+use rustix::fs::{
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, Stat, fgetxattr, flistxattr, fstat, openat,
+    readlinkat, statat,
+};
+use rustix::io::Errno;
+use serde_json::json;
+use sha2::{Digest, Sha256};
+
+use crate::error::{SnapshotError, shown};
+
+/// With the folder that it is unpacked into, a longer path would exceed the kernel's limit.
+const PATH_LENGTH_MAX: usize = 3500;
+
+/// The kernel's limit for the names of a file's extended attributes, and for each value.
+const ATTRIBUTE_SIZE_MAX: usize = 64 * 1024;
+
+/// Setuid, setgid and sticky: each bit of Unix, and that of Go's `FileMode`, which restic stores.
+const SPECIAL_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
+
+const FOLDER_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+
+/// What tells that a file has not changed. Times are nanoseconds since 1970.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Stamp {
+    pub(crate) kind: FileType,
+    /// 0 unless it is a regular file.
+    pub(crate) size: u64,
+    pub(crate) modified: i128,
+    pub(crate) changed: i128,
+    pub(crate) inode: u64,
+}
+
+// The fields of `Stat` have other types on each architecture.
+#[allow(clippy::useless_conversion, clippy::unnecessary_fallible_conversions)]
+impl From<&Stat> for Stamp {
+    fn from(stat: &Stat) -> Self {
+        let kind = FileType::from_raw_mode(stat.st_mode);
+        let time = |seconds: i128, nanoseconds: i128| seconds * 1_000_000_000 + nanoseconds;
+        Self {
+            kind,
+            size: u64::try_from(stat.st_size).ok().filter(|_| kind.is_file()).unwrap_or(0),
+            modified: time(stat.st_mtime.into(), stat.st_mtime_nsec.into()),
+            changed: time(stat.st_ctime.into(), stat.st_ctime_nsec.into()),
+            inode: stat.st_ino.into(),
+        }
+    }
+}
+
+impl From<&Node> for Stamp {
+    fn from(Node { node_type, meta, .. }: &Node) -> Self {
+        let kind = match node_type {
+            NodeType::File => FileType::RegularFile,
+            NodeType::Dir => FileType::Directory,
+            NodeType::Symlink { .. } => FileType::Symlink,
+            NodeType::Dev { .. } => FileType::BlockDevice,
+            NodeType::Chardev { .. } => FileType::CharacterDevice,
+            NodeType::Fifo => FileType::Fifo,
+            NodeType::Socket => FileType::Socket,
+        };
+        let time = |time: Option<Timestamp>| time.map_or(0, Timestamp::as_nanosecond);
+        let (modified, changed) = (time(meta.mtime), time(meta.ctime));
+        Self { kind, size: meta.size, modified, changed, inode: meta.inode }
+    }
+}
+
+/// Paths begin with the name of their volume. They are in restic's order: by name, each folder before its
+/// content.
+pub(crate) type Listing = Vec<(PathBuf, Stamp)>;
+
+pub(crate) fn digest<'a>(listing: impl Iterator<Item = (&'a PathBuf, Stamp)>) -> String {
+    let mut hash = Sha256::new();
+    for (path, Stamp { size, modified, changed, inode, .. }) in listing {
+        hash.update(path.as_os_str().as_bytes());
+        hash.update([0]);
+        for number in [size.into(), modified, changed, inode.into()] {
+            hash.update(i128::to_le_bytes(number));
+        }
+    }
+    HEXLOWER.encode(&hash.finalize())
+}
+
+/// The open top folders, by the name of their volume.
+pub(crate) struct Volumes(pub(crate) BTreeMap<OsString, OwnedFd>);
+
+/// True if the file was removed or replaced since its folder was read.
+pub(crate) fn is_gone(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP))
+}
+
+impl Volumes {
+    pub(crate) fn add(&mut self, name: &str, folder: &Path) -> Result<(), SnapshotError> {
+        let opened = openat(CWD, folder, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+        self.0.insert(name.into(), opened.map_err(SnapshotError::file("read", folder))?);
+        Ok(())
+    }
+
+    pub(crate) fn walk(&self) -> Result<Listing, SnapshotError> {
+        let mut listing = Listing::new();
+        for (name, folder) in &self.0 {
+            walk(folder, Path::new(name), &mut listing)?;
+        }
+        Ok(listing)
+    }
+
+    /// The folder that has `path`, and its name there.
+    fn locate<'a>(&self, path: &'a Path) -> io::Result<(OwnedFd, &'a OsStr)> {
+        let mut names = path.iter();
+        let top = names.next().and_then(|name| self.0.get(name)).ok_or(Errno::NOENT)?;
+        let (mut folder, last) = (top.try_clone()?, names.next_back().unwrap_or(OsStr::new(".")));
+        for name in names {
+            folder = openat(&folder, name, FOLDER_FLAGS, Mode::empty())?;
+        }
+        Ok((folder, last))
+    }
+
+    /// Opens a regular file or a folder. Opening a device could have effects.
+    pub(crate) fn open(&self, path: &Path) -> io::Result<File> {
+        let (folder, name) = self.locate(path)?;
+        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+        let is_plain = |stat: Stat| {
+            matches!(Stamp::from(&stat).kind, FileType::RegularFile | FileType::Directory)
+        };
+        if is_plain(statat(&folder, name, AtFlags::SYMLINK_NOFOLLOW)?) {
+            let file = openat(&folder, name, flags, Mode::empty())?;
+            if is_plain(fstat(&file)?) {
+                return Ok(file.into());
+            }
+        }
+        Err(Errno::NOENT.into())
+    }
+
+    /// The node of a link, a pipe or a device.
+    pub(crate) fn special_node(&self, path: &Path) -> io::Result<Node> {
+        let (folder, name) = self.locate(path)?;
+        let stat = statat(&folder, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        #[allow(clippy::useless_conversion, clippy::unnecessary_fallible_conversions)]
+        let device = u64::try_from(stat.st_rdev).unwrap_or_default();
+        let kind = match Stamp::from(&stat).kind {
+            FileType::Symlink => {
+                let target = readlinkat(&folder, name, Vec::new()).map_err(|_| Errno::NOENT)?;
+                NodeType::from_link(Path::new(&OsString::from_vec(target.into_bytes())))
+            }
+            FileType::Fifo => NodeType::Fifo,
+            FileType::BlockDevice => NodeType::Dev { device },
+            FileType::CharacterDevice => NodeType::Chardev { device },
+            _ => return Err(Errno::NOENT.into()),
+        };
+        Ok(node(path, kind, &stat))
+    }
+}
+
+fn walk(folder: &OwnedFd, path: &Path, listing: &mut Listing) -> Result<(), SnapshotError> {
+    let read = || -> Result<_, Errno> {
+        let entries = Dir::read_from(folder)?.map(|entry| Ok(entry?.file_name().to_owned()));
+        Ok((fstat(folder)?, entries.collect::<Result<Vec<_>, Errno>>()?))
+    };
+    let (stat, mut names) = match read() {
+        Err(Errno::NOENT) => return Ok(()),
+        read => read.map_err(SnapshotError::file("read", path))?,
+    };
+    listing.push((path.to_owned(), Stamp::from(&stat)));
+    names.sort_unstable();
+    for name in names.iter().filter(|name| !matches!(name.to_bytes(), b"." | b"..")) {
+        let path = path.join(OsStr::from_bytes(name.to_bytes()));
+        let look = || -> io::Result<_> {
+            if path.as_os_str().len() > PATH_LENGTH_MAX {
+                return Err(Errno::NAMETOOLONG.into());
+            }
+            let stamp = Stamp::from(&statat(folder, name, AtFlags::SYMLINK_NOFOLLOW)?);
+            let inner =
+                stamp.kind.is_dir().then(|| openat(folder, name, FOLDER_FLAGS, Mode::empty()));
+            Ok((stamp, inner.transpose()?))
+        };
+        match look() {
+            Ok((_, Some(inner))) => walk(&inner, &path, listing)?,
+            // A socket means nothing without its program.
+            Ok((stamp, None)) if stamp.kind.is_socket() => {}
+            Ok((stamp, None)) => listing.push((path, stamp)),
+            Err(error) if is_gone(&error) => {}
+            Err(error) => return Err(SnapshotError::file("read", &path)(error)),
+        }
+    }
+    Ok(())
+}
+
+/// The node of an open file or folder.
+pub(crate) fn plain_node(path: &Path, file: &File) -> io::Result<Node> {
+    let stat = fstat(file)?;
+    let kind = if Stamp::from(&stat).kind.is_dir() { NodeType::Dir } else { NodeType::File };
+    let mut node = node(path, kind, &stat);
+    // `rustic_core` does not export the type of an attribute.
+    node.meta.extended_attributes = serde_json::from_value(attributes(file)?.into())?;
+    Ok(node)
+}
+
+fn attributes(file: impl AsFd) -> io::Result<Vec<serde_json::Value>> {
+    if matches!(flistxattr(&file, &mut [0_u8; 0]), Ok(0) | Err(Errno::NOTSUP)) {
+        return Ok(Vec::new());
+    }
+    let (mut names, mut value) = (vec![0; ATTRIBUTE_SIZE_MAX], vec![0; ATTRIBUTE_SIZE_MAX]);
+    let length = flistxattr(&file, &mut names[..])?;
+    let mut names: Vec<&[u8]> = names[..length].split(|byte| *byte == 0).collect();
+    // Each machine's policy gives its own labels.
+    names.retain(|name| !name.is_empty() && *name != b"security.selinux");
+    names.sort_unstable();
+    let mut found = Vec::new();
+    for name in names {
+        let length = fgetxattr(&file, name, &mut value[..])?;
+        let (name, value) = (String::from_utf8_lossy(name), BASE64.encode(&value[..length]));
+        found.push(json!({"name": name, "value": value}));
+    }
+    Ok(found)
+}
+
+#[allow(clippy::useless_conversion, clippy::unnecessary_fallible_conversions)]
+fn node(path: &Path, kind: NodeType, stat: &Stat) -> Node {
+    let (stamp, unix) = (Stamp::from(stat), u32::from(stat.st_mode));
+    let type_bits: u32 = match kind {
+        NodeType::File => 0,
+        NodeType::Dir => 1 << 31,
+        NodeType::Symlink { .. } => 1 << 27,
+        NodeType::Dev { .. } => 1 << 26,
+        NodeType::Chardev { .. } => 1 << 26 | 1 << 21,
+        NodeType::Fifo => 1 << 25,
+        NodeType::Socket => 1 << 24,
+    };
+    let special = SPECIAL_BITS.iter().filter(|(bit, _)| unix & bit != 0).map(|(_, go)| go);
+    let links = if stamp.kind.is_dir() { 0 } else { u64::from(stat.st_nlink) };
+    let modified = Timestamp::from_nanosecond(stamp.modified).ok();
+    let meta = Metadata {
+        mode: Some(unix & 0o777 | type_bits | special.sum::<u32>()),
+        mtime: modified,
+        // Reading changes the real one, which would make a new tree for each snapshot.
+        atime: modified,
+        ctime: Timestamp::from_nanosecond(stamp.changed).ok(),
+        uid: Some(stat.st_uid),
+        gid: Some(stat.st_gid),
+        inode: stamp.inode,
+        device_id: if links > 1 { u64::try_from(stat.st_dev).unwrap_or_default() } else { 0 },
+        size: stamp.size,
+        links,
+        ..Metadata::default()
+    };
+    Node::new_node(path.file_name().unwrap_or_default(), kind, meta)
+}
+
+/// The permissions of a node, as `chmod` takes them.
+pub(crate) fn unix_mode(node: &Node) -> u32 {
+    let go = node.meta.mode.unwrap_or(0o600);
+    go & 0o777 | SPECIAL_BITS.iter().filter(|(_, bit)| go & bit != 0).map(|it| it.0).sum::<u32>()
+}
+
+/// Calls `visit` with all nodes below `tree` in restic's order. Their paths begin with `path` and never leave
+/// it, whoever has written the snapshot.
+pub(crate) fn read_tree(
+    repository: &Repository<impl IndexedTree>,
+    (tree, path): (TreeId, &Path),
+    visit: &mut impl FnMut(PathBuf, Node) -> Result<(), SnapshotError>,
+) -> Result<(), SnapshotError> {
+    for node in repository.get_tree(&tree)?.nodes {
+        let name = node.name();
+        let (inner, subtree) = (path.join(&name), node.subtree.filter(|_| node.is_dir()));
+        if inner.file_name() != Some(&name) || inner.as_os_str().len() > PATH_LENGTH_MAX {
+            return Err(SnapshotError::Damaged(format!("{} has an invalid name", shown(&inner))));
+        }
+        visit(inner.clone(), node)?;
+        if let Some(subtree) = subtree {
+            read_tree(repository, (subtree, &inner), visit)?;
+        }
+    }
+    Ok(())
+}

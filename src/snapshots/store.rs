@@ -1,0 +1,191 @@
+//! Creates and opens a store, and connects `rustic_core` to its files.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use aes256ctr_poly1305aes::Aes256CtrPoly1305Aes;
+use aes256ctr_poly1305aes::aead::Aead as _;
+use bytes::Bytes;
+use raptor_sys::clock::random;
+use raptor_sys::sync::lock;
+use rustic_core::repofile::{Chunker, ConfigFile, KeyFile, MasterKey};
+use rustic_core::{
+    BytesList, Credentials, FileType, Id, KeyOptions, OpenStatus, ReadBackend, Repository,
+    RepositoryBackends, RepositoryOptions, RusticError, RusticResult, WriteBackend,
+};
+
+use crate::error::SnapshotError;
+use crate::files::{FileKind, StoreFiles, id_of};
+
+/// Databases change single pages, so small chunks at fixed places send a sixth of what restic's own do.
+pub(crate) const CHUNK_SIZE: usize = 64 * 1024;
+const PACK_SIZE: u32 = 4 << 20;
+
+/// An irreducible polynomial for restic's chunker, which the format requires and fixed chunks do not use.
+const POLYNOMIAL: u64 = 0x003D_A335_8B4D_C173;
+
+/// The password is random, so scrypt need not be slow. `rustic_core` would take 128 MB for each opening.
+const SCRYPT_LOG_N: u8 = 10;
+const SCRYPT_R: u32 = 8;
+
+pub struct Store {
+    backend: Arc<Backend>,
+    password: String,
+    options: RepositoryOptions,
+}
+
+impl Store {
+    /// Touches no file yet. Without a `cache` folder, each folder of a snapshot costs a request.
+    pub fn new(files: impl StoreFiles, password: &str, cache: Option<&Path>) -> Self {
+        let mut options = RepositoryOptions::default();
+        (options.no_cache, options.cache_dir) = (cache.is_none(), cache.map(Path::to_owned));
+        let backend = Backend {
+            files: Box::new(files),
+            last_pack: Mutex::default(),
+            failure: Mutex::default(),
+        };
+        Self { backend: Arc::new(backend), password: password.to_owned(), options }
+    }
+
+    /// Calls `work` with the repository. `rustic_core` goes on after some errors of its backend and words
+    /// the others as damage, so the first of these is the result.
+    pub(crate) fn with<T>(
+        &self,
+        work: impl FnOnce(Repository<OpenStatus>) -> Result<T, SnapshotError>,
+    ) -> Result<T, SnapshotError> {
+        let credentials = Credentials::password(&self.password);
+        let result = self.unopened().and_then(|it| work(it.open(&credentials)?));
+        lock(&self.backend.failure)
+            .take()
+            .map_or(result, |why| Err(SnapshotError::Unavailable(why)))
+    }
+
+    fn unopened(&self) -> Result<Repository<()>, SnapshotError> {
+        let backend: Arc<dyn WriteBackend> = self.backend.clone();
+        Ok(Repository::new(&self.options, &RepositoryBackends::new(backend, None))?)
+    }
+
+    /// Creates the repository in a folder that has none.
+    pub fn create(&self) -> Result<(), SnapshotError> {
+        let key = MasterKey::new();
+        let written = key_file(&key, &self.password)
+            .and_then(|file| self.backend.files.write(FileKind::Key, &id_of(&file), file.into()));
+        written.map_err(|error| SnapshotError::Unavailable(error.to_string()))?;
+        let config = ConfigFile {
+            chunker: Some(Chunker::FixedSize),
+            chunk_size: Some(CHUNK_SIZE),
+            datapack_size: Some(PACK_SIZE),
+            datapack_growfactor: Some(0),
+            treepack_size: Some(PACK_SIZE),
+            treepack_growfactor: Some(0),
+            ..ConfigFile::new(2, Id::random().into(), POLYNOMIAL)
+        };
+        let (credentials, options) = (Credentials::Masterkey(key), KeyOptions::default());
+        let created = self.unopened()?.init_with_config(&credentials, &options, config);
+        let failure = lock(&self.backend.failure).take();
+        failure.map_or_else(|| Ok(created.map(drop)?), |why| Err(SnapshotError::Unavailable(why)))
+    }
+}
+
+/// As "Keys, Encryption and MAC" of restic's design document describes it.
+fn key_file(key: &MasterKey, password: &str) -> io::Result<Vec<u8>> {
+    let failed = |error: &dyn std::fmt::Display| io::Error::other(error.to_string());
+    let salt = random::<64>().map_err(|error| failed(&error))?;
+    let nonce = random::<16>().map_err(|error| failed(&error))?;
+    let cost = scrypt::Params::new(SCRYPT_LOG_N, SCRYPT_R, 1).map_err(|error| failed(&error))?;
+    let mut derived = [0; 64];
+    scrypt::scrypt(password.as_bytes(), &salt, &cost, &mut derived).map_err(|it| failed(&it))?;
+    let cipher = Aes256CtrPoly1305Aes::new(derived.as_slice().into());
+    let sealed = cipher.encrypt(&nonce.into(), serde_json::to_vec(key)?.as_slice());
+    Ok(serde_json::to_vec(&KeyFile {
+        hostname: None,
+        username: None,
+        created: None,
+        kdf: "scrypt".to_owned(),
+        n: 1 << SCRYPT_LOG_N,
+        r: SCRYPT_R,
+        p: 1,
+        data: [nonce.to_vec(), sealed.map_err(|error| failed(&error))?].concat(),
+        salt: salt.to_vec(),
+    })?)
+}
+
+struct Backend {
+    files: Box<dyn StoreFiles>,
+    /// Packs are read whole: a request for each chunk would take a round trip for 64 KiB.
+    last_pack: Mutex<Option<(Id, Bytes)>>,
+    failure: Mutex<Option<String>>,
+}
+
+impl Backend {
+    fn note<T>(&self, result: io::Result<T>) -> RusticResult<T> {
+        result.map_err(|error| {
+            if error.kind() != ErrorKind::NotFound {
+                lock(&self.failure).get_or_insert_with(|| error.to_string());
+            }
+            damaged("a file is missing")
+        })
+    }
+}
+
+fn damaged(what: &'static str) -> Box<RusticError> {
+    RusticError::new(rustic_core::ErrorKind::Backend, what)
+}
+
+impl ReadBackend for Backend {
+    fn location(&self) -> String {
+        "the store".to_owned()
+    }
+
+    fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
+        let files = self.note(self.files.list(kind.into()))?;
+        Ok(files.into_iter().filter_map(|(id, size)| Some((id.parse().ok()?, size))).collect())
+    }
+
+    fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
+        self.note(self.files.read(kind.into(), &id.to_hex()))
+    }
+
+    fn read_partial(
+        &self,
+        kind: FileType,
+        id: &Id,
+        _is_cacheable: bool,
+        offset: u32,
+        length: u32,
+    ) -> RusticResult<Bytes> {
+        let mut last = lock(&self.last_pack);
+        let pack = match last.take().filter(|(known, _)| known == id) {
+            Some((_, pack)) => pack,
+            None => self.read_full(kind, id)?,
+        };
+        *last = Some((*id, pack.clone()));
+        let (start, end) = (offset as usize, (offset as usize).saturating_add(length as usize));
+        if end > pack.len() {
+            Err(damaged("a pack is cut short"))
+        } else {
+            Ok(pack.slice(start..end))
+        }
+    }
+
+    fn warmup_path(&self, _kind: FileType, id: &Id) -> String {
+        id.to_hex().to_string()
+    }
+}
+
+impl WriteBackend for Backend {
+    fn write_bytes(
+        &self,
+        kind: FileType,
+        id: &Id,
+        _is_cacheable: bool,
+        content: BytesList,
+    ) -> RusticResult<()> {
+        self.note(self.files.write(kind.into(), &id.to_hex(), content.into_vec().concat().into()))
+    }
+
+    fn remove(&self, kind: FileType, id: &Id, _is_cacheable: bool) -> RusticResult<()> {
+        self.note(self.files.remove(kind.into(), &id.to_hex()))
+    }
+}

@@ -1,0 +1,440 @@
+//! Snapshots of real folders. The traps are those of `rustic_core` 0.13 (decision 40).
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raptor_model::snapshot::Snapshot;
+use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile};
+use rustic_core::{BackupOptions, ReadSource, ReadSourceEntry, RusticResult};
+use rustix::fs::{FileType, XattrFlags, getxattr, setxattr};
+use tempfile::TempDir;
+
+use super::*;
+use crate::files::id_of;
+use crate::listing::Volumes;
+
+const PASSWORD: &str = "password";
+
+/// Counts reads, and fails writes when it has none left.
+#[derive(Clone)]
+struct Link {
+    folder: StoreFolder,
+    reads: Arc<AtomicUsize>,
+    writes_left: Arc<AtomicUsize>,
+}
+
+impl StoreFiles for Link {
+    fn list(&self, kind: FileKind) -> io::Result<Vec<(String, u32)>> {
+        self.folder.list(kind)
+    }
+
+    fn read(&self, kind: FileKind, id: &str) -> io::Result<Bytes> {
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        self.folder.read(kind, id)
+    }
+
+    fn write(&self, kind: FileKind, id: &str, content: Bytes) -> io::Result<()> {
+        let left = self
+            .writes_left
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_sub(1));
+        left.map_err(|_| io::Error::other("the link is down"))?;
+        self.folder.write(kind, id, content)
+    }
+}
+
+/// Calls `before` as the last thing that the writers do.
+struct Program<F> {
+    before: F,
+    pause: Pause,
+    pauses: usize,
+}
+
+impl<F: FnMut()> Writers for Program<F> {
+    fn pause(&mut self) -> Result<(), SnapshotError> {
+        (self.before)();
+        self.pauses += 1;
+        Ok(())
+    }
+
+    fn resume(&mut self) -> Result<Pause, SnapshotError> {
+        Ok(self.pause)
+    }
+}
+
+fn program<F: FnMut()>(before: F) -> Program<F> {
+    Program { before, pause: Pause::Lasted(Duration::from_millis(7)), pauses: 0 }
+}
+
+struct Fixture {
+    root: TempDir,
+    link: Link,
+    volume: PathBuf,
+    last: Option<Snapshot>,
+}
+
+impl Fixture {
+    /// Beside the test's program: `/tmp` may be in memory, where times tell nothing.
+    fn new() -> Self {
+        let root =
+            tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+        let (folder, volume) = (StoreFolder(root.path().join("store")), root.path().join("data"));
+        fs::create_dir(&volume).unwrap();
+        Store::new(folder.clone(), PASSWORD, None).create().unwrap();
+        let link = Link { folder, reads: Arc::default(), writes_left: Arc::new(usize::MAX.into()) };
+        Self { root, link, volume, last: None }
+    }
+
+    fn write(&self, path: impl AsRef<Path>, content: impl AsRef<[u8]>) -> PathBuf {
+        let path = self.volume.join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, content).unwrap();
+        path
+    }
+
+    fn store(&self) -> Store {
+        Store::new(self.link.clone(), PASSWORD, Some(&self.root.path().join("scratch/cache")))
+    }
+
+    fn request(&self) -> SnapshotRequest {
+        SnapshotRequest {
+            sources: vec![Source {
+                name: "db".into(),
+                folder: self.volume.clone(),
+                size_max: None,
+            }],
+            scratch: self.root.path().join("scratch"),
+            parent: self.last.as_ref().map(|last| last.id.clone()),
+            unless_listing: self.last.as_ref().and_then(|last| last.listing.clone()),
+            host: "a".into(),
+            tag: "test".into(),
+        }
+    }
+
+    fn take_with(&mut self, writers: &mut dyn Writers) -> Result<Option<Snapshot>, SnapshotError> {
+        let snapshot = take(&self.store(), &self.request(), writers)?.snapshot;
+        self.last = snapshot.clone().or(self.last.take());
+        Ok(snapshot)
+    }
+
+    fn take(&mut self) -> Snapshot {
+        self.take_with(&mut program(|| panic!("nothing writes"))).unwrap().unwrap()
+    }
+
+    fn try_unpack(&self, id: &str) -> Result<PathBuf, SnapshotError> {
+        let folder = tempfile::tempdir_in(self.root.path()).unwrap().keep();
+        assert_eq!(self.store().unpack(id, "db", &folder)?, Vec::<String>::new());
+        Ok(folder)
+    }
+
+    fn unpack(&self, snapshot: &Snapshot) -> PathBuf {
+        self.try_unpack(&snapshot.id).unwrap()
+    }
+
+    /// Takes a snapshot while a file changes until the pause, so that it needs one.
+    fn take_busy(&mut self, writers: &mut dyn Writers) -> Result<Option<Snapshot>, SnapshotError> {
+        struct Busy<'a>(Option<(Sender<()>, JoinHandle<()>)>, &'a mut dyn Writers);
+        impl Writers for Busy<'_> {
+            fn pause(&mut self) -> Result<(), SnapshotError> {
+                let (stop, thread) = self.0.take().unwrap();
+                drop(stop);
+                thread.join().unwrap();
+                self.1.pause()
+            }
+
+            fn resume(&mut self) -> Result<Pause, SnapshotError> {
+                self.1.resume()
+            }
+        }
+        let (file, (stop, stopped)) = (self.write("busy", ""), channel());
+        let thread = std::thread::spawn(move || {
+            while stopped.recv_timeout(Duration::from_millis(5)) == Err(RecvTimeoutError::Timeout) {
+                fs::write(&file, "row").unwrap();
+            }
+        });
+        self.take_with(&mut Busy(Some((stop, thread)), writers))
+    }
+}
+
+/// Bytes that do not compress, and differ for each seed.
+fn noise(seed: u8, length: usize) -> Vec<u8> {
+    let mut state = u64::from(seed) + 1;
+    let mut next = || {
+        state =
+            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state.to_be_bytes()[0]
+    };
+    (0..length).map(|_| next()).collect()
+}
+
+#[test]
+fn all_kinds_of_files_come_back_with_their_attributes() {
+    let mut fixture = Fixture::new();
+    let odd = Path::new(OsStr::from_bytes(b"a \"b\"\\\n\xff"));
+    fixture.write(odd, "odd");
+    let program = fixture.write("bin/program", noise(1, 200_000));
+    fs::set_permissions(&program, Permissions::from_mode(0o4750)).unwrap();
+    setxattr(&program, "user.origin", b"\0here", XattrFlags::empty()).unwrap();
+    fs::hard_link(&program, fixture.volume.join("same")).unwrap();
+    symlink("/etc/passwd", fixture.volume.join("link")).unwrap();
+    raptor_sys::os::mknod(&fixture.volume.join("pipe"), FileType::Fifo, 0).unwrap();
+    let holes = File::create(fixture.volume.join("holes")).unwrap();
+    holes.write_all_at(b"end", 8 << 20).unwrap();
+    fixture.write("empty", "");
+    fs::set_permissions(&fixture.volume, Permissions::from_mode(0o1751)).unwrap();
+
+    let snapshot = fixture.take();
+    let copy = fixture.unpack(&snapshot);
+    for path in ["", "bin", "bin/program", "same", "link", "pipe", "holes", "empty"]
+        .map(Path::new)
+        .into_iter()
+        .chain([odd])
+    {
+        let facts = |root: &Path| {
+            let found = root.join(path).symlink_metadata().unwrap();
+            let content = found.is_file().then(|| id_of(&fs::read(root.join(path)).unwrap()));
+            (found.mode(), found.nlink(), found.modified().unwrap(), content)
+        };
+        assert_eq!(facts(&copy), facts(&fixture.volume), "{path:?}");
+    }
+    assert_eq!(fs::read_link(copy.join("link")).unwrap(), Path::new("/etc/passwd"));
+    let mut value = [0; 5];
+    getxattr(copy.join("same"), "user.origin", &mut value).unwrap();
+    assert_eq!(&value, b"\0here");
+    assert!(copy.join("holes").metadata().unwrap().blocks() < 1024);
+
+    // The copy has other inodes and times of change, and the same content.
+    (fixture.volume, fixture.last) = (copy, None);
+    assert_eq!(fixture.take().volumes, snapshot.volumes);
+}
+
+#[test]
+fn unchanged_volume_is_neither_paused_nor_is_its_store_read() {
+    let mut fixture = Fixture::new();
+    let table = fixture.write("table", noise(1, 4 << 20));
+    fixture.take();
+    fixture.link.reads.store(0, Ordering::Relaxed);
+    assert_eq!(fixture.take_with(&mut program(|| panic!("it is idle"))), Ok(None));
+    assert_eq!(fixture.link.reads.load(Ordering::Relaxed), 0);
+
+    File::options().write(true).open(table).unwrap().write_all_at(b"row", 1 << 20).unwrap();
+    let second = fixture.take();
+    assert!((65_536..100_000).contains(&second.sent_bytes), "{}", second.sent_bytes);
+    assert_eq!(fs::read(fixture.unpack(&second).join("table")).unwrap()[1 << 20..][..3], *b"row");
+}
+
+#[test]
+fn snapshot_shows_the_moment_of_the_pause() {
+    let mut fixture = Fixture::new();
+    let (table, old) = (fixture.write("table", noise(1, 300_000)), fixture.write("old", "old"));
+    let volume = fixture.volume.clone();
+    let mut writers = program(|| {
+        fs::write(&table, noise(2, 100_000)).unwrap();
+        fs::rename(&old, volume.join("new")).unwrap();
+    });
+    let taken = fixture.take_busy(&mut writers).unwrap().unwrap();
+    assert_eq!((writers.pauses, taken.pause_ms, &taken.listing), (1, 7, &None));
+    let copy = fixture.unpack(&taken);
+    assert!(fs::read(copy.join("table")).unwrap() == noise(2, 100_000));
+    assert_eq!((copy.join("old").exists(), copy.join("new").exists()), (false, true));
+
+    let mut hasty = Program { pause: Pause::Expired, ..program(|| {}) };
+    let failed = fixture.take_busy(&mut hasty);
+    assert!(matches!(failed, Err(SnapshotError::PauseTooShort { .. })), "{failed:?}");
+    assert_eq!(fixture.link.list(FileKind::Snapshot).unwrap().len(), 1);
+}
+
+#[test]
+fn large_import_needs_no_room_in_the_shadow_and_few_requests_later() {
+    let mut fixture = Fixture::new();
+    for number in 0..1100 {
+        fixture.write(format!("{number}/file"), number.to_string());
+    }
+    // Only files that have settled are taken from a draft.
+    fixture.take();
+    let scratch = fixture.root.path().join("scratch");
+    fs::remove_dir_all(&scratch).unwrap();
+    fixture.last = None;
+    let snapshot = fixture.take();
+    assert_eq!(fs::read_dir(scratch.join("shadow")).unwrap().count(), 0);
+    fs::remove_dir_all(scratch).unwrap();
+    fixture.link.reads.store(0, Ordering::Relaxed);
+    assert_eq!(fs::read_to_string(fixture.unpack(&snapshot).join("1099/file")).unwrap(), "1099");
+    assert!(fixture.link.reads.load(Ordering::Relaxed) < 20);
+}
+
+#[test]
+fn files_that_differ_only_in_their_inode_are_told_apart() {
+    let mut fixture = Fixture::new();
+    let time = std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(1000);
+    // The kernel's clock for files ticks every few milliseconds.
+    let are_twins = (0..1000).any(|_| {
+        let files = [fixture.write("a/file", "one"), fixture.write("b/file", "two")]
+            .map(|it| File::open(it).unwrap());
+        files.iter().for_each(|file| file.set_modified(time).unwrap());
+        let [one, other] = files.map(|file| file.metadata().unwrap().ctime_nsec());
+        one == other
+    });
+    assert!(are_twins);
+    fixture.take();
+    for (from, to) in [("a", "c"), ("b", "a")] {
+        fs::rename(fixture.volume.join(from), fixture.volume.join(to)).unwrap();
+    }
+    let snapshot = fixture.take();
+    assert_eq!(fs::read_to_string(fixture.unpack(&snapshot).join("a/file")).unwrap(), "two");
+}
+
+#[test]
+fn volume_above_its_limit_is_left_out() {
+    let fixture = Fixture::new();
+    fixture.write("table", "12345");
+    let mut request = fixture.request();
+    request.sources[0].size_max = Some(4);
+    let taken = take(&fixture.store(), &request, &mut program(|| {})).unwrap();
+    assert_eq!((taken.snapshot, taken.too_large), (None, ["db".to_owned()].into()));
+}
+
+#[test]
+fn file_that_cannot_be_read_fails_the_snapshot() {
+    struct Thief(PathBuf);
+    impl Writers for Thief {
+        fn pause(&mut self) -> Result<(), SnapshotError> {
+            Ok(())
+        }
+
+        fn resume(&mut self) -> Result<Pause, SnapshotError> {
+            fs::remove_dir_all(&self.0).unwrap();
+            Ok(Pause::Lasted(Duration::ZERO))
+        }
+    }
+    let mut fixture = Fixture::new();
+    fixture.write("table", "rows");
+    let mut thief = Thief(fixture.root.path().join("scratch/shadow"));
+    let failed = fixture.take_busy(&mut thief).unwrap_err();
+    assert!(failed.to_string().starts_with("cannot read db/table"), "{failed}");
+}
+
+#[test]
+fn folder_that_has_become_a_link_is_not_followed() {
+    let fixture = Fixture::new();
+    symlink("/etc", fixture.volume.join("folder")).unwrap();
+    let mut volumes = Volumes([].into());
+    volumes.add("db", &fixture.volume).unwrap();
+    assert!(volumes.open(Path::new("db/folder/passwd")).is_err());
+    assert_eq!(volumes.walk().unwrap().len(), 2);
+}
+
+#[test]
+fn broken_upload_is_no_damage_and_a_prune_removes_what_it_left() {
+    let mut fixture = Fixture::new();
+    fixture.write("table", "rows");
+    let first = fixture.take();
+    fixture.write("large", noise(1, 10 << 20));
+    fixture.link.writes_left.store(1, Ordering::Relaxed);
+    let failed = fixture.take_with(&mut program(|| {}));
+    assert_eq!(failed, Err(SnapshotError::Unavailable("the link is down".to_owned())));
+    fixture.link.folder.prune(PASSWORD, &[first.id.clone()].into(), true).unwrap();
+    let packs = fixture.link.list(FileKind::Pack).unwrap();
+    assert!(packs.iter().map(|(_, size)| size).sum::<u32>() < 10_000, "{packs:?}");
+    assert_eq!(fs::read_to_string(fixture.unpack(&first).join("table")).unwrap(), "rows");
+}
+
+#[test]
+fn damaged_pack_is_an_error_and_a_check_saves_the_rest() {
+    let mut fixture = Fixture::new();
+    fixture.write("small", "rows");
+    let first = fixture.take();
+    fixture.write("large", noise(1, 500_000));
+    let second = fixture.take();
+    let folder = fixture.link.folder.clone();
+    let (pack, _) = folder.list(FileKind::Pack).unwrap().into_iter().max_by_key(|it| it.1).unwrap();
+    let pack = File::options().write(true).open(folder.0.join("data").join(&pack[..2]).join(pack));
+    pack.unwrap().write_all_at(b"flip", 1000).unwrap();
+    assert!(matches!(fixture.try_unpack(&second.id), Err(SnapshotError::Damaged(_))));
+
+    let kept = BTreeSet::from([first.id.clone(), second.id.clone()]);
+    let mut damaged = folder.check(PASSWORD, &kept).unwrap();
+    let rest = fixture.try_unpack(&damaged.remove(&second.id).unwrap().unwrap()).unwrap();
+    assert!(
+        damaged.is_empty() && rest.join("small").exists() && rest.join("large.damaged").exists()
+    );
+    fixture.last = Some(first);
+    let third = fixture.take();
+    assert!(fs::read(fixture.unpack(&third).join("large")).unwrap() == noise(1, 500_000));
+}
+
+#[test]
+fn store_takes_no_file_under_a_wrong_name() {
+    let Fixture { link: Link { folder, .. }, root: _root, .. } = Fixture::new();
+    for (kind, id) in [
+        (FileKind::Config, id_of(b"x")),
+        (FileKind::Pack, id_of(b"y")),
+        (FileKind::Index, "../x".into()),
+    ] {
+        assert_eq!(
+            folder.write(kind, &id, "x".into()).unwrap_err().kind(),
+            io::ErrorKind::InvalidInput
+        );
+    }
+}
+
+/// Nodes below `db`, as a hostile owner may write them.
+struct Forged(Vec<(&'static str, Node)>);
+
+impl ReadSource for Forged {
+    type Open = &'static [u8];
+    type Iter = std::vec::IntoIter<RusticResult<ReadSourceEntry<Self::Open>>>;
+
+    fn size(&self) -> RusticResult<Option<u64>> {
+        Ok(None)
+    }
+
+    fn entries(&self) -> Self::Iter {
+        let entry = |(path, node): &(&str, Node)| {
+            Ok(ReadSourceEntry {
+                path: Path::new("/db").join(path),
+                node: node.clone(),
+                open: Some(&b"x"[..]),
+            })
+        };
+        self.0.iter().map(entry).collect::<Vec<_>>().into_iter()
+    }
+}
+
+#[test]
+fn forged_snapshot_writes_nothing_outside_its_folder() {
+    let fixture = Fixture::new();
+    let node = |name: &str, kind| Node::new_node(name.as_ref(), kind, Metadata::default());
+    let link = ("up", node("up", NodeType::from_link(Path::new(".."))));
+    for nodes in [
+        vec![("x", node("../escaped", NodeType::File))],
+        vec![link.clone(), ("x", node("up/escaped", NodeType::File))],
+        vec![
+            link,
+            ("up", node("up", NodeType::Dir)),
+            ("up/escaped", node("escaped", NodeType::File)),
+        ],
+    ] {
+        let forged = fixture.store().with(|repository| {
+            let (options, repository) = (BackupOptions::default(), repository.to_indexed_ids()?);
+            Ok(repository.archive(
+                &options,
+                &Forged(nodes),
+                SnapshotFile::default(),
+                &["/db".into()],
+            )?)
+        });
+        assert!(fixture.try_unpack(&forged.unwrap().id.to_hex()).is_err());
+        assert!(!fixture.root.path().join("escaped").exists());
+    }
+}
