@@ -17,6 +17,10 @@ test *arguments:
 hypervisors:
     ./runtests.sh --hypervisors
 
+# 50 snapshots each of PostgreSQL, MariaDB and SQLite under load, restored by restic and checked
+snapshots:
+    RAPTOR_TEST_SNAPSHOTS=50 NEXTEST_PROFILE=long ./runtests.sh databases_under_load
+
 # the cases of tests/compose under the Docker Compose in $COMPOSE: `record` its answers, or `verify` them
 compose mode="verify" *cases:
     tests/compose/check.sh {{mode}} "${COMPOSE:-docker-compose}" {{cases}}

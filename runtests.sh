@@ -52,6 +52,7 @@ PROGRAMS=(
         e2e::namespaces::path_mtu:: e2e::namespaces::privacy:: e2e::namespaces::nat::
         e2e::namespaces::port_mapping:: e2e::namespaces::bans:: e2e::hosts::relay:: e2e::hosts::dns::"
     "age age e2e::secrets::age_itself"
+    "restic restic e2e::copies:: e2e::hosts::copies::databases"
     "curl curl e2e::port_forwarding:: e2e::install:: e2e::services::routes::"
     "wget wget e2e::install::"
     "dpkg dpkg e2e::install::debian_package"

@@ -281,7 +281,9 @@ fn files_that_differ_only_in_their_inode_are_told_apart() {
     let are_twins = (0..1000).any(|_| {
         let files = [fixture.write("a/file", "one"), fixture.write("b/file", "two")]
             .map(|it| File::open(it).unwrap());
-        files.iter().for_each(|file| file.set_modified(time).unwrap());
+        for file in &files {
+            file.set_modified(time).unwrap();
+        }
         let [one, other] = files.map(|file| file.metadata().unwrap().ctime_nsec());
         one == other
     });

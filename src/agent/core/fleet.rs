@@ -12,7 +12,8 @@ use raptor_machines::config::usable::of_document;
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::GatewayMachine;
 use raptor_model::{
-    Facts, Member, Moment, NodeId, Problem, RequestId, Role, ScalingRule, Status, Timestamp,
+    AppRecords, Facts, Member, Moment, NodeId, Problem, RequestId, Role, ScalingRule, Status,
+    Timestamp,
 };
 use raptor_planner::machines::SeenMember;
 use raptor_planner::services::copies::last_copies;
@@ -42,6 +43,19 @@ const SET_BACK_REPORTED_FOR: Duration = Duration::from_secs(600);
 
 /// A machine that joined so long before a failure was noticed may still be its replacement.
 const REPLACEMENT_LEAD: Duration = Duration::from_secs(10);
+
+/// See [`last_copies`].
+fn with_last_copies(
+    mut data: BTreeMap<NodeId, String>,
+    apps: &AppRecords,
+    members: &BTreeMap<NodeId, SeenMember>,
+) -> BTreeMap<NodeId, String> {
+    let answers = |node| members.get(&node).is_some_and(|member| member.status == Status::Alive);
+    for (node, copy) in last_copies(apps, answers) {
+        data.entry(node).or_insert(copy);
+    }
+    data
+}
 
 impl Core {
     pub(super) fn fleet_inputs(&mut self) -> FleetObservation {
@@ -95,11 +109,7 @@ impl Core {
         };
         let started_now = members.keys().filter(is_new).copied().collect();
         let records = self.fleet_records();
-        let mut data = records.data.clone();
-        let answers = |node| members.get(&node).is_some_and(|it| it.status == Status::Alive);
-        for (node, copy) in last_copies(&records.apps, answers) {
-            data.entry(node).or_insert(copy);
-        }
+        let data = with_last_copies(records.data.clone(), &records.apps, &members);
         FleetObservation {
             me,
             machines: records.machines.clone(),

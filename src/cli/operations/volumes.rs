@@ -516,6 +516,7 @@ pub fn uses(apps: &AppRecords, name: &str) -> Vec<AppVolume> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use raptor_model::RequestId;
 
     #[test]
     fn archive_that_is_cut_off_is_noticed() {

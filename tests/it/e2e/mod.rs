@@ -12,6 +12,7 @@ mod chat;
 mod ci;
 pub(crate) mod configuration;
 pub(crate) mod conflicting_writes;
+mod copies;
 mod copy;
 mod crash;
 pub(crate) mod diagnostics;

@@ -32,6 +32,7 @@ use crate::services::file_work::end_with_agent;
 
 /// [`perform`] shows the answer to each. It has no `Debug`, so that no log gets a password.
 #[derive(Serialize, Deserialize)]
+#[allow(clippy::unsafe_derive_deserialize)] // It sees the inside of `join!`.
 pub(super) enum Job {
     Take {
         password: String,

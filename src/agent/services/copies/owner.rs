@@ -267,6 +267,9 @@ pub(super) async fn run(agent: &AgentContext) {
     }
 }
 
+/// The epoch of each volume, the interval, and whether the app has been ready.
+type Basis = (Vec<(String, u64)>, Duration, bool);
+
 struct Schedule {
     agent: AgentContext,
     app: String,
@@ -274,7 +277,7 @@ struct Schedule {
     /// By standby, when its next snapshot is due, and how many in a row have failed.
     due: BTreeMap<NodeId, (Instant, u32)>,
     /// When one of these changes, a snapshot is due soon.
-    basis: Option<(Vec<(String, u64)>, Duration, bool)>,
+    basis: Option<Basis>,
     /// The same as in `due`, while a fork cannot be saved.
     fork_due: (Instant, u32),
 }

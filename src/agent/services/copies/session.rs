@@ -77,8 +77,7 @@ impl<'a> Session<'a> {
     ) -> Result<Self, AgentError> {
         let seen = agent.handle().ask(Command::Fleet).await?;
         let member = seen.members.get(&holder);
-        let holder_name =
-            member.map_or_else(|| holder.short().to_string(), |it| it.name.to_string());
+        let holder_name = member.map_or_else(|| holder.short(), |it| it.name.to_string());
         if !member.is_some_and(|it| matches!(it.status, Status::Alive | Status::Suspect)) {
             return Err(AgentError::Unavailable(format!("{holder_name} does not answer")));
         }

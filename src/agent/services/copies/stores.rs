@@ -420,7 +420,7 @@ impl Catalog {
             SessionOutcome::Nothing => {}
             SessionOutcome::FoundDamage if self.is_check_wanted => {}
             SessionOutcome::FoundDamage => {
-                (self.is_check_wanted, self.checked_at) = (true, now.before(DAY))
+                (self.is_check_wanted, self.checked_at) = (true, now.before(DAY));
             }
             SessionOutcome::Unchanged { id, age } => {
                 let same = self.snapshots.iter_mut().find(|it| it.id == id && !it.is_damaged);

@@ -6,7 +6,7 @@ use raptor_api::ApiClient;
 use raptor_api::deploy::{records, running_spec};
 use raptor_api::snapshots::TakeSnapshot;
 use raptor_model::snapshot::SnapshotKind;
-use raptor_model::{AppRecord, AppSpec, NodeId, Progress};
+use raptor_model::{AppRecord, AppSpec, NodeId, Progress, ServiceSpec};
 use raptor_planner::services::copies::{copied_data, volume_groups};
 use raptor_sys::wait::announced;
 use serde::Serialize;
@@ -46,8 +46,9 @@ pub(super) async fn save_data(
     progress: &dyn Progress,
 ) -> Option<EarlierData> {
     let (record, old) = record.and_then(|it| Some((it, it.spec(it.last_good.as_ref()?)?)))?;
-    let is_known = |image| old.services.values().flat_map(|it| it.images()).any(|old| old == image);
-    if spec.services.values().flat_map(|service| service.images()).all(is_known) {
+    let is_known =
+        |image| old.services.values().flat_map(ServiceSpec::images).any(|old| old == image);
+    if spec.services.values().flat_map(ServiceSpec::images).all(is_known) {
         return None;
     }
     let (name, mut volumes) = (format!("before-deploy-{}", spec.revision()), Vec::new());

@@ -116,7 +116,7 @@ mod tests {
         );
         for far in [2, 3] {
             let zones = |it, member: &mut MemberView, _: &mut _| {
-                member.labels.extend((it == far).then(|| ("zone".into(), "b".into())))
+                member.labels.extend((it == far).then(|| ("zone".into(), "b".into())));
             };
             assert_eq!(chosen(3, (&[], &[]), zones), [far]);
         }

@@ -65,7 +65,7 @@ pub(super) fn host(site: &Site, name: &str) -> Container {
 }
 
 /// Lets the engine of this host make control groups, until the host restarts.
-fn allow_containers(host: &Container) {
+pub(super) fn allow_containers(host: &Container) {
     host.sh("for place in /sys/fs/cgroup /sys/fs/cgroup/*; do
                  mount -o remount,bind,rw \"$place\" 2>/dev/null || true
              done");

@@ -1,0 +1,330 @@
+//! Snapshots of volumes, their history and their recovery, with processes. The real restic is the oracle.
+
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use raptor_sys::process::is_stopped;
+use serde_json::Value;
+
+use crate::e2e::services::Shop;
+use crate::e2e::text;
+use crate::support::process::Process;
+use crate::support::run::Invocation;
+use crate::support::sandbox::Sandbox;
+use crate::support::wait::{stays, wait_until};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Counts in two large files, first in `a` and then in `z`. In a copy of one moment they differ by one at most.
+/// It rests while its volume has a file `rest`.
+const COUNTER: &str = r#"chdir 'data' or die;
+my @files = map { open my $file, (-e $_ ? '+<' : '+>'), $_ or die; truncate $file, 24 << 20; $file } qw(a z);
+sysread $files[0], my $count, 12;
+while (1) {
+    select undef, undef, undef, 0.002;
+    next if -e 'rest';
+    $count = ($count =~ /^\d/ ? $count : 0) + 1;
+    for my $file (@files) { sysseek $file, 0, 0; syswrite $file, sprintf('%012d', $count) }
+}
+"#;
+
+const VOLUME: &str = "shop_data";
+
+struct Counter {
+    shop: Shop,
+    owner: String,
+    standby: String,
+}
+
+impl Counter {
+    fn deploy(members: usize, settings: &str) -> Self {
+        let shop = Shop::new(members);
+        shop.write("counter.pl", COUNTER);
+        let file = format!(
+            "services:
+  db:
+    provider: {{type: process, options: {{command: perl counter.pl, files: [counter.pl]}}}}
+    environment: [RAPTOR_TEST_SANDBOX]
+    volumes: ['data:data']
+volumes: {{data: {{x-raptor: {{{settings}}}}}}}
+"
+        );
+        shop.write("compose.yaml", &file);
+        let deployed = shop.deploy(&[]).success().stderr_contains("`x-raptor: {copies: 0}`");
+        let copy = wait_until(LIMIT, "the first copy", || {
+            let copy = row(&shop.sandbox)["copy"].clone();
+            if copy["copied_at"].is_string() { Ok(copy) } else { Err(copy) }
+        });
+        let (owner, standby) = (text(&copy["owner"]), text(&copy["standbys"][0]));
+        if members > 1 {
+            deployed.stderr_contains(&format!("copies {VOLUME} from {owner} to {standby}, every"));
+        }
+        Self { shop, owner, standby }
+    }
+
+    /// `raptor volume VERB shop_data WORDS`.
+    fn volume(&self, verb: &str, words: &[&str]) -> Invocation {
+        self.shop.sandbox.raptor(["volume", verb, VOLUME, "--yes"]).args(words)
+    }
+
+    fn folder(&self, node: &str) -> PathBuf {
+        self.shop.sandbox.machine(node).join("volumes").join(VOLUME)
+    }
+
+    fn history(&self) -> Vec<Value> {
+        self.volume("history", &["-o", "json"]).success().stdout_json().as_array().unwrap().clone()
+    }
+
+    fn program(&self) -> Process {
+        self.shop.sandbox.processes_with(&["perl counter.pl"]).remove(0)
+    }
+
+    /// Returns the count at which it rests.
+    fn rest(&self, node: &str) -> u64 {
+        fs::write(self.folder(node).join("rest"), "").unwrap();
+        let mut last = None;
+        wait_until(LIMIT, "the counter to rest", || {
+            let now = count(&self.folder(node), "z");
+            if last.replace(now) == Some(now) { Ok(now) } else { Err(now) }
+        })
+    }
+
+    /// Ends the owner's agent and all of its task.
+    fn cut_power(&self) {
+        let sandbox = &self.shop.sandbox;
+        sandbox.kill_machine(&self.owner);
+        let home = sandbox.machine(&self.owner).display().to_string();
+        sandbox.processes_with(&["agent task supervise", &home]).iter().for_each(Process::kill);
+        self.program().kill();
+        sandbox.wait_for_status(&self.standby, &self.owner, "failed");
+    }
+
+    fn wait_for_problem(&self, part: &str) -> String {
+        wait_until(LIMIT, part, || {
+            let status = self.shop.sandbox.raptor(["status"]).run().stdout;
+            status.lines().find(|line| line.contains(part)).map(str::to_owned).ok_or(status)
+        })
+    }
+}
+
+fn row(sandbox: &Sandbox) -> Value {
+    let rows = sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json();
+    let is_it = |row: &&Value| row["name"] == VOLUME && row["apps"][0] == "shop";
+    rows.as_array().unwrap().iter().find(is_it).cloned().unwrap_or_default()
+}
+
+fn count(folder: &Path, file: &str) -> u64 {
+    let mut digits = [0; 12];
+    fs::File::open(folder.join(file)).unwrap().read_exact_at(&mut digits, 0).unwrap();
+    String::from_utf8_lossy(&digits).parse().unwrap()
+}
+
+/// The real restic, on the first store that has `volume`.
+pub(super) fn restic(sandbox: &Sandbox, volume: &str) -> impl Fn(&[&str]) -> String {
+    let stores = sandbox.raptor(["volume", "check", volume, "--restic", "-o", "json"]).success();
+    let store = stores.stdout_json()["stores"][0].clone();
+    move |words| {
+        let place =
+            ["-r", &text(&store["repository"]), "--password-file", &text(&store["password_file"])];
+        sandbox
+            .program("restic")
+            .args(["--no-lock", "--no-cache"])
+            .args(place)
+            .args(words)
+            .success()
+            .stdout
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn snapshots_of_a_busy_volume_are_of_one_moment_and_bring_it_back() {
+    let app = Counter::deploy(2, "pause: 30s");
+    let (sandbox, live) = (&app.shop.sandbox, app.folder(&app.owner));
+    let restic = restic(sandbox, VOLUME);
+    let mut counts = Vec::new();
+    for name in ["one", "two"] {
+        app.volume("snapshot", &[name]).success().stdout_contains(&app.standby);
+        let target = sandbox.path().join(name);
+        restic(&["restore", "latest", "--tag", name, "--target", target.to_str().unwrap()]);
+        let [first, second] = ["a", "z"].map(|file| count(&target.join(VOLUME), file));
+        assert!((second..=second + 1).contains(&first), "{first} and {second}");
+        counts.push(first);
+    }
+    app.volume("snapshot", &["one"]).run().status(1).stderr_contains("already");
+
+    let last = app.rest(&app.owner);
+    app.volume("restore", &["--at", "one", "--as", "old"]).success();
+    assert_eq!(count(&live.with_file_name("old"), "a"), counts[0]);
+    app.volume("restore", &["--at", "two", "--as", "old"])
+        .run()
+        .status(1)
+        .stderr_contains("exists");
+    app.volume("restore", &["--at", "two"]).success().stderr_contains("--at before-restore-");
+    assert!(!live.join("rest").exists());
+    wait_until(LIMIT, "the counter to go on", || {
+        (count(&live, "a") > counts[1]).then_some(()).ok_or("no")
+    });
+    app.volume("restore", &["--at", "before-restore"]).success();
+    assert_eq!((count(&live, "a"), app.shop.service("db")["ready"].clone()), (last, 1.into()));
+
+    app.volume("forget", &["one"]).success();
+    wait_until(LIMIT, "the prune", || {
+        match restic(&["snapshots", "--json", "--tag", "one"]).trim() {
+            "[]" | "null" => Ok(()),
+            left => Err(left.to_owned()),
+        }
+    });
+    app.volume("check", &[]).success().stdout_contains("whole");
+    restic(&["check", "--read-data"]);
+
+    // Its folder is deleted under the running task.
+    app.volume("snapshot", &["last"]).success();
+    fs::remove_dir_all(&live).unwrap();
+    app.volume("recover", &[]).success();
+    assert_eq!(count(&live, "a"), last);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn volume_of_a_dead_member_is_recovered_and_its_newer_writes_become_a_fork() {
+    let app = Counter::deploy(2, "pause: 30s");
+    let (sandbox, owner, standby) = (&app.shop.sandbox, &app.owner, &app.standby);
+    app.volume("recover", &[]).run().status(1).stderr_contains("which answers");
+    let copied = app.rest(owner);
+    app.volume("snapshot", &[]).success();
+    fs::write(app.folder(owner).join("newer"), "write").unwrap();
+    app.cut_power();
+    let line = app.wait_for_problem(&format!("{standby} has a copy from"));
+    assert!(line.contains(&format!("{VOLUME}: {owner} has not answered since")), "{line}");
+
+    sandbox.raptor(["volume", "recover", VOLUME]).run().status(1).stderr_contains("kept as a fork");
+    app.volume("recover", &[]).success();
+    let new = app.folder(standby);
+    assert_eq!((count(&new, "a"), new.join("newer").exists()), (copied, false));
+    assert_eq!(app.shop.service("db")["nodes"][0], standby.as_str());
+
+    sandbox
+        .raptor(["--home", sandbox.machine(owner).to_str().unwrap(), "agent", "start"])
+        .success();
+    app.wait_for_problem(&format!("{owner} had newer writes. They are kept as fork-{owner}-"));
+    assert_eq!(sandbox.processes_with(&["perl counter.pl"]).len(), 1);
+    app.volume("restore", &["--at", "fork", "--as", "lost"]).success();
+    assert_eq!(fs::read_to_string(new.with_file_name("lost").join("newer")).unwrap(), "write");
+    let fork = app.history().into_iter().find(|row| row["kind"] == "fork").unwrap();
+    app.volume("forget", &[&text(&fork["name"])]).success();
+    wait_until(LIMIT, "a copy on the old owner, and no fork", || {
+        let copy = row(sandbox)["copy"].clone();
+        let is_copied = app.history().iter().any(|row| row["holder"] == owner.as_str());
+        if is_copied && copy["forks"][0].is_null() { Ok(()) } else { Err(copy) }
+    });
+
+    // Nobody waits for a member that a person has destroyed. The old files there are saved first.
+    fs::write(new.join("second"), "write").unwrap();
+    app.volume("snapshot", &["last"]).success().stdout_contains(owner);
+    sandbox.raptor(["destroy", standby, "--yes"]).success();
+    wait_until(LIMIT, "the service on the last member", || {
+        let row = app.shop.service("db");
+        if row["ready"] == 1 && row["nodes"][0] == owner.as_str() { Ok(()) } else { Err(row) }
+    });
+    assert!(app.folder(owner).join("second").exists());
+    assert!(app.history().iter().any(|row| row["kind"] == "before_restore"));
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn tasks_go_on_whatever_becomes_of_the_copier_and_the_agent() {
+    let app = Counter::deploy(1, "pause: 5s");
+    let (sandbox, program) = (&app.shop.sandbox, app.program());
+    // Returns a copier that hangs in the middle of a pause.
+    let caught = || {
+        wait_until(4 * LIMIT, "a pause that lasts", || {
+            let mut command = app.volume("snapshot", &[]).start();
+            let find = || sandbox.processes_with(&["agent task copy"]).pop();
+            let mut copier = None;
+            while command.is_running() && !is_stopped(program.pid) {
+                copier = copier.filter(Process::is_running).or_else(find);
+            }
+            copier.iter().for_each(Process::stop);
+            let lasts = Instant::now() + Duration::from_millis(300);
+            while Instant::now() < lasts && is_stopped(program.pid) {}
+            if is_stopped(program.pid) && copier.is_some() {
+                return Ok((copier.unwrap(), command));
+            }
+            copier.iter().for_each(|copier| copier.signal(rustix::process::Signal::CONT));
+            Err(command.finish(LIMIT).stderr)
+        })
+    };
+    let goes_on = |limit, what| {
+        wait_until(limit, what, || (!is_stopped(program.pid)).then_some(()).ok_or("paused"))
+    };
+
+    let (copier, command) = caught();
+    goes_on(Duration::from_secs(15), "the end of the pause's limit");
+    copier.kill();
+    drop(command.finish(LIMIT));
+
+    // Also the guard dies. Then the next agent mends it.
+    let (copier, _command) = caught();
+    sandbox.processes_with(&["agent task pause"]).iter().for_each(Process::kill);
+    sandbox.agent(&app.owner, "run").unwrap().kill();
+    copier.kill();
+    goes_on(LIMIT, "the next agent");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn idle_volume_stays_current_and_its_damaged_copy_is_sent_again() {
+    let app = Counter::deploy(2, "every: 10s, pause: 30s");
+    let sandbox = &app.shop.sandbox;
+    app.rest(&app.owner);
+    let noise: Vec<u8> = (0..200_000).map(|_| rand::random()).collect();
+    fs::write(app.folder(&app.owner).join("noise"), &noise).unwrap();
+    app.volume("snapshot", &["kept"]).success();
+    let (before, copied_at) = (app.history(), || row(sandbox)["copy"]["copied_at"].clone());
+    let first = copied_at();
+    wait_until(
+        LIMIT,
+        "a later time",
+        || if copied_at() == first { Err("the same") } else { Ok(()) },
+    );
+    stays(Duration::from_secs(1), "the history", || {
+        let ids = |rows: &[Value]| rows.last().map(|row| row["id"].clone());
+        if ids(&app.history()) == ids(&before) { Ok(()) } else { Err("a new snapshot") }
+    });
+
+    let stores = walkdir::WalkDir::new(sandbox.machine(&app.standby).join("snapshots"));
+    let pack = stores.into_iter().flatten().max_by_key(|it| it.metadata().unwrap().len()).unwrap();
+    fs::File::options()
+        .write(true)
+        .open(pack.path())
+        .unwrap()
+        .write_all_at(b"flip", 100_000)
+        .unwrap();
+    app.volume("restore", &["--at", "kept"]).run().status(1).stderr_contains("damaged");
+    assert!(fs::read(app.folder(&app.owner).join("noise")).unwrap() == noise);
+    app.volume("check", &[]).run().status(1).stdout_contains("kept");
+    app.wait_for_problem("the snapshot kept on");
+    let restic = restic(sandbox, VOLUME);
+    wait_until(LIMIT, "a whole snapshot", || {
+        let last = app.history().pop().unwrap();
+        if last["is_damaged"] == false && text(&last["at"]) > text(&first) {
+            Ok(())
+        } else {
+            Err(last)
+        }
+    });
+    app.volume("forget", &["kept"]).success();
+    app.volume("restore", &["--at", "latest", "--as", "whole"]).success();
+    assert!(
+        fs::read(app.folder(&app.owner).with_file_name("whole").join("noise")).unwrap() == noise
+    );
+    wait_until(LIMIT, "the prune", || {
+        let count = restic(&["list", "snapshots"]).lines().count();
+        if count == app.history().len() { Ok(()) } else { Err(count) }
+    });
+    app.volume("check", &[]).success();
+    restic(&["check", "--read-data"]);
+}

@@ -1,0 +1,182 @@
+//! Copies of Docker volumes: of real databases under load, and after a power cut.
+
+use std::fs;
+use std::time::Duration;
+
+use crate::e2e::copies::restic;
+use crate::e2e::hosts::images::{add, allow_containers, host, site};
+use crate::e2e::hosts::services::Containers;
+use crate::e2e::hosts::{WORK_LIMIT, text};
+use crate::support::container::Container;
+use crate::support::docker::{LABEL, docker, image, image_with, run_name, try_docker};
+use crate::support::wait::{stays, wait_until};
+
+const DATABASES: &str = "RUN export DEBIAN_FRONTEND=noninteractive && apt-get -qq update \\
+ && apt-get -qq install -y --no-install-recommends postgresql mariadb-server sqlite3 \\
+ && ln -s /usr/lib/postgresql/*/bin/* /usr/local/bin/ && rm -rf /var/lib/apt/lists/* /var/lib/mysql
+";
+
+/// `run NAME` moves money between accounts for ever, and `check NAME` ends with 0 if a copy is whole.
+const SCRIPT: &str = include_str!("../../../support/databases.sh");
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn databases_under_load_pass_their_own_checks_after_restic_has_restored_them() {
+    let (app, image) = (Containers::new("banks"), image_with(DATABASES));
+    let (sandbox, names) = (&app.shop.sandbox, ["postgres", "mariadb", "sqlite"]);
+    let label = format!("{LABEL}={}", run_name());
+    docker(&["tag", &image, &app.name]);
+    app.shop.write("databases.sh", SCRIPT);
+    let service = |name: &str| {
+        format!(
+            "  {name}:
+    image: {}
+    command: sh /databases.sh run {name}
+    labels: ['{label}']
+    volumes: ['{name}:/data', './databases.sh:/databases.sh:ro']
+    healthcheck: {{test: test -e /tmp/busy, interval: 1s, retries: 300}}
+    stop_grace_period: 1s
+",
+            app.name
+        )
+    };
+    let (services, volumes) =
+        (names.map(service).concat(), names.map(|it| format!("{it}: ")).join(", "));
+    let rest =
+        format!("volumes: {{{volumes}}}\nx-raptor: {{volumes: {{pause: 30s, every: 1h}}}}\n");
+    app.shop.write("compose.yaml", &format!("name: {}\nservices:\n{services}{rest}", app.name));
+    app.shop.deploy(&[]).limit(3 * WORK_LIMIT).success();
+
+    let volume = format!("{}_postgres", app.name);
+    let script = sandbox.path().join("shop/databases.sh");
+    // `just snapshots` asks for 50.
+    let count = std::env::var("RAPTOR_TEST_SNAPSHOTS").map_or(2, |count| count.parse().unwrap());
+    for number in 0..count {
+        let (name, target) = (format!("number-{number}"), sandbox.path().join("restored"));
+        sandbox.raptor(["volume", "snapshot", &volume, &name]).limit(3 * WORK_LIMIT).success();
+        restic(sandbox, &volume)(&[
+            "restore",
+            "latest",
+            "--tag",
+            &name,
+            "--target",
+            target.to_str().unwrap(),
+        ]);
+        for database in names {
+            let data = format!("--volume={}/{}_{database}:/data", target.display(), app.name);
+            let script = format!("--volume={}:/databases.sh", script.display());
+            let run = ["run", "--rm", "--network=none", "--label", &label, &data, &script, &image];
+            docker(&[&run[..], &["sh", "/databases.sh", "check", database]].concat());
+        }
+        fs::remove_dir_all(target).unwrap();
+    }
+
+    // A deploy of another image that fails names the data from before it.
+    let file = fs::read_to_string(sandbox.path().join("shop/compose.yaml")).unwrap();
+    let broken = format!(
+        "  broken: {{image: {}, command: 'false', restart: always}}\nvolumes: {{post",
+        self::image()
+    );
+    app.shop.write("compose.yaml", &file.replace("volumes: {post", &broken));
+    let failed = app.shop.deploy(&[]).limit(3 * WORK_LIMIT).run().status(1);
+    failed.stderr_contains(&format!("raptor volume restore {volume} --at before-deploy-"));
+    sandbox.raptor(["service", "rm", &app.name, "--volumes", "--yes"]).success();
+    try_docker(&["image", "rm", "--no-prune", &app.name]).unwrap();
+}
+
+/// Fills its volume and its folder once, with what is hard to copy. Then it adds a line each tenth of a second.
+const WRITER: &str = "cd /data
+[ -e odd ] || {
+    mkdir odd; echo secret > odd/file; ln odd/file odd/same; ln -s /etc/passwd odd/link; mkfifo odd/pipe
+    chown -hR 70:71 .; chmod 4750 odd/file; chmod 700 .; echo upload > /uploads/photo
+}
+trap 'exit 0' TERM
+while :; do echo line >> /data/log; sleep 0.1; done
+";
+
+const FACTS: &str = "cd /var/lib/docker/volumes/cut_data/_data && stat -c '%n %u:%g %a %h %F' . odd/* \
+                     && cat odd/file /var/lib/raptor/volumes/cut.project/files/uploads/photo";
+
+fn lines(host: &Container, volume: &str) -> u64 {
+    host.sh(&format!("wc -l < /var/lib/docker/volumes/{volume}/_data/log")).trim().parse().unwrap()
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn standby_alone_runs_the_app_after_a_power_cut_and_the_old_owner_waits_for_news() {
+    let site = site();
+    let hosts = [host(&site, "a"), host(&site, "b")];
+    add(&site, &[&hosts[0], &hosts[1]]);
+    let (sandbox, folder) = (&site.sandbox, site.sandbox.path().join("cut"));
+    fs::create_dir_all(folder.join("uploads")).unwrap();
+    fs::write(folder.join("writer.sh"), WRITER).unwrap();
+    let file = format!(
+        "services:
+  db:
+    image: {}
+    command: sh /writer.sh
+    restart: always
+    volumes: ['data:/data', './uploads:/uploads', './writer.sh:/writer.sh:ro']
+volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
+",
+        image()
+    );
+    fs::write(folder.join("compose.yaml"), file).unwrap();
+    sandbox.raptor(["deploy"]).current_dir(&folder).limit(3 * WORK_LIMIT).success();
+    let taken =
+        sandbox.raptor(["volume", "snapshot", "cut_data", "-o", "json"]).success().stdout_json();
+    let is_first = text(&taken["holders"][0]) == "b";
+    let (owner, standby) = if is_first { (&hosts[0], &hosts[1]) } else { (&hosts[1], &hosts[0]) };
+    wait_until(WORK_LIMIT, "the image on the standby", || {
+        let images = standby.sh("docker images --quiet");
+        if images.is_empty() { Err("none") } else { Ok(()) }
+    });
+    let facts = owner.sh(FACTS);
+    assert!(facts.contains("odd/file 70:71 4750 2"), "{facts}");
+
+    owner.kill();
+    let recover = || standby.try_input(&["raptor", "volume", "recover", "cut_data", "--yes"], b"");
+    wait_until(WORK_LIMIT, "the standby to offer its copy", || {
+        let status = standby.sh("raptor status || true");
+        if status.contains("raptor volume recover") { Ok(()) } else { Err(status) }
+    });
+    let recovered = recover();
+    assert!(recovered.status.success(), "{recovered:?}");
+    assert_eq!(standby.sh(FACTS), facts);
+    let first = lines(standby, "cut_data");
+    wait_until(WORK_LIMIT, "new lines", || {
+        (lines(standby, "cut_data") > first).then_some(()).ok_or("none")
+    });
+
+    // It boots while it hears nobody.
+    standby.pause();
+    owner.boot();
+    allow_containers(owner);
+    wait_until(WORK_LIMIT, "its agent and its engine", || {
+        let services = owner.sh("docker ps >/dev/null 2>&1 && raptor services 2>&1 || true");
+        if services.contains("0/1") { Ok(()) } else { Err(services) }
+    });
+    let last = lines(owner, "cut_data");
+    stays(Duration::from_secs(3), "its old task to wait", || {
+        if lines(owner, "cut_data") == last { Ok(()) } else { Err("it writes") }
+    });
+    standby.unpause();
+    wait_until(WORK_LIMIT, "the fork", || {
+        let status = standby.sh("raptor status || true");
+        if status.contains("had newer writes") { Ok(()) } else { Err(status) }
+    });
+    standby.sh("raptor volume restore cut_data --at fork --as lost");
+    assert_eq!(lines(standby, "lost"), lines(owner, "cut_data"));
+
+    // A volume that somebody has made again by hand is not the app's.
+    standby.sh(
+        "raptor service stop cut/db && docker volume rm cut_data && docker volume create cut_data",
+    );
+    standby.sh("timeout 1 raptor service start cut/db || true");
+    wait_until(WORK_LIMIT, "the refusal", || {
+        let services = standby.sh("raptor services");
+        if services.contains("was replaced by another") { Ok(()) } else { Err(services) }
+    });
+    assert!(recover().status.success());
+    assert_eq!(standby.sh(FACTS), facts);
+}
