@@ -155,6 +155,7 @@ pub struct GetStoreFile {
 
 /// The file is the body.
 #[derive(Debug, Serialize, Deserialize)]
+#[serde(transparent)]
 pub struct PutStoreFile(pub GetStoreFile);
 
 /// The answer is what the store has got in a day, if its snapshots tell that.

@@ -56,7 +56,7 @@ pub struct AppRecord {
     /// By owner, the members that keep the snapshots of its volumes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub standbys: BTreeMap<NodeId, BTreeSet<NodeId>>,
-    /// Like [`Self::volumes`] for global services, which have data of their own on each member where they have run.
+    /// Like [`Self::volumes`] for global services, which have data on each member where they have run.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub global_volumes: BTreeMap<String, BTreeSet<NodeId>>,
     /// The volumes that the file does not name, by their name on their member.

@@ -198,8 +198,8 @@ pub struct CopyReport {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OwnerReport {
-    /// Since when its agent has tried to copy them.
-    pub since: Timestamp,
+    /// By standby, since when its agent has tried to copy them there.
+    pub since: BTreeMap<NodeId, Timestamp>,
     /// By standby, the moment whose data that has.
     pub copied_at: BTreeMap<NodeId, Timestamp>,
     /// By standby, why the last attempts have failed.

@@ -17,8 +17,8 @@ use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{Metadata, Node, NodeType};
 use rustic_core::{IndexedTree, Repository, TreeId};
 use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Mode, OFlags, Stat, fgetxattr, flistxattr, fstat, openat,
-    readlinkat, statat,
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, Stat, fgetxattr, flistxattr, flistxattr_query,
+    fstat, openat, readlinkat, statat,
 };
 use rustix::io::Errno;
 use serde_json::json;
@@ -212,7 +212,7 @@ pub(crate) fn plain_node(path: &Path, file: &File) -> io::Result<Node> {
 }
 
 fn attributes(file: impl AsFd) -> io::Result<Vec<serde_json::Value>> {
-    if matches!(flistxattr(&file, &mut [0_u8; 0]), Ok(0) | Err(Errno::NOTSUP)) {
+    if matches!(flistxattr_query(&file), Ok(0) | Err(Errno::NOTSUP)) {
         return Ok(Vec::new());
     }
     let (mut names, mut value) = (vec![0; ATTRIBUTE_SIZE_MAX], vec![0; ATTRIBUTE_SIZE_MAX]);

@@ -40,8 +40,8 @@ impl StoreFolder {
         others.try_for_each(|(id, _)| self.remove(FileKind::Snapshot, &id))
     }
 
-    /// Reads all data, and removes the files that are damaged. Returns each of `kept` that has lost something,
-    /// with the id of a new snapshot that has the rest, if there is any.
+    /// Reads all data, and removes the files that are damaged. Returns each of `kept` that has lost
+    /// something, with the id of a new snapshot that has the rest, if there is any.
     pub fn check(
         &self,
         password: &str,

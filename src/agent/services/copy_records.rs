@@ -1,4 +1,4 @@
-//! The coordinator's part in the copies of volumes: it chooses the standbys, and says how safe each volume is.
+//! The coordinator's part in copies: it chooses the standbys, and says how safe each volume is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

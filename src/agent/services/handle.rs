@@ -18,7 +18,6 @@ use raptor_model::gateway::{GatewayMachine, GatewayStatus};
 use raptor_model::snapshot::CopyReport;
 use raptor_model::{
     AppRecord, AppRecords, Attempt, ClusterId, JobTrigger, LogQuery, Moment, NodeId, TaskPhase,
-    Timestamp,
 };
 use raptor_planner::services::plan::{MemberViews, with_load};
 use raptor_planner::services::{AppView, Step, TaskState, Traffic, dry_run};
@@ -294,11 +293,12 @@ impl AppsHandle {
         let mut ages = MetricFamily::new(
             "raptor_volume_copy_age_seconds",
             MetricKind::Gauge,
-            "Age of the newest copy of an app's volumes on this member; without one, the time waited for it.",
+            "Age of the newest copy of an app's volumes; without one, the time waited for it.",
         );
         let owned = self.copies.borrow().owned.clone();
-        for (app, report) in owned.iter().filter(|(_, it)| it.since != Timestamp::default()) {
-            let newest = report.copied_at.values().max().unwrap_or(&report.since);
+        for (app, report) in &owned {
+            let newest = report.copied_at.values().max().or(report.since.values().min());
+            let Some(newest) = newest else { continue };
             ages = ages.with(&[("app", app)], wall_clock().since(*newest).as_secs_f64());
         }
         let mut families = vec![ready, restarts];

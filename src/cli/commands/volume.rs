@@ -429,10 +429,11 @@ async fn forget(
 fn copy_cells(copy: &CopyStatus) -> [String; 4] {
     let standbys: Vec<&str> = copy.standbys.iter().map(Name::as_str).collect();
     let age = copy.copied_at.map(|at| format_duration(wall_clock().since(at)));
+    let pause = Duration::from_millis(copy.pause_ms).as_secs_f64();
     [
         standbys.join(","),
         age.unwrap_or_else(|| "all".to_owned()),
-        format!("{:.2}s", Duration::from_millis(copy.pause_ms).as_secs_f64()),
+        copy.copied_at.map(|_| format!("{pause:.2}s")).unwrap_or_default(),
         copy.sent_bytes_per_day.map(bytes).unwrap_or_default(),
     ]
 }

@@ -31,6 +31,7 @@ pub enum Route {
     Watch,
     Routes,
     Logs,
+    Snapshots,
     Simulate,
     Action,
 }
@@ -44,6 +45,7 @@ impl Route {
             ("GET", "/api/watch") => Self::Watch,
             ("GET", "/api/routes") => Self::Routes,
             ("GET", "/api/logs") => Self::Logs,
+            ("GET", "/api/snapshots") => Self::Snapshots,
             ("POST", "/api/simulate") => Self::Simulate,
             ("POST", "/api/action") => Self::Action,
             _ => return None,

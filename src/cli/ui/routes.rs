@@ -15,6 +15,7 @@ use futures_util::{Stream, StreamExt as _};
 use include_dir::{Dir, include_dir};
 use raptor_api::LogsRequest;
 use raptor_api::request::GetMesh;
+use raptor_api::snapshots::ListSnapshots;
 use raptor_mesh::simulator::{Scenario, simulate};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::sync::lock;
@@ -99,6 +100,11 @@ struct RoutesQuery {
 }
 
 #[derive(Deserialize)]
+struct SnapshotsQuery {
+    app: String,
+}
+
+#[derive(Deserialize)]
 struct LogsQuery {
     app: String,
     service: Option<String>,
@@ -130,6 +136,14 @@ pub async fn answer(
         }
         Route::Routes => routes(&server, query(&uri)?).await,
         Route::Logs => logs(&server, query(&uri)?).await,
+        Route::Snapshots => {
+            let SnapshotsQuery { app } = query(&uri)?;
+            // It waits for members that hang, as a log does.
+            let _permit = server.limits.logs.turn().await?;
+            let mut list = server.relay.connection()?.client.call(&ListSnapshots).await?;
+            list.stores.retain(|store| store.id.app == app);
+            Ok(Json(list).into_response())
+        }
         Route::Simulate => {
             let scenario: Scenario = read(body).await?;
             let permit = server.limits.simulations.turn().await?;

@@ -1,4 +1,4 @@
-//! Copies of volumes: which are made, which snapshots stay, how safe each volume is, and what a recovery does.
+//! Copies of volumes: which are made, which snapshots stay, how safe each is, and what a recovery does.
 
 mod recovery;
 mod retention;

@@ -17,8 +17,8 @@ use crate::support::wait::{stays, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Counts in two large files, first in `a` and then in `z`. In a copy of one moment they differ by one at most.
-/// It rests while its volume has a file `rest`.
+/// Counts in two large files, first in `a` and then in `z`. In a copy of one moment they differ by one at
+/// most. It rests while its volume has a file `rest`.
 const COUNTER: &str = r#"chdir 'data' or die;
 my @files = map { open my $file, (-e $_ ? '+<' : '+>'), $_ or die; truncate $file, 24 << 20; $file } qw(a z);
 sysread $files[0], my $count, 12;

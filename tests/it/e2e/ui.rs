@@ -16,10 +16,11 @@ use crate::source;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
 
-const PAGE_ROUTES: [&str; 5] = [
+const PAGE_ROUTES: [&str; 6] = [
     "GET /api/watch",
     "GET /api/routes",
     "GET /api/logs",
+    "GET /api/snapshots",
     "POST /api/simulate",
     "POST /api/action",
 ];

@@ -1,5 +1,5 @@
-//! The copier is the process `raptor agent task copy`. The agent's sandbox hides the volumes, and a panic or a
-//! large index must not take the agent along.
+//! The copier is the process `raptor agent task copy`. The agent's sandbox hides the volumes, and a panic
+//! or a large index must not take the agent along.
 //!
 //! It gets one [`Job`] on standard input, and then sends [`Call`]s, which the agent answers one at a time.
 //! So the agent alone decides which store it reaches, and how fast. Each message is a line of JSON with a

@@ -341,6 +341,7 @@ impl Schedule {
         self.due.retain(|node, _| standbys.contains(node));
         self.report.errors.retain(|node, _| standbys.contains(node));
         self.report.copied_at.retain(|node, _| standbys.contains(node));
+        self.report.since.retain(|node, _| standbys.contains(node));
         let Some(group) = group else { return };
         let epochs = group.volumes.iter().map(|it| (it.name.clone(), epoch(record, it))).collect();
         let basis = Some((epochs, group.interval(), record.last_good.is_some()));
@@ -350,10 +351,8 @@ impl Schedule {
         // A database that is half set up would not start from its copy.
         let delay = if record.last_good.is_some() { FIRST_DELAY } else { group.interval() };
         for standby in standbys {
-            self.due.entry(standby).or_insert_with(|| {
-                self.report.since = wall_clock();
-                (Instant::now() + delay, 0)
-            });
+            self.report.since.entry(standby).or_insert_with(wall_clock);
+            self.due.entry(standby).or_insert_with(|| (Instant::now() + delay, 0));
         }
     }
 

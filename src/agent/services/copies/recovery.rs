@@ -1,5 +1,5 @@
-//! Recovers the volumes of a dead member. Any full member does it: it lets the new owner unpack the copies, and
-//! then writes the new generation, which the services follow.
+//! Recovers the volumes of a dead member. Any full member does it: it lets the new owner unpack the
+//! copies, and then writes the new generation, which the services follow.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

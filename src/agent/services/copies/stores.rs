@@ -436,8 +436,12 @@ impl Catalog {
                     [&snapshot.id, &snapshot.name].into_iter().all(|text| is_plain(text))
                         && serde_json::to_vec(&snapshot)
                             .is_ok_and(|json| json.len() < SNAPSHOT_SIZE_MAX);
-                if !is_sound || self.snapshots.len() >= SNAPSHOTS_MAX {
-                    let why = "the store takes no such snapshot, or no more; `raptor volume forget` deletes one";
+                if !is_sound {
+                    return Err(AgentError::Invalid("the snapshot is malformed".to_owned()));
+                }
+                if self.snapshots.len() >= SNAPSHOTS_MAX {
+                    let why =
+                        "the store takes no more snapshots; `raptor volume forget` deletes one";
                     return Err(AgentError::Invalid(why.to_owned()));
                 }
                 let at = now.before(age);

@@ -296,7 +296,8 @@ impl Report for Checked {
         for CheckedStore { holder, check } in &self.stores {
             let StoreCheck { repository, password_file, damaged } = check;
             text.line(if self.is_for_restic {
-                format!("on {holder}: restic --no-lock -r {repository} --password-file {password_file} snapshots")
+                let store = format!("-r {repository} --password-file {password_file}");
+                format!("on {holder}: restic --no-lock {store} snapshots")
             } else if damaged.is_empty() {
                 format!("{holder}: all snapshots of {} are whole", self.volume)
             } else {
@@ -498,7 +499,8 @@ async fn until_interrupted<T>(
     tokio::select! {
         done = announced(what, work) => Ok(done?),
         () = interrupt.raised() => {
-            Err(CliError::interrupted().with_hint("the members go on; `raptor services` shows how far they are"))
+            let hint = "the members go on; `raptor services` shows how far they are";
+            Err(CliError::interrupted().with_hint(hint))
         }
     }
 }

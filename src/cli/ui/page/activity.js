@@ -9,7 +9,7 @@ import { Card, Command, Empty, Failure, PageHead, Shape } from "./widgets.js";
 const GROUPS = {
   Notes: ["note"],
   Machines: ["machine", "upgrade"],
-  Apps: ["deploy", "rollback"],
+  Apps: ["deploy", "rollback", "volume"],
   Commands: ["exec", "ssh"],
   Other: [],
 };

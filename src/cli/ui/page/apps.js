@@ -5,6 +5,7 @@ import { address, href } from "./address.js";
 import { Logs } from "./logs.js";
 import { apps, canAct } from "./store.js";
 import { html } from "./vendor/preact.js";
+import { Snapshots, Volumes } from "./volumes.js";
 import { Age, Card, Command, Empty, MemberLink, PageHead, Shape, State, Table, toneOf } from "./widgets.js";
 
 /** More tasks than this are only counted. */
@@ -114,6 +115,9 @@ function App({ name }) {
         <div class="stack">
           <${AppCard} status=${status} title="Services" />
           <${Tasks} status=${status} />
+          ${status.volumes.length > 0 && html`
+            <${Volumes} volumes=${status.volumes} />
+            <${Snapshots} key=${name} app=${name} volumes=${status.volumes} />`}
           <${Logs} key=${name} app=${name} services=${status.services.map(({ service }) => service)} />
         </div>`
       : html`<div class="card"><${Empty} text="This cluster has no such app." /></div>`}`;

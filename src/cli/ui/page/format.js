@@ -9,6 +9,12 @@ export function milliseconds(value) {
   return `${value.toFixed(value < 10 ? 1 : 0)} ms`;
 }
 
+export function bytes(value) {
+  if (value == null) return "–";
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(1, value)) / 10));
+  return power === 0 ? `${value} B` : `${(value / 1024 ** power).toFixed(1)} ${"KMGT"[power - 1]}iB`;
+}
+
 /** The time from the RFC 3339 `time` until `nowMs`, in its largest unit. */
 export function age(time, nowMs) {
   const seconds = Math.max(0, Math.floor((nowMs - Date.parse(time)) / 1000));

@@ -8,16 +8,16 @@ import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 const COPIED_MS = 1500;
 
 const TONES = {
-  good: ["alive", "ready", "succeeded"],
+  good: ["alive", "ready", "succeeded", "copied"],
   warning: ["suspect", "degraded", "rolled_back", "unhealthy", "unreachable", "unknown"],
-  bad: ["failed"],
+  bad: ["failed", "late", "damaged"],
   busy: [
     "booting", "deploying", "rolling_back", "removing", "starting", "draining", "stopping",
     "pending", "running",
   ],
 };
 
-/** The colour and shape of a state of a member, an app, a task or a job. */
+/** The colour and shape of a state of a member, an app, a task, a job or a copy. */
 export function toneOf(state) {
   return Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "idle";
 }

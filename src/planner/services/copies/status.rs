@@ -165,7 +165,8 @@ impl<'a> Assessment<'a> {
         };
         let Some(oldest) = volumes.iter().map(copied_at).min() else { return false };
         let limit = group.interval().saturating_mul(2).saturating_add(UPLOAD_TIME);
-        let is_late = self.now.since(oldest.unwrap_or(own.since)) > limit;
+        let since = oldest.or_else(|| own.since.get(&standby).copied());
+        let is_late = since.is_some_and(|since| self.now.since(since) > limit);
         let error = own.errors.get(&standby).map(|it| printable_prefix(it, REASON_LENGTH_MAX));
         if is_late || error.is_some() {
             let (names, standby) = (names(volumes), self.name(standby));

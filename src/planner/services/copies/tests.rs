@@ -164,7 +164,7 @@ fn problems(own: Option<OwnerReport>, snapshots: Vec<Snapshot>, minute: u32) -> 
 #[test]
 fn status_says_how_old_the_copy_really_is() {
     let own = OwnerReport {
-        since: at(0),
+        since: [(node(2), at(0))].into(),
         copied_at: [(node(2), at(14))].into(),
         ..OwnerReport::default()
     };

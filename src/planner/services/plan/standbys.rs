@@ -69,7 +69,9 @@ mod tests {
         let mount = json!({"target": "/db", "source": {"type": "volume", "name": "db"}});
         let spec =
             json!({"name": "shop", "services": {"db": {"mounts": [mount]}}, "volumes": {"db": {}}});
-        let record = json!({"desired": "a", "revisions": {"a": spec.to_string()}, "volumes": {"shop_db": node(1)}});
+        let record = json!({
+            "desired": "a", "revisions": {"a": spec.to_string()}, "volumes": {"shop_db": node(1)},
+        });
         let group = volume_groups("shop", &AppRecord::read(&record.to_string())).remove(0);
         let (mut members, mut target) = (members(count), ServiceTarget::default());
         (1..=count).for_each(|it| change(it, members.get_mut(&node(it)).unwrap(), &mut target));

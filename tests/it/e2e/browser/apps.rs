@@ -20,6 +20,8 @@ use crate::support::wait::wait_until;
 const NEWS: &str = "  news:
     provider: {type: process, options: {command: 'tail -f ${RAPTOR_TEST_SANDBOX}/shop/news'}}
     environment: [RAPTOR_TEST_SANDBOX]
+    volumes: ['archive:archive']
+volumes: {archive: }
 ";
 
 const TASKS: &str = "[aria-label=Tasks] tbody th";
@@ -38,6 +40,7 @@ fn app_is_watched_and_changed_from_the_page() {
     browser.click("shop");
     wait_for_tasks(&shop, &browser, 1);
     log_is_live_and_plain_text(&shop, &browser);
+    new_snapshot_appears(&shop, &browser);
     restart_replaces_the_task(&shop, &browser);
     scale_starts_another_task(&shop, &browser);
     assert_silent_console(&browser);
@@ -89,6 +92,14 @@ fn log_is_live_and_plain_text(shop: &Shop, browser: &Browser) {
     browser.wait_for(".log", "No lines yet.");
     browser.click("Requests");
     browser.click("All services");
+}
+
+fn new_snapshot_appears(shop: &Shop, browser: &Browser) {
+    browser.wait_for("[aria-label=Volumes] .state", "copied");
+    browser.wait_for("[aria-label=Volumes]", "no other member");
+    shop.sandbox.raptor(["volume", "snapshot", "shop_archive", "monday"]).success();
+    browser.wait_for("[aria-label=Snapshots] th", "monday");
+    browser.wait_for("[aria-label=Snapshots] a", "local-1");
 }
 
 fn restart_replaces_the_task(shop: &Shop, browser: &Browser) {

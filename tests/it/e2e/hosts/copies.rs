@@ -84,7 +84,7 @@ fn databases_under_load_pass_their_own_checks_after_restic_has_restored_them() {
     try_docker(&["image", "rm", "--no-prune", &app.name]).unwrap();
 }
 
-/// Fills its volume and its folder once, with what is hard to copy. Then it adds a line each tenth of a second.
+/// Fills its volume and its folder once, with what is hard to copy. Then it adds ten lines a second.
 const WRITER: &str = "cd /data
 [ -e odd ] || {
     mkdir odd; echo secret > odd/file; ln odd/file odd/same; ln -s /etc/passwd odd/link; mkfifo odd/pipe

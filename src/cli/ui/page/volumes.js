@@ -1,0 +1,88 @@
+// The copied volumes of an app, and their snapshots.
+
+import { call } from "./api.js";
+import { bytes, clock, day, quote } from "./format.js";
+import { isLive, members } from "./store.js";
+import { html, useEffect, useState } from "./vendor/preact.js";
+import { Age, Card, Command, Empty, Failure, MemberLink, State, Table } from "./widgets.js";
+
+function copyState({ copied_at, is_late }) {
+  if (is_late) return "late";
+  return copied_at ? "copied" : "pending";
+}
+
+function volumeRow(copy) {
+  const { volume, owner, standbys, copied_at, pause_ms, sent_bytes_per_day, forks } = copy;
+  const others = standbys.filter((name) => name !== owner);
+  const links = others.map((name) => html`<div><${MemberLink} name=${name} /></div>`);
+  return html`
+    <tr key=${volume}>
+      <th scope="row">${volume}</th>
+      <td class="wrap">
+        <${State} state=${copyState(copy)} />
+        ${forks.map((name) => html`<div class="muted small">fork <code>${name}</code></div>`)}
+      </td>
+      <td><${MemberLink} name=${owner} /></td>
+      <td>${links.length > 0 ? links : "no other member"}</td>
+      <td class="number"><${Age} time=${copied_at} /></td>
+      <td class="number">${copied_at ? `${pause_ms} ms` : "–"}</td>
+      <td class="number">${bytes(sent_bytes_per_day)}</td>
+    </tr>`;
+}
+
+export function Volumes({ volumes }) {
+  const numbers = ["Age of copy", "Pause", "Sent a day"].map((text) => [text, "number"]);
+  return html`
+    <${Card} kind="flush" title="Volumes">
+      <${Table} label="Volumes" columns=${["Volume", "State", "Member", "Copy on", ...numbers]}>
+        ${volumes.map(volumeRow)}
+      <//>
+    <//>`;
+}
+
+/** `{list, error}`. It asks again when the `volumes` tell of another snapshot. */
+function useSnapshots(app, volumes) {
+  const [answer, setAnswer] = useState({});
+  const news = JSON.stringify(volumes.map(({ copied_at, forks }) => [copied_at, forks]));
+  useEffect(() => {
+    if (!isLive.value) return undefined;
+    const stop = new AbortController();
+    call(`/api/snapshots?${new URLSearchParams({ app })}`, undefined, stop.signal)
+      .then((list) => ({ list }), (error) => ({ error }))
+      .then((fresh) => stop.signal.aborted || setAnswer(fresh));
+    return () => stop.abort();
+  }, [app, news, isLive.value]);
+  return answer;
+}
+
+function snapshotRow({ id, name, at, volumes, is_damaged, holder }) {
+  const size = Object.values(volumes).reduce((sum, volume) => sum + volume.size_bytes, 0);
+  return html`
+    <tr key=${holder + id}>
+      <th scope="row">
+        <code>${name || id.slice(0, 8)}</code> ${is_damaged && html`<${State} state="damaged" />`}
+      </th>
+      <td><time datetime=${at}>${day(at)}, ${clock(at)}</time></td>
+      <td class="wrap">${Object.keys(volumes).join(", ")}</td>
+      <td><${MemberLink} name=${members.value.find((member) => member.id === holder)?.name} /></td>
+      <td class="number">${bytes(size)}</td>
+    </tr>`;
+}
+
+export function Snapshots({ app, volumes }) {
+  const { list, error } = useSnapshots(app, volumes);
+  const rows = (list?.stores ?? [])
+    .flatMap(({ holder, snapshots }) => snapshots.map((snapshot) => ({ ...snapshot, holder })))
+    .sort((one, other) => Date.parse(other.at) - Date.parse(one.at));
+  const columns = ["Snapshot", "Time", "Volumes", "Copy on", ["Size", "number"]];
+  const aside = list?.silent.length > 0 &&
+    html`<span class="muted small">without those on ${list.silent.join(", ")}: no answer</span>`;
+  return html`
+    <${Card} kind="flush" title="Snapshots" aside=${aside}>
+      <${Failure} error=${error} />
+      ${rows.length > 0
+        ? html`<${Table} label="Snapshots" columns=${columns}>${rows.map(snapshotRow)}<//>`
+        : list && html`<${Empty} text="There is no snapshot yet." />`}
+    <//>
+    <${Command} words="volume history ${quote(volumes[0].volume)}" />`;
+}
