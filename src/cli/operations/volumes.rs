@@ -515,8 +515,9 @@ pub fn uses(apps: &AppRecords, name: &str) -> Vec<AppVolume> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use raptor_model::RequestId;
+
+    use super::*;
 
     #[test]
     fn archive_that_is_cut_off_is_noticed() {

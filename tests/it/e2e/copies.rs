@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::e2e::services::Shop;
 use crate::e2e::text;
-use crate::support::process::Process;
+use crate::support::process::{Process, descendants};
 use crate::support::run::Invocation;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::{stays, wait_until};
@@ -238,11 +238,16 @@ fn volume_of_a_dead_member_is_recovered_and_its_newer_writes_become_a_fork() {
 fn tasks_go_on_whatever_becomes_of_the_copier_and_the_agent() {
     let app = Counter::deploy(1, "pause: 5s");
     let (sandbox, program) = (&app.shop.sandbox, app.program());
+    // The agent takes the sandbox's mark out of the environment of its helpers.
+    let agent = sandbox.agent(&app.owner, "run").unwrap();
+    let helper = |words: &str| {
+        descendants(agent.pid).into_iter().find(|process| process.command_line.ends_with(words))
+    };
     // Returns a copier that hangs in the middle of a pause.
     let caught = || {
-        wait_until(4 * LIMIT, "a pause that lasts", || {
+        wait_until(2 * LIMIT, "a pause that lasts", || {
             let mut command = app.volume("snapshot", &[]).start();
-            let find = || sandbox.processes_with(&["agent task copy"]).pop();
+            let find = || helper("agent task copy");
             let mut copier = None;
             while command.is_running() && !is_stopped(program.pid) {
                 copier = copier.filter(Process::is_running).or_else(find);
@@ -268,8 +273,8 @@ fn tasks_go_on_whatever_becomes_of_the_copier_and_the_agent() {
 
     // Also the guard dies. Then the next agent mends it.
     let (copier, _command) = caught();
-    sandbox.processes_with(&["agent task pause"]).iter().for_each(Process::kill);
-    sandbox.agent(&app.owner, "run").unwrap().kill();
+    helper("agent task pause").unwrap().kill();
+    agent.kill();
     copier.kill();
     goes_on(LIMIT, "the next agent");
 }

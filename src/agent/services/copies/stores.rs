@@ -5,11 +5,10 @@
 //! deleted from a repository while a session is open, and a session that has ended cannot add to the catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
+use std::{fs, io};
 
 use data_encoding::HEXLOWER;
 use raptor_api::AgentError;

@@ -11,10 +11,7 @@ use crate::support::container::Container;
 use crate::support::docker::{LABEL, docker, image, image_with, run_name, try_docker};
 use crate::support::wait::{stays, wait_until};
 
-const DATABASES: &str = "RUN export DEBIAN_FRONTEND=noninteractive && apt-get -qq update \\
- && apt-get -qq install -y --no-install-recommends postgresql mariadb-server sqlite3 \\
- && ln -s /usr/lib/postgresql/*/bin/* /usr/local/bin/ && rm -rf /var/lib/apt/lists/* /var/lib/mysql
-";
+const DATABASES: &str = include_str!("../../../support/databases.dockerfile");
 
 /// `run NAME` moves money between accounts for ever, and `check NAME` ends with 0 if a copy is whole.
 const SCRIPT: &str = include_str!("../../../support/databases.sh");
@@ -152,6 +149,7 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
     standby.pause();
     owner.boot();
     allow_containers(owner);
+    owner.sh("rm -rf /run/docker /run/containerd; /usr/local/lib/raptor/boot >/dev/null 2>&1 &");
     wait_until(WORK_LIMIT, "its agent and its engine", || {
         let services = owner.sh("docker ps >/dev/null 2>&1 && raptor services 2>&1 || true");
         if services.contains("0/1") { Ok(()) } else { Err(services) }

@@ -1,0 +1,193 @@
+//! Copies of volumes, with a PostgreSQL of 300 MB: the pause, the copier's memory, the bytes of a round
+//! beside restic and rsync, and a recovery. It needs root, and the programs `restic` and `rsync`.
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
+
+mod support;
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+use std::{fs, thread};
+
+use serde_json::Value;
+use support::hosts::{docker, image};
+use support::process::{kill, processes_with};
+use support::user::{LocalMachine, User};
+use support::{Aim, Samples, print_beside, run, time, until, verdict};
+
+const LIMIT: Duration = Duration::from_secs(300);
+const COUNT: usize = 7;
+const MB: f64 = 1e6;
+
+const DATABASES: &str = include_str!("../tests/support/databases.dockerfile");
+
+struct Bank {
+    user: User,
+    machines: Vec<LocalMachine>,
+    folder: tempfile::TempDir,
+    image: String,
+    app: String,
+    volume: String,
+}
+
+fn main() {
+    let (user, folder) = (User::new(), tempfile::tempdir().unwrap());
+    fs::write(folder.path().join("Dockerfile"), format!("FROM {}\n{DATABASES}", image())).unwrap();
+    fs::write(folder.path().join("databases.sh"), include_str!("../tests/support/databases.sh"))
+        .unwrap();
+    let image = docker(&["build", "--quiet", folder.path().to_str().unwrap()]);
+    let app = format!("bench{}", std::process::id());
+    let (machines, volume) = (user.spawn_local(2), format!("{app}_db"));
+    let bank = Bank { user, machines, folder, image, app, volume };
+    bank.busy();
+    bank.quiet();
+    bank.recover();
+    run(&mut bank.user.raptor(&["service", "rm", &bank.app, "--volumes"]));
+}
+
+impl Bank {
+    fn deploy(&self, commits_per_second: u32) {
+        let Self { app, image, .. } = self;
+        let text = format!(
+            "name: {app}
+services:
+  db:
+    image: {image}
+    command: sh /databases.sh run postgres
+    environment: {{SCALE: 20, RATE: {commits_per_second}}}
+    volumes: ['db:/data', './databases.sh:/databases.sh:ro']
+    healthcheck: {{test: test -e /tmp/busy, interval: 200ms, retries: 1000}}
+    stop_grace_period: 1s
+volumes: {{db: {{x-raptor: {{every: 1h, pause: 10s}}}}}}
+"
+        );
+        fs::write(self.folder.path().join("compose.yaml"), text).unwrap();
+        run(self.user.raptor(&["deploy"]).current_dir(&self.folder));
+    }
+
+    fn container(&self) -> String {
+        docker(&["ps", "--quiet", "--filter", &format!("volume={}", self.volume)])
+    }
+
+    fn as_postgres(&self, line: &str) {
+        docker(&["exec", "--user=postgres", &self.container(), "sh", "-c", line]);
+    }
+
+    /// Takes one, and returns it as the API describes it.
+    fn snapshot(&self, name: &str) -> Value {
+        run(&mut self.user.raptor(&["volume", "snapshot", &self.volume, name]));
+        let list = self.machines[0].api().get("/v1/snapshots").unwrap();
+        let mut all = list["stores"][0]["snapshots"].as_array().unwrap().iter();
+        all.find(|snapshot| snapshot["name"] == name).unwrap().clone()
+    }
+
+    fn busy(&self) {
+        self.deploy(200);
+        let (pauses, peak) = with_peak_memory(|| {
+            let pause = |number| self.snapshot(&format!("busy-{number}"))["pause_ms"].as_u64();
+            (0..COUNT)
+                .map(|number| Duration::from_millis(pause(number).unwrap()))
+                .collect::<Vec<_>>()
+        });
+        let container = self.container();
+        let floor = Samples::of(COUNT, || {
+            time(|| drop([docker(&["pause", &container]), docker(&["unpause", &container])]))
+        });
+        let aim = Aim::Median(Duration::from_millis(300));
+        print_beside("pause", &Samples::from(pauses), ("docker pause and unpause", &floor), aim);
+        println!("copier: at most {peak:.0} MB  {}", verdict(peak < 100.0, "100 MB"));
+    }
+
+    fn quiet(&self) {
+        self.deploy(0);
+        let data = docker(&["volume", "inspect", "--format={{.Mountpoint}}/", &self.volume]);
+        let (repository, mirror) =
+            (self.folder.path().join("restic"), self.folder.path().join("rsync"));
+        restic(&repository, &["init"]);
+        let round = |name: &str| {
+            self.as_postgres("pgbench -n -t 60 && psql -c checkpoint");
+            let before = size(&repository);
+            restic(&repository, &["backup", &data]);
+            let ours = self.snapshot(name)["sent_bytes"].as_f64().unwrap();
+            [ours, size(&repository) - before, rsync(&data, &mirror)].map(|bytes| bytes / MB)
+        };
+        round("first");
+        let rounds: Vec<[f64; 3]> =
+            (0..3).map(|number| round(&format!("quiet-{number}"))).collect();
+        let [ours, restic, rsync] = [0, 1, 2].map(|tool| {
+            let mut sizes: Vec<f64> = rounds.iter().map(|round| round[tool]).collect();
+            sizes.sort_by(f64::total_cmp);
+            sizes[1]
+        });
+        let (all, verdict) = (size(data.as_ref()) / MB, verdict(ours < 4.0, "4 MB"));
+        println!(
+            "60 commits in {all:.0} MB: {ours:.1} MB; restic {restic:.1}, rsync {rsync:.1}  {verdict}"
+        );
+    }
+
+    fn recover(&self) {
+        let listed = run(&mut self.user.raptor(&["volume", "history", &self.volume, "-o", "json"]));
+        let rows: Value = serde_json::from_slice(&listed.stdout).unwrap();
+        let [owner, standby] = ["owner", "holder"]
+            .map(|role| self.machines.iter().find(|it| rows[0][role] == it.name()).unwrap());
+        kill(&owner.all_processes());
+        // Both members use this engine, so the standby would find the volume itself.
+        docker(&["rm", "--force", &self.container()]);
+        docker(&["volume", "rm", &self.volume]);
+        until(LIMIT, "the death", || {
+            standby.api().status_of(owner.name()).as_deref() == Some("failed")
+        });
+        let (took, peak) = with_peak_memory(|| {
+            time(|| {
+                run(&mut self.user.raptor(&["volume", "recover", &self.volume]));
+                self.as_postgres("psql -c 'select from pgbench_branches'");
+            })
+        });
+        let verdict = verdict(took < Duration::from_secs(10), "10 s");
+        println!("recover until it answers: {took:.1?}, copier at most {peak:.0} MB  {verdict}");
+    }
+}
+
+/// Also returns the most resident memory that a copier has had meanwhile, in MB.
+fn with_peak_memory<T: Send>(work: impl FnOnce() -> T + Send) -> (T, f64) {
+    let peak_of = |pid: u32| {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+        Some(line.split_whitespace().next()?.parse::<f64>().ok()? * 1024.0 / MB)
+    };
+    thread::scope(|scope| {
+        let (working, mut peak) = (scope.spawn(work), 0.0);
+        while !working.is_finished() {
+            let copiers = processes_with(&["agent", "task", "copy"]);
+            peak = copiers.into_iter().filter_map(peak_of).fold(peak, f64::max);
+            thread::sleep(Duration::from_millis(200));
+        }
+        (working.join().unwrap(), peak)
+    })
+}
+
+fn restic(repository: &Path, arguments: &[&str]) {
+    let mut command = Command::new("restic");
+    command.env("RESTIC_PASSWORD", "bench").env("RESTIC_REPOSITORY", repository);
+    run(command.arg("--no-cache").args(arguments));
+}
+
+/// Returns the bytes that it has sent.
+fn rsync(from: &str, to: &Path) -> f64 {
+    let options =
+        ["-az", "--no-whole-file", "--modify-window=-1", "--stats", "--no-human-readable"];
+    let output = run(Command::new("rsync").args(options).arg(from).arg(to)).stdout;
+    let output = String::from_utf8_lossy(&output);
+    output
+        .lines()
+        .find_map(|line| line.strip_prefix("Total bytes sent: "))
+        .unwrap()
+        .parse()
+        .unwrap()
+}
+
+fn size(folder: &Path) -> f64 {
+    let output = run(Command::new("du").arg("-sb").arg(folder)).stdout;
+    String::from_utf8_lossy(&output).split_whitespace().next().unwrap().parse().unwrap()
+}
