@@ -1,4 +1,4 @@
-//! Copies of volumes, with a PostgreSQL of 300 MB: the pause, the copier's memory, the bytes of a round
+//! Copies of volumes, with a database of 300 MB: the pause, the copier's memory, the bytes of a round
 //! beside restic and rsync, and a recovery. It needs root, and the programs `restic` and `rsync`.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]

@@ -143,7 +143,7 @@ routes! {
     POST   "/v1/volumes/swap"                 SwapVolume => bool, UNLIMITED;
     POST   "/v1/volumes/recover"              RecoverVolume => Recovery, UNLIMITED;
     GET    "/v1/snapshots"                    ListSnapshots => SnapshotList, SLOW;
-    POST   "/v1/snapshots"                    TakeSnapshot => NodeId, UNLIMITED;
+    POST   "/v1/snapshots"                    TakeSnapshot => Vec<NodeId>, UNLIMITED;
     DELETE "/v1/snapshots"                    ForgetSnapshot => (), UNLIMITED;
     POST   "/v1/snapshots/check"              CheckStore => StoreCheck, UNLIMITED;
     POST   "/v1/snapshots/restore"            RestoreSnapshots => Restored, UNLIMITED;

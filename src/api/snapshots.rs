@@ -23,7 +23,7 @@ pub struct SnapshotList {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListOwnSnapshots;
 
-/// Takes a snapshot of the volumes that `node` owns of an app. The answer is the member that keeps it.
+/// Takes a snapshot of the volumes that `node` owns of an app. The answer names who keeps it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TakeSnapshot {
     pub node: NodeId,

@@ -56,6 +56,9 @@ pub struct AppRecord {
     /// By owner, the members that keep the snapshots of its volumes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub standbys: BTreeMap<NodeId, BTreeSet<NodeId>>,
+    /// The members with snapshots of it that only a person may delete.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub snapshot_holders: BTreeSet<NodeId>,
     /// Like [`Self::volumes`] for global services, which have data on each member where they have run.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub global_volumes: BTreeMap<String, BTreeSet<NodeId>>,

@@ -119,6 +119,10 @@ pub enum SnapshotKind {
 }
 
 impl SnapshotKind {
+    pub fn expires(self) -> bool {
+        matches!(self, Self::Scheduled | Self::BeforeDeploy)
+    }
+
     /// Whether it shows the data that the app went on with.
     pub fn is_of_live_data(self) -> bool {
         !matches!(self, Self::BeforeRestore | Self::Fork)
@@ -187,8 +191,10 @@ pub struct StoreReport {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CopyReport {
-    /// Of the scheduled snapshots, each has only the latest of each volume.
+    /// Each has only its forks, what is damaged, the latest of each volume, and the latest that stays.
     pub stores: Vec<StoreReport>,
+    /// False until its agent has read them.
+    pub is_complete: bool,
     /// True if its disk has no room for more snapshots.
     pub is_short_of_room: bool,
     /// By app, for the volumes that it owns.

@@ -112,6 +112,13 @@ impl Volumes {
         Ok(())
     }
 
+    /// False if the volume `name` has been deleted or moved since it was opened.
+    pub(crate) fn is_at(&self, name: &str, folder: &Path) -> bool {
+        let id = |stat: Stat| (stat.st_dev, stat.st_ino);
+        let is_same = |open| Ok::<_, Errno>(id(fstat(open)?) == id(rustix::fs::stat(folder)?));
+        self.0.get(OsStr::new(name)).is_none_or(|open| is_same(open) == Ok(true))
+    }
+
     pub(crate) fn walk(&self) -> Result<Listing, SnapshotError> {
         let mut listing = Listing::new();
         for (name, folder) in &self.0 {

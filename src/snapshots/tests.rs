@@ -327,6 +327,25 @@ fn file_that_cannot_be_read_fails_the_snapshot() {
 }
 
 #[test]
+fn volume_that_is_deleted_meanwhile_gets_no_empty_snapshot() {
+    struct Pruner(PathBuf);
+    impl Writers for Pruner {
+        fn pause(&mut self) -> Result<(), SnapshotError> {
+            Ok(())
+        }
+
+        fn resume(&mut self) -> Result<Pause, SnapshotError> {
+            fs::rename(&self.0, self.0.with_extension("gone")).unwrap();
+            fs::create_dir(&self.0).unwrap();
+            Ok(Pause::Lasted(Duration::ZERO))
+        }
+    }
+    let mut fixture = Fixture::new();
+    let mut pruner = Pruner(fixture.volume.clone());
+    assert_eq!(fixture.take_busy(&mut pruner).unwrap_err().to_string(), "db was deleted meanwhile");
+}
+
+#[test]
 fn folder_that_has_become_a_link_is_not_followed() {
     let fixture = Fixture::new();
     symlink("/etc", fixture.volume.join("folder")).unwrap();

@@ -136,10 +136,11 @@ impl Unpacking<'_> {
         self.pieces.sort_unstable();
         for same in self.pieces.chunk_by(|one, other| one.chunk == other.chunk) {
             let id = same[0].chunk.to_hex();
-            let bytes = self.repository.cat_blob(BlobType::Data, &id)?;
-            if id_of(&bytes) != *id {
-                return Err(SnapshotError::Damaged("a chunk does not fit its name".to_owned()));
-            }
+            let bytes = self.repository.cat_blob(BlobType::Data, &id).ok();
+            let Some(bytes) = bytes.filter(|bytes| id_of(bytes) == *id) else {
+                let why = "some data cannot be read; `raptor volume check` finds what is left";
+                return Err(SnapshotError::Damaged(why.to_owned()));
+            };
             // Zeros stay holes.
             if bytes.iter().all(|byte| *byte == 0) {
                 continue;

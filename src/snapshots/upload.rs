@@ -113,6 +113,10 @@ fn take_with(
         }
         let (moment, pause) = capture.run(writers)?;
         let (file, listing, count) = upload.archive(&repository, &mut capture, Pass::Paused)?;
+        // Otherwise what is left of it would be the latest copy.
+        if let Some(gone) = request.sources.iter().find(|it| !volumes.is_at(&it.name, &it.folder)) {
+            return Err(SnapshotError::Unavailable(format!("{} was deleted meanwhile", gone.name)));
+        }
         let snapshot = Snapshot {
             id: file.id.to_hex().to_string(),
             volumes: summarise(&repository.drop_index().to_indexed_ids()?, &file, count)?,

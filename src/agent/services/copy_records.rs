@@ -13,7 +13,7 @@ use raptor_planner::services::plan::{MemberViews, choose_standbys};
 use serde_json::json;
 
 use crate::services::app::KnownReports;
-use crate::services::member_link::Membership;
+use crate::services::member_link::{ClusterMember, Membership};
 
 /// A standby that has not answered for so long is replaced.
 const ABSENCE_MAX: Duration = Duration::from_secs(600);
@@ -32,7 +32,7 @@ pub(super) fn changed_standbys(
     let away = seen.members.iter().filter(|(_, it)| !it.answers() && it.status_for >= ABSENCE_MAX);
     let short = reports.iter().filter(|(_, known)| known.report.copies.is_short_of_room);
     let unfit: BTreeSet<NodeId> = away.map(|it| *it.0).chain(short.map(|it| *it.0)).collect();
-    let mut changes = Vec::new();
+    let mut changes = Vec::from_iter(changed_holders((app, record), seen, reports));
     // Without a revision that this version can read, the groups are unknown.
     if !view.revisions.contains_key(view.target()) {
         return changes;
@@ -50,6 +50,25 @@ pub(super) fn changed_standbys(
         }
     }
     changes
+}
+
+fn changed_holders(
+    (app, record): (&str, &AppRecord),
+    seen: &Membership,
+    reports: &KnownReports,
+) -> Option<DocumentChange> {
+    let is_holder = |(node, member): &(&NodeId, &ClusterMember)| {
+        let was_holder = record.snapshot_holders.contains(node);
+        let Some(known) = reports.get(node).filter(|it| it.report.copies.is_complete) else {
+            return was_holder;
+        };
+        let stores = known.report.copies.stores.iter().filter(|store| store.id.app == app);
+        // A worker must not fill the document's history by changing its mind.
+        (was_holder && member.role.is_worker())
+            || stores.flat_map(|store| &store.snapshots).any(|it| !it.kind.expires())
+    };
+    let holders: BTreeSet<NodeId> = seen.members.iter().filter(is_holder).map(|it| *it.0).collect();
+    (holders != record.snapshot_holders).then(|| set(app, &["snapshot_holders"], json!(holders)))
 }
 
 /// See [`NEWS_TIMEOUT`]. `uptime` is that of the coordinator `me`.

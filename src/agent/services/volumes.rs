@@ -348,6 +348,7 @@ pub(super) fn remove_folder(folder: &Path) -> Result<bool, FileError> {
 /// Puts `new` on the disk, and exchanges the folders in one step. False if the agent cannot reach them, or
 /// their file system cannot do that.
 pub(super) fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
+    refuse_mounts_in(old)?;
     let Ok(folder) = File::open(new) else { return Ok(false) };
     syncfs(&folder).map_err(|errno| FileError::new("write", new)(errno.into()))?;
     match renameat_with(CWD, old, CWD, new, RenameFlags::EXCHANGE) {
@@ -357,8 +358,21 @@ pub(super) fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
     }
 }
 
+/// A file system that is mounted inside a folder would move with it, and be emptied with the old data.
+fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
+    let Ok(folder) = folder.canonicalize() else { return Ok(()) };
+    let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
+    let table = String::from_utf8_lossy(&table);
+    let points = table.lines().filter_map(|line| line.split(' ').nth(4));
+    let mut points = points.map(|point| PathBuf::from(point.replace("\\040", " ")));
+    points.find(|point| point.starts_with(&folder) && *point != folder).map_or(Ok(()), |point| {
+        Err(FileError::new("replace", &point)(std::io::Error::other("unmount it first")))
+    })
+}
+
 /// Like [`exchange`] in three steps, for a file system that has no other way.
 pub(super) fn replace(old: &Path, new: &Path) -> Result<(), FileError> {
+    refuse_mounts_in(old)?;
     let aside = new.with_added_extension("old");
     let rename =
         |from: &Path, to: &Path| fs::rename(from, to).map_err(FileError::new("move", from));

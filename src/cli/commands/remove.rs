@@ -12,6 +12,7 @@ use crate::cli::connect::reconnect_members::warn_if_cut_off;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::copies::{copy_before_removal, warn_of_lost_snapshots};
 use crate::cli::operations::compute_types::destroy_leftovers;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::eviction::{Eviction, evicted_text};
@@ -146,7 +147,7 @@ async fn lock_out<'g>(
 struct EvictPlan {
     cluster: Name,
     evict: String,
-    /// What exists only on that member.
+    /// The data of services on that member.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     data: Vec<String>,
 }
@@ -184,7 +185,10 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
     let plan = EvictPlan { cluster, evict: node.clone(), data };
     Ok(Outcome::change(plan, async move {
         warn_if_cut_off(globals, &connection);
+        let leaving = [eviction.node()].into();
+        warn_of_lost_snapshots(globals, &connection.client, &leaving).await;
         confirm(globals, &question).await?;
+        copy_before_removal(globals, &connection.client, &leaving).await;
         eviction.perform(globals, &connection).await?;
         Ok(Evicted { evicted: node }.into())
     }))
@@ -195,7 +199,8 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
 /// A machine that you added with `raptor slave` is not destroyed. raptor is uninstalled from it over
 /// SSH, and what modules installed stays. If SSH does not work, run `raptor clean` on that machine.
 ///
-/// The plan and the question name the data of services that exists only on these machines.
+/// The plan and the question name the data of services on these machines. A volume with a copy on
+/// another member gets a last snapshot, and its services start there.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor destroy web-1 web-2

@@ -147,7 +147,8 @@ pub enum ServiceCommand {
         /// App
         app: String,
 
-        /// Delete the app's named and unnamed volumes, too; external ones and folders stay
+        /// Delete the app's named and unnamed volumes, too; external ones and folders stay, and snapshots
+        /// for 7 days
         #[arg(long)]
         volumes: bool,
     },
@@ -381,6 +382,10 @@ impl Report for AppRemoved {
             OwnVolumes::Kept(volumes) if !volumes.is_empty() => {
                 format!("{app} is removed; its volumes stay: {}", describe(volumes))
             }
+            OwnVolumes::Deleted(volumes) if !volumes.is_empty() => format!(
+                "{app} is removed; `raptor volume history {}` lists the snapshots that stay for 7 days",
+                volumes[0].name
+            ),
             _ => format!("{app} is removed"),
         });
     }

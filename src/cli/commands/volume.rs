@@ -354,7 +354,8 @@ pub async fn run(
                 find(&connection.client.call(&ListVolumes).await?, &name, node.as_ref())?.clone();
             Ok(Outcome::change(VolumePlan { plan: "delete volume", volume: name }, async move {
                 let what = describe(std::slice::from_ref(&volume));
-                confirm(globals, &format!("delete the volume {what} with its data")).await?;
+                let place = node.map(|node| format!(" on {node}")).unwrap_or_default();
+                confirm(globals, &format!("delete the volume {what}{place} with its data")).await?;
                 remove_volume(&connection.client, &volume).await?;
                 let VolumeReport { name, driver, node, .. } = volume;
                 Ok(VolumeChanged { change: VolumeChange::Deleted(name), driver, node }.into())
@@ -428,7 +429,10 @@ async fn forget(
 /// Who has the copy, the time whose writes a recovery would lose, the last pause, and the traffic.
 fn copy_cells(copy: &CopyStatus) -> [String; 4] {
     let standbys: Vec<&str> = copy.standbys.iter().map(Name::as_str).collect();
-    let age = copy.copied_at.map(|at| format_duration(wall_clock().since(at)));
+    // A copy beside the data is lost with it.
+    let is_elsewhere = copy.standbys.iter().any(|name| Some(name) != copy.owner.as_ref());
+    let age =
+        copy.copied_at.filter(|_| is_elsewhere).map(|at| format_duration(wall_clock().since(at)));
     let pause = Duration::from_millis(copy.pause_ms).as_secs_f64();
     [
         standbys.join(","),

@@ -4,7 +4,7 @@ use raptor_api::SshInfo;
 use raptor_api::deploy::records;
 use raptor_api::request::GetSshInfo;
 use raptor_machines::executor::machine_records::machines;
-use raptor_model::{EventKind, Member, Name};
+use raptor_model::{EventKind, Member, Name, NodeId};
 use raptor_planner::services::volumes::data_by_member;
 
 use crate::cli::connect::{Connection, agent};
@@ -33,7 +33,11 @@ impl Eviction {
         &self.member.name
     }
 
-    /// The data of services that only this member has, for people.
+    pub fn node(&self) -> NodeId {
+        self.member.node
+    }
+
+    /// The data of services that this member has, for people.
     pub async fn data(&self, connection: &Connection) -> Result<Vec<String>, CliError> {
         let document = connection.client.document().await?;
         let mut data = data_by_member(&records(&document), &machines(&document));

@@ -15,7 +15,7 @@ use raptor_machines::machine_file::MachineFile;
 use raptor_machines::needs::BASIC_MODULE;
 use raptor_machines::ssh::{Command, InstallPaths, SshTarget};
 use raptor_model::{
-    ClusterId, Genesis, MachineRecord, Name, NodeId, Plan, RequestId, Status, Timestamp,
+    ClusterId, Genesis, MachineRecord, Name, NodeId, Plan, PlanAction, RequestId, Status, Timestamp,
 };
 use raptor_planner::machines::Checked;
 use raptor_planner::machines::remove::{self, DestroyRequest};
@@ -27,6 +27,7 @@ use crate::cli::connect::{Connection, Context, Endpoint, SshEndpoint, agent, end
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::copies::{copy_before_removal, warn_of_lost_snapshots};
 use crate::cli::operations::cluster_snapshot::{ClusterSnapshot, forget_names};
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::machines::{self, MachineResult, RunReport};
@@ -132,9 +133,7 @@ impl Removal {
         interrupt: Interrupt,
     ) -> Result<RunReport, CliError> {
         let known = &self.known;
-        if !globals.yes {
-            self.confirm(globals, plan).await?;
-        }
+        self.confirm_and_copy(globals, plan).await?;
         let settings = ExecutorSettings {
             concurrent: DESTROY_CONCURRENT,
             force: self.force,
@@ -179,6 +178,25 @@ impl Removal {
             forget_cluster(globals, &known.cluster)?;
         }
         Ok(results.into())
+    }
+
+    async fn confirm_and_copy(&self, globals: &GlobalOptions, plan: &Plan) -> Result<(), CliError> {
+        let evicted = plan.steps.iter().filter_map(|step| match step.action {
+            PlanAction::Evict { node, .. } => Some(node),
+            _ => None,
+        });
+        let leaving = evicted.collect();
+        let staying = self.known.connection.as_ref().filter(|_| !self.known.ends_with(plan));
+        if let Some(Connection { client, .. }) = staying {
+            warn_of_lost_snapshots(globals, client, &leaving).await;
+        }
+        if !globals.yes {
+            self.confirm(globals, plan).await?;
+        }
+        if let Some(Connection { client, .. }) = staying {
+            copy_before_removal(globals, client, &leaving).await;
+        }
+        Ok(())
     }
 
     async fn confirm(&self, globals: &GlobalOptions, plan: &Plan) -> Result<(), CliError> {

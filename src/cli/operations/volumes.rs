@@ -364,7 +364,13 @@ pub fn own_volumes(document: &Value, app: &str, known: &[VolumeReport]) -> Vec<V
         let mut users = used.iter().filter(|volume| volume.name == report.name).peekable();
         users.peek().is_some() && users.all(|volume| volume.app == app && !volume.is_external)
     };
-    let of_app = known.iter().filter(|report| report.apps.iter().any(|user| user == app));
+    // What an old owner has kept would be used by the next deploy.
+    let machines = machines(document);
+    let is_left = |report: &VolumeReport| {
+        let machine = machines.values().find(|it| Some(&it.name) == report.node.as_ref());
+        machine.and_then(|it| it.lifecycle.left_data.get(&report.name)).is_some_and(|it| it == app)
+    };
+    let of_app = known.iter().filter(|it| it.apps.iter().any(|user| user == app) || is_left(it));
     let mut own: Vec<VolumeReport> = of_app.filter(is_own).cloned().collect();
     own.retain(|report| report.name != project_volume(app));
     own.sort_by_key(|report| report.error.is_some());
@@ -503,7 +509,11 @@ pub fn with_lost_data(text: String, data: &[String]) -> String {
 pub fn describe(volumes: &[VolumeReport]) -> String {
     let one = |volume: &VolumeReport| {
         let size = volume.size_bytes.map_or_else(|| "size unknown".to_owned(), bytes);
-        format!("{} ({size})", volume.name)
+        let has_twin = volumes.iter().any(|it| it.name == volume.name && it.node != volume.node);
+        match volume.node.as_ref().filter(|_| has_twin) {
+            Some(node) => format!("{} on {node} ({size})", volume.name),
+            None => format!("{} ({size})", volume.name),
+        }
     };
     volumes.iter().map(one).collect::<Vec<_>>().join(", ")
 }

@@ -169,7 +169,7 @@ impl ClusterState {
             }
         }
         if let (Some(step), Some(data)) = (plan.steps.get_mut(first), self.data_of(subject)) {
-            step.reason = format!("{}; its data exists nowhere else: {data}", step.reason);
+            step.reason = format!("{}; it has data: {data}", step.reason);
         }
     }
 

@@ -445,7 +445,7 @@ fn destroy_names_data_that_exists_nowhere_else() {
     story.0.data.insert(node(1), "shop_db of shop".to_owned());
     let plan =
         |name: &str| plan_destroy(&DestroyRequest::Named(vec![name.to_owned()]), &story.0).unwrap();
-    assert!(plan("a").to_string().contains("its data exists nowhere else: shop_db of shop"));
+    assert!(plan("a").to_string().contains("it has data: shop_db of shop"));
     assert_eq!(story.0.lost_data(&plan("a")), ["shop_db of shop on a"]);
     assert!(story.0.lost_data(&plan("b")).is_empty());
 }

@@ -190,7 +190,8 @@ pub fn latest_copy<'a>(
     })
 }
 
-/// The standbys of owners that do not answer, each with its copies for people. No rule may remove these.
+/// The standbys of owners that do not answer, and the members with snapshots that never expire. Each comes
+/// with what it has, for people. No rule may remove these.
 pub fn last_copies(apps: &AppRecords, answers: impl Fn(NodeId) -> bool) -> Vec<(NodeId, String)> {
     let mut copies = Vec::new();
     for (app, record) in apps {
@@ -198,6 +199,8 @@ pub fn last_copies(apps: &AppRecords, answers: impl Fn(NodeId) -> bool) -> Vec<(
             let others = standbys.iter().filter(|node| *node != owner);
             copies.extend(others.map(|node| (*node, format!("the last copy of {app}'s data"))));
         }
+        let holders = record.snapshot_holders.iter();
+        copies.extend(holders.map(|node| (*node, format!("named snapshots of {app}"))));
     }
     copies
 }

@@ -17,7 +17,7 @@ const ID_LENGTH_MAX: usize = 64;
 const ABSENT: u16 = u16::MAX;
 
 /// The place of a kind is its number in the format.
-const KINDS: [EventKind; 10] = [
+const KINDS: [EventKind; 11] = [
     EventKind::Note,
     EventKind::User,
     EventKind::Machine,
@@ -28,6 +28,7 @@ const KINDS: [EventKind; 10] = [
     EventKind::Ssh,
     EventKind::Ban,
     EventKind::Upgrade,
+    EventKind::Volume,
 ];
 
 /// How many kinds there can be, with those of newer versions.

@@ -19,7 +19,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// Counts in two large files, first in `a` and then in `z`. In a copy of one moment they differ by one at
 /// most. It rests while its volume has a file `rest`.
-const COUNTER: &str = r#"chdir 'data' or die;
+const COUNTER: &str = r"chdir 'data' or die;
 my @files = map { open my $file, (-e $_ ? '+<' : '+>'), $_ or die; truncate $file, 24 << 20; $file } qw(a z);
 sysread $files[0], my $count, 12;
 while (1) {
@@ -28,7 +28,7 @@ while (1) {
     $count = ($count =~ /^\d/ ? $count : 0) + 1;
     for my $file (@files) { sysseek $file, 0, 0; syswrite $file, sprintf('%012d', $count) }
 }
-"#;
+";
 
 const VOLUME: &str = "shop_data";
 
@@ -154,6 +154,7 @@ fn snapshots_of_a_busy_volume_are_of_one_moment_and_bring_it_back() {
         counts.push(first);
     }
     app.volume("snapshot", &["one"]).run().status(1).stderr_contains("already");
+    app.volume("snapshot", &["2h"]).run().status(2);
 
     let last = app.rest(&app.owner);
     app.volume("restore", &["--at", "one", "--as", "old"]).success();
@@ -205,6 +206,7 @@ fn volume_of_a_dead_member_is_recovered_and_its_newer_writes_become_a_fork() {
     let new = app.folder(standby);
     assert_eq!((count(&new, "a"), new.join("newer").exists()), (copied, false));
     assert_eq!(app.shop.service("db")["nodes"][0], standby.as_str());
+    sandbox.raptor(["events", "--kind", "volume"]).success().stdout_contains("recovered shop_data");
 
     sandbox
         .raptor(["--home", sandbox.machine(owner).to_str().unwrap(), "agent", "start"])
@@ -223,8 +225,10 @@ fn volume_of_a_dead_member_is_recovered_and_its_newer_writes_become_a_fork() {
 
     // Nobody waits for a member that a person has destroyed. The old files there are saved first.
     fs::write(new.join("second"), "write").unwrap();
-    app.volume("snapshot", &["last"]).success().stdout_contains(owner);
-    sandbox.raptor(["destroy", standby, "--yes"]).success();
+    sandbox
+        .raptor(["destroy", standby, "--yes"])
+        .success()
+        .stderr_contains("on no other member: manual-");
     wait_until(LIMIT, "the service on the last member", || {
         let row = app.shop.service("db");
         if row["ready"] == 1 && row["nodes"][0] == owner.as_str() { Ok(()) } else { Err(row) }
@@ -255,15 +259,16 @@ fn tasks_go_on_whatever_becomes_of_the_copier_and_the_agent() {
             copier.iter().for_each(Process::stop);
             let lasts = Instant::now() + Duration::from_millis(300);
             while Instant::now() < lasts && is_stopped(program.pid) {}
-            if is_stopped(program.pid) && copier.is_some() {
-                return Ok((copier.unwrap(), command));
+            match copier {
+                Some(copier) if is_stopped(program.pid) => return Ok((copier, command)),
+                Some(copier) => copier.signal(rustix::process::Signal::CONT),
+                None => {}
             }
-            copier.iter().for_each(|copier| copier.signal(rustix::process::Signal::CONT));
             Err(command.finish(LIMIT).stderr)
         })
     };
     let goes_on = |limit, what| {
-        wait_until(limit, what, || (!is_stopped(program.pid)).then_some(()).ok_or("paused"))
+        wait_until(limit, what, || (!is_stopped(program.pid)).then_some(()).ok_or("paused"));
     };
 
     let (copier, command) = caught();
@@ -332,4 +337,8 @@ fn idle_volume_stays_current_and_its_damaged_copy_is_sent_again() {
     });
     app.volume("check", &[]).success();
     restic(&["check", "--read-data"]);
+
+    fs::write(pack.path().ancestors().nth(4).unwrap().join("catalog.json"), "").unwrap();
+    app.wait_for_problem("have lost their catalog");
+    app.volume("snapshot", &[]).success().stdout_contains(&app.standby);
 }

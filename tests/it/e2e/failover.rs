@@ -110,7 +110,7 @@ volumes: {store: {}}
         let store = shop.service("store");
         let note = text(&store["note"]);
         // The machine, the volume, and what a person can do.
-        let parts = [&format!("{home} does not answer"), "(shop_store)", "raptor volume restore"];
+        let parts = [&format!("{home} does not answer"), "(shop_store)", "raptor volume recover"];
         let is_told = parts.iter().all(|part| note.contains(*part));
         if is_told { Ok(store) } else { Err(store.to_string()) }
     });

@@ -1,6 +1,7 @@
 //! Takes the snapshots of this member's volumes: on their schedule, on request, and as a fork when another
 //! member has taken a volume over.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::time::Duration;
@@ -204,11 +205,11 @@ pub(super) fn time_in_name() -> String {
     wall_clock().date_and_time().replace(['-', ':'], "").replace(' ', "-")
 }
 
-/// Takes a snapshot that a person or a deploy asks for.
+/// Takes a snapshot that a person or a deploy asks for, on each standby.
 pub(crate) async fn take_now(
     agent: &AgentContext,
     TakeSnapshot { app, kind, name, .. }: &TakeSnapshot,
-) -> Result<NodeId, AgentError> {
+) -> Result<Vec<NodeId>, AgentError> {
     let _alone = agent.copies().work.lock(app).await;
     let apps = records(agent);
     let found = apps.get(app).and_then(|record| Some((record, own_group(agent, app, record)?)));
@@ -218,13 +219,24 @@ pub(crate) async fn take_now(
     let (volumes, pause_max, known_contents) =
         (&group.volumes, group.pause_max(), &BTreeSet::new());
     let order = Order { app, record, volumes, kind: *kind, name, pause_max, known_contents };
+    let mut rounds = BTreeMap::new();
     // A second try costs less than a snapshot that lies only beside its data.
-    let (holder, round) = order.take_anywhere(agent, standbys(agent, record).repeat(2)).await?;
-    if !round.is_added {
+    for standby in standbys(agent, record).repeat(2) {
+        if let Entry::Vacant(place) = rounds.entry(standby) {
+            match order.take(agent, standby).await {
+                Ok(round) => drop(place.insert(round)),
+                Err(error) => tracing::warn!(app, %error, "a snapshot has failed"),
+            }
+        }
+    }
+    if rounds.is_empty() {
+        rounds.insert(agent.me(), order.take(agent, agent.me()).await?);
+    }
+    if rounds.values().all(|round| round.age.is_none()) {
         let why = format!("no volume of {app} can be copied; `raptor status` says why");
         return Err(AgentError::Conflict(why));
     }
-    Ok(holder)
+    Ok(rounds.into_keys().collect())
 }
 
 /// Keeps a [`Schedule`] for each app that has or has had data here, as long as the agent runs.
@@ -396,6 +408,10 @@ impl Schedule {
             }
             Err(error) => {
                 tracing::warn!(app = self.app, %error, "a snapshot has failed");
+                if let Ok((_, left_out)) = order.sources(&self.agent).await {
+                    self.report.left_out.retain(|_, why| *why == LeftOut::TooLarge);
+                    self.report.left_out.extend(left_out);
+                }
                 let failures = self.due.get(&standby).map_or(0, |due| due.1);
                 if failures + 1 >= FAILURES_TOLD {
                     self.report.errors.insert(standby, error.to_string());

@@ -115,7 +115,7 @@ pub(crate) async fn recover(
 
 async fn unpack(agent: &AgentContext, plan: &RecoveryPlan) -> Result<Restored, AgentError> {
     let mut volumes = Vec::new();
-    for volume in &plan.volumes {
+    for volume in plan.volumes.iter().filter(|volume| volume.in_use.is_none()) {
         let (name, is_container) = (volume.name.clone(), volume.is_container);
         let Some((store, holder, snapshot)) = volume.copy.clone() else {
             let driver = if is_container { VolumeDriver::Docker } else { VolumeDriver::Folder };
@@ -169,8 +169,8 @@ fn generations(
         let taken =
             volume.copy.as_ref().and_then(|(.., snapshot)| snapshot.volumes.get(&volume.name));
         let is_shared = restored.shared.contains(&volume.name);
-        let content =
-            if is_shared { Generation::SAME_VOLUME } else { taken.map_or("", |it| &it.content) };
+        let content = volume.in_use.as_ref().or(taken.map(|it| &it.content));
+        let content = if is_shared { Generation::SAME_VOLUME } else { content.map_or("", |it| it) };
         changes.extend(
             volume.keys.iter().flat_map(|key| set_owner((app, record), key, plan.owner, content)),
         );

@@ -35,7 +35,7 @@ fn driver(volume: &VolumeRestore) -> VolumeDriver {
 
 /// The volume into which a snapshot is unpacked. The next restore removes one that a killed agent has left.
 fn staged(volume: &VolumeRestore) -> String {
-    format!("{}.unpacking", volume.name)
+    format!("{}.raptor-unpacking", volume.name)
 }
 
 pub(crate) async fn restore(

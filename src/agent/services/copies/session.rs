@@ -17,6 +17,7 @@ use raptor_snapshots::{FileKind, SnapshotError, Source};
 use raptor_sys::sync::lock;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tokio::runtime::Handle;
 use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -50,6 +51,18 @@ pub(super) struct Session<'a> {
     /// False if the caller has closed it already.
     pub(super) closes_gate: bool,
     closed_gate: Option<OwnedRwLockWriteGuard<()>>,
+    is_closed: bool,
+}
+
+/// A session that stays open keeps checks and prunes from its store for minutes.
+impl Drop for Session<'_> {
+    fn drop(&mut self) {
+        let (api, session) = (self.agent.api_of(self.holder), self.store.id.clone());
+        if let Some(runtime) = Handle::try_current().ok().filter(|_| !self.is_closed) {
+            let request = CloseStore { session, outcome: SessionOutcome::Nothing };
+            runtime.spawn(async move { drop(timeout(ANSWER_TIMEOUT, api.call(&request)).await) });
+        }
+    }
 }
 
 /// An error of another member does not say which one that is.
@@ -93,6 +106,7 @@ impl<'a> Session<'a> {
             sources: Vec::new(),
             closes_gate: true,
             closed_gate: None,
+            is_closed: false,
         })
     }
 
@@ -124,7 +138,11 @@ impl<'a> Session<'a> {
     }
 
     /// Returns the bytes that the store gets in a day.
-    pub(super) async fn close(&self, outcome: SessionOutcome) -> Result<Option<u64>, AgentError> {
+    pub(super) async fn close(
+        &mut self,
+        outcome: SessionOutcome,
+    ) -> Result<Option<u64>, AgentError> {
+        self.is_closed = true;
         let (api, session) = (self.agent.api_of(self.holder), self.store.id.clone());
         ask((&self.holder_name, ANSWER_TIMEOUT), api.call(&CloseStore { session, outcome })).await
     }

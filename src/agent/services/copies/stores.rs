@@ -5,6 +5,7 @@
 //! deleted from a repository while a session is open, and a session that has ended cannot add to the catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::replace;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -23,6 +24,7 @@ use raptor_sys::clock::{random, wall_clock};
 use raptor_sys::files::{create_folder, sync_folder, write_atomic};
 use raptor_sys::sync::lock;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -155,14 +157,16 @@ impl Stores {
         let _in_order = self.catalog_locks.lock("").await;
         let mut stores = self.list(agent.me()).await;
         for StoreReport { snapshots, .. } in &mut stores {
-            let (mut covered, mut told) = (BTreeSet::new(), Vec::new());
+            let (mut covered, mut told, mut has_kept) = (BTreeSet::new(), Vec::new(), false);
             for snapshot in snapshots.drain(..).rev() {
                 let is_live = snapshot.kind.is_of_live_data();
                 let is_latest = is_live && snapshot.volumes.keys().any(|it| !covered.contains(it));
                 covered.extend(
                     snapshot.volumes.keys().filter(|_| is_live && !snapshot.is_damaged).cloned(),
                 );
-                if is_latest || snapshot.is_damaged || snapshot.kind == SnapshotKind::Fork {
+                let is_first_kept = !snapshot.kind.expires() && !replace(&mut has_kept, true);
+                let is_problem = snapshot.is_damaged || snapshot.kind == SnapshotKind::Fork;
+                if is_latest || is_first_kept || is_problem {
                     told.insert(0, snapshot);
                 }
             }
@@ -170,7 +174,8 @@ impl Stores {
         }
         let is_short = is_short_of_room(agent.copies().home.root());
         agent.apps().copies.send_if_modified(|report| {
-            let is_new = report.stores != stores || report.is_short_of_room != is_short;
+            let is_first = !replace(&mut report.is_complete, true);
+            let is_new = is_first || report.stores != stores || report.is_short_of_room != is_short;
             (report.stores, report.is_short_of_room) = (stores, is_short);
             is_new
         });
@@ -192,8 +197,11 @@ impl Stores {
             }
         }
         let _no_upkeep = self.upkeep_locks.lock(&store.to_string()).await;
-        if may_create && !self.path(&store, "").exists() {
-            self.create(&store).await?;
+        if may_create {
+            let notice = self.set_aside_if_broken(&store).await?;
+            if !self.path(&store, "").exists() {
+                self.create(&store, notice).await?;
+            }
         }
         let (catalog, password) = (self.catalog(&store).await?, self.password(&store).await?);
         let whole = catalog.snapshots.into_iter().filter(|snapshot| !snapshot.is_damaged);
@@ -207,10 +215,33 @@ impl Stores {
         Ok(StoreSession { id, password, latest })
     }
 
-    async fn create(&self, store: &StoreId) -> Result<(), AgentError> {
+    /// Makes way for a new store if this one has lost its catalog or its password. Returns a notice then.
+    async fn set_aside_if_broken(&self, store: &StoreId) -> Result<Option<String>, AgentError> {
+        let name = format!("broken.{}.{store}", wall_clock().as_millis());
+        let (place, aside) = (self.path(store, ""), self.folder.join(name));
+        blocking(move || {
+            let read = |name: &str| match fs::read(place.join(name)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+                read => read,
+            };
+            let has_catalog = serde_json::from_slice::<Value>(&read("catalog.json")?).is_ok();
+            if !place.exists() || (has_catalog && !read("password")?.is_empty()) {
+                return Ok(None);
+            }
+            fs::rename(place, &aside)?;
+            Ok(Some(format!(
+                "the earlier ones have lost their catalog or key; see {}",
+                aside.display()
+            )))
+        })
+        .await
+    }
+
+    async fn create(&self, store: &StoreId, notice: Option<String>) -> Result<(), AgentError> {
         let (new, place) = (self.folder.join(format!(".new-{store}")), self.path(store, ""));
         let (password, folder, now) = (random_text()?, new.clone(), wall_clock());
-        let catalog = Catalog { pruned_at: now, checked_at: now, ..Catalog::default() };
+        let notice = notice.map(|text| (now, text));
+        let catalog = Catalog { pruned_at: now, checked_at: now, notice, ..Catalog::default() };
         let job = Job::Create { password: password.clone(), folder: new.join("repository") };
         blocking(move || {
             // An agent that died may have left one.
@@ -420,6 +451,8 @@ impl Catalog {
             SessionOutcome::FoundDamage if self.is_check_wanted => {}
             SessionOutcome::FoundDamage => {
                 (self.is_check_wanted, self.checked_at) = (true, now.before(DAY));
+                self.notice =
+                    Some((now, "some data cannot be read, so a check follows".to_owned()));
             }
             SessionOutcome::Unchanged { id, age } => {
                 let same = self.snapshots.iter_mut().find(|it| it.id == id && !it.is_damaged);
@@ -513,8 +546,7 @@ pub(super) async fn run(agent: &AgentContext) {
                 tracing::warn!(%store, %error, "a store of snapshots cannot be kept up");
                 let notice = Some((wall_clock(), error.to_string()));
                 // The report tells if the catalog is at fault.
-                let _ =
-                    stores.change(&store, |it| Ok(std::mem::replace(&mut it.notice, notice))).await;
+                let _ = stores.change(&store, |it| Ok(replace(&mut it.notice, notice))).await;
             }
         }
         stores.publish(agent).await;

@@ -9,6 +9,7 @@ use raptor_api::snapshots::{
     RestoreSnapshots, Restored, StoreCheck, TakeSnapshot, VolumeRestore,
 };
 use raptor_api::{AppStatus, ReportedState, ServiceReport};
+use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId};
 use raptor_model::{EventKind, Member, Name, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{RecoveryPlan, volume_groups};
@@ -34,6 +35,7 @@ use crate::cli::output::{Report, Table, Text, bytes, parse_duration};
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 const NAME_LENGTH_MAX: usize = 64;
+const NAMES_MAX: usize = 5;
 
 /// The names that raptor gives begin so. Each also stands for the latest of its kind.
 const OWN_NAMES: [&str; 3] = ["before-deploy", "before-restore", "fork"];
@@ -51,6 +53,8 @@ pub(super) struct HistoryRow {
     owner: Option<Name>,
     holder: Option<Name>,
     is_damaged: bool,
+    /// It grows with each recovery.
+    epoch: u64,
     /// All that it has.
     volumes: Vec<String>,
     #[serde(skip)]
@@ -98,6 +102,7 @@ pub(super) async fn history(
                 owner: name(store.id.owner),
                 holder: name(store.holder),
                 is_damaged: snapshot.is_damaged,
+                epoch: taken.epoch,
                 volumes: snapshot.volumes.keys().cloned().collect(),
                 place: (store.id.clone(), store.holder, snapshot.clone()),
             });
@@ -150,7 +155,10 @@ fn choose<'a>(rows: &'a [HistoryRow], word: &str, now: Timestamp) -> Option<&'a 
     last(&|row| is_named(row, word))
         .or_else(|| last(&|row| OWN_NAMES.contains(&word) && row.name.starts_with(word)))
         .or_else(|| {
-            last(&|row| Some(row.at) <= until && row.kind.is_of_live_data() && !row.is_damaged)
+            let earlier = rows.iter().filter(|row| Some(row.at) <= until && !row.is_damaged);
+            // An owner that was cut off and given up has gone on taking snapshots.
+            let live = earlier.filter(|row| row.kind.is_of_live_data());
+            live.max_by_key(|row| (row.place.2.app_created_at, row.epoch))
         })
 }
 
@@ -159,7 +167,12 @@ fn is_named(row: &HistoryRow, word: &str) -> bool {
 }
 
 fn no_snapshot(volume: &str, word: &str) -> CliError {
-    CliError::user(format!("{volume} has no snapshot {word:?}, by name, id or time"))
+    let now = wall_clock();
+    let what = parse_time(word, now).map_or_else(
+        || format!("with the name or id {word:?}"),
+        |time| format!("from {} or before", time.time_of_day(now)),
+    );
+    CliError::user(format!("{volume} has no snapshot {what}"))
         .with_hint(format!("`raptor volume history {volume}` lists them"))
 }
 
@@ -174,10 +187,10 @@ impl Report for SnapshotTaken {
     fn text(&self, text: &mut Text) {
         let holders: Vec<&str> = self.holders.iter().map(Name::as_str).collect();
         text.line(format!(
-            "{}: {} has the snapshot {}",
+            "{}: the snapshot {} is on {}",
             self.volume,
-            holders.join(", "),
-            self.snapshot
+            self.snapshot,
+            holders.join(", ")
         ));
     }
 }
@@ -191,11 +204,13 @@ pub(super) async fn take(
     let time = wall_clock().date_and_time().replace(['-', ':'], "").replace(' ', "-");
     let name = name.unwrap_or_else(|| format!("manual-{time}"));
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    let is_reserved = name == LATEST || OWN_NAMES.iter().any(|own| name.starts_with(own));
+    let is_reserved = name == LATEST
+        || OWN_NAMES.iter().any(|own| name.starts_with(own))
+        || parse_time(&name, wall_clock()).is_some();
     if is_reserved || !(1..=NAME_LENGTH_MAX).contains(&name.len()) || !name.bytes().all(is_plain) {
         return Err(CliError::usage(format!("a snapshot cannot be called {name:?}")).with_hint(format!(
-            "use up to {NAME_LENGTH_MAX} letters, digits, '_', '.' and '-'; `latest` and names that begin \
-             with {} are raptor's",
+            "use up to {NAME_LENGTH_MAX} letters, digits, '_', '.' and '-'; `--at` has its own meaning for \
+             times, `latest`, and names that begin with {}",
             OWN_NAMES.join(", ")
         )));
     }
@@ -219,13 +234,15 @@ pub(super) async fn take(
             for group in groups {
                 let (node, kind) = (group.owner, SnapshotKind::Manual);
                 let request = TakeSnapshot { node, app: group.app, kind, name: name.clone() };
-                let holder = announced("the snapshot", connection.client.call(&request)).await?;
-                if holder == node && members.len() > 1 {
+                let kept = announced("the snapshot", connection.client.call(&request)).await?;
+                if kept == [node] && members.len() > 1 {
                     globals.note(
                         "warning: no other member has taken the snapshot; `raptor status` says why",
                     );
                 }
-                holders.extend(members.iter().find(|it| it.id == holder).map(|it| it.name.clone()));
+                holders.extend(
+                    members.iter().filter(|it| kept.contains(&it.id)).map(|it| it.name.clone()),
+                );
             }
             Ok(SnapshotTaken { volume, snapshot: name, holders }.into())
         },
@@ -433,6 +450,12 @@ impl Rollback {
         let (name, (store, holder, snapshot)) =
             (self.new_name.clone().unwrap_or_else(|| self.volume.clone()), row.place.clone());
         let mut users = uses(&apps, &name);
+        if let Some(user) = users.first().filter(|_| self.new_name.is_some()) {
+            return Err(CliError::user(format!(
+                "the volume {name} of {} exists already",
+                user.app
+            )));
+        }
         users.retain(|volume| volume.node == Some(target.id));
         let services: Vec<(String, String)> = users
             .iter()
@@ -451,42 +474,55 @@ impl Rollback {
         let mode = if self.new_name.is_some() { RestoreMode::Create } else { RestoreMode::Replace };
         let app = users.first().map_or(&volume.store.app, |user| &user.app).clone();
         let request = RestoreSnapshots { node: target.id, app, volumes: vec![volume], mode };
-        let damaged = if snapshot.is_damaged {
-            "what is left of the damaged snapshot"
-        } else {
-            "the snapshot"
-        };
-        let (label, time) = (snapshot.label().to_owned(), snapshot.at.time_of_day(now));
-        let what = format!("{name} on {} with {damaged} {label} of {time}", target.name);
-        Ok(Outcome::change(VolumePlan { plan: "fill volume", volume: what.clone() }, async move {
-            if mode == RestoreMode::Replace || snapshot.is_damaged {
-                let restarts: String = services
-                    .iter()
-                    .map(|(app, it)| format!("; {app}/{it} restarts"))
-                    .collect::<Vec<_>>()
-                    .concat();
-                confirm(globals, &format!("fill {what} (what is there is saved first{restarts})"))
-                    .await?;
-            }
-            let Restored { saved_as, warnings, .. } = until_interrupted(
-                "the snapshot to be unpacked",
-                connection.client.call(&request),
-                &interrupt,
-            )
-            .await?;
-            warn(globals, &warnings);
-            let event = AuditEvent::new(EventKind::Volume, &name, &format!("filled {what}"));
-            journal::record(&connection.client, vec![event]).await;
-            wait_for_services(globals, &connection, (&services, &target.name), &interrupt).await?;
-            Ok(SnapshotRestored {
-                restored: name,
-                node: target.name,
-                snapshot: label,
-                at: snapshot.at,
-                saved_as,
-            }
-            .into())
+        let part = if snapshot.is_damaged { "what is left of the damaged" } else { "the" };
+        let (label, time) = (snapshot.label(), snapshot.at.time_of_day(now));
+        let what = format!("{name} on {} with {part} snapshot {label} of {time}", target.name);
+        let plan = VolumePlan { plan: "fill volume", volume: what.clone() };
+        let filling = Filling { request, name, node: target.name, snapshot, services, what };
+        Ok(Outcome::change(plan, async move {
+            Ok(filling.perform(globals, &connection, &interrupt).await?.into())
         }))
+    }
+}
+
+/// A [`Rollback`] whose snapshot and member are chosen.
+struct Filling {
+    request: RestoreSnapshots,
+    name: String,
+    node: Name,
+    snapshot: Snapshot,
+    /// Those that restart, each with its app.
+    services: Vec<(String, String)>,
+    what: String,
+}
+
+impl Filling {
+    async fn perform(
+        self,
+        globals: &GlobalOptions,
+        connection: &Connection,
+        interrupt: &Interrupt,
+    ) -> Result<SnapshotRestored, CliError> {
+        let Self { request, name, node, snapshot, services, what } = self;
+        let replaces = request.mode == RestoreMode::Replace;
+        if replaces || snapshot.is_damaged {
+            let restarts = services.iter().map(|(app, it)| format!("; {app}/{it} restarts"));
+            let restarts = restarts.collect::<Vec<_>>().concat();
+            confirm(globals, &format!("fill {what} (what is there is saved first{restarts})")).await?;
+        }
+        let unpacking = connection.client.call(&request);
+        let Restored { saved_as, warnings, .. } =
+            until_interrupted("the snapshot to be unpacked", unpacking, interrupt).await?;
+        warn(globals, &warnings);
+        let others = abridged_list(snapshot.volumes.keys().filter(|it| **it != name), NAMES_MAX);
+        if replaces && !others.is_empty() {
+            globals.note(&format!("the snapshot also has {others}, which a further restore takes back"));
+        }
+        let event = AuditEvent::new(EventKind::Volume, &name, &format!("filled {what}"));
+        journal::record(&connection.client, vec![event]).await;
+        wait_for_services(globals, connection, (&services, &node), interrupt).await?;
+        let (snapshot, at) = (snapshot.label().to_owned(), snapshot.at);
+        Ok(SnapshotRestored { restored: name, node, snapshot, at, saved_as })
     }
 }
 
@@ -559,7 +595,13 @@ fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
                     snapshot.current_at.time_of_day(wall_clock())
                 )
             }
-            None => format!("{} begins empty, because it has `copies: 0`", volume.name),
+            None if volume.in_use.is_some() => format!("{} is in use there already", volume.name),
+            None => {
+                format!(
+                    "{} has `copies: 0`: it begins empty, or as {owner_name} left it",
+                    volume.name
+                )
+            }
         });
     }
     lines.extend(

@@ -1,22 +1,28 @@
-//! What a deploy does and says about the copies of an app's volumes.
+//! What a deploy and the removal of members do and say about the copies of an app's volumes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_api::ApiClient;
 use raptor_api::deploy::{records, running_spec};
-use raptor_api::snapshots::TakeSnapshot;
+use raptor_api::snapshots::{ListSnapshots, TakeSnapshot};
+use raptor_model::display::abridged_list;
 use raptor_model::snapshot::SnapshotKind;
-use raptor_model::{AppRecord, AppSpec, NodeId, Progress, ServiceSpec};
-use raptor_planner::services::copies::{copied_data, volume_groups};
+use raptor_model::{AppRecord, AppSpec, NodeId, Progress, ServiceSpec, Status};
+use raptor_planner::services::copies::{VolumeGroup, copied_data, volume_groups};
 use raptor_sys::wait::announced;
 use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::cli::error::CliError;
+use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::format_duration;
 
 /// A first copy may take hours, and must not hold up a deploy.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+const NAMES_MAX: usize = 5;
 
 /// The snapshot from before a deploy.
 #[derive(Debug, Serialize)]
@@ -27,15 +33,17 @@ pub struct EarlierData {
 
 /// A line for each piece of data that is new in `spec`, or whose copies begin or end with it.
 pub(super) fn plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<String> {
-    let before = record.and_then(running_spec).map(copied_data).unwrap_or_default();
+    let running = record.and_then(running_spec);
+    let before = running.map(copied_data).unwrap_or_default();
     let line = |(name, why): (String, Option<&str>)| match why {
         Some(why) => format!("{name} is not copied to another member ({why})"),
         None => format!("{name} is copied"),
     };
-    copied_data(spec)
-        .into_iter()
-        .filter(|(name, why)| before.get(name) != Some(why))
+    let changed = copied_data(spec).into_iter().filter(|(name, why)| before.get(name) != Some(why));
+    let is_set_anew = running.is_some_and(|old| old.copy_policies != spec.copy_policies);
+    changed
         .map(line)
+        .chain(is_set_anew.then(|| "the settings of copies change".to_owned()))
         .collect()
 }
 
@@ -53,22 +61,15 @@ pub(super) async fn save_data(
     }
     let (name, mut volumes) = (format!("before-deploy-{}", spec.revision()), Vec::new());
     for group in volume_groups(&spec.name, record) {
-        let (node, kind) = (group.owner, SnapshotKind::BeforeDeploy);
-        let request = TakeSnapshot { node, app: group.app, kind, name: name.clone() };
+        let taken = take(client, &group, SnapshotKind::BeforeDeploy, &name).await;
         let names: Vec<String> = group.volumes.into_iter().map(|volume| volume.name).collect();
-        let why =
-            match timeout(SNAPSHOT_TIMEOUT, announced("a snapshot", client.call(&request))).await {
-                Ok(Ok(_)) => {
-                    volumes.extend(names);
-                    continue;
-                }
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => "it takes longer than a minute".to_owned(),
-            };
-        progress.warn(&format!(
-            "there is no snapshot of {} from before this deploy: {why}",
-            names.join(", ")
-        ));
+        match taken {
+            Ok(()) => volumes.extend(names),
+            Err(why) => progress.warn(&format!(
+                "there is no snapshot of {} from before this deploy: {why}",
+                names.join(", ")
+            )),
+        }
     }
     (!volumes.is_empty()).then_some(EarlierData { name, volumes })
 }
@@ -110,4 +111,68 @@ pub(super) async fn announce(
         );
     }
     Ok(lines)
+}
+
+/// Warns of the named snapshots that only `leaving` members keep.
+pub async fn warn_of_lost_snapshots(
+    globals: &GlobalOptions,
+    client: &ApiClient,
+    leaving: &BTreeSet<NodeId>,
+) {
+    // A removal must work in a cluster that is in trouble.
+    let Ok(Ok(list)) = timeout(LIST_TIMEOUT, client.call(&ListSnapshots)).await else { return };
+    let held = |is_leaving: bool| -> BTreeSet<String> {
+        let stores = list.stores.iter().filter(|it| leaving.contains(&it.holder) == is_leaving);
+        let all = stores.flat_map(|store| store.snapshots.iter().map(move |it| (store, it)));
+        all.filter(|(_, snapshot)| !snapshot.name.is_empty())
+            .map(|(store, snapshot)| format!("{} of {}", snapshot.name, store.id.app))
+            .collect()
+    };
+    let names = abridged_list(held(true).difference(&held(false)), NAMES_MAX);
+    if !names.is_empty() {
+        globals.note(&format!(
+            "warning: these snapshots are on no other member: {names}. `raptor volume restore VOLUME --at \
+             NAME --as NEW --node OTHER` saves one"
+        ));
+    }
+}
+
+/// Takes a last snapshot on those of the `leaving` members that answer. Their services start from it.
+pub async fn copy_before_removal(
+    globals: &GlobalOptions,
+    client: &ApiClient,
+    leaving: &BTreeSet<NodeId>,
+) {
+    let Ok((document, members)) = tokio::try_join!(client.document(), client.members()) else {
+        return;
+    };
+    let answers =
+        |node: NodeId| members.iter().any(|it| it.id == node && it.status == Status::Alive);
+    for (app, record) in &records(&document) {
+        for group in volume_groups(app, record) {
+            let mut standbys = record.standbys.get(&group.owner).into_iter().flatten();
+            if leaving.contains(&group.owner)
+                && answers(group.owner)
+                && standbys.any(|node| !leaving.contains(node))
+                && let Err(why) = take(client, &group, SnapshotKind::Scheduled, "").await
+            {
+                globals.note(&format!("warning: {app} gets no last snapshot: {why}"));
+            }
+        }
+    }
+}
+
+/// The error is for people.
+async fn take(
+    client: &ApiClient,
+    group: &VolumeGroup,
+    kind: SnapshotKind,
+    name: &str,
+) -> Result<(), String> {
+    let request =
+        TakeSnapshot { node: group.owner, app: group.app.clone(), kind, name: name.to_owned() };
+    match timeout(SNAPSHOT_TIMEOUT, announced("a snapshot", client.call(&request))).await {
+        Ok(taken) => taken.map(drop).map_err(|error| error.to_string()),
+        Err(_) => Err("it takes longer than a minute".to_owned()),
+    }
 }

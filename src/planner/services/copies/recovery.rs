@@ -32,6 +32,8 @@ pub struct RecoveredVolume {
     pub keys: BTreeSet<String>,
     /// The store, its member, and the snapshot. None for a cache, which begins empty.
     pub copy: Option<(StoreId, NodeId, Snapshot)>,
+    /// Set in place of that if another app has recovered it: the content with which it began there.
+    pub in_use: Option<String>,
 }
 
 /// Plans the recovery of the volume `name`, and of all that its app has on the same member. `members` are
@@ -59,16 +61,30 @@ pub fn plan_recovery(
             owner.name
         ));
     }
-    let Some((store, _)) = latest_copy(record, volume, stores) else {
+    let mut all = volumes_of(app, record);
+    all.retain(|it| it.node == volume.node && !it.placed_by.is_empty());
+    all.retain(|it| alive.is_none() || it.name == name);
+    let moved = |volume: &AppVolume| recovered_by_another(apps, volume, members);
+    let volumes: Vec<_> =
+        all.iter().filter_map(|it| recovered(apps, it, stores, moved(it))).collect();
+    // A cache goes where the app's other volumes go.
+    let own = volumes.iter().find(|it| it.name == name);
+    let copy =
+        own.and_then(|own| [own].into_iter().chain(&volumes).find_map(|it| it.copy.as_ref()));
+    let bound = all.iter().find_map(moved).map(|(node, _)| node);
+    let places = copy.map(|(store, holder, _)| (store.owner, *holder));
+    let Some((writer, holder)) = places.or(own.and(bound).map(|node| (node, node))) else {
         return Err(format!(
             "no member that answers has a copy of {name}; `raptor volume create {name} --node NAME` \
              begins with an empty one"
         ));
     };
-    let mut all = volumes_of(app, record);
-    all.retain(|it| it.node == volume.node && !it.placed_by.is_empty());
-    all.retain(|it| alive.is_none() || it.name == name);
-    let volumes: Vec<_> = all.iter().filter_map(|it| recovered(record, it, stores)).collect();
+    if let Some(user) = bound.filter(|node| wanted.is_some_and(|it| it != *node)).and_then(member) {
+        return Err(format!(
+            "{app} shares a volume with another app, which has it on {}",
+            user.name
+        ));
+    }
     all.retain(|it| volumes.iter().any(|recovered| recovered.name == it.name));
     let services: BTreeSet<String> = all.into_iter().flat_map(|volume| volume.services).collect();
     let fits = |member: &MemberAttributes| {
@@ -78,13 +94,13 @@ pub fn plan_recovery(
         specs.all(|service| service.placement.allows(member, ""))
     };
     // A worker reads no other member's store.
-    let able = members.iter().filter(|it| {
-        !it.role.is_worker() || (fits(it) && [store.holder, store.id.owner].contains(&it.id))
-    });
-    let wanted = alive.map(|owner| owner.id).or(wanted);
+    let able = members
+        .iter()
+        .filter(|it| !it.role.is_worker() || (fits(it) && [holder, writer].contains(&it.id)));
+    let wanted = alive.map(|owner| owner.id).or(bound).or(wanted);
     let owner = able
         .filter(|member| wanted.is_none_or(|node| node == member.id))
-        .min_by_key(|member| (!fits(member), member.id != store.holder))
+        .min_by_key(|member| (!fits(member), member.id != holder))
         .ok_or("that member does not answer, or is a worker that is no standby of the volume")?;
     let stranded = app_data(app, record).into_iter().filter(|(node, data)| {
         *node == previous_owner && alive.is_none() && volumes.iter().all(|it| it.name != *data)
@@ -107,20 +123,43 @@ fn is_awaited(record: &AppRecord, app: &str, data: &str) -> bool {
         || volumes_of(app, record).iter().any(|it| it.name == data && !it.placed_by.is_empty())
 }
 
+/// The member that answers and to which another app has taken the volume, and the content it began with.
+fn recovered_by_another(
+    apps: &AppRecords,
+    volume: &AppVolume,
+    members: &[MemberAttributes],
+) -> Option<(NodeId, String)> {
+    app_volumes(apps).iter().filter(|it| it.name == volume.name).find_map(|other| {
+        let last = other.placed_by.iter().find_map(|key| apps[&other.app].generation(key))?;
+        let answers = members.iter().any(|member| member.id == last.owner);
+        (other.app != volume.app && other.node != volume.node && answers)
+            .then(|| (last.owner, last.content.clone()))
+    })
+}
+
+/// None if it stays behind.
 fn recovered(
-    record: &AppRecord,
+    apps: &AppRecords,
     volume: &AppVolume,
     stores: &[StoreReport],
+    moved: Option<(NodeId, String)>,
 ) -> Option<RecoveredVolume> {
-    let copy = match exclusion(declaring_spec(record, volume)?, &volume.key) {
-        Some(SWITCHED_OFF) => None,
+    // Each app that uses it takes snapshots on its own schedule.
+    let mut uses = app_volumes(apps);
+    uses.retain(|it| it.name == volume.name && it.node == volume.node);
+    let copies = uses.iter().filter_map(|it| latest_copy(&apps[&it.app], it, stores));
+    let newest = copies.max_by_key(|(_, snapshot)| (!snapshot.is_damaged, snapshot.current_at));
+    let copy = match exclusion(declaring_spec(&apps[&volume.app], volume)?, &volume.key) {
+        _ if moved.is_some() => None,
+        Some(SWITCHED_OFF) => newest.filter(|(store, _)| store.id.app != volume.app),
         Some(_) => return None,
-        None => Some(latest_copy(record, volume, stores)?),
+        None => Some(newest?),
     };
     Some(RecoveredVolume {
         name: volume.name.clone(),
         is_container: volume.is_container,
         keys: volume.placed_by.clone(),
         copy: copy.map(|(store, snapshot)| (store.id.clone(), store.holder, snapshot.clone())),
+        in_use: moved.map(|(_, content)| content),
     })
 }

@@ -13,6 +13,7 @@ const HOUR_MS: u64 = 3_600_000;
 const PERIODS: [(u64, usize); 3] = [(1, 6), (HOUR_MS, 24), (24 * HOUR_MS, 7)];
 
 const BEFORE_DEPLOY_MAX: usize = 5;
+const SHRUNK_MAX: usize = 3;
 
 /// How long snapshots stay after their volume was deleted, or has got another owner or standby.
 const GRACE: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -44,6 +45,11 @@ pub fn retain(snapshots: &mut Vec<Snapshot>, retention: &Retention) {
             .filter(|(_, snapshot)| periods.insert(snapshot.at.as_millis() / length));
         kept.extend(last.take(count).map(|(index, _)| index));
     }
+    // Somebody may have deleted files by mistake, and notice it days later.
+    let live: Vec<_> = newest_first().filter(|(_, it)| it.kind.is_of_live_data()).collect();
+    let shrunk =
+        live.windows(2).filter(|pair| is_recent(pair[1].1) && has_shrunk(pair[1].1, pair[0].1));
+    kept.extend(shrunk.take(SHRUNK_MAX).flatten().map(|(index, _)| *index));
     if retention.is_short_of_room {
         kept = kept.iter().skip(kept.len().div_ceil(2)).copied().collect();
     }
@@ -58,7 +64,13 @@ pub fn retain(snapshots: &mut Vec<Snapshot>, retention: &Retention) {
     }
     let mut indexes = 0..;
     snapshots.retain(|snapshot| {
-        indexes.next().is_some_and(|index| kept.contains(&index))
-            || !matches!(snapshot.kind, SnapshotKind::Scheduled | SnapshotKind::BeforeDeploy)
+        indexes.next().is_some_and(|index| kept.contains(&index)) || !snapshot.kind.expires()
     });
+}
+
+/// Whether a volume has lost more than half of its bytes.
+fn has_shrunk(before: &Snapshot, after: &Snapshot) -> bool {
+    after.volumes.iter().any(|(name, now)| {
+        before.volumes.get(name).is_some_and(|earlier| now.size_bytes < earlier.size_bytes / 2)
+    })
 }

@@ -11,7 +11,7 @@ use raptor_model::time::millis;
 use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
 
 use crate::services::copies::{VolumeGroup, latest_copy, volume_groups};
-use crate::services::volumes::AppVolume;
+use crate::services::volumes::{AppVolume, project_volume};
 
 /// Added to two intervals: a short one may be less than an upload takes.
 const UPLOAD_TIME: Duration = Duration::from_secs(20);
@@ -154,20 +154,30 @@ impl<'a> Assessment<'a> {
     fn check_standby(&mut self, group: &VolumeGroup, own: &OwnerReport, standby: NodeId) -> bool {
         let volumes: Vec<&AppVolume> =
             group.volumes.iter().filter(|it| !own.left_out.contains_key(&it.name)).collect();
+        let there =
+            || self.stores().filter(|it| it.holder == standby && it.id.owner == group.owner);
         let copied_at = |volume: &&AppVolume| {
             if self.members.get(&standby).is_none_or(|member| member.report.is_none()) {
                 return own.copied_at.get(&standby).copied();
             }
-            let there =
-                self.stores().filter(|it| it.holder == standby && it.id.owner == group.owner);
-            let copy = latest_copy(self.record, volume, there).filter(|(_, it)| !it.is_damaged);
+            let copy = latest_copy(self.record, volume, there()).filter(|(_, it)| !it.is_damaged);
             copy.map(|(_, snapshot)| snapshot.current_at)
         };
         let Some(oldest) = volumes.iter().map(copied_at).min() else { return false };
         let limit = group.interval().saturating_mul(2).saturating_add(UPLOAD_TIME);
         let since = oldest.or_else(|| own.since.get(&standby).copied());
         let is_late = since.is_some_and(|since| self.now.since(since) > limit);
-        let error = own.errors.get(&standby).map(|it| printable_prefix(it, REASON_LENGTH_MAX));
+        let is_damaged = |volume: &&AppVolume| {
+            latest_copy(self.record, volume, there()).is_some_and(|(_, it)| it.is_damaged)
+        };
+        let error = if self.members.get(&standby).is_some_and(|it| it.silent_since.is_some()) {
+            let remedy = "bring it back; after ten minutes another member takes its place";
+            Some(format!("it does not answer; {remedy}"))
+        } else {
+            let damage = "what it had is damaged; the next snapshot sends all again";
+            let error = own.errors.get(&standby).map(|it| printable_prefix(it, REASON_LENGTH_MAX));
+            error.or_else(|| volumes.iter().any(is_damaged).then(|| damage.to_owned()))
+        };
         if is_late || error.is_some() {
             let (names, standby) = (names(volumes), self.name(standby));
             let state = match oldest {
@@ -224,7 +234,9 @@ impl<'a> Assessment<'a> {
         for store in self.stores() {
             let (owner, holder) = (self.name(store.id.owner), self.name(store.holder));
             for snapshot in &store.snapshots {
-                let Some(volume) = snapshot.volumes.keys().next() else { continue };
+                let volume =
+                    snapshot.volumes.keys().min_by_key(|it| **it == project_volume(self.app));
+                let Some(volume) = volume else { continue };
                 let (all, name) =
                     (abridged_list(snapshot.volumes.keys(), NAMES_MAX), &snapshot.name);
                 let forget = format!("`raptor volume forget {volume} {name}` deletes");

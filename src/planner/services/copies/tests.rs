@@ -59,6 +59,11 @@ fn store((owner, holder): (u64, u64), snapshots: Vec<Snapshot>) -> StoreReport {
     StoreReport { id, holder: node(holder), snapshots, notice: None }
 }
 
+fn member(number: u64, role: Role) -> MemberAttributes {
+    let name = format!("m{number}").parse().unwrap();
+    MemberAttributes { id: node(number), name, role, labels: [].into() }
+}
+
 /// The record after these changes of the owner of `shop_db`: epoch, from, to.
 fn recovered(changes: &[(u64, u64, u64)]) -> AppRecord {
     let mut record = shop();
@@ -115,12 +120,6 @@ fn recovery_never_goes_by_the_clock_of_a_member_that_has_lost() {
 #[test]
 fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
     let apps: AppRecords = [("shop".to_owned(), shop())].into();
-    let member = |number: u64, role| MemberAttributes {
-        id: node(number),
-        name: format!("m{number}").parse().unwrap(),
-        role,
-        labels: [].into(),
-    };
     let members = [
         member(3, Role::Full),
         member(2, Role::Full),
@@ -136,6 +135,8 @@ fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
         found.volumes.iter().map(|it| (it.name.as_str(), it.copy.is_some())).collect();
     assert_eq!((found.owner, copies), (node(2), vec![("shop_db", true), ("shop_cache", false)]));
     assert_eq!(found.stranded, ["/srv".to_owned(), "photos".to_owned()].into());
+    let by_name = |name| plan_recovery((&apps, name), (&members[..3], None), &stores, false);
+    assert_eq!((by_name("shop_cache"), by_name("photos").is_err()), (Ok(found), true));
     assert_eq!(plan(3, Some(3), &stores, false).unwrap().owner, node(3));
     assert!(plan(3, Some(4), &stores, false).unwrap_err().contains("worker"));
     assert!(plan(3, None, &[], false).unwrap_err().contains("no member that answers has a copy"));
@@ -194,6 +195,12 @@ fn status_says_how_old_the_copy_really_is() {
             vec![snapshot(4, 0)],
             15,
             "Problem: shop_db: the copy on b is from 14:04:00",
+        ),
+        (
+            Some(own.clone()),
+            vec![Snapshot { is_damaged: true, ..snapshot(4, 0) }],
+            5,
+            "Warning: shop_db: b has no copy yet: what it had is damaged",
         ),
         (Some(own.clone()), Vec::new(), 11, "Problem: shop_db: b has no copy yet"),
         (
@@ -265,8 +272,51 @@ fn last_snapshot_of_a_missing_volume_is_not_pushed_out_by_the_others() {
 }
 
 #[test]
+fn last_snapshot_before_a_volume_was_emptied_stays_for_a_week() {
+    let (mut snapshots, needed) = (Vec::new(), BTreeSet::from(["shop_db".to_owned()]));
+    for minute in 0..8 * 1440 {
+        let size_bytes = if minute == 3 || minute == 4 { 0 } else { 1000 };
+        let volumes =
+            [("shop_db".to_owned(), SnapshotVolume { size_bytes, ..SnapshotVolume::default() })];
+        snapshots.push(Snapshot { volumes: volumes.into(), ..snapshot(minute, 0) });
+        retain(
+            &mut snapshots,
+            &Retention { now: at(minute), needed: needed.clone(), is_short_of_room: false },
+        );
+        assert_eq!(
+            snapshots.iter().any(|it| it.id == "2"),
+            (2..2 + 7 * 1440).contains(&minute),
+            "{minute}"
+        );
+    }
+}
+
+#[test]
+fn shared_volume_is_recovered_once_and_from_its_newest_copy() {
+    let mut other = shop();
+    let spec = other.revisions.values().next().unwrap().to_string();
+    let spec = spec
+        .replace(r#""name":"shop""#, r#""name":"blog""#)
+        .replace(r#""db":{}"#, r#""db":{"name":"shop_db"}"#);
+    other.revisions = [("a".into(), spec.into())].into();
+    let mut of_blog = store((1, 3), vec![snapshot(9, 0)]);
+    of_blog.id.app = "blog".to_owned();
+    let stores = [store((1, 2), vec![snapshot(4, 0)]), of_blog];
+    let members = [member(2, Role::Full), member(3, Role::Full)];
+    let plan = |own: AppRecord| {
+        let apps = [("blog".to_owned(), other.clone()), ("shop".to_owned(), own)].into();
+        let plan = plan_recovery((&apps, "shop_db"), (&members, None), &stores, false).unwrap();
+        (plan.owner, plan.volumes[0].copy.clone().map(|it| it.2.id), plan.volumes[0].in_use.clone())
+    };
+    assert_eq!(plan(shop()), (node(3), Some("9".to_owned()), None));
+    assert_eq!(plan(recovered(&[(1, 1, 2)])), (node(2), None, Some("content 1".to_owned())));
+}
+
+#[test]
 fn standby_of_a_silent_owner_counts_as_having_data() {
     let apps: AppRecords = [("shop".to_owned(), shop())].into();
     assert_eq!(last_copies(&apps, |_| true), []);
     assert_eq!(last_copies(&apps, |it| it != node(1))[0].0, node(2));
+    let named = AppRecord { snapshot_holders: [node(3)].into(), ..shop() };
+    assert_eq!(last_copies(&[("shop".to_owned(), named)].into(), |_| true)[0].0, node(3));
 }

@@ -254,7 +254,17 @@ impl<'a> Place<'a> {
         }
         let holders =
             situation.members.iter().filter(|member| member.found(key) == Some(Found::Data));
-        let holders = names(&one_per_computer(holders));
+        let holders = one_per_computer(holders);
+        let (has_twins, holders) = (holders.len() > 1 && !is_path, names(&holders));
+        // An old owner keeps its volumes after a recovery, and one of these may have chosen the member.
+        if self.bound.is_some() && best == Some(Found::Data) && has_twins {
+            let bound = names(&self.possible);
+            plan.warnings.push(format!(
+                "{key} is on several members ({holders}). Other data of its service is on {bound}; \
+                 `x-machines: [NAME]` chooses another"
+            ));
+            plan.question.get_or_insert_with(|| format!("use the {key} of {bound}"));
+        }
         if !claim.pinned.is_empty() && best < Some(Found::Data) && !holders.is_empty() {
             plan.warnings.push(format!(
                 "{key} starts without the data on {holders}, where its services may not run"

@@ -180,6 +180,13 @@ fn app_starts_where_its_volumes_and_written_paths_are() {
 }
 
 #[test]
+fn one_volume_does_not_choose_among_the_copies_of_another_in_silence() {
+    let case = Case::new(&["cache:/cache", "db:/db"]).has(3, "shop_cache", DATA);
+    let plan = case.has(1, "shop_db", DATA).has(3, "shop_db", DATA).plan();
+    assert_eq!(plan.question.unwrap(), "use the shop_db of m3");
+}
+
+#[test]
 fn members_of_one_computer_have_one_volume_and_another_app_decides_whose() {
     let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA).has(2, "shop_db", DATA);
     case.on(2).computer = 1.to_string();

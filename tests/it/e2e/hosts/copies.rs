@@ -165,8 +165,12 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
     });
     standby.sh("raptor volume restore cut_data --at fork --as lost");
     assert_eq!(lines(standby, "lost"), lines(owner, "cut_data"));
+    volume_that_was_made_again_by_hand_is_refused(standby);
+    assert!(recover().status.success());
+    assert_eq!(standby.sh(FACTS), facts);
+}
 
-    // A volume that somebody has made again by hand is not the app's.
+fn volume_that_was_made_again_by_hand_is_refused(standby: &Container) {
     standby.sh(
         "raptor service stop cut/db && docker volume rm cut_data && docker volume create cut_data",
     );
@@ -175,6 +179,4 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
         let services = standby.sh("raptor services");
         if services.contains("was replaced by another") { Ok(()) } else { Err(services) }
     });
-    assert!(recover().status.success());
-    assert_eq!(standby.sh(FACTS), facts);
 }
