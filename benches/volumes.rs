@@ -90,10 +90,12 @@ volumes: {{db: {{x-raptor: {{every: 1h, pause: 10s}}}}}}
                 .map(|number| Duration::from_millis(pause(number).unwrap()))
                 .collect::<Vec<_>>()
         });
-        let container = self.container();
+        // That would hang if a health check started meanwhile.
+        let container = docker(&["run", "--detach", "--rm", &self.image, "sleep", "600"]);
         let floor = Samples::of(COUNT, || {
             time(|| drop([docker(&["pause", &container]), docker(&["unpause", &container])]))
         });
+        docker(&["rm", "--force", &container]);
         let aim = Aim::Median(Duration::from_millis(300));
         print_beside("pause", &Samples::from(pauses), ("docker pause and unpause", &floor), aim);
         println!("copier: at most {peak:.0} MB  {}", verdict(peak < 100.0, "100 MB"));

@@ -8,6 +8,7 @@ pub mod docker;
 pub mod error;
 pub mod file_lock;
 pub mod files;
+pub mod freezer;
 pub mod http;
 pub mod log_files;
 pub mod memory_folder;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raptor_api::DocumentChange;
 use raptor_api::deploy::{app_path, set};
 use raptor_model::snapshot::CopyStatus;
-use raptor_model::{AppRecord, NodeId, Problem, Timestamp};
+use raptor_model::{AppRecord, NodeId, Problem, Status, Timestamp};
 use raptor_planner::services::AppView;
 use raptor_planner::services::copies::{self, CopyMember, volume_groups};
 use raptor_planner::services::plan::{MemberViews, choose_standbys};
@@ -21,6 +21,9 @@ const ABSENCE_MAX: Duration = Duration::from_secs(600);
 /// After a boot, an owner that hears nobody keeps its tasks stopped for so long: another member may have
 /// taken its volumes over.
 const NEWS_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A member answers a moment before its changes of the document arrive.
+const SYNC_TIME: Duration = Duration::from_secs(3);
 
 pub(super) fn changed_standbys(
     (record, view): (&AppRecord, &AppView),
@@ -77,9 +80,10 @@ pub(super) fn awaits_news(
     (me, uptime): (NodeId, Duration),
     seen: &Membership,
 ) -> bool {
+    let has_told = |it: &ClusterMember| it.status == Status::Alive && it.status_for >= SYNC_TIME;
     uptime < NEWS_TIMEOUT
         && record.standbys.get(&me).is_some_and(|standbys| standbys.iter().any(|node| *node != me))
-        && seen.members.iter().all(|(node, member)| *node == me || !member.answers())
+        && seen.members.iter().all(|(node, member)| *node == me || !has_told(member))
 }
 
 /// `silent_since` keeps its times from round to round, so that no message changes by a second.

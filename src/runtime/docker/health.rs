@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use hyper::{Method, StatusCode};
+use hyper::Method;
 use raptor_model::Health;
 use raptor_model::service::HealthTest;
 use raptor_sys::docker::{DockerError, Engine};
@@ -148,6 +148,21 @@ async fn listens(pid: Option<u32>, addresses: Vec<SocketAddr>) -> bool {
 }
 
 async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<bool, DockerError> {
+    // The check's own timeout ends the wait.
+    loop {
+        if let Some(has_succeeded) = exec(engine, container, argv).await? {
+            return Ok(has_succeeded);
+        }
+        tokio::time::sleep(PAUSE_POLL_INTERVAL).await;
+    }
+}
+
+/// Whether it ends with status 0; none if the container is paused for a snapshot.
+async fn exec(
+    engine: &Engine,
+    container: &str,
+    argv: &[String],
+) -> Result<Option<bool>, DockerError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Created {
@@ -161,18 +176,17 @@ async fn succeeds(engine: &Engine, container: &str, argv: &[String]) -> Result<b
     let path = format!("/containers/{container}/exec");
     // Its output tells when it has ended.
     let body = json!({"Cmd": argv, "AttachStdout": true, "AttachStderr": true});
-    let mut created = engine.call(Method::POST, &path, Some(&body)).await?;
-    // It is paused for a snapshot. The check's own timeout ends the wait.
-    while created.status() == StatusCode::CONFLICT {
-        tokio::time::sleep(PAUSE_POLL_INTERVAL).await;
-        created = engine.call(Method::POST, &path, Some(&body)).await?;
-    }
-    let Created { id } = created.json(&path).await?;
+    let Created { id } = engine.call(Method::POST, &path, Some(&body)).await?.json(&path).await?;
     let body = json!({"Detach": false, "Tty": false});
     let mut answer = engine.call(Method::POST, &format!("/exec/{id}/start"), Some(&body)).await?;
-    while answer.chunk().await?.is_some() {}
+    let mut is_paused = false;
+    while let Some(chunk) = answer.chunk().await? {
+        let text = String::from_utf8_lossy(&chunk);
+        is_paused |= text.contains("OCI runtime") && text.contains("paused");
+    }
     let ended: Option<Ended> = engine.get(&format!("/exec/{id}/json")).await?;
-    Ok(ended.is_some_and(|ended| ended.exit_code == Some(0)))
+    let has_succeeded = ended.is_some_and(|ended| ended.exit_code == Some(0));
+    Ok(Some(has_succeeded).filter(|_| has_succeeded || !is_paused))
 }
 
 /// Shorter than the poll interval of a new task.

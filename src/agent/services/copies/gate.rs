@@ -8,7 +8,7 @@ use raptor_sys::sync::lock;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock};
 use tokio::time::sleep;
 
-/// How long a program may take to start after it has passed. Docker refuses `exec` in a paused container.
+/// How long a program may take to start after it has passed. `exec` fails in a paused container.
 const START_TIME: Duration = Duration::from_millis(1500);
 
 /// One for each app.

@@ -2,31 +2,29 @@
 //! and the agent. It is the process `raptor agent task pause`.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
-use hyper::Method;
 use raptor_api::AgentError;
-use raptor_api::error::chain;
 use raptor_runtime::process::running_tasks;
 use raptor_snapshots::{Pause, SnapshotError, Source};
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::OWN_PROGRAM;
+use raptor_sys::freezer::Freezer;
 use raptor_sys::process::{families, is_stopped};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
+use serde_json::json;
 
 use crate::AgentContext;
 use crate::services::copies::{blocking, unavailable};
 use crate::services::{DOCKER, data_guard};
 
-/// How long the writers may take to come to a halt.
-const HALT_TIMEOUT: Duration = Duration::from_secs(5);
+const HALT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WriterList {
@@ -171,40 +169,84 @@ pub fn serve_guard() -> io::Result<()> {
     std::thread::Builder::new().spawn(move || ended.send(io::stdin().read_line(&mut line)))?;
     // The copier may be dead, and the writers must go on all the same.
     let say = |answer: serde_json::Value| drop(writeln!(io::stdout(), "{answer}"));
-    let (runtime, client) = (
-        tokio::runtime::Builder::new_current_thread().enable_all().build()?,
-        DockerClient::new(DOCKER),
-    );
-    if let Some(earlier) = std::fs::read(&note).ok().and_then(|it| serde_json::from_slice(&it).ok())
+    if let Some(earlier) =
+        fs::read(&note).ok().and_then(|it| serde_json::from_slice::<Halt>(&it).ok())
     {
-        runtime.block_on(resume(&client, &earlier)).map_err(io::Error::other)?;
+        earlier.resume()?;
     }
-    std::fs::write(&note, serde_json::to_vec(&writers)?)?;
-    if !writers.containers.is_empty() {
-        // Finding the engine takes a process, which must not count as a part of the pause.
-        runtime.block_on(client.engine()).map_err(io::Error::other)?;
-    }
+    let groups = writers.containers.iter().map(|id| {
+        Freezer::of_container(id)
+            .ok_or_else(|| format!("the container {id:.12} has no control group"))
+    });
+    let halt = match groups.collect() {
+        Ok(containers) => Halt { containers, process_groups: writers.process_groups },
+        Err(why) => {
+            say(json!(Err::<(), String>(why)));
+            return Ok(());
+        }
+    };
+    fs::write(&note, serde_json::to_vec(&halt)?)?;
     let started = Instant::now();
-    let paused = runtime.block_on(pause(&client, &writers));
-    say(serde_json::json!(paused));
-    let is_in_time = paused.is_ok() && input_end.recv_timeout(limit).is_ok();
-    let resumed = runtime.block_on(resume(&client, &writers));
+    let left = || limit.saturating_sub(started.elapsed());
+    let paused = halt.pause(left).map_err(|error| error.to_string());
+    say(json!(paused));
+    let is_in_time = paused.is_ok() && input_end.recv_timeout(left()).is_ok();
+    let has_held = halt.containers.iter().all(Freezer::is_frozen);
+    halt.resume()?;
     let lasted = started.elapsed();
-    // An engine that has not answered may still pause them.
-    if resumed.is_ok() && paused.is_ok() {
-        std::fs::remove_file(&note)?;
-    }
-    say(serde_json::json!(resumed.and_then(|were_paused| match (is_in_time, were_paused) {
+    fs::remove_file(&note)?;
+    say(json!(match (is_in_time, has_held) {
         (false, _) => Ok(Pause::Expired),
         (true, true) => Ok(Pause::Lasted(lasted)),
-        (true, false) => Err("one was stopped meanwhile".to_owned()),
-    })));
+        (true, false) => Err("one was stopped meanwhile"),
+    }));
     Ok(())
 }
 
-async fn engine_call(client: &DockerClient, id: &str, action: &str) -> Result<(), DockerError> {
-    let path = format!("/containers/{id}/{action}");
-    client.engine().await?.call(Method::POST, &path, None).await?.done(action).await.map(drop)
+/// The writers, as the kernel knows them. No pause waits for the Docker engine.
+#[derive(Serialize, Deserialize)]
+struct Halt {
+    containers: Vec<Freezer>,
+    process_groups: Vec<i32>,
+}
+
+impl Halt {
+    /// `left` is the time that the pause may still take.
+    fn pause(&self, left: impl Fn() -> Duration) -> io::Result<()> {
+        // One process may start another before it stops.
+        let mut stopped = BTreeSet::new();
+        loop {
+            let all = self.processes();
+            if all.is_subset(&stopped) && self.containers.iter().all(Freezer::is_frozen) {
+                return Ok(());
+            }
+            if left().is_zero() {
+                return Err(io::Error::other(
+                    "they do not come to a halt in time; set a longer `pause` in the volume's `x-raptor`",
+                ));
+            }
+            self.containers.iter().try_for_each(|container| container.set_frozen(true))?;
+            signal(&all, Signal::STOP);
+            std::thread::sleep(HALT_POLL_INTERVAL);
+            stopped = all.into_iter().filter(|pid| is_stopped(*pid)).collect();
+        }
+    }
+
+    /// Lets all go on, also if one fails.
+    fn resume(&self) -> io::Result<()> {
+        let thaw = |it: &Freezer| it.set_frozen(false).err().filter(|_| !it.is_gone());
+        let errors: Vec<io::Error> = self.containers.iter().filter_map(thaw).collect();
+        signal(&self.processes(), Signal::CONT);
+        errors.into_iter().next().map_or(Ok(()), Err)
+    }
+
+    fn processes(&self) -> BTreeSet<i32> {
+        if self.process_groups.is_empty() {
+            BTreeSet::new()
+        } else {
+            families(&self.process_groups)
+        }
+    }
 }
 
 fn signal(pids: &BTreeSet<i32>, signal: Signal) {
@@ -212,43 +254,4 @@ fn signal(pids: &BTreeSet<i32>, signal: Signal) {
         // It may have ended.
         let _ = kill_process(pid, signal);
     }
-}
-
-async fn pause(client: &DockerClient, writers: &WriterList) -> Result<(), String> {
-    let containers = join_all(writers.containers.iter().map(|id| engine_call(client, id, "pause")));
-    let processes = async {
-        // One may start another before it stops.
-        let mut stopped = BTreeSet::new();
-        while !writers.process_groups.is_empty() {
-            let all = families(&writers.process_groups);
-            if all.is_subset(&stopped) {
-                break;
-            }
-            signal(&all, Signal::STOP);
-            sleep(Duration::from_millis(1)).await;
-            stopped = all.into_iter().filter(|pid| is_stopped(*pid)).collect();
-        }
-    };
-    let halted = timeout(HALT_TIMEOUT, async { tokio::join!(containers, processes).0 }).await;
-    let answers = halted.map_err(|_| "they do not come to a halt".to_owned())?;
-    answers.into_iter().try_for_each(|answer| answer.map_err(|error| chain(&error)))
-}
-
-/// Returns false if a container was not paused any more.
-async fn resume(client: &DockerClient, writers: &WriterList) -> Result<bool, String> {
-    if !writers.process_groups.is_empty() {
-        signal(&families(&writers.process_groups), Signal::CONT);
-    }
-    let calls = writers.containers.iter().map(|id| engine_call(client, id, "unpause"));
-    let mut were_paused = true;
-    for error in join_all(calls).await.into_iter().filter_map(Result::err) {
-        let needs_nothing = |why: &str| {
-            ["not paused", "not running", "No such container"].iter().any(|it| why.contains(it))
-        };
-        if !error.refusal().is_some_and(needs_nothing) {
-            return Err(chain(&error));
-        }
-        were_paused = false;
-    }
-    Ok(were_paused)
 }

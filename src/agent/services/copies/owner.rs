@@ -28,6 +28,7 @@ use crate::AgentContext;
 use crate::handle::Command;
 use crate::services::copies::copier::Job;
 use crate::services::copies::guard::check_unwritten;
+use crate::services::copies::restore::tasks_with;
 use crate::services::copies::session::{Session, resume_writers};
 use crate::services::copies::{blocking, records, unavailable};
 use crate::services::volumes::{Content, OwnVolumes};
@@ -465,10 +466,13 @@ impl Schedule {
         let (name, kind) = (&format!("fork-{me}-{}", time_in_name()), SnapshotKind::Fork);
         let order =
             Order { app, record, volumes, kind, name, pause_max: Duration::ZERO, known_contents };
-        // The coordinator stops their tasks, which may write until they end.
+        // The coordinator stops their tasks, which may write until they are gone, or even start.
         let (sources, deadline) =
             (order.sources(agent).await?.0, Instant::now() + 6 * RETRY_INTERVAL);
-        while check_unwritten(agent, &sources).await.is_err() && Instant::now() < deadline {
+        while Instant::now() < deadline
+            && (!tasks_with(agent, volumes).is_empty()
+                || check_unwritten(agent, &sources).await.is_err())
+        {
             sleep(RETRY_INTERVAL / 10).await;
         }
         let _alone = agent.copies().work.lock(app).await;

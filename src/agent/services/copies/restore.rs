@@ -166,14 +166,18 @@ async fn replace(
     Ok(saved_as)
 }
 
-/// The coordinator orders new ones at once, which wait at the gate.
-async fn stop_tasks(agent: &AgentContext, uses: &[AppVolume]) -> Result<(), AgentError> {
+/// This member's tasks of the services that use these volumes.
+pub(super) fn tasks_with(agent: &AgentContext, uses: &[AppVolume]) -> Vec<TaskId> {
     let is_user = |id: &&TaskId| {
         let service = owning_service(id.service());
         uses.iter().any(|it| it.app == id.app() && it.services.iter().any(|name| name == service))
     };
-    let mut own = agent.apps().own.subscribe();
-    let tasks: Vec<TaskId> = own.borrow().tasks.keys().filter(is_user).cloned().collect();
+    agent.apps().own.borrow().tasks.keys().filter(is_user).cloned().collect()
+}
+
+/// The coordinator orders new ones at once, which wait at the gate.
+async fn stop_tasks(agent: &AgentContext, uses: &[AppVolume]) -> Result<(), AgentError> {
+    let (mut own, tasks) = (agent.apps().own.subscribe(), tasks_with(agent, uses));
     if tasks.is_empty() {
         return Ok(());
     }

@@ -508,7 +508,8 @@ impl Filling {
         if replaces || snapshot.is_damaged {
             let restarts = services.iter().map(|(app, it)| format!("; {app}/{it} restarts"));
             let restarts = restarts.collect::<Vec<_>>().concat();
-            confirm(globals, &format!("fill {what} (what is there is saved first{restarts})")).await?;
+            confirm(globals, &format!("fill {what} (what is there is saved first{restarts})"))
+                .await?;
         }
         let unpacking = connection.client.call(&request);
         let Restored { saved_as, warnings, .. } =
@@ -516,7 +517,9 @@ impl Filling {
         warn(globals, &warnings);
         let others = abridged_list(snapshot.volumes.keys().filter(|it| **it != name), NAMES_MAX);
         if replaces && !others.is_empty() {
-            globals.note(&format!("the snapshot also has {others}, which a further restore takes back"));
+            globals.note(&format!(
+                "the snapshot also has {others}, which a further restore takes back"
+            ));
         }
         let event = AuditEvent::new(EventKind::Volume, &name, &format!("filled {what}"));
         journal::record(&connection.client, vec![event]).await;

@@ -31,7 +31,7 @@ fn databases_under_load_pass_their_own_checks_after_restic_has_restored_them() {
     command: sh /databases.sh run {name}
     labels: ['{label}']
     volumes: ['{name}:/data', './databases.sh:/databases.sh:ro']
-    healthcheck: {{test: test -e /tmp/busy, interval: 1s, retries: 300}}
+    healthcheck: {{test: test -e /tmp/busy, interval: 300ms, retries: 1000}}
     stop_grace_period: 1s
 ",
             app.name
@@ -164,7 +164,7 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
         if status.contains("had newer writes") { Ok(()) } else { Err(status) }
     });
     standby.sh("raptor volume restore cut_data --at fork --as lost");
-    assert_eq!(lines(standby, "lost"), lines(owner, "cut_data"));
+    assert_eq!([lines(standby, "lost"), lines(owner, "cut_data")], [last; 2]);
     volume_that_was_made_again_by_hand_is_refused(standby);
     assert!(recover().status.success());
     assert_eq!(standby.sh(FACTS), facts);
