@@ -115,7 +115,7 @@ function App({ name }) {
         <div class="stack">
           <${AppCard} status=${status} title="Services" />
           <${Tasks} status=${status} />
-          ${status.volumes.length > 0 && html`
+          ${status.volumes?.length > 0 && html`
             <${Volumes} volumes=${status.volumes} />
             <${Snapshots} key=${name} app=${name} volumes=${status.volumes} />`}
           <${Logs} key=${name} app=${name} services=${status.services.map(({ service }) => service)} />
