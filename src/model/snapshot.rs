@@ -19,6 +19,11 @@ pub const INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// A larger volume is copied only if its file names `copies`.
 pub const UNASKED_SIZE_MAX: u64 = 10_000_000_000;
 
+/// Whether the name of a volume or a snapshot may have these characters: letters, digits, `_`, `.` and `-`.
+pub fn is_plain_name(name: &str) -> bool {
+    name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
+}
+
 /// `x-raptor` of a volume. What is none comes from the app's `x-raptor.volumes`, else it is the default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

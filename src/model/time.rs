@@ -37,6 +37,11 @@ impl Timestamp {
         self.to_string().chars().take(19).collect::<String>().replace('T', " ")
     }
 
+    /// `20261229-140405`, in UTC: a part of a name.
+    pub fn compact(self) -> String {
+        self.date_and_time().replace(['-', ':'], "").replace(' ', "-")
+    }
+
     /// `14:04:05 UTC`, with the date unless that is the one of `now`.
     pub fn time_of_day(self, now: Self) -> String {
         let (text, today) = (self.date_and_time(), now.date_and_time());

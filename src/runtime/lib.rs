@@ -18,7 +18,8 @@ use async_trait::async_trait;
 use raptor_model::gateway::ContainerNetwork;
 use raptor_model::service::{LifecycleCommand, NetworkSpec, Runtime};
 use raptor_model::{
-    AppSpec, ClusterId, LogLine, LogQuery, ServiceSpec, TaskExit, TaskId, TaskSpec, TaskStatus,
+    AppSpec, ClusterId, Labels, LogLine, LogQuery, ServiceSpec, TaskExit, TaskId, TaskSpec,
+    TaskStatus,
 };
 use tokio::sync::{mpsc, watch};
 
@@ -28,8 +29,6 @@ pub use docker::{
 };
 pub use error::{TaskCause, TaskError};
 pub use process::{ProcessRuntime, ProcessSettings};
-
-pub type Labels = BTreeMap<String, String>;
 
 /// How long a program may take to stop if its service says nothing. Compose has the same default.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);

@@ -108,7 +108,7 @@ impl Fixture {
 
     fn request(&self) -> SnapshotRequest {
         SnapshotRequest {
-            sources: vec![Source {
+            sources: vec![SourceVolume {
                 name: "db".into(),
                 folder: self.volume.clone(),
                 size_max: None,

@@ -36,7 +36,7 @@ const SHADOW_TIME: Duration = Duration::from_secs(3600);
 const CACHE_TIME: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Source {
+pub struct SourceVolume {
     pub name: String,
     pub folder: PathBuf,
     /// It is left out if its files have more bytes.
@@ -45,7 +45,7 @@ pub struct Source {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct SnapshotRequest {
-    pub sources: Vec<Source>,
+    pub sources: Vec<SourceVolume>,
     /// A folder for the shadow, which is kept for the next snapshot. The store's cache is `cache` in it.
     pub scratch: PathBuf,
     /// The id of a snapshot in the store, whose files need not be read again.
@@ -58,7 +58,7 @@ pub struct SnapshotRequest {
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Taken {
+pub struct TakenSnapshot {
     /// None if nothing has changed, or all volumes are too large. It has no kind, name or times yet.
     pub snapshot: Option<Snapshot>,
     /// How long ago the volumes were as in the snapshot.
@@ -70,7 +70,7 @@ pub fn take(
     store: &Store,
     request: &SnapshotRequest,
     writers: &mut dyn Writers,
-) -> Result<Taken, SnapshotError> {
+) -> Result<TakenSnapshot, SnapshotError> {
     let shadow = request.scratch.join("shadow");
     create_folder(&shadow).map_err(|it| SnapshotError::file("create", &shadow)(it.source))?;
     let taken = take_with(store, request, &shadow, writers);
@@ -89,14 +89,14 @@ fn take_with(
     request: &SnapshotRequest,
     shadow: &Path,
     writers: &mut dyn Writers,
-) -> Result<Taken, SnapshotError> {
+) -> Result<TakenSnapshot, SnapshotError> {
     let started = Instant::now();
     let (volumes, listing, too_large) = open_volumes(&request.sources)?;
     let volumes = Arc::new(volumes);
     let mut capture = Capture::new(&volumes, shadow);
     let found = capture.trusts_times.then(|| digest(listing.iter().map(|(path, it)| (path, *it))));
     if listing.is_empty() || (found.is_some() && found == request.unless_listing) {
-        return Ok(Taken { snapshot: None, age: started.elapsed(), too_large });
+        return Ok(TakenSnapshot { snapshot: None, age: started.elapsed(), too_large });
     }
     store.with(|repository| {
         let mut upload = Upload { request, volumes: &volumes, shadow, parent: None, sent_bytes: 0 };
@@ -125,18 +125,20 @@ fn take_with(
             pause_ms: millis(pause),
             ..Snapshot::default()
         };
-        Ok(Taken { snapshot: Some(snapshot), age: moment.elapsed(), too_large })
+        Ok(TakenSnapshot { snapshot: Some(snapshot), age: moment.elapsed(), too_large })
     })
 }
 
 /// Also returns the names of those that are too large.
-fn open_volumes(sources: &[Source]) -> Result<(Volumes, Listing, BTreeSet<String>), SnapshotError> {
+fn open_volumes(
+    sources: &[SourceVolume],
+) -> Result<(Volumes, Listing, BTreeSet<String>), SnapshotError> {
     let (mut volumes, mut too_large) = (Volumes(BTreeMap::new()), BTreeSet::new());
     for source in sources {
         volumes.add(&source.name, &source.folder)?;
     }
     let mut listing = volumes.walk()?;
-    for Source { name, size_max, .. } in sources {
+    for SourceVolume { name, size_max, .. } in sources {
         let own = listing.iter().filter(|(path, _)| path.starts_with(name));
         let size = own.fold(0, |size: u64, (_, stamp)| size.saturating_add(stamp.size));
         if size_max.is_some_and(|most| size > most) {

@@ -5,6 +5,7 @@ use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown, lchown};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
@@ -70,11 +71,14 @@ pub fn give_to_owner(path: &Path) {
 
 /// Replaces a file so that a crash leaves the old or the new content, never a mixture: writes a temporary
 /// file (mode 0600), syncs it, renames it, syncs the folder. The file keeps its owner; a new one belongs to
-/// the owner of the folder. After an error the old content stays.
+/// the owner of the folder. After an error the old content stays. Of several writers at once, the last to
+/// finish wins.
 pub fn write_atomic(path: &Path, content: &[u8]) -> Result<(), FileError> {
+    static WRITES: AtomicU64 = AtomicU64::new(0);
     let folder = path.parent().unwrap_or(Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let temporary = folder.join(format!(".{name}.{}.new", std::process::id()));
+    let number = WRITES.fetch_add(1, Ordering::Relaxed);
+    let temporary = folder.join(format!(".{name}.{}-{number}.new", std::process::id()));
     let before = fs::symlink_metadata(path).ok().filter(|found| found.uid() != 0);
     let written = write_new(&temporary, content).and_then(|file| {
         keep_owner(&file, folder, before.as_ref());
@@ -276,6 +280,24 @@ mod tests {
         assert_eq!(fs::read(&file).unwrap(), b"two");
         assert_eq!((mode(&inner), mode(&file)), (0o700, 0o600));
         assert_eq!(fs::read_dir(&inner).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn threads_can_replace_one_file_at_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = &folder.path().join("f");
+        std::thread::scope(|scope| {
+            for byte in 0..8 {
+                scope.spawn(move || {
+                    for _ in 0..10 {
+                        write_atomic(file, &[byte; 100]).unwrap();
+                        let found = fs::read(file).unwrap();
+                        assert_eq!(found, [found[0]; 100]);
+                    }
+                });
+            }
+        });
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
     }
 
     #[test]

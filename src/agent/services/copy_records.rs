@@ -106,3 +106,53 @@ pub(super) fn assess(
     });
     copies::assess((app, record), &members.collect(), now)
 }
+
+#[cfg(test)]
+mod tests {
+    use raptor_api::MemberReport;
+    use raptor_model::identity::testing::key;
+    use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport};
+    use raptor_model::{Name, Role};
+
+    use super::*;
+    use crate::services::app::KnownReport;
+
+    /// Whether a member counts as a holder after it has reported a snapshot of `kind`, or nothing yet.
+    fn is_holder(role: Role, was_holder: bool, kind: Option<SnapshotKind>) -> bool {
+        let (node, name): (_, Name) = (key(1).node_id(), "a".parse().unwrap());
+        let member = ClusterMember {
+            name: name.clone(),
+            labels: [].into(),
+            role,
+            refuses_tasks: false,
+            status: Status::Alive,
+            status_for: Duration::ZERO,
+            is_restarting: false,
+            is_suspect: false,
+            is_drained: false,
+            is_full: false,
+        };
+        let mut report = MemberReport::default();
+        report.copies.is_complete = kind.is_some();
+        report.copies.stores.extend(kind.map(|kind| StoreReport {
+            id: StoreId { app: "shop".to_owned(), owner: node },
+            holder: node,
+            snapshots: vec![Snapshot { kind, ..Snapshot::default() }],
+            notice: None,
+        }));
+        let snapshot_holders = was_holder.then_some(node).into_iter().collect();
+        let record = AppRecord { snapshot_holders, ..AppRecord::default() };
+        let seen = Membership { coordinator: None, members: [(node, member)].into() };
+        let reports = [(node, KnownReport { name, report, age: Duration::ZERO })].into();
+        changed_holders(("shop", &record), &seen, &reports).is_some() != was_holder
+    }
+
+    #[test]
+    fn member_is_a_holder_until_it_reports_that_it_has_no_lasting_snapshot() {
+        let (named, scheduled) = (Some(SnapshotKind::Manual), Some(SnapshotKind::Scheduled));
+        assert!(is_holder(Role::Full, false, named));
+        assert!(is_holder(Role::Full, true, None));
+        assert!(!is_holder(Role::Full, true, scheduled));
+        assert!(is_holder(Role::Worker, true, scheduled));
+    }
+}

@@ -15,9 +15,9 @@ use raptor_api::error::chain;
 use raptor_machines::config::Home;
 use raptor_machines::config::artefact_store::digest_of;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec};
-use raptor_model::{AppRecord, TaskSpec, Timestamp};
+use raptor_model::{AppRecord, Labels, TaskSpec, Timestamp};
 use raptor_planner::services::volumes::{name_unnamed_volumes, project_volume, restore_marker};
-use raptor_runtime::{Labels, TaskRuntime};
+use raptor_runtime::TaskRuntime;
 use raptor_sys::files::{FileError, create_folder, sync_folder, write_atomic};
 
 use crate::services::file_work::FileWork;

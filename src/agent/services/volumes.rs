@@ -11,6 +11,7 @@ use std::time::Duration;
 use raptor_api::error::chain;
 use raptor_api::{AgentError, VolumeDriver, VolumeReport};
 use raptor_model::sealed::SEALED_REFERENCE;
+use raptor_model::snapshot::is_plain_name;
 use raptor_model::{AppRecords, ClusterId, NodeId};
 use raptor_planner::services::volumes::{AppVolume, app_volumes, restore_marker};
 use raptor_sys::docker::{DockerClient, DockerError};
@@ -362,12 +363,16 @@ pub(super) fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
 fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
     let Ok(folder) = folder.canonicalize() else { return Ok(()) };
     let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
-    let table = String::from_utf8_lossy(&table);
-    let points = table.lines().filter_map(|line| line.split(' ').nth(4));
-    let mut points = points.map(|point| PathBuf::from(point.replace("\\040", " ")));
-    points.find(|point| point.starts_with(&folder) && *point != folder).map_or(Ok(()), |point| {
+    mount_in(&folder, &String::from_utf8_lossy(&table)).map_or(Ok(()), |point| {
         Err(FileError::new("replace", &point)(std::io::Error::other("unmount it first")))
     })
+}
+
+/// `table` has the format of `/proc/self/mountinfo`.
+fn mount_in(folder: &Path, table: &str) -> Option<PathBuf> {
+    let points = table.lines().filter_map(|line| line.split(' ').nth(4));
+    let mut points = points.map(|point| PathBuf::from(point.replace("\\040", " ")));
+    points.find(|point| point.starts_with(folder) && point != folder)
 }
 
 /// Like [`exchange`] in three steps, for a file system that has no other way.
@@ -428,7 +433,7 @@ pub(super) fn size(folder: &Path) -> Option<u64> {
 pub(super) fn check_name(name: &str) -> Result<(), AgentError> {
     let is_sound = (1..=NAME_LENGTH_MAX).contains(&name.len())
         && name.as_bytes()[0].is_ascii_alphanumeric()
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+        && is_plain_name(name);
     let why =
         "a volume's name has letters, digits, '_', '.' and '-', and begins with a letter or digit";
     if is_sound { Ok(()) } else { Err(AgentError::Invalid(why.to_owned())) }
@@ -471,6 +476,16 @@ mod tests {
         assert_eq!(fs::read_to_string(folder.join("next/word")).unwrap(), "old");
         assert!(!folder.join(restore_marker("db")).exists());
         assert!(own.swap(VolumeDriver::Folder, "db", "none").await.is_err());
+    }
+
+    #[test]
+    fn only_a_mount_below_a_volume_stops_its_exchange() {
+        let table = "22 1 8:1 / / rw - ext4 /dev/sda1 rw
+30 22 8:17 / /my\\040data/db rw - ext4 /dev/sdb1 rw
+31 22 8:33 / /my\\040data/media/films rw - ext4 /dev/sdc1 rw";
+        let found =
+            ["db", "med", "media"].map(|name| mount_in(&Path::new("/my data").join(name), table));
+        assert_eq!(found, [None, None, Some("/my data/media/films".into())]);
     }
 
     #[test]

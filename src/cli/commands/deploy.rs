@@ -17,7 +17,7 @@ use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::copies::EarlierData;
+use crate::cli::operations::apps::copies::PreDeploySnapshot;
 use crate::cli::operations::apps::current::with_dependencies;
 use crate::cli::operations::apps::deploy::{DeployPlan, Deployed, Deployment, FailureKind};
 use crate::cli::operations::apps::{Project, build_images, drop_needless_builds};
@@ -258,7 +258,7 @@ impl Report for Deployed {
                     "{services} ran in the new revision: data may have been changed"
                 ));
             }
-            if let Some(EarlierData { name, volumes }) = &self.snapshot {
+            if let Some(PreDeploySnapshot { name, volumes }) = &self.snapshot {
                 for volume in volumes {
                     error = error.with_detail(format!(
                         "`raptor volume restore {volume} --at {name}` brings back its data from before"

@@ -371,6 +371,9 @@ struct AppRemoved {
     removed: String,
     #[serde(flatten)]
     volumes: OwnVolumes,
+    /// One of its volumes that has been copied.
+    #[serde(skip)]
+    copied: Option<String>,
 }
 
 impl Report for AppRemoved {
@@ -378,13 +381,12 @@ impl Report for AppRemoved {
 
     fn text(&self, text: &mut Text) {
         let app = &self.removed;
-        text.note(match &self.volumes {
-            OwnVolumes::Kept(volumes) if !volumes.is_empty() => {
+        text.note(match (&self.volumes, &self.copied) {
+            (OwnVolumes::Kept(volumes), _) if !volumes.is_empty() => {
                 format!("{app} is removed; its volumes stay: {}", describe(volumes))
             }
-            OwnVolumes::Deleted(volumes) if !volumes.is_empty() => format!(
-                "{app} is removed; `raptor volume history {}` lists the snapshots that stay for 7 days",
-                volumes[0].name
+            (OwnVolumes::Deleted(_), Some(volume)) => format!(
+                "{app} is removed; `raptor volume history {volume}` lists the snapshots that stay for 7 days"
             ),
             _ => format!("{app} is removed"),
         });
@@ -465,6 +467,9 @@ impl Changer {
         } else {
             (Vec::new(), OwnVolumes::Kept(own))
         };
+        let copies =
+            client.apps().await?.into_iter().filter(|it| it.app == app).flat_map(|it| it.volumes);
+        let copied = copies.filter(|it| it.copied_at.is_some()).map(|it| it.volume).min();
         let mut changes = vec![DocumentChange::Unset { path: app_path(&app, &[]) }];
         changes.extend(leave_app_data(&document, &app));
         for sentence in kept_folders(&document, &app, &client.members().await?) {
@@ -506,7 +511,7 @@ impl Changer {
             for volume in &deleted {
                 remove_volume(&client, volume).await?;
             }
-            Ok(AppRemoved { removed: app, volumes }.into())
+            Ok(AppRemoved { removed: app, volumes, copied }.into())
         }))
     }
 }

@@ -371,8 +371,8 @@ pub async fn run(
             }))
         }
         VolumeCommand::Restore(RestoreArguments { name, at: Some(at), new_name, node, .. }) => {
-            let rollback = snapshots::Rollback { volume: name, at, new_name, node };
-            rollback.run(globals, connection, interrupt).await
+            let options = snapshots::RestoreOptions { volume: name, at, new_name, node };
+            options.run(globals, connection, interrupt).await
         }
         VolumeCommand::Restore(RestoreArguments {
             name,

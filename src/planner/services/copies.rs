@@ -31,21 +31,26 @@ pub struct VolumeGroup {
     pub app: String,
     pub owner: NodeId,
     pub volumes: Vec<AppVolume>,
-    /// The most copies, the shortest interval and the longest pause that the file names for any of them.
-    policy: CopyPolicy,
+    /// One for each of them.
+    policies: Vec<CopyPolicy>,
 }
 
 impl VolumeGroup {
+    /// The most that one of the volumes wants.
     pub fn copies(&self) -> usize {
-        self.policy.copies.unwrap_or(1) as usize
+        self.policies.iter().filter_map(|it| it.copies).max().unwrap_or(1) as usize
     }
 
+    /// The shortest that one of them wants. One that names none wants the default.
     pub fn interval(&self) -> Duration {
-        self.policy.every_ms.map_or(DEFAULT_INTERVAL, Duration::from_millis)
+        let wanted = |it: &CopyPolicy| it.every_ms.map_or(DEFAULT_INTERVAL, Duration::from_millis);
+        self.policies.iter().map(wanted).min().unwrap_or(DEFAULT_INTERVAL)
     }
 
+    /// The longest that the file names for one of them.
     pub fn pause_max(&self) -> Duration {
-        self.policy.pause_ms.map_or(DEFAULT_PAUSE, Duration::from_millis)
+        let named = self.policies.iter().filter_map(|it| it.pause_ms).max();
+        named.map_or(DEFAULT_PAUSE, Duration::from_millis)
     }
 
     pub fn services(&self) -> BTreeSet<&String> {
@@ -110,18 +115,14 @@ pub fn volume_groups(app: &str, record: &AppRecord) -> Vec<VolumeGroup> {
     let mut groups = BTreeMap::new();
     let volumes = if record.volumes.is_empty() { Vec::new() } else { volumes_of(app, record) };
     for volume in volumes.into_iter().filter(|volume| is_copied(record, volume)) {
-        let (Some(owner), own) = (volume.node, policy(record, &volume)) else { continue };
+        let Some(owner) = volume.node else { continue };
         let group = groups.entry(owner).or_insert_with(|| VolumeGroup {
             app: app.to_owned(),
             owner,
             volumes: Vec::new(),
-            policy: own,
+            policies: Vec::new(),
         });
-        group.policy = CopyPolicy {
-            copies: group.policy.copies.max(own.copies),
-            every_ms: group.policy.every_ms.into_iter().chain(own.every_ms).min(),
-            pause_ms: group.policy.pause_ms.max(own.pause_ms),
-        };
+        group.policies.push(policy(record, &volume));
         group.volumes.push(volume);
     }
     groups.into_values().collect()
@@ -133,11 +134,18 @@ pub fn epoch(record: &AppRecord, volume: &AppVolume) -> u64 {
     generations.map(|generation| generation.epoch).max().unwrap_or(0)
 }
 
+fn generations<'a>(
+    record: &'a AppRecord,
+    volume: &'a AppVolume,
+) -> impl Iterator<Item = &'a Generation> {
+    volume.placed_by.iter().filter_map(|key| record.generations.get(key)).flat_map(BTreeMap::values)
+}
+
 /// The last epoch in which `node` has got or lost the volume; none if it never has.
 fn last_change(record: &AppRecord, volume: &AppVolume, node: NodeId) -> Option<u64> {
-    let all = volume.placed_by.iter().filter_map(|key| record.generations.get(key)).flatten();
-    let own = all.filter(|(_, it)| it.owner == node || it.previous_owner == node);
-    own.map(|(_, generation)| generation.epoch).max()
+    let own =
+        generations(record, volume).filter(|it| it.owner == node || it.previous_owner == node);
+    own.map(|generation| generation.epoch).max()
 }
 
 /// A volume that a member has owned, and whose files there no app uses now.
@@ -155,10 +163,17 @@ pub fn lost_volumes(app: &str, record: &AppRecord, node: NodeId) -> Vec<LostVolu
     let lost = |volume: &AppVolume| {
         let is_used = volumes.iter().any(|it| it.name == volume.name && it.node == Some(node));
         let epoch = last_change(record, volume, node)?;
-        let all = volume.placed_by.iter().filter_map(|key| record.generations.get(key)).flatten();
-        let known_contents: BTreeSet<String> = all.map(|(_, it)| it.content.clone()).collect();
-        (!is_used && !known_contents.contains(Generation::SAME_VOLUME) && is_copied(record, volume))
-            .then(|| LostVolume { volume: volume.clone(), epoch, known_contents })
+        let all = || generations(record, volume);
+        // Then its files are those of the next owner.
+        let is_handed_over = all().any(|it| {
+            (it.epoch, it.previous_owner, &*it.content) == (epoch, node, Generation::SAME_VOLUME)
+        });
+        let known_contents = all().map(|it| it.content.clone()).collect();
+        (!is_used && !is_handed_over && is_copied(record, volume)).then(|| LostVolume {
+            volume: volume.clone(),
+            epoch,
+            known_contents,
+        })
     };
     volumes.iter().filter_map(lost).collect()
 }

@@ -25,7 +25,7 @@ use hyper::{Method, StatusCode};
 use raptor_model::gateway::ContainerNetwork;
 use raptor_model::service::{LifecycleCommand, Runtime};
 use raptor_model::{
-    AppSpec, ClusterId, LogLine, LogQuery, NodeId, TaskExit, TaskId, TaskPhase, TaskSpec,
+    AppSpec, ClusterId, Labels, LogLine, LogQuery, NodeId, TaskExit, TaskId, TaskPhase, TaskSpec,
     TaskStatus,
 };
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError, Engine, HOME_LABEL, encode};
@@ -38,7 +38,7 @@ use crate::docker::arguments::{ContainerArguments, container_name};
 use crate::docker::events::{ContainerCache, Events};
 use crate::docker::health::{HealthMonitors, OpenPorts};
 use crate::docker::status::Container;
-use crate::{LOG_QUEUE, Labels, TaskCause, TaskError, TaskRuntime};
+use crate::{LOG_QUEUE, TaskCause, TaskError, TaskRuntime};
 
 pub use archive::{ImageFile, ImageFiles};
 pub use images::{DockerImages, Image, ImageRequest, ImageSource, NamedLocks, Stage};

@@ -1,7 +1,7 @@
 //! The copier is the process `raptor agent task copy`. The agent's sandbox hides the volumes, and a panic
 //! or a large index must not take the agent along.
 //!
-//! It gets one [`Job`] on standard input, and then sends [`Call`]s, which the agent answers one at a time.
+//! It gets one [`Job`] on standard input, and then sends [`CopierRequest`]s, which the agent answers one at a time.
 //! So the agent alone decides which store it reaches, and how fast. Each message is a line of JSON with a
 //! length, and so many bytes.
 
@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
 use crate::exec::process::RunningProgram;
-use crate::services::copies::guard::{Guard, WriterList};
+use crate::services::copies::guard::{PauseGuard, WriterList};
 use crate::services::file_work::end_with_agent;
 
 /// [`perform`] shows the answer to each. It has no `Debug`, so that no log gets a password.
@@ -68,7 +68,7 @@ pub(super) enum Job {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum Call {
+pub(super) enum CopierRequest {
     List(FileKind),
     Read(FileKind, String),
     Write(FileKind, String),
@@ -81,13 +81,17 @@ pub(super) enum Call {
 pub(super) type Answer = Result<(Value, Bytes), AgentError>;
 
 /// What the agent does for a copier.
-pub(super) trait Calls: Send {
-    fn answer(&mut self, call: Call, content: Bytes) -> impl Future<Output = Answer> + Send;
+pub(super) trait CopierHandler: Send {
+    fn answer(
+        &mut self,
+        call: CopierRequest,
+        content: Bytes,
+    ) -> impl Future<Output = Answer> + Send;
 }
 
 /// For the jobs that need nothing but the files of this machine.
-impl Calls for () {
-    fn answer(&mut self, _: Call, _: Bytes) -> impl Future<Output = Answer> + Send {
+impl CopierHandler for () {
+    fn answer(&mut self, _: CopierRequest, _: Bytes) -> impl Future<Output = Answer> + Send {
         std::future::ready(Err(AgentError::Bug("this job has no session".to_owned())))
     }
 }
@@ -109,7 +113,7 @@ impl Job {
     /// Dropping the future ends the job. All of them survive that.
     pub(super) async fn run<T: DeserializeOwned>(
         self,
-        calls: &mut impl Calls,
+        calls: &mut impl CopierHandler,
     ) -> Result<T, SnapshotError> {
         let failed = |why: String| SnapshotError::Unavailable(format!("the copying process {why}"));
         let argv = [OWN_PROGRAM, "agent", "task", "copy"].map(str::to_owned);
@@ -128,8 +132,8 @@ impl Job {
             loop {
                 let mut line = String::new();
                 output.read_line(&mut line).await?;
-                let (call, length): (Call, usize) = serde_json::from_str(&line)?;
-                if let Call::Done(result) = call {
+                let (call, length): (CopierRequest, usize) = serde_json::from_str(&line)?;
+                if let CopierRequest::Done(result) = call {
                     return io::Result::Ok(result);
                 }
                 let mut content = vec![0; length.min(StoreFolder::FILE_SIZE_MAX)];
@@ -170,19 +174,19 @@ impl Agent {
         Ok((message, content.into()))
     }
 
-    fn send(call: &Call, content: &[u8]) -> io::Result<()> {
+    fn send(call: &CopierRequest, content: &[u8]) -> io::Result<()> {
         let mut output = io::stdout().lock();
         output.write_all(&header(call, content)?)?;
         output.write_all(content).and_then(|()| output.flush())
     }
 
-    fn call<T: DeserializeOwned>(call: &Call, content: &[u8]) -> io::Result<(T, Bytes)> {
+    fn call<T: DeserializeOwned>(call: &CopierRequest, content: &[u8]) -> io::Result<(T, Bytes)> {
         static TURN: Mutex<()> = Mutex::new(());
         let _turn = lock(&TURN);
         Self::send(call, content)?;
         match Self::receive::<Result<T, AgentError>>()? {
             (Ok(answer), content) => Ok((answer, content)),
-            (Err(AgentError::NotFound(_)), _) if matches!(call, Call::Read(..)) => {
+            (Err(AgentError::NotFound(_)), _) if matches!(call, CopierRequest::Read(..)) => {
                 Err(io::ErrorKind::NotFound.into())
             }
             (Err(error), _) => Err(io::Error::other(error)),
@@ -192,22 +196,22 @@ impl Agent {
 
 impl StoreFiles for Agent {
     fn list(&self, kind: FileKind) -> io::Result<Vec<(String, u32)>> {
-        Ok(Self::call(&Call::List(kind), &[])?.0)
+        Ok(Self::call(&CopierRequest::List(kind), &[])?.0)
     }
 
     fn read(&self, kind: FileKind, id: &str) -> io::Result<Bytes> {
-        Ok(Self::call::<()>(&Call::Read(kind, id.to_owned()), &[])?.1)
+        Ok(Self::call::<()>(&CopierRequest::Read(kind, id.to_owned()), &[])?.1)
     }
 
     fn write(&self, kind: FileKind, id: &str, content: Bytes) -> io::Result<()> {
-        Self::call::<()>(&Call::Write(kind, id.to_owned()), &content).map(drop)
+        Self::call::<()>(&CopierRequest::Write(kind, id.to_owned()), &content).map(drop)
     }
 }
 
 struct GuardedWriters<'a> {
     limit: Duration,
     scratch: &'a Path,
-    guard: Option<Guard>,
+    guard: Option<PauseGuard>,
 }
 
 fn broken(error: &dyn std::error::Error) -> SnapshotError {
@@ -216,16 +220,18 @@ fn broken(error: &dyn std::error::Error) -> SnapshotError {
 
 impl Writers for GuardedWriters<'_> {
     fn pause(&mut self) -> Result<(), SnapshotError> {
-        let (writers, _) = Agent::call(&Call::FindWriters, &[]).map_err(|error| broken(&error))?;
+        let (writers, _) =
+            Agent::call(&CopierRequest::FindWriters, &[]).map_err(|error| broken(&error))?;
         if writers != WriterList::default() {
-            self.guard = Some(Guard::pause(writers, self.limit, self.scratch)?);
+            self.guard = Some(PauseGuard::pause(writers, self.limit, self.scratch)?);
         }
         Ok(())
     }
 
     fn resume(&mut self) -> Result<Pause, SnapshotError> {
-        let pause = self.guard.take().map_or(Ok(Pause::Lasted(Duration::ZERO)), Guard::resume)?;
-        Agent::call::<()>(&Call::Resumed, &[]).map_err(|error| broken(&error))?;
+        let pause =
+            self.guard.take().map_or(Ok(Pause::Lasted(Duration::ZERO)), PauseGuard::resume)?;
+        Agent::call::<()>(&CopierRequest::Resumed, &[]).map_err(|error| broken(&error))?;
         Ok(pause)
     }
 }
@@ -246,7 +252,7 @@ fn perform(job: Job) -> Result<Value, SnapshotError> {
         }
         Job::Resume { scratch } => {
             let _alone = alone(&scratch)?;
-            json!(Guard::pause(WriterList::default(), Duration::ZERO, &scratch)?.resume()?)
+            json!(PauseGuard::pause(WriterList::default(), Duration::ZERO, &scratch)?.resume()?)
         }
         Job::Create { password, folder } => {
             json!(Store::new(StoreFolder(folder), &password, None).create()?)
@@ -272,5 +278,5 @@ pub fn serve_copier() -> io::Result<()> {
         std::process::exit(1);
     }));
     let (job, _) = Agent::receive()?;
-    Agent::send(&Call::Done(perform(job)), &[])
+    Agent::send(&CopierRequest::Done(perform(job)), &[])
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use raptor_api::AgentError;
 use raptor_runtime::process::running_tasks;
-use raptor_snapshots::{Pause, SnapshotError, Source};
+use raptor_snapshots::{Pause, SnapshotError, SourceVolume};
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::OWN_PROGRAM;
@@ -35,7 +35,7 @@ pub(super) struct WriterList {
 /// All that runs and can write one of `sources`, also containers that are no tasks.
 pub(super) async fn find_writers(
     agent: &AgentContext,
-    sources: &[Source],
+    sources: &[SourceVolume],
 ) -> Result<WriterList, AgentError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
@@ -78,7 +78,7 @@ pub(super) async fn find_writers(
 
 pub(super) async fn check_unwritten(
     agent: &AgentContext,
-    sources: &[Source],
+    sources: &[SourceVolume],
 ) -> Result<(), AgentError> {
     let writers = find_writers(agent, sources).await?;
     Err(AgentError::Conflict(match (writers.containers.first(), writers.process_groups.first()) {
@@ -92,7 +92,7 @@ pub(super) async fn check_unwritten(
 
 /// The first line of the guard's input. The pause ends with that input, or after `limit`.
 #[derive(Serialize, Deserialize)]
-struct Order {
+struct PauseRequest {
     writers: WriterList,
     limit: Duration,
     /// Lists the writers while they may be paused. The next guard lets them go on if this one is killed.
@@ -104,26 +104,26 @@ pub(super) fn note_in(scratch: &Path) -> PathBuf {
 }
 
 /// The copier's end of a guard.
-pub(super) struct Guard {
+pub(super) struct PauseGuard {
     child: Child,
     answers: BufReader<ChildStdout>,
 }
 
-impl Guard {
+impl PauseGuard {
     /// Returns when all `writers` are paused.
     pub(super) fn pause(
         writers: WriterList,
         limit: Duration,
         scratch: &Path,
     ) -> Result<Self, SnapshotError> {
-        let order = Order { writers, limit, note: note_in(scratch) };
+        let request = PauseRequest { writers, limit, note: note_in(scratch) };
         let start = || {
             let mut command = Command::new(OWN_PROGRAM);
             command.args(["agent", "task", "pause"]).stderr(Stdio::null());
             let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
             let pipes = child.stdin.as_mut().zip(child.stdout.take());
             let (input, answers) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
-            input.write_all((serde_json::to_string(&order)? + "\n").as_bytes())?;
+            input.write_all((serde_json::to_string(&request)? + "\n").as_bytes())?;
             Ok(Self { child, answers: BufReader::new(answers) })
         };
         let mut guard = start().map_err(|error: io::Error| failed(&error.to_string()))?;
@@ -146,7 +146,7 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl Drop for PauseGuard {
     fn drop(&mut self) {
         // This closes its input first, which ends the pause.
         let _ = self.child.wait();
@@ -157,14 +157,14 @@ fn failed(why: &str) -> SnapshotError {
     SnapshotError::Unavailable(format!("cannot pause its tasks: {why}"))
 }
 
-/// Carries out the [`Order`] on standard input. Prints one line when the writers have paused, and one when
+/// Carries out the [`PauseRequest`] on standard input. Prints one line when the writers have paused, and one when
 /// they go on.
 pub fn serve_guard() -> io::Result<()> {
     // Whoever kills the copier's group must not kill this.
     let _ = rustix::process::setsid();
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
-    let Order { writers, limit, note } = serde_json::from_str(&line)?;
+    let PauseRequest { writers, limit, note } = serde_json::from_str(&line)?;
     let (ended, input_end) = std::sync::mpsc::channel();
     std::thread::Builder::new().spawn(move || ended.send(io::stdin().read_line(&mut line)))?;
     // The copier may be dead, and the writers must go on all the same.

@@ -18,7 +18,7 @@ use raptor_planner::services::copies::{
     LostVolume, VolumeGroup, epoch, lost_volumes, policy, volume_groups,
 };
 use raptor_planner::services::volumes::{AppVolume, restore_marker};
-use raptor_snapshots::{SnapshotRequest, Source, Taken};
+use raptor_snapshots::{SnapshotRequest, SourceVolume, TakenSnapshot};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{create_folder, file_id, write_atomic};
 use tokio::task::{AbortHandle, JoinSet};
@@ -43,7 +43,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const FAILURES_TOLD: u32 = 2;
 
 /// What one snapshot is made of.
-pub(super) struct Order<'a> {
+pub(super) struct SnapshotPlan<'a> {
     pub(super) app: &'a str,
     pub(super) record: &'a AppRecord,
     pub(super) volumes: &'a [AppVolume],
@@ -64,12 +64,12 @@ pub(super) struct Round {
     sent_bytes_per_day: Option<u64>,
 }
 
-impl Order<'_> {
+impl SnapshotPlan<'_> {
     /// The volumes that can be copied, and why the others cannot.
     pub(super) async fn sources(
         &self,
         agent: &AgentContext,
-    ) -> Result<(Vec<Source>, BTreeMap<String, LeftOut>), AgentError> {
+    ) -> Result<(Vec<SourceVolume>, BTreeMap<String, LeftOut>), AgentError> {
         let own = OwnVolumes::of(agent).await?;
         let (mut sources, mut left_out) = (Vec::new(), BTreeMap::new());
         for volume in self.volumes {
@@ -91,7 +91,7 @@ impl Order<'_> {
                 Some(folder) => {
                     let is_asked = !is_live || policy(self.record, volume).copies.is_some();
                     let size_max = (!is_asked).then_some(UNASKED_SIZE_MAX);
-                    sources.push(Source { name: name.clone(), folder, size_max });
+                    sources.push(SourceVolume { name: name.clone(), folder, size_max });
                     continue;
                 }
             };
@@ -130,7 +130,7 @@ impl Order<'_> {
         let (password, count) = (session.store.password.clone(), sources.len());
         (session.sources, session.closes_gate) =
             (sources, self.kind != SnapshotKind::BeforeRestore);
-        let Taken { snapshot, age, too_large } =
+        let TakenSnapshot { snapshot, age, too_large } =
             session.run(Job::Take { password, request, pause_max: self.pause_max }).await?;
         let pause_ms = snapshot.as_ref().map_or(0, |snapshot| snapshot.pause_ms);
         let outcome = match (snapshot, latest) {
@@ -201,11 +201,6 @@ fn own_group(agent: &AgentContext, app: &str, record: &AppRecord) -> Option<Volu
     volume_groups(app, record).into_iter().find(|group| group.owner == agent.me())
 }
 
-/// `20261229-140405`, for the name of a snapshot.
-pub(super) fn time_in_name() -> String {
-    wall_clock().date_and_time().replace(['-', ':'], "").replace(' ', "-")
-}
-
 /// Takes a snapshot that a person or a deploy asks for, on each standby.
 pub(crate) async fn take_now(
     agent: &AgentContext,
@@ -219,19 +214,19 @@ pub(crate) async fn take_now(
     })?;
     let (volumes, pause_max, known_contents) =
         (&group.volumes, group.pause_max(), &BTreeSet::new());
-    let order = Order { app, record, volumes, kind: *kind, name, pause_max, known_contents };
+    let plan = SnapshotPlan { app, record, volumes, kind: *kind, name, pause_max, known_contents };
     let mut rounds = BTreeMap::new();
     // A second try costs less than a snapshot that lies only beside its data.
     for standby in standbys(agent, record).repeat(2) {
         if let Entry::Vacant(place) = rounds.entry(standby) {
-            match order.take(agent, standby).await {
+            match plan.take(agent, standby).await {
                 Ok(round) => drop(place.insert(round)),
                 Err(error) => tracing::warn!(app, %error, "a snapshot has failed"),
             }
         }
     }
     if rounds.is_empty() {
-        rounds.insert(agent.me(), order.take(agent, agent.me()).await?);
+        rounds.insert(agent.me(), plan.take(agent, agent.me()).await?);
     }
     if rounds.values().all(|round| round.age.is_none()) {
         let why = format!("no volume of {app} can be copied; `raptor status` says why");
@@ -378,7 +373,7 @@ impl Schedule {
     async fn copy(&mut self, record: &AppRecord, group: &VolumeGroup, standby: NodeId) {
         let copies = self.agent.copies();
         let _turn = (copies.copiers.acquire().await, copies.work.lock(&self.app).await);
-        let order = Order {
+        let plan = SnapshotPlan {
             app: &self.app,
             record,
             volumes: &group.volumes,
@@ -388,7 +383,7 @@ impl Schedule {
             known_contents: &BTreeSet::new(),
         };
         let (started, interval) = (Instant::now(), group.interval());
-        let due = match order.take(&self.agent, standby).await {
+        let due = match plan.take(&self.agent, standby).await {
             Ok(round) => {
                 let report = &mut self.report;
                 report.errors.remove(&standby);
@@ -409,7 +404,7 @@ impl Schedule {
             }
             Err(error) => {
                 tracing::warn!(app = self.app, %error, "a snapshot has failed");
-                if let Ok((_, left_out)) = order.sources(&self.agent).await {
+                if let Ok((_, left_out)) = plan.sources(&self.agent).await {
                     self.report.left_out.retain(|_, why| *why == LeftOut::TooLarge);
                     self.report.left_out.extend(left_out);
                 }
@@ -463,12 +458,19 @@ impl Schedule {
         let me = agent.handle().ask(Command::Status).await?.name;
         let known_contents = &lost.iter().flat_map(|it| it.known_contents.clone()).collect();
         let volumes: &Vec<AppVolume> = &lost.into_iter().map(|lost| lost.volume).collect();
-        let (name, kind) = (&format!("fork-{me}-{}", time_in_name()), SnapshotKind::Fork);
-        let order =
-            Order { app, record, volumes, kind, name, pause_max: Duration::ZERO, known_contents };
+        let (name, kind) = (&format!("fork-{me}-{}", wall_clock().compact()), SnapshotKind::Fork);
+        let plan = SnapshotPlan {
+            app,
+            record,
+            volumes,
+            kind,
+            name,
+            pause_max: Duration::ZERO,
+            known_contents,
+        };
         // The coordinator stops their tasks, which may write until they are gone, or even start.
         let (sources, deadline) =
-            (order.sources(agent).await?.0, Instant::now() + 6 * RETRY_INTERVAL);
+            (plan.sources(agent).await?.0, Instant::now() + 6 * RETRY_INTERVAL);
         while Instant::now() < deadline
             && (!tasks_with(agent, volumes).is_empty()
                 || check_unwritten(agent, &sources).await.is_err())
@@ -478,7 +480,7 @@ impl Schedule {
         let _alone = agent.copies().work.lock(app).await;
         // The new owner usually has most of the data in its store.
         let owners: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| volume.node).collect();
-        if order.take_anywhere(agent, owners).await?.1.is_added {
+        if plan.take_anywhere(agent, owners).await?.1.is_added {
             let text = format!("kept the newer writes of {app} on {me} as {name}");
             agent.journal().record(EventKind::Volume, app, text, None);
         }

@@ -74,7 +74,9 @@ pub(crate) async fn recover(
     let (list, name) = (list_all(agent).await?, &request.volume);
     let seen = agent.handle().ask(Command::Fleet).await?;
     if seen.members.get(&agent.me()).is_some_and(|me| me.role.is_worker()) {
-        return Err(AgentError::Forbidden("only a full member recovers a volume".to_owned()));
+        return Err(AgentError::Forbidden(
+            "this is a worker; run `raptor volume recover` on a full member".to_owned(),
+        ));
     }
     let apps = agent.handle().ask(Command::Apps).await?;
     let answering = seen.members.iter().filter(|(_, member)| !list.silent.contains(&member.name));

@@ -15,13 +15,14 @@ use raptor_model::manifest::location;
 use raptor_model::snapshot::{LeftOut, SnapshotKind};
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::volumes::AppVolume;
-use raptor_snapshots::Source;
+use raptor_snapshots::SourceVolume;
+use raptor_sys::clock::wall_clock;
 use tokio::time::timeout;
 
 use crate::AgentContext;
 use crate::services::copies::copier::Job;
 use crate::services::copies::guard::check_unwritten;
-use crate::services::copies::owner::{Order, computer, standbys, time_in_name};
+use crate::services::copies::owner::{SnapshotPlan, computer, standbys};
 use crate::services::copies::session::Session;
 use crate::services::known_task::OwnTasks;
 use crate::services::volumes::{OwnVolumes, check_name};
@@ -96,7 +97,7 @@ async fn shared_volumes(
             && volume.computer == computer()
             && let Ok(folder) = own.folder_of(VolumeDriver::Docker, &name).await
         {
-            check_unwritten(agent, &[Source { name: name.clone(), folder, size_max: None }])
+            check_unwritten(agent, &[SourceVolume { name: name.clone(), folder, size_max: None }])
                 .await?;
             own.create(VolumeDriver::Docker, &name).await?;
             shared.insert(name);
@@ -198,7 +199,7 @@ async fn save(
     own: &OwnVolumes,
     request: &RestoreSnapshots,
 ) -> Result<Option<String>, AgentError> {
-    let (app, name) = (&request.app, format!("before-restore-{}", time_in_name()));
+    let (app, name) = (&request.app, format!("before-restore-{}", wall_clock().compact()));
     let volume = |volume: &VolumeRestore| AppVolume {
         app: app.clone(),
         services: Vec::new(),
@@ -209,7 +210,7 @@ async fn save(
         node: Some(own.me),
         placed_by: BTreeSet::new(),
     };
-    let order = Order {
+    let plan = SnapshotPlan {
         app,
         record: &own.apps.get(app).cloned().unwrap_or_default(),
         volumes: &request.volumes.iter().map(volume).collect::<Vec<_>>(),
@@ -218,7 +219,7 @@ async fn save(
         pause_max: Duration::ZERO,
         known_contents: &BTreeSet::new(),
     };
-    let (_, round) = order.take_anywhere(agent, standbys(agent, order.record)).await?;
+    let (_, round) = plan.take_anywhere(agent, standbys(agent, plan.record)).await?;
     if round.left_out.values().any(|why| *why != LeftOut::NotCreated) {
         return Err(AgentError::Forbidden("only root reads the volumes of Docker".to_owned()));
     }

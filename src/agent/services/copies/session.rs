@@ -13,7 +13,7 @@ use raptor_api::{AgentError, ClientError};
 use raptor_machines::config::usable::of_document;
 use raptor_model::snapshot::StoreId;
 use raptor_model::{NodeId, Status};
-use raptor_snapshots::{FileKind, SnapshotError, Source};
+use raptor_snapshots::{FileKind, SnapshotError, SourceVolume};
 use raptor_sys::sync::lock;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::AgentContext;
 use crate::handle::Command;
-use crate::services::copies::copier::{Answer, Call, Calls, Job};
+use crate::services::copies::copier::{Answer, CopierHandler, CopierRequest, Job};
 use crate::services::copies::guard::{find_writers, note_in};
 use crate::services::copies::unavailable;
 
@@ -47,7 +47,7 @@ pub(super) struct Session<'a> {
     /// Bytes per second; 0: no limit.
     max_rate: u64,
     /// The volumes whose writers pause.
-    pub(super) sources: Vec<Source>,
+    pub(super) sources: Vec<SourceVolume>,
     /// False if the caller has closed it already.
     pub(super) closes_gate: bool,
     closed_gate: Option<OwnedRwLockWriteGuard<()>>,
@@ -175,26 +175,26 @@ fn word(kind: FileKind) -> String {
     json!(kind).as_str().unwrap_or_default().to_owned()
 }
 
-impl Calls for Session<'_> {
-    async fn answer(&mut self, call: Call, content: Bytes) -> Answer {
+impl CopierHandler for Session<'_> {
+    async fn answer(&mut self, call: CopierRequest, content: Bytes) -> Answer {
         self.closed_gate = None;
         let (api, holder) = (self.agent.api_of(self.holder), (&*self.holder_name, WORK_TIMEOUT));
         let value = match call {
-            Call::List(kind) => {
+            CopierRequest::List(kind) => {
                 let request = ListStoreFiles { session: self.store.id.clone(), kind: word(kind) };
                 json!(ask(holder, api.call(&request)).await?)
             }
-            Call::Read(kind, id) => {
+            CopierRequest::Read(kind, id) => {
                 return Ok((
                     Value::Null,
                     ask(holder, api.download(&self.file(kind, id))).await?.into(),
                 ));
             }
-            Call::Write(kind, id) => {
+            CopierRequest::Write(kind, id) => {
                 let request = PutStoreFile(self.file(kind, id));
                 json!(ask(holder, api.upload(&request, self.paced(content))).await?)
             }
-            Call::FindWriters => {
+            CopierRequest::FindWriters => {
                 // A slow engine must not keep the gate closed for long.
                 find_writers(self.agent, &self.sources).await?;
                 if self.closes_gate {
@@ -202,7 +202,7 @@ impl Calls for Session<'_> {
                 }
                 json!(find_writers(self.agent, &self.sources).await?)
             }
-            Call::Resumed | Call::Done(_) => Value::Null,
+            CopierRequest::Resumed | CopierRequest::Done(_) => Value::Null,
         };
         Ok((value, Bytes::new()))
     }

@@ -14,7 +14,7 @@ use std::{fs, io};
 use data_encoding::HEXLOWER;
 use raptor_api::AgentError;
 use raptor_api::snapshots::{OpenStore, SessionOutcome, StoreCheck, StoreSession};
-use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport};
+use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport, is_plain_name};
 use raptor_model::time::millis;
 use raptor_model::{EventKind, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{Retention, is_granted, retain, volume_groups};
@@ -107,11 +107,12 @@ impl Stores {
         ids.into_iter().collect()
     }
 
-    /// A store whose catalog cannot be read is left as it is: restic still opens it.
     async fn catalog(&self, store: &StoreId) -> Result<Catalog, AgentError> {
         let path = self.path(store, "catalog.json");
         let read = blocking(move || Ok(serde_json::from_slice(&fs::read(path)?)?)).await;
-        read.map_err(|error| AgentError::Unavailable(format!("cannot read the catalog: {error}")))
+        read.map_err(|error| {
+            AgentError::Unavailable(format!("cannot read catalog.json of the store: {error}"))
+        })
     }
 
     async fn password(&self, store: &StoreId) -> Result<String, AgentError> {
@@ -461,13 +462,10 @@ impl Catalog {
                 self.traffic.push((now, 0));
             }
             SessionOutcome::Added { snapshot, age } => {
-                let is_plain = |text: &str| {
-                    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
-                };
-                let is_sound =
-                    [&snapshot.id, &snapshot.name].into_iter().all(|text| is_plain(text))
-                        && serde_json::to_vec(&snapshot)
-                            .is_ok_and(|json| json.len() < SNAPSHOT_SIZE_MAX);
+                let is_sound = is_plain_name(&snapshot.id)
+                    && is_plain_name(&snapshot.name)
+                    && serde_json::to_vec(&snapshot)
+                        .is_ok_and(|json| json.len() < SNAPSHOT_SIZE_MAX);
                 if !is_sound {
                     return Err(AgentError::Invalid("the snapshot is malformed".to_owned()));
                 }

@@ -10,7 +10,7 @@ use raptor_api::snapshots::{
 };
 use raptor_api::{AppStatus, ReportedState, ServiceReport};
 use raptor_model::display::abridged_list;
-use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId};
+use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, is_plain_name};
 use raptor_model::{EventKind, Member, Name, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{RecoveryPlan, volume_groups};
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
@@ -201,13 +201,11 @@ pub(super) async fn take(
     volume: String,
     name: Option<String>,
 ) -> CommandResult<'_> {
-    let time = wall_clock().date_and_time().replace(['-', ':'], "").replace(' ', "-");
-    let name = name.unwrap_or_else(|| format!("manual-{time}"));
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    let name = name.unwrap_or_else(|| format!("manual-{}", wall_clock().compact()));
     let is_reserved = name == LATEST
         || OWN_NAMES.iter().any(|own| name.starts_with(own))
         || parse_time(&name, wall_clock()).is_some();
-    if is_reserved || !(1..=NAME_LENGTH_MAX).contains(&name.len()) || !name.bytes().all(is_plain) {
+    if is_reserved || !(1..=NAME_LENGTH_MAX).contains(&name.len()) || !is_plain_name(&name) {
         return Err(CliError::usage(format!("a snapshot cannot be called {name:?}")).with_hint(format!(
             "use up to {NAME_LENGTH_MAX} letters, digits, '_', '.' and '-'; `--at` has its own meaning for \
              times, `latest`, and names that begin with {}",
@@ -388,7 +386,7 @@ impl Report for SnapshotRestored {
 }
 
 /// What `volume restore --at` is asked for.
-pub(super) struct Rollback {
+pub(super) struct RestoreOptions {
     pub(super) volume: String,
     pub(super) at: String,
     pub(super) new_name: Option<String>,
@@ -402,7 +400,7 @@ fn find_member<'a>(members: &'a [Member], name: &Name) -> Result<&'a Member, Cli
     })
 }
 
-impl Rollback {
+impl RestoreOptions {
     /// The owner, if apps use the volume; else the member that is named, took the snapshot, or keeps it.
     fn target<'a>(
         &self,
@@ -476,17 +474,17 @@ impl Rollback {
         let request = RestoreSnapshots { node: target.id, app, volumes: vec![volume], mode };
         let part = if snapshot.is_damaged { "what is left of the damaged" } else { "the" };
         let (label, time) = (snapshot.label(), snapshot.at.time_of_day(now));
-        let what = format!("{name} on {} with {part} snapshot {label} of {time}", target.name);
-        let plan = VolumePlan { plan: "fill volume", volume: what.clone() };
-        let filling = Filling { request, name, node: target.name, snapshot, services, what };
+        let what = format!("{name} on {} from {part} snapshot {label} of {time}", target.name);
+        let plan = VolumePlan { plan: "restore volume", volume: what.clone() };
+        let restore = PlannedRestore { request, name, node: target.name, snapshot, services, what };
         Ok(Outcome::change(plan, async move {
-            Ok(filling.perform(globals, &connection, &interrupt).await?.into())
+            Ok(restore.perform(globals, &connection, &interrupt).await?.into())
         }))
     }
 }
 
-/// A [`Rollback`] whose snapshot and member are chosen.
-struct Filling {
+/// A [`RestoreOptions`] whose snapshot and member are chosen.
+struct PlannedRestore {
     request: RestoreSnapshots,
     name: String,
     node: Name,
@@ -496,7 +494,7 @@ struct Filling {
     what: String,
 }
 
-impl Filling {
+impl PlannedRestore {
     async fn perform(
         self,
         globals: &GlobalOptions,
@@ -508,7 +506,7 @@ impl Filling {
         if replaces || snapshot.is_damaged {
             let restarts = services.iter().map(|(app, it)| format!("; {app}/{it} restarts"));
             let restarts = restarts.collect::<Vec<_>>().concat();
-            confirm(globals, &format!("fill {what} (what is there is saved first{restarts})"))
+            confirm(globals, &format!("restore {what} (what is there is saved first{restarts})"))
                 .await?;
         }
         let unpacking = connection.client.call(&request);
@@ -518,10 +516,10 @@ impl Filling {
         let others = abridged_list(snapshot.volumes.keys().filter(|it| **it != name), NAMES_MAX);
         if replaces && !others.is_empty() {
             globals.note(&format!(
-                "the snapshot also has {others}, which a further restore takes back"
+                "the snapshot also has {others}; restore each of them too, if they must fit together"
             ));
         }
-        let event = AuditEvent::new(EventKind::Volume, &name, &format!("filled {what}"));
+        let event = AuditEvent::new(EventKind::Volume, &name, &format!("restored {what}"));
         journal::record(&connection.client, vec![event]).await;
         wait_for_services(globals, connection, (&services, &node), interrupt).await?;
         let (snapshot, at) = (snapshot.label().to_owned(), snapshot.at);
@@ -679,7 +677,38 @@ pub(super) async fn recover(
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::identity::testing::key;
+
     use super::*;
+
+    #[test]
+    fn time_chooses_the_data_that_the_app_went_on_with() {
+        let node = key(1).node_id();
+        let row = |seconds: u64, epoch, kind, name: &str| HistoryRow {
+            id: seconds.to_string(),
+            name: name.to_owned(),
+            kind,
+            at: Timestamp::from_millis(seconds * 1000),
+            size_bytes: 0,
+            owner: None,
+            holder: None,
+            is_damaged: false,
+            epoch,
+            volumes: Vec::new(),
+            place: (StoreId { app: "shop".to_owned(), owner: node }, node, Snapshot::default()),
+        };
+        // The first owner was cut off and given up, and took one more.
+        let rows = [
+            row(10, 0, SnapshotKind::Scheduled, ""),
+            row(20, 1, SnapshotKind::Scheduled, ""),
+            row(30, 0, SnapshotKind::Scheduled, ""),
+            row(40, 1, SnapshotKind::Fork, "fork-a"),
+        ];
+        let now = Timestamp::from_millis(50_000);
+        let chosen = ["latest", "15s", "35s", "45s", "fork"]
+            .map(|word| choose(&rows, word, now).map(|row| row.id.as_str()));
+        assert_eq!(chosen, [Some("20"), Some("20"), Some("10"), None, Some("40")]);
+    }
 
     #[test]
     fn time_is_the_end_of_what_it_names_in_utc() {

@@ -7,8 +7,8 @@ use raptor_api::ApiClient;
 use raptor_api::deploy::{records, running_spec};
 use raptor_api::snapshots::{ListSnapshots, TakeSnapshot};
 use raptor_model::display::abridged_list;
-use raptor_model::snapshot::SnapshotKind;
-use raptor_model::{AppRecord, AppSpec, NodeId, Progress, ServiceSpec, Status};
+use raptor_model::snapshot::{SnapshotKind, StoreReport};
+use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, Progress, ServiceSpec, Status};
 use raptor_planner::services::copies::{VolumeGroup, copied_data, volume_groups};
 use raptor_sys::wait::announced;
 use serde::Serialize;
@@ -26,7 +26,7 @@ const NAMES_MAX: usize = 5;
 
 /// The snapshot from before a deploy.
 #[derive(Debug, Serialize)]
-pub struct EarlierData {
+pub struct PreDeploySnapshot {
     pub name: String,
     pub volumes: Vec<String>,
 }
@@ -52,7 +52,7 @@ pub(super) async fn save_data(
     client: &ApiClient,
     (record, spec): (Option<&AppRecord>, &AppSpec),
     progress: &dyn Progress,
-) -> Option<EarlierData> {
+) -> Option<PreDeploySnapshot> {
     let (record, old) = record.and_then(|it| Some((it, it.spec(it.last_good.as_ref()?)?)))?;
     let is_known =
         |image| old.services.values().flat_map(ServiceSpec::images).any(|old| old == image);
@@ -71,7 +71,7 @@ pub(super) async fn save_data(
             )),
         }
     }
-    (!volumes.is_empty()).then_some(EarlierData { name, volumes })
+    (!volumes.is_empty()).then_some(PreDeploySnapshot { name, volumes })
 }
 
 /// Says where the volumes are copied to that were not before the deploy.
@@ -120,21 +120,49 @@ pub async fn warn_of_lost_snapshots(
     leaving: &BTreeSet<NodeId>,
 ) {
     // A removal must work in a cluster that is in trouble.
-    let Ok(Ok(list)) = timeout(LIST_TIMEOUT, client.call(&ListSnapshots)).await else { return };
+    let (list, document) = tokio::join!(
+        timeout(LIST_TIMEOUT, client.call(&ListSnapshots)),
+        timeout(LIST_TIMEOUT, client.document())
+    );
+    let stores = list.into_iter().flatten().next().unwrap_or_default().stores;
+    let apps = document.into_iter().flatten().next().map(|it| records(&it)).unwrap_or_default();
+    for warning in lost_snapshots(&apps, &stores, leaving) {
+        globals.note(&format!("warning: {warning}"));
+    }
+}
+
+/// `stores` are those of the members that have answered in time. For the others, the document tells.
+fn lost_snapshots(
+    apps: &AppRecords,
+    stores: &[StoreReport],
+    leaving: &BTreeSet<NodeId>,
+) -> Vec<String> {
     let held = |is_leaving: bool| -> BTreeSet<String> {
-        let stores = list.stores.iter().filter(|it| leaving.contains(&it.holder) == is_leaving);
+        let stores = stores.iter().filter(|it| leaving.contains(&it.holder) == is_leaving);
         let all = stores.flat_map(|store| store.snapshots.iter().map(move |it| (store, it)));
         all.filter(|(_, snapshot)| !snapshot.name.is_empty())
             .map(|(store, snapshot)| format!("{} of {}", snapshot.name, store.id.app))
             .collect()
     };
     let names = abridged_list(held(true).difference(&held(false)), NAMES_MAX);
+    let mut warnings = Vec::new();
     if !names.is_empty() {
-        globals.note(&format!(
-            "warning: these snapshots are on no other member: {names}. `raptor volume restore VOLUME --at \
-             NAME --as NEW --node OTHER` saves one"
+        warnings.push(format!(
+            "these snapshots are on no other member: {names}. `raptor volume restore VOLUME --at NAME --as \
+             NEW --node OTHER` saves one"
         ));
     }
+    let is_unlisted = |node: &NodeId| stores.iter().all(|store| store.holder != *node);
+    let unknown =
+        apps.iter().filter(|(_, it)| it.snapshot_holders.intersection(leaving).any(is_unlisted));
+    let unknown = abridged_list(unknown.map(|(app, _)| app), NAMES_MAX);
+    if !unknown.is_empty() {
+        warnings.push(format!(
+            "named snapshots of {unknown} go with it, and may be on no other member; `raptor volume history \
+             VOLUME` lists those that can be reached"
+        ));
+    }
+    warnings
 }
 
 /// Takes a last snapshot on those of the `leaving` members that answer. Their services start from it.
@@ -174,5 +202,31 @@ async fn take(
     match timeout(SNAPSHOT_TIMEOUT, announced("a snapshot", client.call(&request))).await {
         Ok(taken) => taken.map(drop).map_err(|error| error.to_string()),
         Err(_) => Err("it takes longer than a minute".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_model::snapshot::{Snapshot, StoreId};
+
+    use super::*;
+
+    #[test]
+    fn removal_warns_of_named_snapshots_also_if_their_member_is_silent() {
+        let [leaves, stays] = [1, 2].map(|number| key(number).node_id());
+        let record = AppRecord { snapshot_holders: [leaves].into(), ..AppRecord::default() };
+        let apps = [("shop".to_owned(), record)].into();
+        let store = |holder| StoreReport {
+            id: StoreId { app: "shop".to_owned(), owner: stays },
+            holder,
+            snapshots: vec![Snapshot { name: "monday".to_owned(), ..Snapshot::default() }],
+            notice: None,
+        };
+        let warnings =
+            |stores: &[StoreReport]| lost_snapshots(&apps, stores, &[leaves].into()).concat();
+        assert!(warnings(&[store(leaves)]).contains("on no other member: monday of shop"));
+        assert!(warnings(&[]).contains("named snapshots of shop"));
+        assert_eq!(warnings(&[store(leaves), store(stays)]), "");
     }
 }

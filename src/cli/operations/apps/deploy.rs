@@ -32,7 +32,7 @@ use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::app_secrets::AppSecrets;
-use crate::cli::operations::apps::copies::{self, EarlierData};
+use crate::cli::operations::apps::copies::{self, PreDeploySnapshot};
 use crate::cli::operations::apps::effects::Effects;
 use crate::cli::operations::apps::exposure::{self, Networks};
 use crate::cli::operations::apps::jobs::{unknown_outcomes, wait_for_jobs};
@@ -104,7 +104,7 @@ pub struct Deployed {
     /// After a failure: the jobs, and the services with data, of which a task of the new revision has run.
     pub may_have_written: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub snapshot: Option<EarlierData>,
+    pub snapshot: Option<PreDeploySnapshot>,
     /// Where its new volumes are copied to, as sentences.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<String>,

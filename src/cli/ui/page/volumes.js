@@ -6,8 +6,10 @@ import { isLive, members } from "./store.js";
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { Age, Card, Command, Empty, Failure, MemberLink, State, Table } from "./widgets.js";
 
-function copyState({ copied_at, is_late }) {
+function copyState({ copied_at, is_late }, others) {
   if (is_late) return "late";
+  // Snapshots beside the data are lost with it.
+  if (copied_at && others.length === 0) return "local";
   return copied_at ? "copied" : "pending";
 }
 
@@ -19,7 +21,7 @@ function volumeRow(copy) {
     <tr key=${volume}>
       <th scope="row">${volume}</th>
       <td class="wrap">
-        <${State} state=${copyState(copy)} />
+        <${State} state=${copyState(copy, others)} />
         ${forks.map((name) => html`<div class="muted small">fork <code>${name}</code></div>`)}
       </td>
       <td><${MemberLink} name=${owner} /></td>

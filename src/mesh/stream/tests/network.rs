@@ -4,17 +4,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raptor_model::{NodeId, SecretKey};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until};
 
 use crate::stream::endpoint::{StreamEndpoint, StreamSettings};
 use crate::stream::packet_channel::{PacketChannelDriver, packet_channel};
 use crate::stream::tls::TrustPolicy;
 
-type Inbox = mpsc::UnboundedSender<(NodeId, Bytes)>;
+/// When a packet arrives, its source, and its bytes.
+type Delivery = (Instant, NodeId, Bytes);
+type Inbox = mpsc::UnboundedSender<Delivery>;
+
+/// Without it the measured round trip falls to a few nanoseconds. QUIC's pacer may then wait for no time
+/// again and again, and the paused clock of a test advances only when all tasks are idle.
+const LATENCY: Duration = Duration::from_millis(1);
 
 /// Enough for a burst, and small enough that tests fill it.
 const CHANNEL_PACKETS: usize = 256;
@@ -67,7 +75,7 @@ impl Shared {
         }
         let source = self.masks.lock().unwrap().get(&source).copied().unwrap_or(source);
         if let Some(inbox) = self.inboxes.lock().unwrap().get(&destination) {
-            let _ = inbox.send((source, packet));
+            let _ = inbox.send((Instant::now() + LATENCY, source, packet));
         }
     }
 }
@@ -122,7 +130,7 @@ async fn pump(
     shared: Arc<Shared>,
     node: NodeId,
     mut driver: PacketChannelDriver,
-    mut inbox: mpsc::UnboundedReceiver<(NodeId, Bytes)>,
+    mut inbox: mpsc::UnboundedReceiver<Delivery>,
 ) {
     loop {
         tokio::select! {
@@ -135,7 +143,10 @@ async fn pump(
                 }
             }
             packet = inbox.recv() => match packet {
-                Some((source, packet)) => driver.incoming(source, packet),
+                Some((arrival, source, packet)) => {
+                    sleep_until(arrival).await;
+                    driver.incoming(source, packet);
+                }
                 // Another machine has replaced this one, so nothing arrives.
                 None => std::future::pending().await,
             },

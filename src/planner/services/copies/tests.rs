@@ -101,6 +101,27 @@ fn highest_epoch_owns_a_volume_and_every_other_owner_may_have_a_fork() {
 }
 
 #[test]
+fn recovery_on_a_shared_engine_spares_only_that_owner_its_fork() {
+    let mut record = recovered(&[(1, 1, 2), (2, 2, 3)]);
+    let first = record.generations.get_mut("shop_db").unwrap().values_mut().next().unwrap();
+    first.content = Generation::SAME_VOLUME.to_owned();
+    let has_lost = [1, 2, 3].map(|it| !lost_volumes("shop", &record, node(it)).is_empty());
+    assert_eq!(has_lost, [false, true, false]);
+}
+
+#[test]
+fn long_interval_of_one_volume_does_not_slow_down_the_others() {
+    let interval = |every_ms: u64| {
+        let mut record = shop();
+        let spec = record.revisions.values().next().unwrap().to_string();
+        let spec = spec.replace(r#""copies":0"#, &format!(r#""every_ms":{every_ms}"#));
+        record.revisions = [("a".into(), spec.into())].into();
+        volume_groups("shop", &record)[0].interval()
+    };
+    assert_eq!([interval(60_000), interval(3_600_000)], [MINUTE, 5 * MINUTE]);
+}
+
+#[test]
 fn recovery_never_goes_by_the_clock_of_a_member_that_has_lost() {
     let record = recovered(&[(1, 1, 2)]);
     let volume = &volumes_of("shop", &record)[0];

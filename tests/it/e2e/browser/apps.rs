@@ -95,7 +95,7 @@ fn log_is_live_and_plain_text(shop: &Shop, browser: &Browser) {
 }
 
 fn new_snapshot_appears(shop: &Shop, browser: &Browser) {
-    browser.wait_for("[aria-label=Volumes] .state", "copied");
+    browser.wait_for("[aria-label=Volumes] .state", "local");
     browser.wait_for("[aria-label=Volumes]", "no other member");
     shop.sandbox.raptor(["volume", "snapshot", "shop_archive", "monday"]).success();
     browser.wait_for("[aria-label=Snapshots] th", "monday");
