@@ -54,6 +54,10 @@ pub(crate) enum FileWork {
     CreatePath(PathBuf),
     CreateBootMarker,
     RemoveFolder(PathBuf),
+    FindObstructingMount {
+        old: PathBuf,
+        new: PathBuf,
+    },
     Exchange {
         old: PathBuf,
         new: PathBuf,
@@ -146,6 +150,9 @@ impl FileWork {
             Self::CreatePath(path) => outcome(data_guard::create_as_docker(&path)),
             Self::CreateBootMarker => answer(boot_marker::create()),
             Self::RemoveFolder(folder) => outcome(volumes::remove_folder(&folder)),
+            Self::FindObstructingMount { old, new } => {
+                answer(volumes::obstructing_mount(&old, &new))
+            }
             Self::Exchange { old, new } => outcome(volumes::exchange(&old, &new)),
             Self::Replace { old, new } => outcome(volumes::replace(&old, &new)),
             Self::ReplacePart { old, new, part } => {

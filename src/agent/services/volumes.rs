@@ -359,20 +359,30 @@ pub(super) fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
     }
 }
 
+fn mount_points() -> Vec<PathBuf> {
+    let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
+    let table = String::from_utf8_lossy(&table);
+    let points = table.lines().filter_map(|line| line.split(' ').nth(4));
+    points.map(|point| PathBuf::from(point.replace("\\040", " "))).collect()
+}
+
 /// A file system that is mounted inside a folder would move with it, and be emptied with the old data.
 fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
     let Ok(folder) = folder.canonicalize() else { return Ok(()) };
-    let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
-    mount_in(&folder, &String::from_utf8_lossy(&table)).map_or(Ok(()), |point| {
+    let inside = mount_points().into_iter().find(|it| it.starts_with(&folder) && *it != folder);
+    inside.map_or(Ok(()), |point| {
         Err(FileError::new("replace", &point)(std::io::Error::other("unmount it first")))
     })
 }
 
-/// `table` has the format of `/proc/self/mountinfo`.
-fn mount_in(folder: &Path, table: &str) -> Option<PathBuf> {
-    let points = table.lines().filter_map(|line| line.split(' ').nth(4));
-    let mut points = points.map(|point| PathBuf::from(point.replace("\\040", " ")));
-    points.find(|point| point.starts_with(folder) && point != folder)
+/// The mount point that keeps `new` from taking the place of `old`.
+pub(super) fn obstructing_mount(old: &Path, new: &Path) -> Option<PathBuf> {
+    let (old, new) = (old.canonicalize().ok()?, new.canonicalize().ok()?);
+    mount_points().into_iter().find(|point| obstructs(point, &old, &new))
+}
+
+fn obstructs(mount_point: &Path, old: &Path, new: &Path) -> bool {
+    mount_point.starts_with(old) || (old.starts_with(mount_point) && !new.starts_with(mount_point))
 }
 
 /// Like [`exchange`] in three steps, for a file system that has no other way.
@@ -479,13 +489,15 @@ mod tests {
     }
 
     #[test]
-    fn only_a_mount_below_a_volume_stops_its_exchange() {
-        let table = "22 1 8:1 / / rw - ext4 /dev/sda1 rw
-30 22 8:17 / /my\\040data/db rw - ext4 /dev/sdb1 rw
-31 22 8:33 / /my\\040data/media/films rw - ext4 /dev/sdc1 rw";
-        let found =
-            ["db", "med", "media"].map(|name| mount_in(&Path::new("/my data").join(name), table));
-        assert_eq!(found, [None, None, Some("/my data/media/films".into())]);
+    fn only_a_mount_of_or_in_the_volume_itself_obstructs_a_restore() {
+        let [old, new] = ["/volumes/db/_data", "/volumes/db.next/_data"].map(Path::new);
+        for point in ["/volumes/db", "/volumes/db/_data", "/volumes/db/_data/films"] {
+            assert!(obstructs(point.as_ref(), old, new), "{point}");
+        }
+        for point in ["/", "/volumes", "/volumes/d", "/volumes/db2"] {
+            assert!(!obstructs(point.as_ref(), old, new), "{point}");
+        }
+        assert_eq!(obstructing_mount("/proc/self".as_ref(), "/".as_ref()), Some("/proc".into()));
     }
 
     #[test]

@@ -55,6 +55,9 @@ struct LockoutPlan {
     evict: Name,
     /// What it wrote, and whom it admitted.
     findings: Vec<Finding>,
+    /// The data of services on that member.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    data: Vec<String>,
     #[serde(skip)]
     is_worker: bool,
 }
@@ -75,7 +78,7 @@ impl LockoutPlan {
         let first =
             format!("evict {} from {} as stolen, and replace {keys}", self.evict, self.cluster);
         let offers = self.findings.iter().map(|finding| format!("  {}", finding.describe()));
-        std::iter::once(first).chain(offers).collect()
+        std::iter::once(with_lost_data(first, &self.data)).chain(offers).collect()
     }
 }
 
@@ -127,11 +130,14 @@ async fn lock_out<'g>(
         cluster: lockout.connection().status.cluster.clone(),
         evict: lockout.member.name.clone(),
         findings: lockout.findings(),
+        data: lockout.data(),
         is_worker: lockout.member.role.is_worker(),
     };
     let lines = plan.lines();
     Ok(Outcome::change(plan, async move {
         warn_if_cut_off(globals, lockout.connection());
+        warn_of_lost_snapshots(globals, &lockout.connection().client, &[lockout.node()].into())
+            .await;
         for offer in &lines[1..] {
             globals.note_for_people(offer);
         }

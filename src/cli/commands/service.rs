@@ -467,9 +467,9 @@ impl Changer {
         } else {
             (Vec::new(), OwnVolumes::Kept(own))
         };
-        let copies =
+        let statuses =
             client.apps().await?.into_iter().filter(|it| it.app == app).flat_map(|it| it.volumes);
-        let copied = copies.filter(|it| it.copied_at.is_some()).map(|it| it.volume).min();
+        let copied = statuses.filter(|it| it.copied_at.is_some()).map(|it| it.volume).min();
         let mut changes = vec![DocumentChange::Unset { path: app_path(&app, &[]) }];
         changes.extend(leave_app_data(&document, &app));
         for sentence in kept_folders(&document, &app, &client.members().await?) {

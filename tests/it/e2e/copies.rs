@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use raptor_sys::file_lock::wait_for_folder;
 use raptor_sys::process::is_stopped;
 use serde_json::Value;
 
@@ -282,6 +283,17 @@ fn tasks_go_on_whatever_becomes_of_the_copier_and_the_agent() {
     agent.kill();
     copier.kill();
     goes_on(LIMIT, "the next agent");
+
+    // An agent dies in a restore, whose copier waits for this lock.
+    let (home, agent) = (sandbox.machine(&app.owner), sandbox.agent(&app.owner, "run").unwrap());
+    let staged = app.folder(&app.owner).with_added_extension("raptor-unpacking");
+    app.volume("snapshot", &[]).success();
+    let lock = wait_for_folder(&home.join("services/copies/shop")).unwrap();
+    let _command = app.volume("restore", &["--at", "latest"]).start();
+    wait_until(LIMIT, "the unpacking", || staged.exists().then_some(()).ok_or("none"));
+    agent.kill();
+    drop(lock);
+    wait_until(LIMIT, "the clean-up", || (!staged.exists()).then_some(()).ok_or("it stays"));
 }
 
 #[test]

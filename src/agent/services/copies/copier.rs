@@ -1,9 +1,9 @@
 //! The copier is the process `raptor agent task copy`. The agent's sandbox hides the volumes, and a panic
 //! or a large index must not take the agent along.
 //!
-//! It gets one [`Job`] on standard input, and then sends [`CopierRequest`]s, which the agent answers one at a time.
-//! So the agent alone decides which store it reaches, and how fast. Each message is a line of JSON with a
-//! length, and so many bytes.
+//! It gets one [`Job`] on standard input, and then sends [`CopierRequest`]s, which the agent answers one at a
+//! time. So the agent alone decides which store it reaches, and how fast. Each message is a line of JSON with
+//! a length, and so many bytes.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, Read as _, Write as _};

@@ -157,8 +157,8 @@ fn failed(why: &str) -> SnapshotError {
     SnapshotError::Unavailable(format!("cannot pause its tasks: {why}"))
 }
 
-/// Carries out the [`PauseRequest`] on standard input. Prints one line when the writers have paused, and one when
-/// they go on.
+/// Carries out the [`PauseRequest`] on standard input. Prints one line when the writers have paused, and one
+/// when they go on.
 pub fn serve_guard() -> io::Result<()> {
     // Whoever kills the copier's group must not kill this.
     let _ = rustix::process::setsid();

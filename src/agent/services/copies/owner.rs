@@ -28,7 +28,7 @@ use crate::AgentContext;
 use crate::handle::Command;
 use crate::services::copies::copier::Job;
 use crate::services::copies::guard::check_unwritten;
-use crate::services::copies::restore::tasks_with;
+use crate::services::copies::restore::{clean_up, tasks_with};
 use crate::services::copies::session::{Session, resume_writers};
 use crate::services::copies::{blocking, records, unavailable};
 use crate::services::volumes::{Content, OwnVolumes};
@@ -246,6 +246,9 @@ pub(super) async fn run(agent: &AgentContext) {
     let (mut changes, mut futures) = (agent.apps().records.subscribe(), JoinSet::new());
     let mut schedules = BTreeMap::<String, AbortHandle>::new();
     drop(changes.wait_for(Option::is_some).await);
+    for app in known() {
+        futures.spawn(clean_up(agent.clone(), app));
+    }
     loop {
         let (apps, me) = (records(agent), agent.me());
         let is_concerned = |app: &String| {

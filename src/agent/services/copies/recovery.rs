@@ -122,7 +122,7 @@ async fn unpack(agent: &AgentContext, plan: &RecoveryPlan) -> Result<Restored, A
         let Some((store, holder, snapshot)) = volume.copy.clone() else {
             let driver = if is_container { VolumeDriver::Docker } else { VolumeDriver::Folder };
             agent
-                .call(plan.owner, &CreateVolume(VolumeRequest { name, driver, node: None }))
+                .call_member(plan.owner, &CreateVolume(VolumeRequest { name, driver, node: None }))
                 .await?;
             continue;
         };
@@ -142,7 +142,7 @@ async fn unpack(agent: &AgentContext, plan: &RecoveryPlan) -> Result<Restored, A
     let is_in_place = plan.owner == plan.previous_owner;
     let mode = if is_in_place { RestoreMode::Replace } else { RestoreMode::TakeOver };
     agent
-        .call(
+        .call_member(
             plan.owner,
             &RestoreSnapshots { node: plan.owner, app: plan.app.clone(), volumes, mode },
         )

@@ -4,6 +4,8 @@
 //! folders are exchanged. If the agent dies at any point, a volume has its old data or the new.
 
 use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raptor_api::snapshots::{
@@ -17,26 +19,75 @@ use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::volumes::AppVolume;
 use raptor_snapshots::SourceVolume;
 use raptor_sys::clock::wall_clock;
-use tokio::time::timeout;
+use raptor_sys::files::{create_folder, write_atomic};
+use tokio::time::{sleep, timeout};
 
 use crate::AgentContext;
+use crate::services::copies::blocking;
 use crate::services::copies::copier::Job;
 use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::owner::{SnapshotPlan, computer, standbys};
 use crate::services::copies::session::Session;
+use crate::services::file_work::FileWork;
 use crate::services::known_task::OwnTasks;
 use crate::services::volumes::{OwnVolumes, check_name};
 
 /// Longer than any usual `stop_grace_period`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// After a boot, the Docker engine may answer later than the agent starts.
+const CLEAN_UP_TRIES: usize = 30;
+const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(10);
+
 fn driver(volume: &VolumeRestore) -> VolumeDriver {
     if volume.is_container { VolumeDriver::Docker } else { VolumeDriver::Folder }
 }
 
-/// The volume into which a snapshot is unpacked. The next restore removes one that a killed agent has left.
+/// The volume into which a snapshot is unpacked.
 fn staged(volume: &VolumeRestore) -> String {
     format!("{}.raptor-unpacking", volume.name)
+}
+
+/// Lists the staged volumes of an app, so that the next agent finds them if this one is killed.
+fn staged_list(agent: &AgentContext, app: &str) -> PathBuf {
+    agent.copies().scratch(app).join("staged.json")
+}
+
+async fn note_staged(agent: &AgentContext, request: &RestoreSnapshots) -> Result<(), AgentError> {
+    let (folder, list) = (agent.copies().scratch(&request.app), staged_list(agent, &request.app));
+    let volumes: Vec<_> = request.volumes.iter().map(|it| (driver(it), staged(it))).collect();
+    blocking(move || {
+        let json = serde_json::to_vec(&volumes)?;
+        create_folder(&folder).and_then(|()| write_atomic(&list, &json)).map_err(io::Error::other)
+    })
+    .await
+}
+
+/// Needs the app's lock. Returns false if one stays; `volume ls` lists that.
+async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
+    let json = tokio::fs::read(list).await.unwrap_or_default();
+    let volumes: Vec<(VolumeDriver, String)> = serde_json::from_slice(&json).unwrap_or_default();
+    let mut are_gone = true;
+    for (driver, name) in volumes {
+        are_gone &= own.remove(driver, &name).await.is_ok()
+            || matches!(own.find(driver, &name).await, Ok(None));
+    }
+    are_gone && tokio::fs::remove_file(list).await.is_ok()
+}
+
+/// Removes what a restore has left when the last agent was killed.
+pub(super) async fn clean_up(agent: AgentContext, app: String) {
+    let list = staged_list(&agent, &app);
+    for _ in (0..CLEAN_UP_TRIES).take_while(|_| list.exists()) {
+        let alone = agent.copies().work.lock(&app).await;
+        if let Ok(own) = OwnVolumes::of(&agent).await
+            && remove_staged(&own, &list).await
+        {
+            return;
+        }
+        drop(alone);
+        sleep(CLEAN_UP_INTERVAL).await;
+    }
 }
 
 pub(crate) async fn restore(
@@ -52,6 +103,7 @@ pub(crate) async fn restore(
     let shared = shared_volumes(agent, &own, request).await?;
     let volumes = request.volumes.iter().filter(|it| !shared.contains(&it.name)).cloned().collect();
     let request = &RestoreSnapshots { volumes, app: app.clone(), ..*request };
+    note_staged(agent, request).await?;
     let restored = async {
         let mut warnings = Vec::new();
         for volume in &request.volumes {
@@ -60,10 +112,7 @@ pub(crate) async fn restore(
         Ok(Restored { saved_as: replace(agent, request).await?, warnings, shared })
     };
     let restored = restored.await;
-    for volume in &request.volumes {
-        // One that stays is listed by `volume ls`.
-        let _ = own.remove(driver(volume), &staged(volume)).await;
-    }
+    remove_staged(&own, &staged_list(agent, app)).await;
     copies.restored.send_replace(app.clone());
     restored
 }
@@ -119,6 +168,7 @@ async fn unpack(
     }
     own.create(driver, &staged).await?;
     let folder = own.folder_of(driver, &staged).await?;
+    check_replaceable(own, volume, &folder).await?;
     let mut session = Session::open(agent, (volume.holder, &volume.store), false).await?;
     let job = Job::Unpack {
         password: session.store.password.clone(),
@@ -131,6 +181,28 @@ async fn unpack(
     // Otherwise it ends by itself.
     let _ = session.close(SessionOutcome::Nothing).await;
     Ok(warnings)
+}
+
+/// Refuses before any task stops.
+async fn check_replaceable(
+    own: &OwnVolumes,
+    volume: &VolumeRestore,
+    new: &Path,
+) -> Result<(), AgentError> {
+    let (driver, name) = (driver(volume), &volume.name);
+    if own.find(driver, name).await?.is_none() {
+        return Ok(());
+    }
+    let work =
+        FileWork::FindObstructingMount { old: own.folder_of(driver, name).await?, new: new.into() };
+    let found: Option<PathBuf> = work.run().await.map_err(AgentError::Unavailable)?;
+    found.map_or(Ok(()), |point| {
+        Err(AgentError::Conflict(format!(
+            "the volume {name} cannot be replaced, because a file system is mounted at {}; unmount it, or \
+             unpack the snapshot with `raptor volume restore --as NEW` and copy its files",
+            point.display()
+        )))
+    })
 }
 
 /// Returns the name of the snapshot with what was there, if there was anything.

@@ -501,7 +501,7 @@ impl Catalog {
         if retention.is_short_of_room && self.expired == 0 && self.snapshots.len() == count {
             retain(&mut self.snapshots, retention);
             if self.snapshots.len() < count {
-                let notice = "the oldest were deleted, because the disk is nearly full".to_owned();
+                let notice = "the oldest were deleted, because the disk was nearly full".to_owned();
                 self.notice = Some((retention.now, notice));
             }
         }

@@ -7,14 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use raptor_api::deploy::records;
 use raptor_api::request::GetAuthorship;
 use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::cluster_key;
 use raptor_machines::config::Home;
 use raptor_machines::executor::login_keys::{USER, revocation};
+use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::spawned_key_file;
 use raptor_model::secret::{CLUSTER_KEY, PROOF_SECRET, STOLEN_REASON, is_stolen, mark_stolen};
 use raptor_model::{EventKind, FieldPath, Name, NodeId, SecretExposure, SecretRecords, Timestamp};
+use raptor_planner::services::volumes::data_by_member;
 use raptor_store::document::{
     Authorship, CONFIG, MEMBERS, MemberRecord, RECOVERY, SECRETS, SSH_KEYS, TICKETS,
 };
@@ -147,6 +150,16 @@ impl<'g> Lockout<'g> {
             stolen: [node].into(),
             since,
         })
+    }
+
+    pub fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// The data of services that the member has, for people.
+    pub fn data(&self) -> Vec<String> {
+        let mut data = data_by_member(&records(&self.document), &machines(&self.document));
+        data.remove(&self.node).into_iter().collect()
     }
 
     pub fn connection(&self) -> &Connection {

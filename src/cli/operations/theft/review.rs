@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_api::DocumentChange;
 use raptor_api::deploy::records;
 use raptor_model::secret::{APP_NOTE, MANAGED_NOTE, OWN_KEYS};
+use raptor_model::snapshot::Generation;
 use raptor_model::{FieldChange, FieldPath, NodeId, Timestamp};
+use raptor_planner::services::volumes::data_name;
 use raptor_store::document::{
     APPS, AuthoredChange, Authorship, CONFIG, MACHINES, MEMBERS, RECOVERY, SECRETS, SSH_KEYS,
     THROWAWAY, TICKETS, UPGRADES,
 };
-use serde::Serialize;
+use serde::{Deserialize as _, Serialize};
 use serde_json::Value;
 
 use crate::cli::operations::secrets;
@@ -18,6 +20,8 @@ use crate::cli::operations::volumes::leave_app_data;
 
 /// The fields of a machine's record that make the members destroy it.
 const ENDINGS: [&str; 4] = ["expires_at", "removal", "evicted_for", "stopped_at"];
+
+const GENERATIONS: &str = "generations";
 
 #[derive(Debug, Clone, Serialize)]
 pub struct Finding {
@@ -107,6 +111,9 @@ impl Review<'_> {
                     None => 2,
                 }
             }
+            APPS if self.is_recovery(path) => {
+                return Some([APPS, &path[1], GENERATIONS, &path[3]].map(str::to_owned).into());
+            }
             CONFIG | MACHINES => 3,
             THROWAWAY => 1,
             _ => 2,
@@ -114,11 +121,40 @@ impl Review<'_> {
         Some(path.iter().take(depth).cloned().collect())
     }
 
+    /// Whether the change at `path` gives a volume to another member as a recovery does. Its app has written
+    /// there since, so an undo would start it on stale data. An epoch that skips others is no recovery's: no
+    /// later one might beat it.
+    fn is_recovery(&self, path: &[String]) -> bool {
+        let [_, app, section, key, rest @ ..] = path else { return false };
+        let record = &self.document[APPS][app];
+        let Some(all) = record[GENERATIONS][key].as_object() else { return false };
+        let is_added = |id: &String| {
+            let path = FieldPath::root().join(APPS).join(app).join(GENERATIONS).join(key).join(id);
+            let generation = all.get(id).and_then(|it| Generation::deserialize(it).ok());
+            generation.is_some_and(|it| it.epoch <= all.len() as u64)
+                && self.before(&path).is_none()
+        };
+        match rest.first() {
+            Some(id) => section == GENERATIONS && is_added(id),
+            None => {
+                section == "volumes" && record[section][key].is_string() && all.keys().any(is_added)
+            }
+        }
+    }
+
     fn finding(&self, record: &[String], changes: &[&AuthoredChange]) -> Option<Finding> {
         let path = FieldPath::from_keys(record.iter().cloned()).ok()?;
         let (undo, action, is_way_in) = match record {
             [section, node] if section == MEMBERS => self.admission(node.parse().ok()?, changes)?,
             [section, app] if section == APPS => self.app(app, changes)?,
+            [section, app, _, key] if section == APPS => {
+                let name = data_name(app, key);
+                let text = format!(
+                    "check the volume {name} yourself: it has given it to another member, and an undo would \
+                     lose the writes since (`raptor volume history {name}`)"
+                );
+                (text, Undo::Nothing, false)
+            }
             // It may be the only copy. The thief knows every earlier value, too.
             [section, name] if section == SECRETS && path.find(self.document).is_some() => (
                 format!("check the secret {name} yourself: it has set its value"),
@@ -300,5 +336,51 @@ fn brief(value: &Value) -> String {
     match value.to_string() {
         text if text.chars().count() <= SHOWN_MAX => text,
         text => format!("{}...", text.chars().take(SHOWN_MAX).collect::<String>()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_store::document::{HistoryEntry, RecordedChange, RecordedValue};
+    use serde_json::json;
+
+    use super::*;
+
+    /// The findings after the stolen member has given `shop_db` to itself in this epoch.
+    fn findings(epoch: u64) -> Vec<Finding> {
+        let [old, thief] = [1, 2].map(|number| key(number).node_id());
+        let generation = json!({"epoch": epoch, "owner": thief, "previous_owner": old});
+        let document = json!({APPS: {"shop": {
+            "desired": "a",
+            "revisions": {"a": json!({"name": "shop"}).to_string()},
+            "volumes": {"shop_db": thief},
+            GENERATIONS: {"shop_db": {"x": generation}},
+        }}});
+        let (id, time, note) = ("1".to_owned(), Timestamp::default(), String::new());
+        let change = |path: String| AuthoredChange {
+            path: format!("apps.shop.{path}").split('.').map(str::to_owned).collect(),
+            author: thief,
+            id: id.clone(),
+            time,
+            note: note.clone(),
+        };
+        let paths =
+            ["epoch", "owner", "previous_owner"].map(|it| format!("generations.shop_db.x.{it}"));
+        let changes = paths.into_iter().chain(["volumes.shop_db".to_owned()]).map(change).collect();
+        let [before, after] = [old, thief].map(|node| RecordedValue::Json(json!(node).to_string()));
+        let moved = RecordedChange { path: "apps.shop.volumes.shop_db".to_owned(), before, after };
+        let history = vec![HistoryEntry { id, author: thief, time, note, changes: vec![moved] }];
+        let (authorship, stolen) = (&Authorship { changes, history }, &[thief].into());
+        Review { document: &document, authorship, stolen, since: time, reviewed: [].into() }
+            .findings()
+    }
+
+    #[test]
+    fn recovery_by_a_stolen_member_stays_unless_its_epoch_is_forged() {
+        let [kept] = &findings(1)[..] else { panic!() };
+        assert!(matches!(kept.action, Undo::Nothing) && kept.undo.contains("shop_db"), "{kept:?}");
+        let [forged] = &findings(u64::MAX)[..] else { panic!() };
+        assert!(matches!(&forged.action, Undo::Write(undo) if undo.len() == 4), "{forged:?}");
     }
 }

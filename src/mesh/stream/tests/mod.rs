@@ -243,6 +243,8 @@ async fn closing_a_stream_endpoint_notifies_peers_and_stops_accepting() {
     let network = Network::default();
     let (client, server, _) = pair(&network);
     let connection = client.streams.connect(server.node).await.unwrap();
+    // Until the server has answered, its side of the handshake may not have ended.
+    assert!(ask(&connection, b"one").await.is_some());
     server.streams.close().await;
     let ended = connection.closed().await;
     assert!(matches!(ended, ConnectionError::ApplicationClosed(_)), "{ended}");

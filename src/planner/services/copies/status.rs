@@ -156,8 +156,9 @@ impl<'a> Assessment<'a> {
             group.volumes.iter().filter(|it| !own.left_out.contains_key(&it.name)).collect();
         let there =
             || self.stores().filter(|it| it.holder == standby && it.id.owner == group.owner);
+        let has_reported = self.members.get(&standby).is_some_and(|member| member.report.is_some());
         let copied_at = |volume: &&AppVolume| {
-            if self.members.get(&standby).is_none_or(|member| member.report.is_none()) {
+            if !has_reported {
                 return own.copied_at.get(&standby).copied();
             }
             let copy = latest_copy(self.record, volume, there()).filter(|(_, it)| !it.is_damaged);
@@ -182,7 +183,9 @@ impl<'a> Assessment<'a> {
             let (names, standby) = (names(volumes), self.name(standby));
             let state = match oldest {
                 Some(at) => format!("the copy on {standby} is from {}", at.time_of_day(self.now)),
-                None => format!("{standby} has no copy yet"),
+                None if has_reported => format!("{standby} has no copy yet"),
+                // The owner knows only of the copies since its agent has started.
+                None => format!("the age of the copy on {standby} is unknown"),
             };
             let error = error.unwrap_or_else(|| {
                 "its upload takes long; raise `every` or `volumes.max_rate`, or wait".to_owned()

@@ -249,6 +249,22 @@ fn status_says_how_old_the_copy_really_is() {
 }
 
 #[test]
+fn restarted_owner_does_not_say_that_a_silent_standby_has_no_copy() {
+    let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
+    let owned = [("shop".to_owned(), OwnerReport::default())].into();
+    let report = CopyReport { owned, ..CopyReport::default() };
+    let members = [
+        (node(1), CopyMember { name: &names[0], report: Some(&report), silent_since: None }),
+        (node(2), CopyMember { name: &names[1], report: None, silent_since: Some(at(0)) }),
+    ];
+    let (_, problems) = assess(("shop", &shop()), &members.into(), at(1));
+    assert!(
+        problems[0].to_string().contains("the age of the copy on b is unknown"),
+        "{problems:?}"
+    );
+}
+
+#[test]
 fn history_thins_out_and_keeps_what_a_person_must_decide_on() {
     let named = |minute, kind| Snapshot { kind, ..snapshot(minute, 0) };
     let mut snapshots = vec![named(0, SnapshotKind::Fork), named(1, SnapshotKind::Manual)];
