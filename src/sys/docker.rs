@@ -85,7 +85,10 @@ impl DockerError {
                     .to_owned()
             }
             Self::ImageUnavailable { image, .. } => {
-                format!("check the name {image}, the connection to its registry, and the login there")
+                format!(
+                    "check the name {image}, the connection to its registry, and the login there; `raptor \
+                     deploy` sends a local image again"
+                )
             }
             Self::NameTaken => "remove or rename that container".to_owned(),
             // The command is named by its first words only, and nobody could repeat it.

@@ -17,7 +17,6 @@ use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::copies::PreDeploySnapshot;
 use crate::cli::operations::apps::current::with_dependencies;
 use crate::cli::operations::apps::deploy::{DeployPlan, Deployed, Deployment, FailureKind};
 use crate::cli::operations::apps::{Project, build_images, drop_needless_builds};
@@ -258,12 +257,10 @@ impl Report for Deployed {
                     "{services} ran in the new revision: data may have been changed"
                 ));
             }
-            if let Some(PreDeploySnapshot { name, volumes }) = &self.snapshot {
-                for volume in volumes {
-                    error = error.with_detail(format!(
-                        "`raptor volume restore {volume} --at {name}` brings back its data from before"
-                    ));
-                }
+            for command in self.snapshot.iter().flat_map(|snapshot| &snapshot.commands) {
+                error = error.with_detail(format!(
+                    "`{command}` brings back the data from the start of the deploy"
+                ));
             }
             return text
                 .fail(remedy(self, failure.kind).into_iter().fold(error, CliError::with_hint));

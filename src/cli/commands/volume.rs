@@ -161,6 +161,7 @@ pub enum VolumeCommand {
     #[command(after_long_help = "Examples:
   raptor volume restore shop_db --at 14:04
   raptor volume restore shop_db --at before-restore     undo that
+  raptor volume restore shop_db --at 2h --all           with the app's other volumes
   raptor volume restore shop_db --at fork --as old_db   look at the writes of a member that was given up
   raptor volume restore shop_db /mnt/backups/volume-shop_db-2026-12-23T02-00-00Z.raptor")]
     Restore(RestoreArguments),
@@ -183,14 +184,18 @@ pub struct RestoreArguments {
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub file: Option<String>,
 
-    /// A snapshot's name or id, `latest`, or the last one until a time in UTC (14:04, 2026-12-29 14:04) or so
-    /// long ago (2h)
+    /// A snapshot's name or id, `latest`, or the last one until the end of a minute in UTC (14:04, 2026-12-29
+    /// 14:04), of a second (14:04:05), or so long ago (2h)
     #[arg(long, value_name = "TIME_OR_NAME")]
     pub at: Option<String>,
 
     /// Unpack the snapshot into a new volume of this name
     #[arg(long = "as", value_name = "NEW", conflicts_with = "file")]
     pub new_name: Option<String>,
+
+    /// Restore all volumes of the snapshot at once, so that they fit together
+    #[arg(long, conflicts_with_all = ["file", "new_name"])]
+    pub all: bool,
 
     /// The member that has the volume, or gets it
     #[arg(long)]
@@ -370,18 +375,13 @@ pub async fn run(
                 Ok(back_up(globals, &connection, &volume, &arguments).await?.into())
             }))
         }
-        VolumeCommand::Restore(RestoreArguments { name, at: Some(at), new_name, node, .. }) => {
-            let options = snapshots::RestoreOptions { volume: name, at, new_name, node };
-            options.run(globals, connection, interrupt).await
-        }
-        VolumeCommand::Restore(RestoreArguments {
-            name,
-            file,
-            node,
-            secret,
-            credentials_file,
-            ..
-        }) => {
+        VolumeCommand::Restore(arguments) => {
+            let RestoreArguments { name, file, at, new_name, all, node, secret, credentials_file } =
+                arguments;
+            if let Some(at) = at {
+                let options = snapshots::RestoreOptions { volume: name, at, new_name, all, node };
+                return options.run(globals, connection, interrupt).await;
+            }
             let target = file.unwrap_or_default();
             restore(
                 globals,

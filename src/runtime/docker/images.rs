@@ -206,7 +206,8 @@ impl DockerImages {
         stage: Stage<'_>,
     ) -> Result<Result<(), String>, DockerError> {
         if request.policy == PullPolicy::Never {
-            let why = "it is not on this machine, and the service says never to pull it";
+            let why =
+                "it is not on this machine, and it is a local image or has `pull_policy: never`";
             return Ok(Err(why.to_owned()));
         }
         let answered = Notify::new();

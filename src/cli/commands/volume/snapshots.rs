@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_api::deploy::records;
+use raptor_api::request::ListImages;
 use raptor_api::snapshots::{
     CheckStore, ForgetSnapshot, ListSnapshots, RecoverVolume, Recovery, RestoreMode,
     RestoreSnapshots, Restored, StoreCheck, TakeSnapshot, VolumeRestore,
 };
-use raptor_api::{AppStatus, ReportedState, ServiceReport};
+use raptor_api::{AppImage, AppStatus, ReportedState, ServiceReport};
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, is_plain_name};
 use raptor_model::{EventKind, Member, Name, NodeId, Status, Timestamp};
@@ -17,6 +18,7 @@ use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announced;
 use serde::Serialize;
+use tokio::time::sleep;
 
 use crate::cli::commands::deploy::warn;
 use crate::cli::commands::volume::VolumePlan;
@@ -34,11 +36,14 @@ use crate::cli::output::{Report, Table, Text, bytes, parse_duration};
 /// How long services may take to become ready with their new data.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
+const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 const NAME_LENGTH_MAX: usize = 64;
 const NAMES_MAX: usize = 5;
 
 /// The names that raptor gives begin so. Each also stands for the latest of its kind.
-const OWN_NAMES: [&str; 3] = ["before-deploy", "before-restore", "fork"];
+const OWN_NAMES: [&str; 3] = ["before-deploy", "before-restore", FORK];
+const FORK: &str = "fork";
 const LATEST: &str = "latest";
 
 /// One snapshot of one volume, on one member.
@@ -160,6 +165,17 @@ fn choose<'a>(rows: &'a [HistoryRow], word: &str, now: Timestamp) -> Option<&'a 
             let live = earlier.filter(|row| row.kind.is_of_live_data());
             live.max_by_key(|row| (row.place.2.app_created_at, row.epoch))
         })
+}
+
+/// A fork has the time at which it was saved, so the last one need not have the last writes.
+fn check_single_fork(rows: &[HistoryRow], word: &str) -> Result<(), CliError> {
+    let forks = rows.iter().filter(|row| word == FORK && row.kind == SnapshotKind::Fork);
+    let names: BTreeSet<&String> = forks.map(|row| &row.name).collect();
+    if names.len() < 2 {
+        return Ok(());
+    }
+    Err(CliError::user(format!("there are several forks: {}", abridged_list(names, NAMES_MAX)))
+        .with_hint("name one; `--as NEW` unpacks it, to see what it has"))
 }
 
 fn is_named(row: &HistoryRow, word: &str) -> bool {
@@ -302,19 +318,21 @@ struct Checked {
 #[derive(Debug, Serialize)]
 struct CheckedStore {
     holder: String,
+    /// The member that took its snapshots.
+    owner: String,
     #[serde(flatten)]
     check: StoreCheck,
 }
 
 impl Report for Checked {
     fn text(&self, text: &mut Text) {
-        for CheckedStore { holder, check } in &self.stores {
+        for CheckedStore { holder, owner, check } in &self.stores {
             let StoreCheck { repository, password_file, damaged } = check;
             text.line(if self.is_for_restic {
                 let store = format!("-r {repository} --password-file {password_file}");
-                format!("on {holder}: restic --no-lock {store} snapshots")
+                format!("on {holder}, from {owner}: restic --no-lock {store} snapshots")
             } else if damaged.is_empty() {
-                format!("{holder}: all snapshots of {} are whole", self.volume)
+                format!("{holder}: all snapshots of {} from {owner} are whole", self.volume)
             } else {
                 format!("{holder}: damaged snapshots: {}", damaged.join(", "))
             });
@@ -343,12 +361,13 @@ pub(super) async fn check(
         return Err(no_snapshot(&volume, LATEST));
     }
     let places: BTreeSet<_> =
-        rows.into_iter().map(|it| (it.holder, it.place.1, it.place.0)).collect();
+        rows.into_iter().map(|it| (it.holder, it.owner, it.place.1, it.place.0)).collect();
     Ok(Outcome::change(
         VolumePlan { plan: "check the snapshots of", volume: volume.clone() },
         async move {
             let mut stores = Vec::new();
-            for (holder, node, store) in places {
+            for (holder, owner, node, store) in places {
+                let owner = owner.map_or_else(|| "a former member".to_owned(), |it| it.to_string());
                 let holder = holder.map(|name| name.to_string()).unwrap_or_default();
                 let (what, request) = (
                     format!("{holder} to read its store"),
@@ -357,6 +376,7 @@ pub(super) async fn check(
                 stores.push(CheckedStore {
                     check: announced(&what, connection.client.call(&request)).await?,
                     holder,
+                    owner,
                 });
             }
             Ok(Checked { volume, stores, is_for_restic: only_locates }.into())
@@ -367,6 +387,9 @@ pub(super) async fn check(
 #[derive(Debug, Serialize)]
 struct SnapshotRestored {
     restored: String,
+    /// With `--all`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    others: Vec<String>,
     node: Name,
     snapshot: String,
     at: Timestamp,
@@ -375,11 +398,17 @@ struct SnapshotRestored {
 
 impl Report for SnapshotRestored {
     fn text(&self, text: &mut Text) {
-        let Self { restored, node, at, .. } = self;
-        text.line(format!("{restored} on {node} has the data of {}", at.time_of_day(wall_clock())));
+        let Self { restored, others, node, at, .. } = self;
+        for volume in [restored].into_iter().chain(others) {
+            text.line(format!(
+                "{volume} on {node} has the data of {}",
+                at.time_of_day(wall_clock())
+            ));
+        }
         if let Some(name) = &self.saved_as {
+            let all = if others.is_empty() { "" } else { " --all" };
             text.note(format!(
-                "`raptor volume restore {restored} --at {name}` brings back what was there"
+                "`raptor volume restore {restored} --at {name}{all}` brings back what was there"
             ));
         }
     }
@@ -390,6 +419,7 @@ pub(super) struct RestoreOptions {
     pub(super) volume: String,
     pub(super) at: String,
     pub(super) new_name: Option<String>,
+    pub(super) all: bool,
     pub(super) node: Option<Name>,
 }
 
@@ -440,53 +470,70 @@ impl RestoreOptions {
         interrupt: Interrupt,
     ) -> CommandResult<'_> {
         let (rows, now) = (history(globals, &connection, &self.volume).await?, wall_clock());
+        check_single_fork(&rows, &self.at)?;
         let row =
             choose(&rows, &self.at, now).ok_or_else(|| no_snapshot(&self.volume, &self.at))?;
         let (apps, members) =
             (records(&connection.client.document().await?), connection.client.members().await?);
         let target = self.target(&members, &uses(&apps, &self.volume), row)?.clone();
-        let (name, (store, holder, snapshot)) =
-            (self.new_name.clone().unwrap_or_else(|| self.volume.clone()), row.place.clone());
-        let mut users = uses(&apps, &name);
+        let (volumes, snapshot) = (self.volumes(row), row.place.2.clone());
+        let users: Vec<AppVolume> = volumes.iter().flat_map(|it| uses(&apps, &it.name)).collect();
         if let Some(user) = users.first().filter(|_| self.new_name.is_some()) {
-            return Err(CliError::user(format!(
-                "the volume {name} of {} exists already",
-                user.app
-            )));
+            let AppVolume { name, app, .. } = user;
+            return Err(CliError::user(format!("the volume {name} of {app} exists already")));
         }
-        users.retain(|volume| volume.node == Some(target.id));
-        let services: Vec<(String, String)> = users
+        let (users, elsewhere): (Vec<_>, Vec<_>) =
+            users.into_iter().partition(|it| it.node.is_none_or(|node| node == target.id));
+        if let Some(moved) = elsewhere.iter().find(|it| users.iter().all(|own| own.name != it.name))
+        {
+            return Err(CliError::user(format!("{} is not on {} now", moved.name, target.name))
+                .with_hint("stop the services, and restore each volume without --all"));
+        }
+        let users: Vec<AppVolume> = users.into_iter().filter(|it| it.node.is_some()).collect();
+        let services: BTreeSet<(String, String)> = users
             .iter()
             .flat_map(|it| it.services.iter().map(|name| (it.app.clone(), name.clone())))
             .collect();
-        let volume = VolumeRestore {
-            name: name.clone(),
-            is_container: snapshot.volumes.get(&self.volume).is_some_and(|it| it.is_container),
-            snapshot: snapshot.id.clone(),
-            source: self.volume,
-            keys: BTreeSet::new(),
-            computer: None,
-            holder,
-            store,
-        };
+        let others = abridged_list(row.volumes.iter().filter(|it| **it != self.volume), NAMES_MAX);
+        if !others.is_empty() && !self.all && self.new_name.is_none() {
+            globals.note(&format!("the snapshot also has {others}; --all restores them together"));
+        }
+        let name = volumes.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
         let mode = if self.new_name.is_some() { RestoreMode::Create } else { RestoreMode::Replace };
-        let app = users.first().map_or(&volume.store.app, |user| &user.app).clone();
-        let request = RestoreSnapshots { node: target.id, app, volumes: vec![volume], mode };
+        let app = users.first().map_or(&row.place.0.app, |user| &user.app).clone();
+        let request = RestoreSnapshots { node: target.id, app, volumes, mode };
         let part = if snapshot.is_damaged { "what is left of the damaged" } else { "the" };
         let (label, time) = (snapshot.label(), snapshot.at.time_of_day(now));
         let what = format!("{name} on {} from {part} snapshot {label} of {time}", target.name);
         let plan = VolumePlan { plan: "restore volume", volume: what.clone() };
-        let restore = PlannedRestore { request, name, node: target.name, snapshot, services, what };
+        let (node, services) = (target.name, services.into_iter().collect());
+        let restore = PlannedRestore { request, node, snapshot, services, what };
         Ok(Outcome::change(plan, async move {
             Ok(restore.perform(globals, &connection, &interrupt).await?.into())
         }))
+    }
+
+    /// The one that is named comes first.
+    fn volumes(&self, row: &HistoryRow) -> Vec<VolumeRestore> {
+        let (store, holder, snapshot) = &row.place;
+        let others = row.volumes.iter().filter(|name| self.all && **name != self.volume);
+        let volume = |source: &String| VolumeRestore {
+            name: self.new_name.as_ref().unwrap_or(source).clone(),
+            is_container: snapshot.volumes.get(source).is_some_and(|it| it.is_container),
+            snapshot: snapshot.id.clone(),
+            source: source.clone(),
+            keys: BTreeSet::new(),
+            computer: None,
+            holder: *holder,
+            store: store.clone(),
+        };
+        [&self.volume].into_iter().chain(others).map(volume).collect()
     }
 }
 
 /// A [`RestoreOptions`] whose snapshot and member are chosen.
 struct PlannedRestore {
     request: RestoreSnapshots,
-    name: String,
     node: Name,
     snapshot: Snapshot,
     /// Those that restart, each with its app.
@@ -501,7 +548,9 @@ impl PlannedRestore {
         connection: &Connection,
         interrupt: &Interrupt,
     ) -> Result<SnapshotRestored, CliError> {
-        let Self { request, name, node, snapshot, services, what } = self;
+        let Self { request, node, snapshot, services, what } = self;
+        let mut names = request.volumes.iter().map(|volume| volume.name.clone());
+        let (name, others) = (names.next().unwrap_or_default(), names.collect());
         let replaces = request.mode == RestoreMode::Replace;
         if replaces || snapshot.is_damaged {
             let restarts = services.iter().map(|(app, it)| format!("; {app}/{it} restarts"));
@@ -513,17 +562,11 @@ impl PlannedRestore {
         let Restored { saved_as, warnings, .. } =
             until_interrupted("the snapshot to be unpacked", unpacking, interrupt).await?;
         warn(globals, &warnings);
-        let others = abridged_list(snapshot.volumes.keys().filter(|it| **it != name), NAMES_MAX);
-        if replaces && !others.is_empty() {
-            globals.note(&format!(
-                "the snapshot also has {others}; restore each of them too, if they must fit together"
-            ));
-        }
         let event = AuditEvent::new(EventKind::Volume, &name, &format!("restored {what}"));
         journal::record(&connection.client, vec![event]).await;
         wait_for_services(globals, connection, (&services, &node), interrupt).await?;
         let (snapshot, at) = (snapshot.label().to_owned(), snapshot.at);
-        Ok(SnapshotRestored { restored: name, node, snapshot, at, saved_as })
+        Ok(SnapshotRestored { restored: name, others, node, snapshot, at, saved_as })
     }
 }
 
@@ -570,10 +613,31 @@ async fn wait_for_services(
                 .collect();
             reports.iter().all(|(_, report)| is_settled(report)).then_some(())
         });
-    if !services.is_empty() && !matches!(waited.await?, Waited::Interrupted) {
+    if services.is_empty() {
+        return Ok(());
+    }
+    let waited = tokio::select! {
+        waited = waited => waited?,
+        error = failure_of(connection, node) => return Err(error),
+    };
+    if !matches!(waited, Waited::Interrupted) {
         warn(globals, &unready);
     }
     Ok(())
+}
+
+/// Ends only if the member fails.
+async fn failure_of(connection: &Connection, node: &Name) -> CliError {
+    loop {
+        sleep(MEMBER_POLL_INTERVAL).await;
+        let members = connection.client.members().await.unwrap_or_default();
+        if members.iter().any(|member| member.name == *node && member.status == Status::Failed) {
+            return CliError::remote(format!(
+                "{node} has got the data, and has stopped answering since"
+            ))
+            .with_hint("`raptor status` says which copy is left");
+        }
+    }
 }
 
 /// What a recovery does, as sentences.
@@ -619,6 +683,26 @@ fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
     lines
 }
 
+/// Reasons to bring a member back instead.
+fn caveats(plan: &RecoveryPlan, members: &[Member], images: &[AppImage]) -> Vec<String> {
+    let silent =
+        members.iter().filter(|it| it.id != plan.previous_owner && it.status == Status::Failed);
+    let silent = abridged_list(silent.map(|member| &member.name), NAMES_MAX);
+    let missing = images.iter().filter(|it| it.nodes.is_empty() && it.apps.contains(&plan.app));
+    let missing = abridged_list(missing.filter_map(|it| it.image.split('@').next()), NAMES_MAX);
+    let mut lines = Vec::new();
+    if !silent.is_empty() {
+        lines.push(format!("Members that do not answer may have a newer copy: {silent}"));
+    }
+    if !missing.is_empty() {
+        lines.push(format!(
+            "No member that answers has the image {missing}; unless a registry has it, run `raptor deploy` \
+             afterwards"
+        ));
+    }
+    lines
+}
+
 #[derive(Debug, Serialize)]
 struct RecoveryReport {
     #[serde(flatten)]
@@ -647,7 +731,10 @@ pub(super) async fn recover(
     let planned =
         announced("the members to list their copies", connection.client.call(&request)).await?;
     let previous = members.iter().find(|member| member.id == planned.plan.previous_owner);
-    let lines = describe(&planned.plan, previous.map(|member| &member.name));
+    let mut lines = describe(&planned.plan, previous.map(|member| &member.name));
+    // A recovery must work whatever else does not.
+    let images = connection.client.call(&ListImages).await.unwrap_or_default();
+    lines.extend(caveats(&planned.plan, &members, &images));
     (request.target, request.is_dry_run) = (Some(planned.plan.owner), false);
     Ok(Outcome::change(RecoveryReport { recovery: planned, lines: lines.clone() }, async move {
         confirm(globals, &format!("{}. Go on", lines.join(". "))).await?;
@@ -708,6 +795,39 @@ mod tests {
         let chosen = ["latest", "15s", "35s", "45s", "fork"]
             .map(|word| choose(&rows, word, now).map(|row| row.id.as_str()));
         assert_eq!(chosen, [Some("20"), Some("20"), Some("10"), None, Some("40")]);
+        let two = [rows[3].clone(), row(45, 1, SnapshotKind::Fork, "fork-b")];
+        assert!(
+            check_single_fork(&rows, "fork").is_ok() && check_single_fork(&two, "fork-b").is_ok()
+        );
+        assert!(check_single_fork(&two, "fork").is_err());
+    }
+
+    #[test]
+    fn recovery_names_an_image_of_its_app_that_no_member_has() {
+        let (node, name): (_, Name) = (key(1).node_id(), "b".parse().unwrap());
+        let plan = RecoveryPlan {
+            app: "shop".to_owned(),
+            previous_owner: node,
+            owner: node,
+            owner_name: name.clone(),
+            services: [].into(),
+            volumes: Vec::new(),
+            stranded: [].into(),
+            fits_placement: true,
+        };
+        let image = |image: &str, app: &str, nodes| AppImage {
+            image: format!("{image}@sha256:0a"),
+            apps: vec![app.to_owned()],
+            nodes,
+            size_bytes: None,
+        };
+        let images = [
+            image("db", "shop", vec![]),
+            image("web", "shop", vec![name]),
+            image("x", "blog", vec![]),
+        ];
+        let [line] = &caveats(&plan, &[], &images)[..] else { panic!() };
+        assert!(line.contains("has the image db; "), "{line}");
     }
 
     #[test]

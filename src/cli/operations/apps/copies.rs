@@ -29,6 +29,9 @@ const NAMES_MAX: usize = 5;
 pub struct PreDeploySnapshot {
     pub name: String,
     pub volumes: Vec<String>,
+    /// The commands that bring them back: one for each member.
+    #[serde(skip)]
+    pub commands: Vec<String>,
 }
 
 /// A line for each piece of data that is new in `spec`, or whose copies begin or end with it.
@@ -60,18 +63,24 @@ pub(super) async fn save_data(
         return None;
     }
     let (name, mut volumes) = (format!("before-deploy-{}", spec.revision()), Vec::new());
+    let mut commands = Vec::new();
     for group in volume_groups(&spec.name, record) {
         let taken = take(client, &group, SnapshotKind::BeforeDeploy, &name).await;
         let names: Vec<String> = group.volumes.into_iter().map(|volume| volume.name).collect();
         match taken {
-            Ok(()) => volumes.extend(names),
+            Ok(()) => {
+                let all = if names.len() > 1 { " --all" } else { "" };
+                let command = |first| format!("raptor volume restore {first} --at {name}{all}");
+                commands.extend(names.first().map(command));
+                volumes.extend(names);
+            }
             Err(why) => progress.warn(&format!(
                 "there is no snapshot of {} from before this deploy: {why}",
                 names.join(", ")
             )),
         }
     }
-    (!volumes.is_empty()).then_some(PreDeploySnapshot { name, volumes })
+    (!volumes.is_empty()).then_some(PreDeploySnapshot { name, volumes, commands })
 }
 
 /// Says where the volumes are copied to that were not before the deploy.

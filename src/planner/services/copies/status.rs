@@ -249,8 +249,11 @@ impl<'a> Assessment<'a> {
                 } else if snapshot.kind == SnapshotKind::Fork {
                     let message =
                         format!("{all}: {owner} had newer writes. They are kept as {name}");
-                    let unpack = format!("`raptor volume restore {volume} --at {name} --as NEW`");
-                    self.add(message, format!("{unpack} unpacks them, {forget} them"), false);
+                    let remedy = format!(
+                        "`raptor volume restore {volume} --at {name} --as NEW` unpacks them; with `--all` \
+                         for `--as NEW`, the app goes on with them. {forget} them"
+                    );
+                    self.add(message, remedy, false);
                 }
             }
             if let Some(notice) = &store.notice {

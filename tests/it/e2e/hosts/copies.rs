@@ -76,7 +76,8 @@ fn databases_under_load_pass_their_own_checks_after_restic_has_restored_them() {
     );
     app.shop.write("compose.yaml", &file.replace("volumes: {post", &broken));
     let failed = app.shop.deploy(&[]).limit(3 * WORK_LIMIT).run().status(1);
-    failed.stderr_contains(&format!("raptor volume restore {volume} --at before-deploy-"));
+    let command = format!("raptor volume restore {}_mariadb --at before-deploy-", app.name);
+    failed.stderr_contains(&command).stderr_contains(" --all`");
     sandbox.raptor(["service", "rm", &app.name, "--volumes", "--yes"]).success();
     try_docker(&["image", "rm", "--no-prune", &app.name]).unwrap();
 }
@@ -167,6 +168,11 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
     assert_eq!([lines(standby, "lost"), lines(owner, "cut_data")], [last; 2]);
     volume_that_was_made_again_by_hand_is_refused(standby);
     assert!(recover().status.success());
+    assert_eq!(standby.sh(FACTS), facts);
+
+    standby.sh("rm /var/lib/docker/volumes/cut_data/_data/odd/link");
+    standby.sh("rm /var/lib/raptor/volumes/cut.project/files/uploads/photo");
+    standby.sh("raptor volume restore cut_data --at fork --all --yes");
     assert_eq!(standby.sh(FACTS), facts);
 }
 
