@@ -692,11 +692,11 @@ fn caveats(plan: &RecoveryPlan, members: &[Member], images: &[AppImage]) -> Vec<
     let missing = abridged_list(missing.filter_map(|it| it.image.split('@').next()), NAMES_MAX);
     let mut lines = Vec::new();
     if !silent.is_empty() {
-        lines.push(format!("Members that do not answer may have a newer copy: {silent}"));
+        lines.push(format!("members that do not answer may have a newer copy: {silent}"));
     }
     if !missing.is_empty() {
         lines.push(format!(
-            "No member that answers has the image {missing}; unless a registry has it, run `raptor deploy` \
+            "no member that answers has the image {missing}; unless a registry has it, run `raptor deploy` \
              afterwards"
         ));
     }
@@ -731,10 +731,10 @@ pub(super) async fn recover(
     let planned =
         announced("the members to list their copies", connection.client.call(&request)).await?;
     let previous = members.iter().find(|member| member.id == planned.plan.previous_owner);
-    let mut lines = describe(&planned.plan, previous.map(|member| &member.name));
+    let lines = describe(&planned.plan, previous.map(|member| &member.name));
     // A recovery must work whatever else does not.
     let images = connection.client.call(&ListImages).await.unwrap_or_default();
-    lines.extend(caveats(&planned.plan, &members, &images));
+    warn(globals, &caveats(&planned.plan, &members, &images));
     (request.target, request.is_dry_run) = (Some(planned.plan.owner), false);
     Ok(Outcome::change(RecoveryReport { recovery: planned, lines: lines.clone() }, async move {
         confirm(globals, &format!("{}. Go on", lines.join(". "))).await?;
