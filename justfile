@@ -6,7 +6,7 @@ default:
     @just --list
 
 # everything that must hold before a change is merged
-ci:
+ci: lint
     .ci/run
 
 # all tests; `just test -1` leaves out the slow end-to-end part
@@ -70,4 +70,5 @@ simulate seeds="100000":
     RAPTOR_SIM_SEEDS={{seeds}} cargo test --locked --profile simulation --test it -- \
         sim::the_fleet_comes_back_and_keeps_its_secrets_after_random_faults
     RAPTOR_DOCUMENT_HISTORIES={{seeds}} cargo test --locked --profile simulation -p raptor-store -- document::convergence_tests
+    cargo test --locked --profile simulation -p raptor-mesh -- --ignored a_thousand_members
     cargo bench --locked --profile simulation --bench members

@@ -264,6 +264,8 @@ all)
     prepare_docker
     leave_out "they emulate processors and take ten minutes: ./runtests.sh --hypervisors" \
         e2e::hosts::hypervisors::
+    leave_out "the same tests run here with fewer members: just simulate" \
+        a_thousand_members_that_start among_a_thousand_members
     FILTER+=(--include-ignored)
     ;;
 hypervisors)

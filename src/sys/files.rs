@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use data_encoding::HEXLOWER;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 
 use crate::os;
 
@@ -164,11 +164,12 @@ pub fn sha256_of_copy(
     mut reader: impl Read,
     mut write: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<String> {
-    let mut hash = Sha256::new();
+    // Programs and images pass here. Without instructions for SHA, `ring` is faster than `sha2`.
+    let mut hash = Context::new(&SHA256);
     let mut buffer = vec![0; 64 * 1024];
     loop {
         match reader.read(&mut buffer) {
-            Ok(0) => return Ok(HEXLOWER.encode(&hash.finalize())),
+            Ok(0) => return Ok(HEXLOWER.encode(hash.finish().as_ref())),
             Ok(length) => {
                 hash.update(&buffer[..length]);
                 write(&buffer[..length])?;

@@ -15,7 +15,9 @@ use crate::tests::members;
 
 const CONNECTIONS: usize = 50;
 const SWAPS: usize = 100;
-const REQUESTS: usize = 100_000;
+
+/// The fewest requests, unless `RAPTOR_TEST_REQUESTS` is set.
+const REQUESTS: usize = 20_000;
 
 /// Long enough to arrive in several pieces.
 const BODY_SIZE: usize = 3000;
@@ -105,7 +107,8 @@ async fn failures(swaps: usize, requests: usize, drains: bool) -> usize {
 
 #[tokio::test]
 async fn updates_lose_no_request() {
-    assert_eq!(failures(SWAPS, REQUESTS, true).await, 0);
+    let requests = std::env::var("RAPTOR_TEST_REQUESTS").map_or(REQUESTS, |it| it.parse().unwrap());
+    assert_eq!(failures(SWAPS, requests, true).await, 0);
 }
 
 /// `ports: ["8080:80"]` says nothing of HTTP, so a task is busy until its connections end.

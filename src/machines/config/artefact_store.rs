@@ -14,7 +14,7 @@ use data_encoding::HEXLOWER;
 use raptor_model::Timestamp;
 use raptor_model::manifest::PACK_BYTES_MAX;
 use raptor_sys::files::{FileError, create_folder, sha256, sync_folder};
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 
 use crate::config::home::Home;
 use crate::config::schema::{ARTEFACT_BYTES_MAX, is_digest};
@@ -173,7 +173,7 @@ impl ArtefactStore {
 }
 
 pub fn digest_of(bytes: &[u8]) -> String {
-    HEXLOWER.encode(&Sha256::digest(bytes))
+    HEXLOWER.encode(digest(&SHA256, bytes).as_ref())
 }
 
 fn is_younger(path: &Path, than: Timestamp) -> bool {

@@ -1,13 +1,13 @@
 //! What is copied to machines: the modules of a server type, and raptor's own program.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_model::BUILD;
-use raptor_sys::files::OWN_PROGRAM;
-use sha2::{Digest, Sha256};
+use raptor_sys::files::{OWN_PROGRAM, sha256};
 
 use crate::config::module::ordered;
 use crate::config::module::variable::fill;
@@ -111,9 +111,8 @@ impl MachineExecutor {
         let sha256 = if let Some(known) = self.program_sha256().get() {
             known.clone()
         } else {
-            let content = std::fs::read(&path).context("read raptor's own program")?;
-            let digest = Sha256::digest(content);
-            let computed = data_encoding::HEXLOWER.encode(&digest);
+            let computed =
+                File::open(&path).and_then(sha256).context("read raptor's own program")?;
             self.program_sha256().get_or_init(|| computed).clone()
         };
         Ok(RaptorBinary { path, sha256, version: BUILD.to_owned() })

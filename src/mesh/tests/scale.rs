@@ -51,14 +51,24 @@ fn members_on_rings(count: usize, seed: u8, known: &BTreeSet<usize>) -> NetworkS
 }
 
 #[test]
+fn link_change_among_two_hundred_members_crosses_each_link_about_once() {
+    check_link_change(200);
+}
+
+#[test]
+#[ignore = "minutes of simulation: just simulate"]
 fn link_change_among_a_thousand_members_crosses_each_link_about_once() {
-    let addresses: Vec<_> = (0..1_000).map(|index| key(index).node_id().address()).collect();
+    check_link_change(1_000);
+}
+
+fn check_link_change(count: usize) {
+    let addresses: Vec<_> = (0..count).map(|index| key(index).node_id().address()).collect();
     let near = RingTopology::new(3, addresses.iter().copied()).neighbours(addresses[0], |_| true);
     let other = addresses.iter().position(|address| near.contains(address)).unwrap();
-    let mut sim = members_on_rings(1_000, 150, &BTreeSet::from([0, other]));
+    let mut sim = members_on_rings(count, 150, &BTreeSet::from([0, other]));
     sim.run(seconds(6));
-    let edges = links(&sim);
-    assert!((2_900..3_100).contains(&edges), "{edges} links");
+    let (edges, count) = (links(&sim), count as u64);
+    assert!((count * 29 / 10..count * 31 / 10).contains(&edges), "{edges} links");
     let before = flooded(&sim);
     sim.cut(0, other);
     sim.run(seconds(3));
@@ -67,7 +77,7 @@ fn link_change_among_a_thousand_members_crosses_each_link_about_once() {
     let bytes = after.bytes_sent - before.bytes_sent;
     println!("{edges} links: {sent} advertisements, {new} of them news, {bytes} bytes");
     // Each of the two members advertises the suspect link once, and all others receive both advertisements.
-    assert!((1_996..=2_100).contains(&new), "{new} heard");
+    assert!((2 * (count - 2)..=count * 21 / 10).contains(&new), "{new} heard");
     assert!(sent <= 2 * 2 * edges, "{sent} advertisements sent over {edges} links");
     assert!(bytes <= sent * 250, "{bytes} bytes");
 }

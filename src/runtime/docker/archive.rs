@@ -5,21 +5,17 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use data_encoding::HEXLOWER;
 use raptor_model::image::ImageBlob;
+use raptor_sys::files::sha256_of_copy;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use sha2::{Digest, Sha256};
 use tar::{Archive, Builder, Header};
 
 /// The file that names the others.
 const MANIFEST: &str = "manifest.json";
 
 const TEXT_SIZE_MAX: u64 = 8 * 1024 * 1024;
-
-/// Size of the pieces in which layers are copied, in bytes.
-const PIECE_SIZE: usize = 256 * 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageFile {
@@ -113,17 +109,9 @@ fn entry_text<T: DeserializeOwned>(entry: &mut impl Read) -> io::Result<T> {
 }
 
 fn write_file(source: &mut impl Read, path: PathBuf) -> io::Result<ImageFile> {
-    let (mut file, mut digest, mut bytes) = (File::create(&path)?, Sha256::new(), 0);
-    let mut piece = vec![0; PIECE_SIZE];
-    loop {
-        let length = source.read(&mut piece)?;
-        if length == 0 {
-            return Ok(ImageFile { sha256: HEXLOWER.encode(&digest.finalize()), bytes, path });
-        }
-        digest.update(&piece[..length]);
-        file.write_all(&piece[..length])?;
-        bytes += length as u64;
-    }
+    let mut file = File::create(&path)?;
+    let sha256 = sha256_of_copy(source, |bytes| file.write_all(bytes))?;
+    Ok(ImageFile { sha256, bytes: file.metadata()?.len(), path })
 }
 
 /// Writes an archive with one image. Layers without a path are left out: Docker does not open the files of
@@ -174,7 +162,7 @@ mod tests {
     use super::*;
 
     fn digest(bytes: &[u8]) -> String {
-        HEXLOWER.encode(&Sha256::digest(bytes))
+        raptor_sys::files::sha256(bytes).unwrap()
     }
 
     /// An archive as `docker save` writes it.

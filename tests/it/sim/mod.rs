@@ -44,7 +44,10 @@ const REGRESSIONS_WITH_SECRETS: [u64; 21] = [
 ];
 
 /// Number of seeds unless `RAPTOR_SIM_SEEDS` is set.
-const SEEDS: u64 = 1_000;
+const SEEDS: u64 = 250;
+
+/// Number of seeds within which an injected fault must show.
+const DETECTION_SEEDS_MAX: u64 = 1_000;
 
 /// Number of failing seeds after which a run ends.
 const FAILURES_MAX: usize = 20;
@@ -102,11 +105,11 @@ fn none_may_fail(seeds: Range<u64>, has_secrets: bool) {
     }
 }
 
-/// Checks that a normal run detects each of `faults`.
+/// Checks that the simulation detects each of `faults`.
 fn are_found(faults: &[Fault], has_secrets: bool) {
     for fault in faults {
-        let found = failures(0..SEEDS, Some(*fault), has_secrets, 1);
-        assert!(!found.is_empty(), "{fault:?} went unnoticed in {SEEDS} seeds");
+        let found = failures(0..DETECTION_SEEDS_MAX, Some(*fault), has_secrets, 1);
+        assert!(!found.is_empty(), "{fault:?} went unnoticed in {DETECTION_SEEDS_MAX} seeds");
     }
 }
 

@@ -34,6 +34,22 @@ pub fn image_with(steps: &str) -> String {
     docker(&["build", "--quiet", folder.path().to_str().unwrap()])
 }
 
+/// The name of an image with shells, Perl and a few tools, for apps whose image travels between engines. It
+/// has a tenth of the size of [`image`].
+pub fn small_image() -> String {
+    const STEPS: &str = r"RUN mkdir -p /small/tmp /small/usr/bin /small/usr/lib /small/usr/lib64 \
+ && cd /usr/bin && ln -s usr/bin usr/lib usr/lib64 /small \
+ && tools='sh bash perl cat chmod chown ln mkdir mkfifo sleep' && cp -L $tools /small/usr/bin \
+ && libraries=$(ldd $tools | grep -o '/[^ ]*' | sed 's,^/lib,/usr/lib,' | sort -u) \
+ && cp -rL --parents $libraries /usr/lib/*/perl-base /etc/passwd /etc/group /etc/nsswitch.conf /small
+FROM scratch
+COPY --from=0 /small /
+";
+    let name = format!("{}-small", image());
+    docker(&["tag", &image_with(STEPS), &name]);
+    name
+}
+
 /// Runs `docker`. Returns its standard output without the last line break.
 ///
 /// # Errors

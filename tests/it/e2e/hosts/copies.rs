@@ -8,7 +8,7 @@ use crate::e2e::hosts::images::{add, allow_containers, host, site};
 use crate::e2e::hosts::services::Containers;
 use crate::e2e::hosts::{WORK_LIMIT, text};
 use crate::support::container::Container;
-use crate::support::docker::{LABEL, docker, image, image_with, run_name, try_docker};
+use crate::support::docker::{LABEL, docker, image, image_with, run_name, small_image, try_docker};
 use crate::support::wait::{stays, wait_until};
 
 const DATABASES: &str = include_str!("../../../support/databases.dockerfile");
@@ -117,7 +117,7 @@ fn standby_alone_runs_the_app_after_a_power_cut_and_the_old_owner_waits_for_news
     volumes: ['data:/data', './uploads:/uploads', './writer.sh:/writer.sh:ro']
 volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
 ",
-        image()
+        small_image()
     );
     fs::write(folder.join("compose.yaml"), file).unwrap();
     sandbox.raptor(["deploy"]).current_dir(&folder).limit(3 * WORK_LIMIT).success();

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::e2e::hosts::{Site, WORK_LIMIT, configure, text};
 use crate::support::container::{Container, NESTING_RIGHTS};
-use crate::support::docker::{docker, image, image_with, try_docker};
+use crate::support::docker::{docker, image_with, small_image, try_docker};
 use crate::support::wait::wait_until;
 
 /// What else the interface may carry meanwhile, in bytes: also the agents talk. On a calm machine it is less
@@ -111,12 +111,12 @@ struct BuiltApp<'a> {
 }
 
 impl<'a> BuiltApp<'a> {
-    /// Writes an image of 200 MB.
+    /// Writes an image whose unchanged layers are far larger than [`SLACK`].
     fn new(site: &'a Site) -> Self {
         let app = Self { site, name: format!("travel{}", std::process::id()) };
         fs::create_dir(app.folder()).unwrap();
-        app.write_random("large", 80_000_000);
-        let dockerfile = format!("FROM {}\nCOPY large /\nCOPY small /\n", image());
+        app.write_random("large", 8_000_000);
+        let dockerfile = format!("FROM {}\nCOPY large /\nCOPY small /\n", small_image());
         app.write("Dockerfile", dockerfile.as_bytes());
         let file = format!(
             "name: {}
@@ -336,7 +336,7 @@ services:
     init: true
     x-machines: [b]
 ",
-        image = image()
+        image = small_image()
     );
     let file = site.sandbox.path().join("names.yaml");
     fs::write(&file, text).unwrap();
@@ -376,7 +376,7 @@ fn image_of_a_registry_with_a_password_is_pinned_and_survives_its_registry() {
     add(&site, &[&one]);
     site.sandbox.wait_for_alive(1);
     let load =
-        format!("docker save {} | docker exec --interactive {} docker load", image(), one.id);
+        format!("docker save {} | docker exec --interactive {} docker load", small_image(), one.id);
     site.sandbox.program("sh").args(["-c", &load]).limit(WORK_LIMIT).success();
     one.sh(REGISTRY);
     let run = || {

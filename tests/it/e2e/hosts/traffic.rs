@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::e2e::hosts::images::{add, host, site};
 use crate::e2e::hosts::{Site, WORK_LIMIT};
 use crate::support::container::Container;
-use crate::support::docker::image;
+use crate::support::docker::small_image;
 use crate::support::sandbox::CONVERGENCE_LIMIT;
 use crate::support::wait::wait_until;
 
@@ -75,7 +75,7 @@ fn deploy(site: &Site, name: &str, services: &str) {
   stop_grace_period: 0s
   dns: 127.0.0.1
 services:{services}",
-        image()
+        small_image()
     );
     fs::write(folder.join("compose.yaml"), file).unwrap();
     let deploy = site.sandbox.raptor(["deploy", "--yes"]).arg(folder.join("compose.yaml"));
