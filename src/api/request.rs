@@ -13,6 +13,7 @@ use raptor_model::snapshot::StoreReport;
 use raptor_model::{Event, EventKind, Member, NewEvent, NodeId, Timestamp};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
+use raptor_planner::services::plan::MovePlan;
 use raptor_planner::services::survey::{Inventory, MemberInventory, Survey};
 use raptor_planner::upgrade::UpgradeView;
 use raptor_store::document::{Authorship, HistoryEntry};
@@ -28,8 +29,8 @@ use crate::one_off::{PlaceRun, RunPlace, RunRequest, RunUpdate, StartRun};
 use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
 use crate::snapshots::{
     CheckStore, CloseStore, ForgetSnapshot, GetStoreFile, ListOwnSnapshots, ListSnapshots,
-    ListStoreFiles, OpenStore, PutStoreFile, RecoverVolume, Recovery, RestoreSnapshots, Restored,
-    SnapshotList, StoreCheck, StoreSession, TakeSnapshot,
+    ListStoreFiles, MoveData, Moved, OpenStore, PlanMoves, PutStoreFile, RecoverVolume, Recovery,
+    RestoreSnapshots, Restored, SnapshotList, StoreCheck, StoreSession, TakeSnapshot,
 };
 use crate::{
     AdmitRequest, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
@@ -142,6 +143,8 @@ routes! {
     DELETE "/v1/volumes"                      RemoveVolume => (), SLOW;
     POST   "/v1/volumes/swap"                 SwapVolume => bool, UNLIMITED;
     POST   "/v1/volumes/recover"              RecoverVolume => Recovery, UNLIMITED;
+    POST   "/v1/moves/plan"                   PlanMoves => MovePlan, SLOW;
+    POST   "/v1/moves"                        MoveData => Moved, UNLIMITED;
     GET    "/v1/snapshots"                    ListSnapshots => SnapshotList, SLOW;
     POST   "/v1/snapshots"                    TakeSnapshot => Vec<NodeId>, UNLIMITED;
     DELETE "/v1/snapshots"                    ForgetSnapshot => (), UNLIMITED;

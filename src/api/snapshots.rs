@@ -6,6 +6,7 @@ use std::time::Duration;
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport};
 use raptor_model::{Name, NodeId};
 use raptor_planner::services::copies::RecoveryPlan;
+use raptor_planner::services::plan::DataMove;
 use serde::{Deserialize, Serialize};
 
 /// The stores of all members.
@@ -76,6 +77,9 @@ pub enum RestoreMode {
     Create,
     /// Refuses if the member has become the owner meanwhile, by another recovery.
     TakeOver,
+    /// Only unpacks, so that the `TakeOver` which ends a move has little to write. Without volumes, it removes
+    /// what was unpacked.
+    Stage,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -100,7 +104,7 @@ pub struct Restored {
     /// The name of the snapshot with what was replaced.
     pub saved_as: Option<String>,
     pub warnings: Vec<String>,
-    /// The volumes that stay as they are, because the dead member has used the same Docker engine.
+    /// The volumes that stay as they are, because their last owner uses the same Docker engine.
     #[serde(default)]
     pub shared: BTreeSet<String>,
 }
@@ -118,6 +122,28 @@ pub struct RecoverVolume {
 pub struct Recovery {
     #[serde(flatten)]
     pub plan: RecoveryPlan,
+    #[serde(flatten)]
+    pub restored: Restored,
+}
+
+/// Asks the coordinator how data could move.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PlanMoves {
+    Service { app: String, service: String, target: NodeId },
+    Drain { source: NodeId },
+}
+
+/// Carries out a planned move. If the caller hangs up before the services have stopped, the move ends.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct MoveData(pub DataMove);
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Moved {
+    pub sent_bytes: u64,
+    /// From the stop of the tasks until the target may start them.
+    pub handover_ms: u64,
     #[serde(flatten)]
     pub restored: Restored,
 }

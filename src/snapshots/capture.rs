@@ -62,6 +62,19 @@ pub(crate) enum Pass {
     Draft,
     Running,
     Paused,
+    /// Like a draft, after the writers have ended.
+    Stopped,
+}
+
+impl Pass {
+    pub(crate) fn uses_shadow(self) -> bool {
+        matches!(self, Self::Running | Self::Paused)
+    }
+
+    /// Whether no file may change during it.
+    fn is_last(self) -> bool {
+        matches!(self, Self::Paused | Self::Stopped)
+    }
 }
 
 pub(crate) struct Capture<'a> {
@@ -133,7 +146,7 @@ impl<'a> Capture<'a> {
             self.entries = known.iter().filter_map(|(path, _)| before.remove_entry(path)).collect();
             count += before.len();
         }
-        let is_flushed = pass != Pass::Paused
+        let is_flushed = !pass.is_last()
             && changed.len() > SINGLE_FLUSHES_MAX
             && self.volumes.0.values().all(|folder| syncfs(folder).is_ok());
         for (path, stamp) in changed {
@@ -141,14 +154,14 @@ impl<'a> Capture<'a> {
                 started.as_nanosecond().abs_diff(stamp.changed) >= SETTLING_TIME.as_nanos()
             };
             // A program writes to a mapped page unnoticed until the page has been flushed.
-            let may_settle = pass != Pass::Paused && is_old(stamp);
+            let may_settle = !pass.is_last() && is_old(stamp);
             match self.read(&path, stamp, pass, may_settle && !is_flushed) {
                 Ok(Some(node)) => {
                     let is_settled = may_settle && Stamp::from(&node) == stamp;
-                    let is_in_shadow = pass != Pass::Draft && node.is_file();
+                    let is_in_shadow = pass.uses_shadow() && node.is_file();
                     self.entries.insert(path, Entry { node, is_settled, is_in_shadow });
                 }
-                Ok(None) if pass == Pass::Paused => {
+                Ok(None) if pass.is_last() => {
                     return Err(SnapshotError::Unpaused(shown(&path)));
                 }
                 Ok(None) => {}
@@ -181,7 +194,7 @@ impl<'a> Capture<'a> {
             Err(error) if is_gone(&error) => return Ok(None),
             looked => looked.map_err(SnapshotError::file("read", path))?,
         };
-        let Some(file) = file.filter(|_| node.is_file() && pass != Pass::Draft) else {
+        let Some(file) = file.filter(|_| node.is_file() && pass.uses_shadow()) else {
             return Ok(Some(node));
         };
         self.copy(path, &file, node.meta.size)?;

@@ -19,7 +19,7 @@ pub enum SnapshotError {
         "it needs a pause of {needed_seconds:.1} s; set a longer `pause` in the volume's `x-raptor`"
     )]
     PauseTooShort { needed_seconds: f64 },
-    #[error("{0} changed during the pause; a program outside the tasks may write it")]
+    #[error("{0} changed although no task ran; a program outside the tasks may write it")]
     Unpaused(String),
     /// The store's files cannot be reached or written.
     #[error("{0}")]

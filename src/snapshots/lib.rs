@@ -20,4 +20,4 @@ pub use error::SnapshotError;
 pub use files::{FileKind, StoreFiles, StoreFolder};
 pub use room::is_short_of_room;
 pub use store::Store;
-pub use upload::{SnapshotRequest, SourceVolume, TakenSnapshot, take};
+pub use upload::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot, take};

@@ -1,6 +1,6 @@
 //! Snapshots of real folders. The traps are those of `rustic_core` 0.13 (decision 40).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -118,6 +118,7 @@ impl Fixture {
             unless_listing: self.last.as_ref().and_then(|last| last.listing.clone()),
             host: "a".into(),
             tag: "test".into(),
+            consistency: Consistency::Pause,
         }
     }
 
@@ -458,4 +459,105 @@ fn forged_snapshot_writes_nothing_outside_its_folder() {
         assert!(fixture.try_unpack(&forged.unwrap().id.to_hex()).is_err());
         assert!(!fixture.root.path().join("escaped").exists());
     }
+}
+
+/// All that an unpacking must get right, by path. Names of one file have the first of them.
+fn tree(root: &Path) -> Vec<String> {
+    let (mut paths, mut lines, mut firsts) = (vec![root.to_owned()], Vec::new(), BTreeMap::new());
+    while let Some(path) = paths.pop() {
+        let (found, name) = (path.symlink_metadata().unwrap(), path.strip_prefix(root).unwrap());
+        if found.is_dir() {
+            let inner = fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path());
+            paths.extend(inner.collect::<BTreeSet<_>>());
+        }
+        let content = found.is_file().then(|| id_of(&fs::read(&path).unwrap()));
+        let first = firsts.entry(found.ino()).or_insert_with(|| name.to_owned());
+        let attribute = rustix::fs::lgetxattr(&path, "user.mark", &mut [0; 4]).is_ok();
+        let facts = (found.mode(), found.modified().unwrap(), attribute, fs::read_link(&path).ok());
+        lines.push(format!("{name:?} {first:?} {content:?} {facts:?}"));
+    }
+    lines
+}
+
+/// One of the things that programs do to files. Many fail, as on a path below a file.
+fn change(root: &Path, [kind, one, other, size]: [u8; 4]) -> io::Result<()> {
+    let place = |it: u8| root.join(["a", "b", "c", "a/a", "a/b", "b/a"][usize::from(it % 6)]);
+    let (path, length) = (place(one), usize::from(size) * 1000);
+    let is_link = |path: &Path| path.symlink_metadata().is_ok_and(|it| it.is_symlink());
+    let open = || File::options().write(true).create(true).truncate(false).open(&path);
+    match kind % 12 {
+        0 => fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)),
+        1 => fs::rename(&path, place(other)),
+        _ if is_link(&path) => Ok(()),
+        2 => fs::create_dir(&path),
+        3 => symlink("nowhere", &path),
+        4 => fs::hard_link(place(other), &path),
+        5 => open()?.set_len(length as u64),
+        6 => open()?.write_all_at(&vec![0; length], 0),
+        7 => fs::set_permissions(&path, Permissions::from_mode(0o700 | u32::from(size & 0o77))),
+        8 => Ok(rustix::fs::removexattr(&path, "user.mark")
+            .or_else(|_| setxattr(&path, "user.mark", b"set", XattrFlags::empty()))?),
+        _ => open()?.write_all_at(&noise(size, length), u64::from(other) * 500),
+    }
+}
+
+#[test]
+fn unpacking_over_the_snapshot_before_gives_the_same_as_the_volume() {
+    let mut fixture = Fixture::new();
+    let (copy, mut base) = (fixture.root.path().join("copy"), None::<String>);
+    fs::create_dir(&copy).unwrap();
+    for round in 0..60 {
+        for bytes in noise(round, 4 * 8).as_chunks().0 {
+            let _ = change(&fixture.volume, *bytes);
+        }
+        let consistency = [Consistency::Draft, Consistency::Stopped][usize::from(round % 2)];
+        let request = SnapshotRequest { consistency, unless_listing: None, ..fixture.request() };
+        let taken = take(&fixture.store(), &request, &mut program(|| panic!("it needs no pause")));
+        let snapshot = taken.unwrap().snapshot.unwrap();
+        fixture.store().unpack_over(base.as_deref(), &snapshot.id, "db", &copy).unwrap();
+        assert_eq!(tree(&copy), tree(&fixture.volume), "round {round}");
+        (base, fixture.last) = (Some(snapshot.id.clone()), Some(snapshot));
+    }
+    assert_eq!(fs::read_dir(fixture.root.path().join("scratch/shadow")).unwrap().count(), 0);
+}
+
+#[test]
+fn unpacking_over_the_snapshot_before_reads_only_what_has_changed() {
+    let mut fixture = Fixture::new();
+    let table = fixture.write("table", noise(1, 20 << 20));
+    let first = fixture.take();
+    let copy = fixture.unpack(&first);
+    File::options().write(true).open(&table).unwrap().write_all_at(b"row", 5 << 20).unwrap();
+    let second = fixture.take();
+    let packs = fixture.link.list(FileKind::Pack).unwrap();
+    for (pack, _) in packs.iter().filter(|(_, size)| *size > 1 << 20) {
+        fixture.link.folder.remove(FileKind::Pack, pack).unwrap();
+    }
+    fixture.store().unpack_over(Some(&first.id), &second.id, "db", &copy).unwrap();
+    assert_eq!(tree(&copy), tree(&fixture.volume));
+}
+
+#[test]
+fn snapshot_of_stopped_tasks_fails_if_something_else_writes() {
+    /// Changes the file while the snapshot is uploaded.
+    struct Meddler(Link, PathBuf);
+    impl StoreFiles for Meddler {
+        fn list(&self, kind: FileKind) -> io::Result<Vec<(String, u32)>> {
+            self.0.list(kind)
+        }
+
+        fn read(&self, kind: FileKind, id: &str) -> io::Result<Bytes> {
+            self.0.read(kind, id)
+        }
+
+        fn write(&self, kind: FileKind, id: &str, content: Bytes) -> io::Result<()> {
+            fs::write(&self.1, "more rows").and_then(|()| self.0.write(kind, id, content))
+        }
+    }
+    let fixture = Fixture::new();
+    let store =
+        Store::new(Meddler(fixture.link.clone(), fixture.write("table", "rows")), PASSWORD, None);
+    let request = SnapshotRequest { consistency: Consistency::Stopped, ..fixture.request() };
+    let taken = take(&store, &request, &mut program(|| {}));
+    assert_eq!(taken.unwrap_err(), SnapshotError::Unpaused("db/table".to_owned()));
 }

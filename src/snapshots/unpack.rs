@@ -1,9 +1,9 @@
-//! Unpacks one volume of a snapshot into an empty folder.
+//! Unpacks one volume of a snapshot into an empty folder, or over an earlier one that nobody has touched.
 //!
 //! `rustic_core`'s own restore panics on a damaged pack, only logs an owner that it cannot set, and trusts
 //! the names in a snapshot, which a worker may have written.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io;
 use std::os::unix::fs::{
@@ -12,9 +12,11 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 
 use raptor_sys::os::{mknod, syncfs};
-use rustic_core::repofile::{BlobType, Node, NodeType, PackId};
+use rustic_core::repofile::{BlobType, Metadata, Node, NodeType, PackId};
 use rustic_core::{DataId, IndexedFullStatus, Repository};
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags, lsetxattr, utimensat};
+use rustix::fs::{
+    AtFlags, CWD, Timespec, Timestamps, XattrFlags, lremovexattr, lsetxattr, utimensat,
+};
 
 use crate::error::SnapshotError;
 use crate::files::id_of;
@@ -32,13 +34,27 @@ struct Piece {
     /// An index into [`Unpacking::created`].
     file: usize,
     offset: u64,
+    /// Whether the file may have other bytes there.
+    overwrites: bool,
+}
+
+/// Each folder before its content, the top folder first.
+type Nodes = Vec<(PathBuf, Node)>;
+
+/// What an earlier snapshot has left at a path.
+enum Present {
+    /// The very same, which is no folder.
+    Same,
+    Folder,
+    /// A file with these chunks.
+    File(Vec<DataId>),
 }
 
 struct Unpacking<'a> {
     repository: &'a Repository<IndexedFullStatus>,
     room: Room,
-    /// Each folder before its content.
-    created: Vec<(PathBuf, Node)>,
+    present: HashMap<PathBuf, Present>,
+    created: Nodes,
     pieces: Vec<Piece>,
     /// By device and inode, the first name of each file that has several.
     linked: HashMap<(u64, u64), PathBuf>,
@@ -54,31 +70,41 @@ impl Store {
         volume: &str,
         folder: &Path,
     ) -> Result<Vec<String>, SnapshotError> {
+        self.unpack_over(None, snapshot, volume, folder)
+    }
+
+    /// Like [`Self::unpack`], but writes only what differs from the snapshot `base`. The folder must be as the
+    /// unpacking of that has left it. After an error it is neither of the two.
+    pub fn unpack_over(
+        &self,
+        base: Option<&str>,
+        snapshot: &str,
+        volume: &str,
+        folder: &Path,
+    ) -> Result<Vec<String>, SnapshotError> {
         let failed = || SnapshotError::file("fill", folder);
         // Until the end, nobody else can put a link where a file will be written.
         fs::set_permissions(folder, Permissions::from_mode(0o700)).map_err(failed())?;
-        if fs::read_dir(folder).map_err(failed())?.next().is_some() {
+        if base.is_none() && fs::read_dir(folder).map_err(failed())?.next().is_some() {
             return Err(failed()(io::ErrorKind::DirectoryNotEmpty.into()));
         }
         let opened = File::open(folder).map_err(failed())?;
         let warnings = self.with(|repository| {
             let repository = repository.to_indexed()?;
-            let root = repository.get_snapshot_from_str(snapshot, |_| true)?.tree;
-            let top = repository.node_from_path(root, Path::new(volume))?;
-            let tree = top.subtree.filter(|_| top.is_dir());
-            let tree =
-                tree.ok_or_else(|| SnapshotError::Damaged(format!("{volume} is no folder")))?;
             let mut unpacking = Unpacking {
                 repository: &repository,
                 room: Room::on(folder),
-                created: vec![(folder.to_owned(), top)],
+                present: [(folder.to_owned(), Present::Folder)].into(),
+                created: Vec::new(),
                 pieces: Vec::new(),
                 linked: HashMap::new(),
                 warnings: Vec::new(),
             };
-            read_tree(&repository, (tree, Path::new(volume)), &mut |path, node| {
-                unpacking.create(folder.join(path.strip_prefix(volume).unwrap_or(&path)), node)
-            })?;
+            let new = list(&repository, snapshot, volume, folder)?;
+            if let Some(base) = base {
+                unpacking.reuse(list(&repository, base, volume, folder)?, &new)?;
+            }
+            new.into_iter().try_for_each(|(path, node)| unpacking.create(path, node))?;
             unpacking.write_content()?;
             Ok(unpacking.finish())
         })?;
@@ -87,23 +113,116 @@ impl Store {
     }
 }
 
+/// What a volume of a snapshot is in `folder`.
+fn list(
+    repository: &Repository<IndexedFullStatus>,
+    snapshot: &str,
+    volume: &str,
+    folder: &Path,
+) -> Result<Nodes, SnapshotError> {
+    let root = repository.get_snapshot_from_str(snapshot, |_| true)?.tree;
+    let top = repository.node_from_path(root, Path::new(volume))?;
+    let tree = top.subtree.filter(|_| top.is_dir());
+    let tree = tree.ok_or_else(|| SnapshotError::Damaged(format!("{volume} is no folder")))?;
+    let (mut nodes, mut firsts) = (vec![(folder.to_owned(), top)], HashMap::new());
+    read_tree(repository, (tree, Path::new(volume)), &mut |path, node| {
+        // In a draft, the names of one file may differ in content. They all get that of the first.
+        let first = link_identity(&node).map(|it| *firsts.entry(it).or_insert(nodes.len()));
+        let node = first.and_then(|index| nodes.get(index)).map_or(node, |it| it.1.clone());
+        nodes.push((folder.join(path.strip_prefix(volume).unwrap_or(&path)), node));
+        Ok(())
+    })?;
+    Ok(nodes)
+}
+
+/// The device and the inode of a file that has several names.
+fn link_identity(node: &Node) -> Option<(u64, u64)> {
+    (node.is_file() && node.meta.links > 1).then_some((node.meta.device_id, node.meta.inode))
+}
+
+fn is_same(old: &Node, new: &Node) -> bool {
+    let meta = |node: &Node| Metadata { ctime: None, ..node.meta.clone() };
+    (&old.node_type, &old.content, meta(old)) == (&new.node_type, &new.content, meta(new))
+}
+
+/// Makes a file or a folder as it was before [`Unpacking::finish`]. New files would inherit a folder's ACL.
+fn unfinish(path: &Path, node: &Node) -> Result<(), SnapshotError> {
+    let mode = Permissions::from_mode(if node.is_dir() { 0o700 } else { 0o600 });
+    fs::set_permissions(path, mode).map_err(SnapshotError::file("change", path))?;
+    for attribute in &node.meta.extended_attributes {
+        // It may not have been set.
+        let _ = lremovexattr(path, &attribute.name);
+    }
+    Ok(())
+}
+
 impl Unpacking<'_> {
-    /// Each call fails on a name that exists, so none follows a link.
+    /// Notes what of `old` can stay, and removes the rest.
+    fn reuse(&mut self, old: Nodes, new: &Nodes) -> Result<(), SnapshotError> {
+        let wanted: HashMap<&PathBuf, &Node> = new.iter().map(|it| (&it.0, &it.1)).collect();
+        // A link that stays could pass for a folder of the same name.
+        if wanted.len() < new.len() {
+            return Err(SnapshotError::Damaged("a folder has a name twice".to_owned()));
+        }
+        let (is_plain_file, mut unwanted) =
+            (|it: &Node| it.is_file() && link_identity(it).is_none(), Vec::new());
+        for (path, node) in old {
+            if node.is_dir() {
+                unfinish(&path, &node)?;
+            }
+            let present = match wanted.get(&path) {
+                Some(new) if node.is_dir() && new.is_dir() => Present::Folder,
+                Some(new) if is_same(&node, new) => {
+                    self.linked.extend(link_identity(&node).map(|it| (it, path.clone())));
+                    Present::Same
+                }
+                Some(new) if is_plain_file(&node) && is_plain_file(new) => {
+                    unfinish(&path, &node)?;
+                    Present::File(node.content.unwrap_or_default())
+                }
+                _ => {
+                    unwanted.push((path, node.is_dir()));
+                    continue;
+                }
+            };
+            self.present.insert(path, present);
+        }
+        for (path, is_folder) in unwanted.into_iter().rev() {
+            match if is_folder { fs::remove_dir(&path) } else { fs::remove_file(&path) } {
+                // Sockets are never created.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => removed.map_err(SnapshotError::file("remove", &path))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// It fails on a name that exists and is not [`Present`], so no call follows a link.
     fn create(&mut self, path: PathBuf, mut node: Node) -> Result<(), SnapshotError> {
         self.room.take(0)?;
+        let old_chunks = match self.present.remove(&path) {
+            Some(Present::Same) => return Ok(()),
+            Some(Present::Folder) => {
+                self.created.push((path, node));
+                return Ok(());
+            }
+            Some(Present::File(chunks)) => Some(chunks),
+            None => None,
+        };
         let created = match node.node_type {
             NodeType::Dir => DirBuilder::new().mode(0o700).create(&path),
             NodeType::Symlink { .. } => symlink(node.node_type.to_link(), &path),
             NodeType::File => {
-                let identity = (node.meta.device_id, node.meta.inode);
-                if let Some(first) = self.linked.get(&identity).filter(|_| node.meta.links > 1) {
+                let identity = link_identity(&node);
+                if let Some(first) = identity.and_then(|it| self.linked.get(&it)) {
                     return fs::hard_link(first, &path).map_err(SnapshotError::file("link", &path));
                 }
-                if node.meta.links > 1 {
-                    self.linked.insert(identity, path.clone());
-                }
-                let size = self.add_pieces(node.content.take().unwrap_or_default())?;
-                let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+                self.linked.extend(identity.map(|it| (it, path.clone())));
+                let (is_new, chunks) = (old_chunks.is_none(), node.content.take());
+                let size =
+                    self.add_pieces(chunks.unwrap_or_default(), old_chunks.unwrap_or_default())?;
+                let file =
+                    OpenOptions::new().write(true).create_new(is_new).mode(0o600).open(&path);
                 file.and_then(|file| file.set_len(size))
             }
             NodeType::Fifo => mknod(&path, Stamp::from(&node).kind, 0),
@@ -121,12 +240,19 @@ impl Unpacking<'_> {
         Ok(())
     }
 
-    /// Returns the size of the file.
-    fn add_pieces(&mut self, chunks: Vec<DataId>) -> Result<u64, SnapshotError> {
-        let mut offset = 0;
+    /// Adds those that the file does not have among its `old` chunks. Returns its size.
+    fn add_pieces(&mut self, chunks: Vec<DataId>, old: Vec<DataId>) -> Result<u64, SnapshotError> {
+        let (mut present, mut old_size, mut offset) = (HashSet::new(), 0, 0);
+        for chunk in old {
+            present.insert((old_size, chunk));
+            old_size += u64::from(self.repository.get_index_entry(&chunk)?.data_length());
+        }
         for chunk in chunks {
             let entry = self.repository.get_index_entry(&chunk)?;
-            self.pieces.push(Piece { pack: entry.pack, chunk, file: self.created.len(), offset });
+            if !present.contains(&(offset, chunk)) {
+                let (file, overwrites) = (self.created.len(), offset < old_size);
+                self.pieces.push(Piece { pack: entry.pack, chunk, file, offset, overwrites });
+            }
             offset += u64::from(entry.data_length());
         }
         Ok(offset)
@@ -142,10 +268,8 @@ impl Unpacking<'_> {
                 return Err(SnapshotError::Damaged(why.to_owned()));
             };
             // Zeros stay holes.
-            if bytes.iter().all(|byte| *byte == 0) {
-                continue;
-            }
-            for Piece { file, offset, .. } in same {
+            let is_hole = bytes.iter().all(|byte| *byte == 0);
+            for Piece { file, offset, .. } in same.iter().filter(|it| it.overwrites || !is_hole) {
                 self.room.take(bytes.len())?;
                 let path = &self.created[*file].0;
                 let opened = OpenOptions::new().write(true).open(path);

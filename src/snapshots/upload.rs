@@ -23,7 +23,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use crate::capture::{Capture, Entry, Pass, Writers, remove_older, shadow_file};
-use crate::error::SnapshotError;
+use crate::error::{SnapshotError, shown};
 use crate::listing::{Listing, Stamp, Volumes, digest, read_tree};
 use crate::store::Store;
 
@@ -43,9 +43,21 @@ pub struct SourceVolume {
     pub size_max: Option<u64>,
 }
 
+/// How a snapshot gets to be of one moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub enum Consistency {
+    #[default]
+    Pause,
+    /// The caller has stopped the writers. It needs no room for a shadow.
+    Stopped,
+    /// It is of no one moment, and may lack files. It only serves as the parent of the next.
+    Draft,
+}
+
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct SnapshotRequest {
     pub sources: Vec<SourceVolume>,
+    pub consistency: Consistency,
     /// A folder for the shadow, which is kept for the next snapshot. The store's cache is `cache` in it.
     pub scratch: PathBuf,
     /// The id of a snapshot in the store, whose files need not be read again.
@@ -91,7 +103,7 @@ fn take_with(
     writers: &mut dyn Writers,
 ) -> Result<TakenSnapshot, SnapshotError> {
     let started = Instant::now();
-    let (volumes, listing, too_large) = open_volumes(&request.sources)?;
+    let (volumes, mut listing, too_large) = open_volumes(&request.sources)?;
     let volumes = Arc::new(volumes);
     let mut capture = Capture::new(&volumes, shadow);
     let found = capture.trusts_times.then(|| digest(listing.iter().map(|(path, it)| (path, *it))));
@@ -105,28 +117,46 @@ fn take_with(
             let parent = repository.get_snapshots(&[id])?.pop();
             upload.continue_from(&repository, parent, &mut capture)?;
         }
-        if needs_draft(listing, &capture, shadow) {
-            capture.pass(Pass::Draft)?;
-            let draft = upload.archive(&repository, &mut capture, Pass::Draft)?.0;
-            repository = repository.drop_index().to_indexed_ids()?;
-            upload.continue_from(&repository, Some(draft), &mut capture)?;
+        let (pass, (moment, pause)) = if request.consistency == Consistency::Pause {
+            if needs_draft(std::mem::take(&mut listing), &capture, shadow) {
+                capture.pass(Pass::Draft)?;
+                let draft = upload.archive(&repository, &mut capture, Pass::Draft)?.0;
+                repository = repository.drop_index().to_indexed_ids()?;
+                upload.continue_from(&repository, Some(draft), &mut capture)?;
+            }
+            (Pass::Paused, capture.run(writers)?)
+        } else {
+            let is_draft = request.consistency == Consistency::Draft;
+            let pass = if is_draft { Pass::Draft } else { Pass::Stopped };
+            capture.pass(pass)?;
+            (pass, (started, Duration::ZERO))
+        };
+        let (file, digest, count) = upload.archive(&repository, &mut capture, pass)?;
+        if pass == Pass::Stopped {
+            check_unchanged(&listing, &volumes.walk()?)?;
         }
-        let (moment, pause) = capture.run(writers)?;
-        let (file, listing, count) = upload.archive(&repository, &mut capture, Pass::Paused)?;
         // Otherwise what is left of it would be the latest copy.
         if let Some(gone) = request.sources.iter().find(|it| !volumes.is_at(&it.name, &it.folder)) {
             return Err(SnapshotError::Unavailable(format!("{} was deleted meanwhile", gone.name)));
         }
+        let summary = (pass != Pass::Draft)
+            .then(|| summarise(&repository.drop_index().to_indexed_ids()?, &file, count));
         let snapshot = Snapshot {
             id: file.id.to_hex().to_string(),
-            volumes: summarise(&repository.drop_index().to_indexed_ids()?, &file, count)?,
-            listing,
+            volumes: summary.transpose()?.unwrap_or_default(),
+            listing: digest,
             sent_bytes: upload.sent_bytes,
             pause_ms: millis(pause),
             ..Snapshot::default()
         };
         Ok(TakenSnapshot { snapshot: Some(snapshot), age: moment.elapsed(), too_large })
     })
+}
+
+fn check_unchanged(before: &Listing, after: &Listing) -> Result<(), SnapshotError> {
+    let same = before.iter().zip(after).take_while(|(one, other)| one == other).count();
+    let changed = after.get(same).or(before.get(same));
+    changed.map_or(Ok(()), |(path, _)| Err(SnapshotError::Unpaused(shown(path))))
 }
 
 /// Also returns the names of those that are too large.
@@ -202,7 +232,7 @@ impl Upload<'_> {
         }
         let files = Files {
             entries: Mutex::new(entries),
-            live: (pass == Pass::Draft).then(|| Arc::clone(self.volumes)),
+            live: (!pass.uses_shadow()).then(|| Arc::clone(self.volumes)),
             shadow: self.shadow.to_owned(),
             failure: Arc::default(),
         };
@@ -255,7 +285,7 @@ fn summarise(
 /// The entries of a snapshot, as `rustic_core` reads them.
 struct Files {
     entries: Mutex<Vec<(PathBuf, Entry)>>,
-    /// For a draft, whose files are read where they are.
+    /// Set if the files are read where they are.
     live: Option<Arc<Volumes>>,
     shadow: PathBuf,
     failure: Arc<Mutex<Option<SnapshotError>>>,

@@ -12,6 +12,7 @@ use raptor_api::request::{
     GetAppReports, GetAppSecrets, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs,
     ListApps, ListCertificates, PerformActions, Versioned, WATCH_TIME, WatchApps,
 };
+use raptor_api::snapshots::PlanMoves;
 use raptor_api::{
     AgentError, AppReport, AppState, AppStatus, CommandRequest, LogRecord, LogsRequest,
     PlanRequest, ReportedState, ServiceKind, ServiceReport, TaskCommand, TaskReport,
@@ -21,6 +22,7 @@ use raptor_model::{
 };
 use raptor_planner::services::Step;
 use raptor_planner::services::desired::with_jobs;
+use raptor_planner::services::plan::MovePlan;
 use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -57,6 +59,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(list)
         .json(watch)
         .json(plan)
+        .json(plan_moves)
         .json(survey::ask_all)
         .json(survey::answer)
         .json(command)
@@ -227,6 +230,16 @@ async fn within<T>(
 ) -> Result<T, AgentError> {
     let late = |_| Err(AgentError::Unavailable(format!("{} does not answer", node.short())));
     timeout(limit, answer).await.unwrap_or_else(late)
+}
+
+async fn plan_moves(agent: AgentContext, request: PlanMoves) -> Result<MovePlan, AgentError> {
+    retry_while_unavailable(|| async {
+        match other_coordinator(&agent).await? {
+            Some(node) => within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await,
+            None => agent.apps().plan_moves(&*agent.handle().ask(Command::Apps).await?, &request),
+        }
+    })
+    .await
 }
 
 /// Waits while a new coordinator gets ready. Any other refusal would only come again.

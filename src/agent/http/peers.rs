@@ -11,7 +11,7 @@ use raptor_api::request::{
 use raptor_api::ring::{NextLap, OfferToken, PassToken};
 use raptor_api::snapshots::{
     CheckStore, CloseStore, ForgetSnapshot, GetStoreFile, ListOwnSnapshots, ListStoreFiles,
-    OpenStore, PutStoreFile, RestoreSnapshots, TakeSnapshot,
+    MoveData, OpenStore, PlanMoves, PutStoreFile, RestoreSnapshots, TakeSnapshot,
 };
 use raptor_api::{
     AgentError, BringImage, ExportImage, FindImages, FindLayers, PinImage, PlanRequest,
@@ -64,6 +64,7 @@ static OF_MEMBERS: RouteList = routes_of![
     GetOwnLogs,
     PlanRequest,
     PlaceRun,
+    PlanMoves,
     RenewPresence,
     NextLap,
     OfferToken,
@@ -86,6 +87,7 @@ static FOR_TASKS: RouteList = routes_of![
     SwapVolume,
     TakeSnapshot,
     RestoreSnapshots,
+    MoveData,
     ForgetSnapshot,
     CheckStore,
     OpenStore,

@@ -6,13 +6,13 @@ use axum::response::IntoResponse;
 use raptor_api::AgentError;
 use raptor_api::snapshots::{
     CheckStore, CloseStore, ForgetSnapshot, GetStoreFile, ListOwnSnapshots, ListSnapshots,
-    ListStoreFiles, PutStoreFile, RecoverVolume, RestoreSnapshots, TakeSnapshot,
+    ListStoreFiles, MoveData, PutStoreFile, RecoverVolume, RestoreSnapshots, TakeSnapshot,
 };
 use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
 
 use crate::http::files::detached;
 use crate::http::server::Routes;
-use crate::services::copies::{blocking, list_all, recover, restore, take_now};
+use crate::services::copies::{blocking, list_all, move_data, recover, restore, take_now};
 
 /// What changes data goes on when its caller hangs up: half a restore helps nobody.
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -31,6 +31,12 @@ pub(super) fn routes(routes: Routes) -> Routes {
                 return agent.call_member(request.node, &request).await;
             }
             detached(async move { restore(&agent, &request).await }).await
+        })
+        .json(|agent, request: MoveData| async move {
+            if request.0.source != agent.me() {
+                return agent.call_member(request.0.source, &request).await;
+            }
+            move_data(agent, request.0).await
         })
         .json(|agent, request: ForgetSnapshot| async move {
             if request.node != agent.me() {

@@ -141,6 +141,7 @@ impl TaskManager {
     pub(super) fn new(parts: ManagerParts, local: &LocalTasks) -> Self {
         let ManagerParts { me, socket, apps, hooks, preparer, guard, names, takeovers } = parts;
         let context = RunnerContext {
+            me,
             preparer,
             guard,
             metadata: MetadataGuard::new(

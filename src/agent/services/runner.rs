@@ -14,8 +14,12 @@ use std::time::Duration;
 use raptor_model::gateway::DRAIN_TIMEOUT;
 use raptor_model::manifest::Manifest;
 use raptor_model::service::{LifecycleCommand, RestartCondition, Runtime, UpdateOrder};
-use raptor_model::{AppRecord, AppRecords, AppSpec, ServiceSpec, TaskId, TaskPhase, TaskSpec};
+use raptor_model::{
+    AppRecord, AppRecords, AppSpec, NodeId, ServiceSpec, TaskId, TaskPhase, TaskSpec,
+};
 use raptor_planner::services::Traffic;
+use raptor_planner::services::copies::is_given_away;
+use raptor_planner::services::desired::owning_service;
 use raptor_runtime::{STOP_GRACE, TaskError};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -24,7 +28,7 @@ use crate::exec::process;
 use crate::services::boot_marker;
 use crate::services::cloud_metadata::MetadataGuard;
 use crate::services::copies::Gates;
-use crate::services::data_guard::DataGuard;
+use crate::services::data_guard::{DataGuard, volumes};
 use crate::services::gateway::GatewayLink;
 use crate::services::known_task::KnownTask;
 use crate::services::logs::PreviousLogs;
@@ -35,6 +39,9 @@ use crate::services::task_spec::{TaskPreparer, protect_secrets};
 
 /// A task that could not be started shows its error for this long. Then it makes room for another try.
 const START_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// How long a task waits for the document to say that its data has come to this member.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(30);
 
 const STOP_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -54,6 +61,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const COMMAND_OUTPUT_MAX: usize = 4096;
 
 pub(super) struct RunnerContext {
+    pub(super) me: NodeId,
     pub(super) preparer: TaskPreparer,
     pub(super) guard: DataGuard,
     pub(super) metadata: MetadataGuard,
@@ -139,7 +147,7 @@ impl TaskRunner {
             spec.service.restart.condition = RestartCondition::Never;
         }
         self.unless_stopped(self.watch.runtime.fetch(&spec, &stage)).await??;
-        self.unless_stopped(self.context.gates.pass(self.id.app())).await?;
+        self.pass_gate(&spec).await?;
         let (runtime, record) = (self.watch.runtime.as_ref(), self.record());
         let admitted = self.context.guard.admit(runtime, &record, &mut spec);
         self.unless_stopped(admitted).await?.map_err(StepAbort::Failed)?;
@@ -148,6 +156,32 @@ impl TaskRunner {
         takeovers.make_room(&revision, self.id.service()).await.map_err(StepAbort::Failed)?;
         self.apply_files(&mut spec, manifest).await?;
         Ok(spec)
+    }
+
+    /// Waits for the end of a pause, a restore or a move. An order that is older than a move must not start a
+    /// second writer, and one that is newer than this member's document waits for that.
+    async fn pass_gate(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
+        let (app, service) = (self.id.app(), owning_service(self.id.service()));
+        let names: Vec<String> = volumes(spec).into_iter().map(|(.., name)| name).collect();
+        let is_here = |apps: &Option<Arc<AppRecords>>| {
+            let record = apps.as_ref().and_then(|apps| apps.get(app));
+            !record.is_some_and(|it| is_given_away((app, it), (service, &names), self.context.me))
+        };
+        let mut records = self.context.records.subscribe();
+        self.unless_stopped(async {
+            loop {
+                self.context.gates.pass(app).await;
+                if is_here(&records.borrow()) {
+                    return Ok(());
+                }
+                if !matches!(timeout(OWNER_TIMEOUT, records.wait_for(is_here)).await, Ok(Ok(_))) {
+                    return Err(StepAbort::Failed(
+                        "its data has gone to another member".to_owned(),
+                    ));
+                }
+            }
+        })
+        .await?
     }
 
     /// The last step before the task is created: it changes data. A stop waits for its end.
@@ -180,7 +214,7 @@ impl TaskRunner {
     /// task has been removed.
     async fn start(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
         self.create_with_data(spec).await?;
-        self.unless_stopped(self.context.gates.pass(self.id.app())).await?;
+        self.pass_gate(spec).await?;
         Ok(self.watch.runtime.start(spec).await?)
     }
 

@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use raptor_api::request::GetSshInfo;
-use raptor_api::{AppStatus, DocumentChange, ReportedState, ServiceKind, TaskReport, WriteRequest};
+use raptor_api::snapshots::PlanMoves;
+use raptor_api::{
+    ApiClient, AppStatus, DocumentChange, ReportedState, ServiceKind, TaskReport, WriteRequest,
+};
 use raptor_model::{FieldPath, Name, Status};
 use raptor_store::document::DRAINED;
 use raptor_sys::clock::wall_clock;
@@ -12,9 +15,10 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::connect::agent;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::moves::{DataMoves, SizedMove, list};
 use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, wait_until};
 use crate::cli::operations::journal::operator;
 use crate::cli::outcome::{CommandResult, Outcome};
@@ -22,9 +26,9 @@ use crate::cli::output::{Report, Text};
 
 /// Move the services of a member to others, such as before a reboot
 ///
-/// No request is lost: a service must be ready elsewhere before it stops here. Services with data stay,
-/// because their data is here; they are listed. New services avoid the member until `--undo`, which moves
-/// nothing back.
+/// A service without data must be ready elsewhere before it stops here. One with volumes takes them along,
+/// stops for a few seconds, and loses no write. Those whose data cannot move are listed. New services avoid the
+/// member until `--undo`, which moves nothing back.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor drain web-1
@@ -37,6 +41,10 @@ pub struct DrainArguments {
     /// Let services run there again
     #[arg(long)]
     pub undo: bool,
+
+    /// Leave the services with data where they are
+    #[arg(long, conflicts_with = "undo")]
+    pub leave_data: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -45,6 +53,8 @@ struct DrainPlan {
     request: WriteRequest,
     moving: BTreeSet<String>,
     staying: BTreeSet<String>,
+    #[serde(flatten)]
+    data: DataMoves,
 }
 
 impl Report for DrainPlan {
@@ -55,17 +65,21 @@ impl Report for DrainPlan {
         for service in &self.moving {
             text.line(format!("move {service} to another member"));
         }
+        self.data.text(text);
         for service in &self.staying {
-            text.line(format!("leave {service} where its data is"));
+            let why = self.data.staying.get(service).map(|why| format!(": {why}"));
+            text.line(format!("leave {service} where its data is{}", why.unwrap_or_default()));
         }
     }
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 struct Drained {
     moved: BTreeSet<String>,
     node: Name,
     staying: BTreeSet<String>,
+    #[serde(flatten)]
+    data: DataMoves,
     #[serde(skip)]
     is_undone: bool,
     /// Its agent does not answer. That is no failure: the drain is stored, and holds when the agent is back.
@@ -90,10 +104,14 @@ impl Drained {
 
 impl Report for Drained {
     fn text(&self, text: &mut Text) {
+        self.data.text(text);
         text.note(self.summary());
         if !self.staying.is_empty() {
             let staying = list(&self.staying);
             text.note(format!("these stay with their data, and stop with the machine: {staying}"));
+        }
+        for (service, why) in &self.data.staying {
+            text.note(format!("{service}: {why}"));
         }
     }
 }
@@ -118,68 +136,114 @@ pub async fn run(
         ));
     }
     let path = FieldPath::root().join(DRAINED).join(member.id.to_string()).to_string();
-    let (verb, change, (mut moved, staying)) = if arguments.undo {
-        ("end the drain of", DocumentChange::Unset { path }, (BTreeSet::new(), BTreeSet::new()))
+    let (verb, change) = if arguments.undo {
+        ("end the drain of", DocumentChange::Unset { path })
     } else {
-        let value = json!({"by": operator(), "at": wall_clock()});
-        ("drain", DocumentChange::Set { path, value }, services_on(&client.apps().await?, &node))
+        (
+            "drain",
+            DocumentChange::Set { path, value: json!({"by": operator(), "at": wall_clock()}) },
+        )
     };
     let request = WriteRequest { note: format!("{verb} {node}"), changes: vec![change] };
-    let plan = DrainPlan { request: request.clone(), moving: moved.clone(), staying };
-    Ok(Outcome::change(plan, async move {
+    let (moved, staying, data) = Default::default();
+    let mut drained = Drained { moved, node, staying, data, is_undone: arguments.undo, is_silent };
+    let (source, mut bound) = (PlanMoves::Drain { source: member.id }, BTreeSet::new());
+    if !arguments.undo {
+        let mut data = DataMoves::plan(&client, &source).await?;
+        bound.extend(data.moves.iter().flat_map(SizedMove::services));
+        bound.extend(data.staying.keys().cloned());
+        (drained.moved, drained.staying) =
+            services_on(&client.apps().await?, &drained.node, &bound);
+        data.moves.retain(|_| !arguments.leave_data);
+        drained.staying.retain(|it| data.moves.iter().all(|one| !one.services().contains(it)));
+        drained.data = data;
+    }
+    let Drained { moved: moving, staying, data, .. } = drained.clone();
+    Ok(Outcome::change(DrainPlan { request: request.clone(), moving, staying, data }, async move {
         client.write(&request).await?;
-        if arguments.undo {
-            return Ok(Drained {
-                moved,
-                node,
-                staying: BTreeSet::new(),
-                is_undone: true,
-                is_silent,
-            }
-            .into());
+        if !arguments.undo {
+            drained.wait_for_others(&client, &bound, &interrupt).await?;
         }
-        let mut left = BTreeSet::new();
-        let waiting = wait_until(&client, &interrupt, CHANGE_TIMEOUT, |apps| {
-            let staying;
-            (left, staying) = services_on(apps, &node);
-            moved.extend(left.iter().cloned());
-            left.is_empty().then_some(staying)
+        if !arguments.undo && !arguments.leave_data {
+            // The other members may have changed meanwhile.
+            drained.data = DataMoves::plan(&client, &source).await?;
+            drained.move_data((globals, &client), &interrupt).await?;
+        }
+        Ok(drained.into())
+    }))
+}
+
+impl Drained {
+    /// Waits until the coordinator has moved the services that are not `bound` by data.
+    async fn wait_for_others(
+        &mut self,
+        client: &ApiClient,
+        bound: &BTreeSet<String>,
+        interrupt: &Interrupt,
+    ) -> Result<(), CliError> {
+        let (node, mut left) = (&self.node, BTreeSet::new());
+        let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
+            (left, self.staying) = services_on(apps, node, bound);
+            self.moved.extend(left.iter().cloned());
+            left.is_empty().then_some(())
         });
         match waiting.await? {
-            Waited::Done(staying) => Ok(Drained { moved, node, staying, is_undone: false, is_silent }.into()),
+            Waited::Done(()) => Ok(()),
             Waited::Interrupted => Err(CliError::interrupted().with_hint(format!(
-                "the members go on: `raptor services` shows it, `raptor drain {node} --undo` ends it"
+                "services without data go on moving; `raptor drain {node} --undo` ends that"
             ))),
             Waited::TimedOut => Err(CliError::user(format!("{node} still runs {}", list(&left)))
                 .with_hint("`raptor services` shows what each service waits for")),
         }
-    }))
+    }
+
+    /// One that fails does not keep the others from moving.
+    async fn move_data(
+        &mut self,
+        (globals, client): (&GlobalOptions, &ApiClient),
+        interrupt: &Interrupt,
+    ) -> Result<(), CliError> {
+        let mut failure = None;
+        for one in &mut self.data.moves {
+            match one.perform((globals, client), interrupt).await {
+                Ok(()) => self.moved.extend(one.services()),
+                Err(error) if error.exit_status() == ExitStatus::INTERRUPTED => return Err(error),
+                Err(error) => {
+                    if let Some(earlier) = failure.replace(error) {
+                        globals.note(&earlier.render(false));
+                    }
+                }
+            }
+        }
+        self.staying.retain(|service| !self.moved.contains(service));
+        failure.map_or(Ok(()), Err)
+    }
 }
 
-/// The services with tasks on a member: those that can move, and those whose data keeps them there.
-fn services_on(apps: &[AppStatus], node: &Name) -> (BTreeSet<String>, BTreeSet<String>) {
+/// The services with tasks on a member: those that the coordinator moves, and those with data.
+fn services_on(
+    apps: &[AppStatus],
+    node: &Name,
+    bound: &BTreeSet<String>,
+) -> (BTreeSet<String>, BTreeSet<String>) {
     let is_here =
         |task: &TaskReport| task.node.as_ref() == Some(node) && task.state != ReportedState::Ended;
     let (mut movable, mut staying) = (BTreeSet::new(), BTreeSet::new());
     for app in apps {
         for service in app.services.iter().filter(|service| service.tasks.iter().any(is_here)) {
+            let name = format!("{}/{}", app.app, service.service);
             // A job that runs is waited for, wherever its data is.
-            let is_free = service.kind == ServiceKind::Free || service.job.is_some();
-            let list = if is_free { &mut movable } else { &mut staying };
-            list.insert(format!("{}/{}", app.app, service.service));
+            let is_free = (service.kind == ServiceKind::Free && !bound.contains(&name))
+                || service.job.is_some();
+            if is_free { &mut movable } else { &mut staying }.insert(name);
         }
     }
     (movable, staying)
 }
 
-fn list(services: &BTreeSet<String>) -> String {
-    services.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::error::ExitStatus;
 
     #[test]
     fn member_that_does_not_answer_is_not_called_empty() {
@@ -187,6 +251,7 @@ mod tests {
             moved: BTreeSet::new(),
             node: "web-1".parse().unwrap(),
             staying: BTreeSet::new(),
+            data: DataMoves::default(),
             is_undone: false,
             is_silent: true,
         };

@@ -9,9 +9,10 @@ use clap::{Args, Subcommand};
 use raptor_agent::certificates::ROOT_SECRET;
 use raptor_api::deploy::app_path;
 use raptor_api::request::{GetSshInfo, ListCertificates, ListVolumes};
+use raptor_api::snapshots::PlanMoves;
 use raptor_api::{
-    ApiClient, AppState, AppStatus, CertificateStatus, DocumentChange, ServiceKind, ServiceReport,
-    TaskReport, VolumeReport, WriteRequest,
+    ApiClient, AppState, AppStatus, CertificateStatus, DocumentChange, ServiceReport, TaskReport,
+    VolumeReport, WriteRequest,
 };
 use raptor_model::{EventKind, FieldPath, Name, Revision, SecretRecord, Timestamp};
 use raptor_store::document::{CERTIFICATES, SECRETS};
@@ -30,6 +31,7 @@ use crate::cli::operations::apps::change::{
     Rollback, RolledBack, ServiceChanged, ServiceWrite, checked_replicas, interrupted, name_of,
     restart, scale, start, stop,
 };
+use crate::cli::operations::apps::moves::DataMoves;
 use crate::cli::operations::apps::{
     CHANGE_TIMEOUT, CURRENT_APP, ServiceSelector, Waited, check_app, wait_until,
 };
@@ -121,9 +123,11 @@ pub enum ServiceCommand {
     Scale(ScaleArguments),
     /// Move a service to another member, without dropping a request
     ///
-    /// A service with data stays where its data is.
+    /// Its volumes go along, with all services that share them. The data is sent while they run. Then they stop
+    /// for a few seconds, and start on the other member. No write is lost.
     #[command(after_long_help = "Examples:
-  raptor service move shop/web web-2")]
+  raptor service move shop/web web-2
+  raptor service move shop/db db-2 --dry-run     what would go along, and its size")]
     Move(MoveArguments),
     /// Go back to the revision that ran before
     ///
@@ -247,7 +251,7 @@ pub async fn run(
         ServiceCommand::Scale(ScaleArguments { target: (target, count) }) => {
             Ok(changer.change(scale(target.find_service(&apps)?, count)))
         }
-        ServiceCommand::Move(arguments) => changer.relocate(&apps, arguments).await,
+        ServiceCommand::Move(arguments) => changer.relocate(globals, &apps, arguments).await,
         ServiceCommand::Rollback(RollbackArguments { app, revision }) => {
             check_app(&apps, &app)?;
             changer.roll_back(globals, app, revision).await
@@ -406,7 +410,12 @@ impl Changer {
         })
     }
 
-    async fn relocate<'a>(self, apps: &[AppStatus], arguments: MoveArguments) -> CommandResult<'a> {
+    async fn relocate<'a>(
+        self,
+        globals: &'a GlobalOptions,
+        apps: &[AppStatus],
+        arguments: MoveArguments,
+    ) -> CommandResult<'a> {
         let target @ (app, service) = arguments.target.find_service(apps)?;
         let member = self.client.call(&GetSshInfo { node: arguments.node.clone() }).await?;
         let name = name_of(target);
@@ -414,11 +423,20 @@ impl Changer {
             return Err(CliError::user(format!("{name} is a job, and a run is never moved"))
                 .with_hint("`x-machines` in the file says where the next one runs"));
         }
-        if service.kind != ServiceKind::Free {
-            let error = CliError::user(format!("{name} stays on the member that has its data"));
-            return Err(error.with_hint(
-                "move its volume with `raptor volume backup` and `raptor volume restore --node MEMBER`",
-            ));
+        let (app_name, service_name) = (app.app.clone(), service.service.clone());
+        let request =
+            PlanMoves::Service { app: app_name, service: service_name, target: member.node };
+        let mut data = DataMoves::plan(&self.client, &request).await?;
+        if let Some(why) = data.staying.get(&name).or(data.staying.values().next()) {
+            return Err(CliError::user(format!("{name} cannot move to {}: {why}", member.name)));
+        }
+        if !data.moves.is_empty() {
+            return Ok(Outcome::change(data.clone(), async move {
+                for one in &mut data.moves {
+                    one.perform((globals, &self.client), &self.interrupt).await?;
+                }
+                Ok(data.into())
+            }));
         }
         let rest = format!(" to {}", member.name);
         let words = (["move", "moved"], rest.as_str());

@@ -692,24 +692,22 @@ async fn create(
     copies
         .retain(|copy| is_here(copy) || copy.node.as_ref().is_none_or(|it| !staying.contains(it)));
     let is_pinned = uses.iter().any(|volume| !volume.placed_by.is_empty());
-    let question = match copies
-        .iter()
-        .find(|copy| is_pinned && !copy.apps.is_empty() && !is_here(copy))
-    {
-        Some(VolumeReport { node: Some(owner), error: None, .. }) => {
-            return Err(CliError::user(format!(
-                "the volume {name} exists on {owner}, and is in use"
-            ))
-            .with_hint("`raptor volume backup` and `raptor volume restore --node NAME` move it"));
-        }
-        Some(VolumeReport { error: Some(error), .. }) => {
-            let copy = if copies.iter().any(is_here) { "the copy" } else { "an empty one" };
-            Some(format!(
-                "give up the volume {name} ({error}), and let its apps use {copy} on {node}"
-            ))
-        }
-        _ => None,
-    };
+    let question =
+        match copies.iter().find(|copy| is_pinned && !copy.apps.is_empty() && !is_here(copy)) {
+            Some(VolumeReport { node: Some(owner), error: None, .. }) => {
+                return Err(CliError::user(format!(
+                    "the volume {name} exists on {owner}, and is in use"
+                ))
+                .with_hint("`raptor service move APP/SERVICE NAME` takes it along"));
+            }
+            Some(VolumeReport { error: Some(error), .. }) => {
+                let copy = if copies.iter().any(is_here) { "the copy" } else { "an empty one" };
+                Some(format!(
+                    "give up the volume {name} ({error}), and let its apps use {copy} on {node}"
+                ))
+            }
+            _ => None,
+        };
     Ok(Outcome::change(VolumePlan { plan: "create volume", volume: name.clone() }, async move {
         if let Some(question) = question {
             confirm(globals, &question).await?;

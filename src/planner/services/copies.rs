@@ -85,6 +85,11 @@ fn exclusion(spec: &AppSpec, key: &str) -> Option<&'static str> {
     }
 }
 
+/// Why raptor neither copies nor moves a volume, whatever its file asks for.
+pub(super) fn unmanaged(record: &AppRecord, volume: &AppVolume) -> Option<&'static str> {
+    exclusion(declaring_spec(record, volume)?, &volume.key).filter(|why| *why != SWITCHED_OFF)
+}
+
 fn is_copied(record: &AppRecord, volume: &AppVolume) -> bool {
     !volume.placed_by.is_empty()
         && declaring_spec(record, volume).is_some_and(|it| exclusion(it, &volume.key).is_none())
@@ -134,11 +139,32 @@ pub fn epoch(record: &AppRecord, volume: &AppVolume) -> u64 {
     generations.map(|generation| generation.epoch).max().unwrap_or(0)
 }
 
+/// Whether a move or a recovery has given a volume of `service` to another member than `node`. `names` are the
+/// volumes of its task.
+pub fn is_given_away(
+    (app, record): (&str, &AppRecord),
+    (service, names): (&str, &[String]),
+    node: NodeId,
+) -> bool {
+    !record.generations.is_empty()
+        && volumes_of(app, record).iter().any(|volume| {
+            names.contains(&volume.name)
+                && volume.services.iter().any(|name| name == service)
+                && volume.node.is_some_and(|owner| owner != node)
+                && epoch(record, volume) > 0
+        })
+}
+
 fn generations<'a>(
     record: &'a AppRecord,
     volume: &'a AppVolume,
 ) -> impl Iterator<Item = &'a Generation> {
     volume.placed_by.iter().filter_map(|key| record.generations.get(key)).flat_map(BTreeMap::values)
+}
+
+/// What the owners of an app's volumes have begun with. The app has gone on from each.
+pub fn known_contents(record: &AppRecord) -> BTreeSet<String> {
+    record.generations.values().flat_map(BTreeMap::values).map(|it| it.content.clone()).collect()
 }
 
 /// The last epoch in which `node` has got or lost the volume; none if it never has.

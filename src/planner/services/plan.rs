@@ -5,6 +5,7 @@
 mod dry_run;
 mod failure;
 mod jobs;
+mod moves;
 mod one_off;
 mod placement;
 mod rollout;
@@ -22,6 +23,7 @@ use crate::services::plan::placement::{Placer, replicas};
 use crate::services::plan::rollout::{Rollout, retire};
 
 pub use dry_run::dry_run;
+pub use moves::{DataMove, MovePlan, MovePlanner};
 pub use one_off::place_one_off;
 pub(crate) use placement::can_execute;
 pub use placement::{MemberView, MemberViews, successor};

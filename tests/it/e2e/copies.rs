@@ -1,5 +1,7 @@
 //! Snapshots of volumes, their history and their recovery, with processes. The real restic is the oracle.
 
+mod moves;
+
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -19,8 +21,15 @@ use crate::support::wait::{stays, wait_until};
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Counts in two large files, first in `a` and then in `z`. In a copy of one moment they differ by one at
-/// most. It rests while its volume has a file `rest`.
+/// most. It rests while its volume has a file `rest`. Outside the cluster, it adds each count to the file
+/// `ledger`, and its stop lasts while there is a file `hold`.
 const COUNTER: &str = r"chdir 'data' or die;
+open my $ledger, '>>', $ENV{OUTSIDE} . '/ledger' or die;
+$SIG{TERM} = sub {
+    rename $ENV{OUTSIDE} . '/catch', $ENV{OUTSIDE} . '/hold';
+    select undef, undef, undef, 0.01 while -e $ENV{OUTSIDE} . '/hold';
+    exit;
+};
 my @files = map { open my $file, (-e $_ ? '+<' : '+>'), $_ or die; truncate $file, 24 << 20; $file } qw(a z);
 sysread $files[0], my $count, 12;
 while (1) {
@@ -28,6 +37,7 @@ while (1) {
     next if -e 'rest';
     $count = ($count =~ /^\d/ ? $count : 0) + 1;
     for my $file (@files) { sysseek $file, 0, 0; syswrite $file, sprintf('%012d', $count) }
+    syswrite $ledger, $count . chr 10;
 }
 ";
 
@@ -43,11 +53,12 @@ impl Counter {
     fn deploy(members: usize, settings: &str) -> Self {
         let shop = Shop::new(members);
         shop.write("counter.pl", COUNTER);
+        let outside = shop.sandbox.path().display();
         let file = format!(
             "services:
   db:
     provider: {{type: process, options: {{command: perl counter.pl, files: [counter.pl]}}}}
-    environment: [RAPTOR_TEST_SANDBOX]
+    environment: [RAPTOR_TEST_SANDBOX, 'OUTSIDE={outside}']
     volumes: ['data:data']
 volumes: {{data: {{x-raptor: {{{settings}}}}}}}
 "

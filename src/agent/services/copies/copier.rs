@@ -42,6 +42,8 @@ pub(super) enum Job {
     Unpack {
         password: String,
         scratch: PathBuf,
+        /// The snapshot that the folder has now.
+        base: Option<String>,
         snapshot: String,
         volume: String,
         folder: PathBuf,
@@ -246,9 +248,10 @@ fn perform(job: Job) -> Result<Value, SnapshotError> {
             let mut writers = GuardedWriters { limit: pause_max, scratch, guard: None };
             json!(take(&store, &request, &mut writers)?)
         }
-        Job::Unpack { password, scratch, snapshot, volume, folder } => {
+        Job::Unpack { password, scratch, base, snapshot, volume, folder } => {
             let (_alone, cache) = (alone(&scratch)?, scratch.join("cache"));
-            json!(Store::new(Agent, &password, Some(&cache)).unpack(&snapshot, &volume, &folder)?)
+            let store = Store::new(Agent, &password, Some(&cache));
+            json!(store.unpack_over(base.as_deref(), &snapshot, &volume, &folder)?)
         }
         Job::Resume { scratch } => {
             let _alone = alone(&scratch)?;

@@ -5,12 +5,14 @@
 mod copier;
 mod gate;
 mod guard;
+mod moves;
 mod owner;
 mod recovery;
 mod restore;
 mod session;
 mod stores;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use raptor_api::AgentError;
@@ -25,6 +27,7 @@ use crate::AgentContext;
 pub use copier::serve_copier;
 pub(crate) use gate::Gates;
 pub use guard::serve_guard;
+pub(crate) use moves::move_data;
 pub(crate) use owner::take_now;
 pub(super) use recovery::check_stores;
 pub(crate) use recovery::{list_all, recover};
@@ -41,6 +44,8 @@ pub(crate) struct Copies {
     work: NamedLocks,
     /// The app whose volumes a restore wants, or has changed. Its scheduled snapshot begins anew.
     restored: watch::Sender<String>,
+    /// By app, what is unpacked for a move to this member.
+    staged: Mutex<BTreeMap<String, restore::Staged>>,
     copiers: Semaphore,
     /// When `volumes.max_rate` allows the next byte.
     next_byte: Mutex<Instant>,
@@ -53,6 +58,7 @@ impl Copies {
             stores: Stores::new(home.snapshots_folder()),
             work: NamedLocks::default(),
             restored: watch::Sender::default(),
+            staged: Mutex::default(),
             copiers: Semaphore::new(SCHEDULED_COPIERS_MAX),
             next_byte: Mutex::new(Instant::now()),
         }

@@ -4,6 +4,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -18,7 +19,7 @@ use raptor_planner::services::copies::{
     LostVolume, VolumeGroup, epoch, lost_volumes, policy, volume_groups,
 };
 use raptor_planner::services::volumes::{AppVolume, restore_marker};
-use raptor_snapshots::{SnapshotRequest, SourceVolume, TakenSnapshot};
+use raptor_snapshots::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{create_folder, file_id, write_atomic};
 use tokio::task::{AbortHandle, JoinSet};
@@ -52,6 +53,8 @@ pub(super) struct SnapshotPlan<'a> {
     pub(super) pause_max: Duration,
     /// A fork of which all volumes have one of these contents is dropped.
     pub(super) known_contents: &'a BTreeSet<String>,
+    /// When the tasks stopped, if they have. The snapshot has the data of that moment.
+    pub(super) stopped_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -64,7 +67,22 @@ pub(super) struct Round {
     sent_bytes_per_day: Option<u64>,
 }
 
-impl SnapshotPlan<'_> {
+impl<'a> SnapshotPlan<'a> {
+    /// A scheduled one, which may not pause.
+    pub(super) fn new(app: &'a str, record: &'a AppRecord, volumes: &'a [AppVolume]) -> Self {
+        static NONE: BTreeSet<String> = BTreeSet::new();
+        Self {
+            app,
+            record,
+            volumes,
+            kind: SnapshotKind::Scheduled,
+            name: "",
+            pause_max: Duration::ZERO,
+            known_contents: &NONE,
+            stopped_at: None,
+        }
+    }
+
     /// The volumes that can be copied, and why the others cannot.
     pub(super) async fn sources(
         &self,
@@ -121,6 +139,7 @@ impl SnapshotPlan<'_> {
         };
         let request = SnapshotRequest {
             sources: sources.clone(),
+            consistency: self.stopped_at.map_or(Consistency::Pause, |_| Consistency::Stopped),
             scratch: agent.copies().scratch(self.app),
             parent: latest.as_ref().map(|snapshot| snapshot.id.clone()),
             unless_listing: latest.as_ref().filter(is_same).and_then(|it| it.listing.clone()),
@@ -132,6 +151,7 @@ impl SnapshotPlan<'_> {
             (sources, self.kind != SnapshotKind::BeforeRestore);
         let TakenSnapshot { snapshot, age, too_large } =
             session.run(Job::Take { password, request, pause_max: self.pause_max }).await?;
+        let age = self.stopped_at.map_or(age, |at| at.elapsed());
         let pause_ms = snapshot.as_ref().map_or(0, |snapshot| snapshot.pause_ms);
         let outcome = match (snapshot, latest) {
             (Some(new), _)
@@ -201,6 +221,38 @@ fn own_group(agent: &AgentContext, app: &str, record: &AppRecord) -> Option<Volu
     volume_groups(app, record).into_iter().find(|group| group.owner == agent.me())
 }
 
+/// The file that says that a lost volume has no writes left to save.
+fn checked_note(
+    agent: &AgentContext,
+    (app, record): (&str, &AppRecord),
+    lost: &LostVolume,
+) -> PathBuf {
+    let (name, created) = (&lost.volume.name, record.created_at.unwrap_or_default().as_millis());
+    agent.copies().scratch(app).join(format!("lost.{name}.{created}.{}", lost.epoch))
+}
+
+/// The volumes that this member has lost, and that may have a fork.
+pub(super) fn unchecked_volumes(
+    agent: &AgentContext,
+    app: &str,
+    record: &AppRecord,
+) -> Vec<LostVolume> {
+    let mut lost = lost_volumes(app, record, agent.me());
+    lost.retain(|lost| !checked_note(agent, (app, record), lost).exists());
+    lost
+}
+
+pub(super) fn note_checked(
+    agent: &AgentContext,
+    (app, record): (&str, &AppRecord),
+    lost: &[LostVolume],
+) -> Result<(), AgentError> {
+    let write = |lost| write_atomic(&checked_note(agent, (app, record), lost), b"");
+    let written =
+        create_folder(&agent.copies().scratch(app)).and_then(|()| lost.iter().try_for_each(write));
+    written.map_err(|error| unavailable(&error))
+}
+
 /// Takes a snapshot that a person or a deploy asks for, on each standby.
 pub(crate) async fn take_now(
     agent: &AgentContext,
@@ -212,9 +264,9 @@ pub(crate) async fn take_now(
     let (record, group) = found.filter(|_| kind.is_of_live_data()).ok_or_else(|| {
         AgentError::Conflict(format!("this member has no volume of {app} that is copied"))
     })?;
-    let (volumes, pause_max, known_contents) =
-        (&group.volumes, group.pause_max(), &BTreeSet::new());
-    let plan = SnapshotPlan { app, record, volumes, kind: *kind, name, pause_max, known_contents };
+    let (kind, pause_max) = (*kind, group.pause_max());
+    let plan =
+        SnapshotPlan { kind, name, pause_max, ..SnapshotPlan::new(app, record, &group.volumes) };
     let mut rounds = BTreeMap::new();
     // A second try costs less than a snapshot that lies only beside its data.
     for standby in standbys(agent, record).repeat(2) {
@@ -377,13 +429,8 @@ impl Schedule {
         let copies = self.agent.copies();
         let _turn = (copies.copiers.acquire().await, copies.work.lock(&self.app).await);
         let plan = SnapshotPlan {
-            app: &self.app,
-            record,
-            volumes: &group.volumes,
-            kind: SnapshotKind::Scheduled,
-            name: "",
             pause_max: group.pause_max(),
-            known_contents: &BTreeSet::new(),
+            ..SnapshotPlan::new(&self.app, record, &group.volumes)
         };
         let (started, interval) = (Instant::now(), group.interval());
         let due = match plan.take(&self.agent, standby).await {
@@ -423,25 +470,16 @@ impl Schedule {
 
     /// Returns true if one is still to be saved.
     async fn save_forks(&mut self, record: &AppRecord) -> bool {
-        let (scratch, created) = (self.agent.copies().scratch(&self.app), record.created_at);
-        let note = |lost: &LostVolume| {
-            let (name, created) = (&lost.volume.name, created.unwrap_or_default().as_millis());
-            scratch.join(format!("lost.{name}.{created}.{}", lost.epoch))
-        };
-        let mut lost = lost_volumes(&self.app, record, self.agent.me());
-        lost.retain(|lost| !note(lost).exists());
+        let lost = unchecked_volumes(&self.agent, &self.app, record);
         if lost.is_empty() {
             self.report.fork_error = None;
         }
         if lost.is_empty() || Instant::now() < self.fork_due.0 {
             return !lost.is_empty();
         }
-        let (notes, folder): (Vec<_>, _) = (lost.iter().map(note).collect(), scratch.clone());
         let saved = async {
-            self.save_fork(record, lost).await?;
-            let write = create_folder(&folder)
-                .and_then(|()| notes.iter().try_for_each(|it| write_atomic(it, b"")));
-            write.map_err(|error| unavailable(&error))
+            self.save_fork(record, &lost).await?;
+            note_checked(&self.agent, (&self.app, record), &lost)
         };
         let (error, failures) = (saved.await.err(), self.fork_due.1);
         self.fork_due = match &error {
@@ -456,21 +494,14 @@ impl Schedule {
     }
 
     /// The volumes stay as they are, so a fork has two copies.
-    async fn save_fork(&self, record: &AppRecord, lost: Vec<LostVolume>) -> Result<(), AgentError> {
+    async fn save_fork(&self, record: &AppRecord, lost: &[LostVolume]) -> Result<(), AgentError> {
         let (agent, app) = (&self.agent, self.app.as_str());
         let me = agent.handle().ask(Command::Status).await?.name;
         let known_contents = &lost.iter().flat_map(|it| it.known_contents.clone()).collect();
-        let volumes: &Vec<AppVolume> = &lost.into_iter().map(|lost| lost.volume).collect();
+        let volumes: &Vec<AppVolume> = &lost.iter().map(|lost| lost.volume.clone()).collect();
         let (name, kind) = (&format!("fork-{me}-{}", wall_clock().compact()), SnapshotKind::Fork);
-        let plan = SnapshotPlan {
-            app,
-            record,
-            volumes,
-            kind,
-            name,
-            pause_max: Duration::ZERO,
-            known_contents,
-        };
+        let plan =
+            SnapshotPlan { kind, name, known_contents, ..SnapshotPlan::new(app, record, volumes) };
         // The coordinator stops their tasks, which may write until they are gone, or even start.
         let (sources, deadline) =
             (plan.sources(agent).await?.0, Instant::now() + 6 * RETRY_INTERVAL);
@@ -481,6 +512,10 @@ impl Schedule {
             sleep(RETRY_INTERVAL / 10).await;
         }
         let _alone = agent.copies().work.lock(app).await;
+        // A move has had the lock, and has handed all over.
+        if unchecked_volumes(agent, app, record).is_empty() {
+            return Ok(());
+        }
         // The new owner usually has most of the data in its store.
         let owners: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| volume.node).collect();
         if plan.take_anywhere(agent, owners).await?.1.is_added {

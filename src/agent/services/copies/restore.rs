@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::slice::from_ref;
 use std::time::Duration;
 
 use raptor_api::snapshots::{
@@ -15,12 +16,14 @@ use raptor_api::{AgentError, TaskAction, VolumeDriver};
 use raptor_model::TaskId;
 use raptor_model::manifest::location;
 use raptor_model::snapshot::{LeftOut, SnapshotKind};
+use raptor_planner::services::copies::known_contents;
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::volumes::AppVolume;
 use raptor_snapshots::SourceVolume;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{create_folder, write_atomic};
-use tokio::time::{sleep, timeout};
+use raptor_sys::sync::lock;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
 use crate::services::copies::blocking;
@@ -38,6 +41,22 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 /// After a boot, the Docker engine may answer later than the agent starts.
 const CLEAN_UP_TRIES: usize = 30;
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What a move has unpacked is removed if its source says no more for so long.
+const STAGE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The staged volumes of an app have these snapshots, whole and untouched.
+pub(super) struct Staged {
+    volumes: Vec<VolumeRestore>,
+    at: Instant,
+}
+
+impl Staged {
+    fn snapshot_of(&self, volume: &VolumeRestore) -> Option<String> {
+        let place = |it: &VolumeRestore| (staged(it), it.is_container, it.store.clone(), it.holder);
+        self.volumes.iter().find(|it| place(it) == place(volume)).map(|it| it.snapshot.clone())
+    }
+}
 
 fn driver(volume: &VolumeRestore) -> VolumeDriver {
     if volume.is_container { VolumeDriver::Docker } else { VolumeDriver::Folder }
@@ -75,11 +94,14 @@ async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
     are_gone && tokio::fs::remove_file(list).await.is_ok()
 }
 
-/// Removes what a restore has left when the last agent was killed.
+/// Removes what a restore has left when the last agent was killed, or a move when its source was.
 pub(super) async fn clean_up(agent: AgentContext, app: String) {
     let list = staged_list(&agent, &app);
     for _ in (0..CLEAN_UP_TRIES).take_while(|_| list.exists()) {
         let alone = agent.copies().work.lock(&app).await;
+        if lock(&agent.copies().staged).contains_key(&app) {
+            return;
+        }
         if let Ok(own) = OwnVolumes::of(&agent).await
             && remove_staged(&own, &list).await
         {
@@ -99,22 +121,82 @@ pub(crate) async fn restore(
     copies.restored.send_replace(app.clone());
     let _alone = copies.work.lock(app).await;
     let own = OwnVolumes::of(agent).await?;
-    check(&own, request).await?;
-    let shared = shared_volumes(agent, &own, request).await?;
-    let volumes = request.volumes.iter().filter(|it| !shared.contains(&it.name)).cloned().collect();
-    let request = &RestoreSnapshots { volumes, app: app.clone(), ..*request };
-    note_staged(agent, request).await?;
-    let restored = async {
-        let mut warnings = Vec::new();
-        for volume in &request.volumes {
-            warnings.extend(unpack(agent, &own, app, volume).await?);
-        }
-        Ok(Restored { saved_as: replace(agent, request).await?, warnings, shared })
-    };
-    let restored = restored.await;
-    remove_staged(&own, &staged_list(agent, app)).await;
+    let earlier = lock(&copies.staged).remove(app);
+    let restored = restore_with(agent, &own, request, earlier).await;
+    if !lock(&copies.staged).contains_key(app) {
+        remove_staged(&own, &staged_list(agent, app)).await;
+    }
     copies.restored.send_replace(app.clone());
     restored
+}
+
+async fn restore_with(
+    agent: &AgentContext,
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+    earlier: Option<Staged>,
+) -> Result<Restored, AgentError> {
+    check(own, request).await?;
+    let (app, shared) = (&request.app, shared_volumes(agent, own, request).await?);
+    let volumes = request.volumes.iter().filter(|it| !shared.contains(&it.name)).cloned().collect();
+    let request = &RestoreSnapshots { volumes, app: app.clone(), ..*request };
+    let earlier = earlier.filter(|earlier| {
+        earlier.volumes.len() == request.volumes.len()
+            && request.volumes.iter().all(|it| earlier.snapshot_of(it).is_some())
+    });
+    let mut restored = Restored { shared, ..Restored::default() };
+    if earlier.is_none() {
+        remove_staged(own, &staged_list(agent, app)).await;
+        if request.mode == RestoreMode::Stage {
+            remove_superseded(agent, own, request).await?;
+        }
+        note_staged(agent, request).await?;
+    }
+    for volume in &request.volumes {
+        let base = earlier.as_ref().and_then(|it| it.snapshot_of(volume));
+        let mut unpacked = unpack(agent, own, (app, volume), base.clone()).await;
+        if unpacked.is_err() && base.is_some() {
+            unpacked = unpack(agent, own, (app, volume), None).await;
+        }
+        restored.warnings.extend(unpacked?);
+    }
+    if request.mode != RestoreMode::Stage {
+        restored.saved_as = replace(agent, request).await?;
+    } else if !request.volumes.is_empty() {
+        let staged = Staged { volumes: request.volumes.clone(), at: Instant::now() };
+        lock(&agent.copies().staged).insert(app.clone(), staged);
+        tokio::spawn(expire(agent.clone(), app.clone()));
+    }
+    Ok(restored)
+}
+
+/// The source of a move may die.
+async fn expire(agent: AgentContext, app: String) {
+    sleep(STAGE_TIMEOUT).await;
+    lock(&agent.copies().staged).retain(|_, staged| staged.at.elapsed() < STAGE_TIMEOUT);
+    clean_up(agent, app).await;
+}
+
+/// Removes the volumes that an earlier move has left here, if they are still as their next owner got them.
+/// Otherwise they would be saved while the services are stopped.
+async fn remove_superseded(
+    agent: &AgentContext,
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+) -> Result<(), AgentError> {
+    let known = own.apps.get(&request.app).map(known_contents).unwrap_or_default();
+    for volume in &request.volumes {
+        let (driver, name) = (driver(volume), &volume.name);
+        let is_used = own.uses(driver, name).iter().any(|it| it.node == Some(own.me));
+        if !is_used
+            && own.find(driver, name).await?.is_some()
+            && save(agent, own, (&request.app, from_ref(volume)), &known).await?.is_none()
+        {
+            // What stays is saved.
+            let _ = own.remove(driver, name).await;
+        }
+    }
+    Ok(())
 }
 
 async fn check(own: &OwnVolumes, request: &RestoreSnapshots) -> Result<(), AgentError> {
@@ -125,7 +207,9 @@ async fn check(own: &OwnVolumes, request: &RestoreSnapshots) -> Result<(), Agent
         let is_own = |key: &String| record.is_some_and(|it| it.volumes.get(key) == Some(&own.me));
         let conflict = match request.mode {
             RestoreMode::Create if own.find(driver(volume), name).await?.is_some() => "exists",
-            RestoreMode::TakeOver if volume.keys.iter().any(is_own) => "has been recovered",
+            RestoreMode::TakeOver | RestoreMode::Stage if volume.keys.iter().any(is_own) => {
+                "has been recovered"
+            }
             _ => continue,
         };
         return Err(AgentError::Conflict(format!("the volume {name} {conflict} already")));
@@ -142,37 +226,42 @@ async fn shared_volumes(
     let mut shared = BTreeSet::new();
     for volume in request.volumes.iter().filter(|it| it.is_container && it.computer.is_some()) {
         let name = volume.name.clone();
-        if request.mode == RestoreMode::TakeOver
+        if matches!(request.mode, RestoreMode::TakeOver | RestoreMode::Stage)
             && volume.computer == computer()
             && let Ok(folder) = own.folder_of(VolumeDriver::Docker, &name).await
         {
-            check_unwritten(agent, &[SourceVolume { name: name.clone(), folder, size_max: None }])
-                .await?;
-            own.create(VolumeDriver::Docker, &name).await?;
+            if request.mode == RestoreMode::TakeOver {
+                let source = SourceVolume { name: name.clone(), folder, size_max: None };
+                check_unwritten(agent, &[source]).await?;
+                own.create(VolumeDriver::Docker, &name).await?;
+            }
             shared.insert(name);
         }
     }
     Ok(shared)
 }
 
-/// Returns warnings.
+/// `base` is the snapshot that the staged volume has. Returns warnings.
 async fn unpack(
     agent: &AgentContext,
     own: &OwnVolumes,
-    app: &str,
-    volume: &VolumeRestore,
+    (app, volume): (&str, &VolumeRestore),
+    base: Option<String>,
 ) -> Result<Vec<String>, AgentError> {
     let (driver, staged) = (driver(volume), staged(volume));
-    if own.find(driver, &staged).await?.is_some() {
-        own.remove(driver, &staged).await?;
+    if base.is_none() {
+        if own.find(driver, &staged).await?.is_some() {
+            own.remove(driver, &staged).await?;
+        }
+        own.create(driver, &staged).await?;
     }
-    own.create(driver, &staged).await?;
     let folder = own.folder_of(driver, &staged).await?;
     check_replaceable(own, volume, &folder).await?;
     let mut session = Session::open(agent, (volume.holder, &volume.store), false).await?;
     let job = Job::Unpack {
         password: session.store.password.clone(),
         scratch: agent.copies().scratch(app),
+        base,
         snapshot: volume.snapshot.clone(),
         volume: volume.source.clone(),
         folder,
@@ -224,9 +313,7 @@ async fn replace(
         closed.push(agent.apps().gates.close(app).await);
     }
     stop_tasks(agent, &uses).await?;
-    let saved_as = save(agent, &own, request).await.map_err(|error| {
-        AgentError::Unavailable(format!("nothing is replaced, because it cannot be saved: {error}"))
-    })?;
+    let saved_as = save(agent, &own, (&request.app, &request.volumes), &BTreeSet::new()).await?;
     for volume in &request.volumes {
         // Only a project folder is in use on several members, each with other paths.
         let is_shared = request.mode == RestoreMode::TakeOver && !uses_of(volume).is_empty();
@@ -249,7 +336,7 @@ pub(super) fn tasks_with(agent: &AgentContext, uses: &[AppVolume]) -> Vec<TaskId
 }
 
 /// The coordinator orders new ones at once, which wait at the gate.
-async fn stop_tasks(agent: &AgentContext, uses: &[AppVolume]) -> Result<(), AgentError> {
+pub(super) async fn stop_tasks(agent: &AgentContext, uses: &[AppVolume]) -> Result<(), AgentError> {
     let (mut own, tasks) = (agent.apps().own.subscribe(), tasks_with(agent, uses));
     if tasks.is_empty() {
         return Ok(());
@@ -266,14 +353,16 @@ async fn stop_tasks(agent: &AgentContext, uses: &[AppVolume]) -> Result<(), Agen
     timeout(STOP_TIMEOUT, stop).await.unwrap_or_else(late)
 }
 
+/// Returns the name of the snapshot; none if there was nothing, or only `known_contents`.
 async fn save(
     agent: &AgentContext,
     own: &OwnVolumes,
-    request: &RestoreSnapshots,
+    (app, volumes): (&str, &[VolumeRestore]),
+    known_contents: &BTreeSet<String>,
 ) -> Result<Option<String>, AgentError> {
-    let (app, name) = (&request.app, format!("before-restore-{}", wall_clock().compact()));
+    let name = format!("before-restore-{}", wall_clock().compact());
     let volume = |volume: &VolumeRestore| AppVolume {
-        app: app.clone(),
+        app: app.to_owned(),
         services: Vec::new(),
         key: String::new(),
         name: volume.name.clone(),
@@ -282,18 +371,21 @@ async fn save(
         node: Some(own.me),
         placed_by: BTreeSet::new(),
     };
+    let (record, volumes): (_, Vec<_>) =
+        (own.apps.get(app).cloned().unwrap_or_default(), volumes.iter().map(volume).collect());
     let plan = SnapshotPlan {
-        app,
-        record: &own.apps.get(app).cloned().unwrap_or_default(),
-        volumes: &request.volumes.iter().map(volume).collect::<Vec<_>>(),
         kind: SnapshotKind::BeforeRestore,
         name: &name,
-        pause_max: Duration::ZERO,
-        known_contents: &BTreeSet::new(),
+        known_contents,
+        ..SnapshotPlan::new(app, &record, &volumes)
     };
-    let (_, round) = plan.take_anywhere(agent, standbys(agent, plan.record)).await?;
+    let unsaved = |why: &str| {
+        AgentError::Unavailable(format!("nothing is replaced, because it cannot be saved: {why}"))
+    };
+    let taken = plan.take_anywhere(agent, standbys(agent, &record)).await;
+    let (_, round) = taken.map_err(|error| unsaved(&error.to_string()))?;
     if round.left_out.values().any(|why| *why != LeftOut::NotCreated) {
-        return Err(AgentError::Forbidden("only root reads the volumes of Docker".to_owned()));
+        return Err(unsaved("only root reads the volumes of Docker"));
     }
     Ok(round.is_added.then_some(name))
 }

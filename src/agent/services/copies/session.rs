@@ -110,21 +110,26 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Runs `job`, and ends the session if that fails.
-    pub(super) async fn run<T: DeserializeOwned>(&mut self, job: Job) -> Result<T, AgentError> {
+    /// Keeps the session open. It ends only when the store's member does not answer.
+    pub(super) fn keep_open(&self) -> impl Future<Output = AgentError> + use<> {
         let (api, name) = (self.agent.api_of(self.holder), self.holder_name.clone());
         let request = ListStoreFiles { session: self.store.id.clone(), kind: word(FileKind::Key) };
-        let renew = async {
+        async move {
             loop {
                 sleep(RENEWAL_INTERVAL).await;
                 if let Err(error) = ask((&name, 2 * ANSWER_TIMEOUT), api.call(&request)).await {
-                    return SnapshotError::Unavailable(error.to_string());
+                    return error;
                 }
             }
-        };
+        }
+    }
+
+    /// Runs `job`, and ends the session if that fails.
+    pub(super) async fn run<T: DeserializeOwned>(&mut self, job: Job) -> Result<T, AgentError> {
+        let renewal = self.keep_open();
         let result = tokio::select! {
             result = job.run(self) => result,
-            error = renew => Err(error),
+            error = renewal => Err(SnapshotError::Unavailable(error.to_string())),
         };
         self.closed_gate = None;
         let Err(error) = result else { return result.map_err(|error| unavailable(&error)) };

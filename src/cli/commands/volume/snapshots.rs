@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raptor_api::AppImage;
 use raptor_api::deploy::records;
 use raptor_api::request::ListImages;
 use raptor_api::snapshots::{
     CheckStore, ForgetSnapshot, ListSnapshots, RecoverVolume, Recovery, RestoreMode,
     RestoreSnapshots, Restored, StoreCheck, TakeSnapshot, VolumeRestore,
 };
-use raptor_api::{AppImage, AppStatus, ReportedState, ServiceReport};
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, is_plain_name};
 use raptor_model::{EventKind, Member, Name, NodeId, Status, Timestamp};
@@ -18,7 +18,6 @@ use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announced;
 use serde::Serialize;
-use tokio::time::sleep;
 
 use crate::cli::commands::deploy::warn;
 use crate::cli::commands::volume::VolumePlan;
@@ -26,17 +25,12 @@ use crate::cli::connect::Connection;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::{Waited, wait_until};
+use crate::cli::operations::apps::readiness::unready_services;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::journal::{self, AuditEvent};
 use crate::cli::operations::volumes::uses;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, bytes, parse_duration};
-
-/// How long services may take to become ready with their new data.
-const READY_TIMEOUT: Duration = Duration::from_secs(120);
-
-const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const NAME_LENGTH_MAX: usize = 64;
 const NAMES_MAX: usize = 5;
@@ -564,7 +558,7 @@ impl PlannedRestore {
         warn(globals, &warnings);
         let event = AuditEvent::new(EventKind::Volume, &name, &format!("restored {what}"));
         journal::record(&connection.client, vec![event]).await;
-        wait_for_services(globals, connection, (&services, &node), interrupt).await?;
+        warn(globals, &unready_services(&connection.client, (&services, &node), interrupt).await?);
         let (snapshot, at) = (snapshot.label().to_owned(), snapshot.at);
         Ok(SnapshotRestored { restored: name, others, node, snapshot, at, saved_as })
     }
@@ -581,61 +575,6 @@ async fn until_interrupted<T>(
         () = interrupt.raised() => {
             let hint = "the members go on; `raptor services` shows how far they are";
             Err(CliError::interrupted().with_hint(hint))
-        }
-    }
-}
-
-/// The data is in place whatever this finds, so a service that is not ready is only a warning.
-async fn wait_for_services(
-    globals: &GlobalOptions,
-    connection: &Connection,
-    (services, node): (&[(String, String)], &Name),
-    interrupt: &Interrupt,
-) -> Result<(), CliError> {
-    let is_settled = |report: &ServiceReport| {
-        let mut here = report.tasks.iter().filter(|task| task.node.as_ref() == Some(node));
-        report.replicas == 0
-            || report.job.is_some()
-            || here.any(|task| task.state == ReportedState::Ready || task.restarts > 2)
-    };
-    let mut unready = Vec::new();
-    let waited =
-        wait_until(&connection.client, interrupt, READY_TIMEOUT, |apps: &[AppStatus]| {
-            let reports = apps.iter().flat_map(|app| app.services.iter().map(|it| (&app.app, it)));
-            let reports: Vec<_> = reports
-                .filter(|(app, it)| services.contains(&((*app).clone(), it.service.clone())))
-                .collect();
-            let is_unready =
-                |it: &ServiceReport| it.job.is_none() && it.ready == 0 && it.replicas > 0;
-            let lines = reports.iter().filter(|(_, report)| is_unready(report));
-            unready = lines
-                .map(|(app, it)| format!("{app}/{} is not ready: {}", it.service, it.note))
-                .collect();
-            reports.iter().all(|(_, report)| is_settled(report)).then_some(())
-        });
-    if services.is_empty() {
-        return Ok(());
-    }
-    let waited = tokio::select! {
-        waited = waited => waited?,
-        error = failure_of(connection, node) => return Err(error),
-    };
-    if !matches!(waited, Waited::Interrupted) {
-        warn(globals, &unready);
-    }
-    Ok(())
-}
-
-/// Ends only if the member fails.
-async fn failure_of(connection: &Connection, node: &Name) -> CliError {
-    loop {
-        sleep(MEMBER_POLL_INTERVAL).await;
-        let members = connection.client.members().await.unwrap_or_default();
-        if members.iter().any(|member| member.name == *node && member.status == Status::Failed) {
-            return CliError::remote(format!(
-                "{node} has got the data, and has stopped answering since"
-            ))
-            .with_hint("`raptor status` says which copy is left");
         }
     }
 }
@@ -744,7 +683,8 @@ pub(super) async fn recover(
         warn(globals, &restored.warnings);
         let awaited = plan.services.iter().filter(|_| plan.stranded.is_empty());
         let services: Vec<_> = awaited.map(|name| (plan.app.clone(), name.clone())).collect();
-        wait_for_services(globals, &connection, (&services, &plan.owner_name), &interrupt).await?;
+        let awaited = (services.as_slice(), &plan.owner_name);
+        warn(globals, &unready_services(&connection.client, awaited, &interrupt).await?);
         let mut unpacked = plan.clone();
         unpacked.volumes.retain(|volume| !restored.shared.contains(&volume.name));
         let mut lines = describe(&unpacked, None);

@@ -12,9 +12,11 @@ pub mod effects;
 mod exposure;
 pub mod images;
 pub mod jobs;
+pub mod moves;
 pub mod project_folder;
 mod project_scan;
 pub mod project_upload;
+pub mod readiness;
 mod secret_file;
 mod survey;
 

@@ -101,6 +101,16 @@ fn highest_epoch_owns_a_volume_and_every_other_owner_may_have_a_fork() {
 }
 
 #[test]
+fn only_the_latest_owner_starts_a_task_with_a_volume_that_has_changed_hands() {
+    let is_refused = |record: &AppRecord, name: &str, number| {
+        is_given_away(("shop", record), ("db", &[name.to_owned()]), node(number))
+    };
+    let moved = recovered(&[(1, 1, 2)]);
+    assert_eq!([1, 2].map(|it| is_refused(&moved, "shop_db", it)), [true, false]);
+    assert!(!is_refused(&moved, "shop_cache", 2) && !is_refused(&shop(), "shop_db", 2));
+}
+
+#[test]
 fn recovery_on_a_shared_engine_spares_only_that_owner_its_fork() {
     let mut record = recovered(&[(1, 1, 2), (2, 2, 3)]);
     let first = record.generations.get_mut("shop_db").unwrap().values_mut().next().unwrap();

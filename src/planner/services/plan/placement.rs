@@ -347,7 +347,7 @@ impl<'a> Placer<'a> {
         Ok(place.map(|(node, _)| node))
     }
 
-    fn best(
+    pub(super) fn best(
         &self,
         service: &str,
         target: &ServiceTarget,

@@ -174,6 +174,20 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
     standby.sh("rm /var/lib/raptor/volumes/cut.project/files/uploads/photo");
     standby.sh("raptor volume restore cut_data --at fork --all --yes");
     assert_eq!(standby.sh(FACTS), facts);
+    moves_take_all_along(standby, owner, &facts);
+}
+
+fn moves_take_all_along(first: &Container, second: &Container, facts: &str) {
+    for (old, new) in [(first, second), (second, first)] {
+        let name = new.sh("hostname");
+        old.sh(&format!("raptor service move cut/db {}", name.trim()));
+        assert_eq!(new.sh(FACTS), facts);
+        let last = lines(old, "cut_data");
+        wait_until(WORK_LIMIT, "new lines", || {
+            (lines(new, "cut_data") > last).then_some(()).ok_or("none")
+        });
+        assert_eq!(old.sh("docker ps --all --quiet"), "");
+    }
 }
 
 fn volume_that_was_made_again_by_hand_is_refused(standby: &Container) {

@@ -1,0 +1,418 @@
+//! Moves volumes to another member, and loses no write. Their owner does it, so that one member decides
+//! whether its tasks start again or the target's do.
+//!
+//! It sends drafts while the tasks run, until one is quick. Then it stops the tasks, sends the rest, and writes
+//! the new generation. After any failure before that write, the coordinator starts the tasks here again.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raptor_api::deploy::set_owner;
+use raptor_api::snapshots::{Moved, PlanMoves, RestoreMode, RestoreSnapshots, VolumeRestore};
+use raptor_api::{AgentError, TaskAction, WriteRequest};
+use raptor_model::service::Runtime;
+use raptor_model::snapshot::{Generation, LeftOut, Snapshot, StoreId};
+use raptor_model::time::millis;
+use raptor_model::{AppRecord, AppRecords, EventKind, ServiceSpec, TaskPhase};
+use raptor_planner::services::copies::volume_groups;
+use raptor_planner::services::plan::{DataMove, MovePlan, MovePlanner, with_load};
+use raptor_planner::services::volumes::{AppVolume, data_name};
+use raptor_planner::services::{AppView, Traffic};
+use raptor_snapshots::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot};
+use tokio::sync::{OwnedMutexGuard, OwnedRwLockWriteGuard, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::AgentContext;
+use crate::handle::Command;
+use crate::services::AppsHandle;
+use crate::services::copies::copier::Job;
+use crate::services::copies::guard::check_unwritten;
+use crate::services::copies::owner::{
+    SnapshotPlan, computer, note_checked, standbys, unchecked_volumes,
+};
+use crate::services::copies::restore::{stop_tasks, tasks_with};
+use crate::services::copies::session::Session;
+use crate::services::known_task::{KnownTask, OwnTasks};
+use crate::services::member_link::{ClusterMember, MemberLink as _};
+
+/// A draft that takes no longer leaves little for the time in which the tasks are stopped.
+const QUICK_ROUND: Duration = Duration::from_secs(2);
+const ROUNDS_MAX: usize = 5;
+
+/// The tasks start here again if the rest takes longer than this and three times the last round.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
+
+const MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const JOB_TIMEOUT: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl AppsHandle {
+    /// Only the coordinator knows.
+    pub(crate) fn plan_moves(
+        &self,
+        apps: &AppRecords,
+        request: &PlanMoves,
+    ) -> Result<MovePlan, AgentError> {
+        let (views, mut plan) = (self.views.borrow().clone(), MovePlan::default());
+        let (views, members) = views.as_ref();
+        for (name, record) in apps {
+            let is_concerned = match request {
+                PlanMoves::Service { app, .. } => app == name,
+                PlanMoves::Drain { source } => record.volumes.values().any(|it| it == source),
+            };
+            let view = match views.get(name).filter(|view| view.desired == record.desired) {
+                _ if !is_concerned => continue,
+                Some(view) => view.clone(),
+                None => return Err(AgentError::Unavailable(format!("no member plans {name}"))),
+            };
+            // The view is older than what its own round has written.
+            let (volumes, last_good) = (record.volumes.clone(), record.last_good.clone());
+            let failed = record.failed.keys().cloned().collect();
+            let members = &with_load(members, views.values().filter(|other| other.name != *name));
+            let planner = MovePlanner {
+                apps,
+                view: &AppView { volumes, last_good, failed, ..view },
+                members,
+            };
+            match request {
+                PlanMoves::Service { service, target, .. } => {
+                    planner.move_service(service, *target, &mut plan);
+                }
+                PlanMoves::Drain { source } => planner.drain(*source, &mut plan),
+            }
+        }
+        Ok(plan)
+    }
+}
+
+/// Dropping the future ends the move, unless the tasks have begun to stop.
+pub(crate) async fn move_data(agent: AgentContext, plan: DataMove) -> Result<Moved, AgentError> {
+    let (_caller, hang_up) = oneshot::channel::<()>();
+    let moving = tokio::spawn(async move {
+        let _one_move = agent.copies().work.lock(&format!("{}/move", plan.app)).await;
+        let moved = run(&agent, &plan, hang_up).await;
+        let names = if plan.volumes.is_empty() { &plan.services } else { &plan.volumes };
+        let volumes = names.iter().map(String::as_str).collect::<Vec<_>>();
+        let DataMove { app, source_name, target_name, .. } = &plan;
+        let verb = if moved.is_ok() { "moved" } else { "could not move" };
+        let text = format!("{verb} {} from {source_name} to {target_name}", volumes.join(", "));
+        let error = moved.as_ref().err().map(ToString::to_string);
+        agent.journal().record(EventKind::Volume, app, text, error);
+        moved
+    });
+    moving.await.map_err(|error| AgentError::Bug(error.to_string()))?
+}
+
+async fn run(
+    agent: &AgentContext,
+    plan: &DataMove,
+    hang_up: oneshot::Receiver<()>,
+) -> Result<Moved, AgentError> {
+    let (record, volumes) = current(agent, plan).await?;
+    let store = StoreId { app: plan.app.clone(), owner: agent.me() };
+    // As long as it is open, no prune removes the drafts.
+    let session = Session::open(agent, (plan.target, &store), true).await?;
+    let parent = session.store.latest.clone();
+    let mut transfer =
+        Transfer { agent, plan, record, volumes, store, session, parent, moved: Moved::default() };
+    let last_round = tokio::select! {
+        biased;
+        _ = hang_up => Err(AgentError::Conflict("its command has ended".to_owned())),
+        sent = transfer.send_ahead() => sent,
+    };
+    let moved = async { transfer.hand_over(last_round?).await }.await;
+    if moved.is_err() {
+        let (agent, request) = (agent.clone(), transfer.request(RestoreMode::Stage, Vec::new()));
+        // Otherwise the target does it after an hour.
+        tokio::spawn(
+            async move { timeout(DISCARD_TIMEOUT, agent.call(request.node, &request)).await },
+        );
+    }
+    moved.map(|()| transfer.moved)
+}
+
+async fn current(
+    agent: &AgentContext,
+    plan: &DataMove,
+) -> Result<(AppRecord, Vec<AppVolume>), AgentError> {
+    let apps = agent.handle().ask(Command::Apps).await?;
+    let found = apps.get(&plan.app).and_then(|it| Some((it.clone(), plan.current_volumes(it)?)));
+    found.ok_or_else(|| {
+        AgentError::Conflict(format!(
+            "somebody has deployed, moved or removed {} meanwhile",
+            plan.app
+        ))
+    })
+}
+
+struct Transfer<'a> {
+    agent: &'a AgentContext,
+    plan: &'a DataMove,
+    /// As before the move.
+    record: AppRecord,
+    volumes: Vec<AppVolume>,
+    store: StoreId,
+    session: Session<'a>,
+    /// The last snapshot that the target has got. Those of a move are in no catalog.
+    parent: Option<Snapshot>,
+    moved: Moved,
+}
+
+impl Transfer<'_> {
+    /// Sends the images and most of the data. Returns how long the last round has taken.
+    async fn send_ahead(&mut self) -> Result<Duration, AgentError> {
+        let specs = self.record.current_specs().flat_map(|spec| &spec.services);
+        let specs = specs.filter(|(name, _)| self.plan.services.contains(*name));
+        let good = self.record.last_good.as_ref().and_then(|it| self.record.spec(it));
+        // A revision that has failed may have done so for its image.
+        let is_good = |(name, it): &(&String, &ServiceSpec)| {
+            good.is_none_or(|good| good.services.get(*name) == Some(*it))
+        };
+        let images = specs.filter(is_good).filter_map(|(_, service)| match &service.runtime {
+            Runtime::Docker { image, .. } => Some(image.clone()),
+            Runtime::Process => None,
+        });
+        for image in images.collect::<BTreeSet<_>>() {
+            let fetched = self.while_target_answers(self.agent.prefetch(self.plan.target, &image));
+            fetched.await.map_err(|error| {
+                let target = &self.plan.target_name;
+                AgentError::Unavailable(format!("{target} cannot get an image: {error}"))
+            })?;
+        }
+        let mut last = Duration::MAX;
+        for _ in 0..ROUNDS_MAX {
+            let (started, alone) = (Instant::now(), lock_app(self.agent, &self.plan.app).await);
+            let volumes = self.send(Consistency::Draft).await?;
+            drop(alone);
+            self.unpack(RestoreMode::Stage, volumes).await?;
+            let before = std::mem::replace(&mut last, started.elapsed());
+            // The tasks write as fast as the link carries.
+            if last <= QUICK_ROUND || last > before / 4 * 3 {
+                break;
+            }
+        }
+        Ok(last)
+    }
+
+    fn while_target_answers<T, F>(
+        &self,
+        work: F,
+    ) -> impl Future<Output = Result<T, AgentError>> + use<T, F>
+    where
+        F: Future<Output = Result<T, AgentError>>,
+    {
+        let renewal = self.session.keep_open();
+        async move {
+            tokio::select! {
+                done = work => done,
+                error = renewal => Err(error),
+            }
+        }
+    }
+
+    /// All volumes that exist, whatever their size.
+    async fn sources(&self) -> Result<Vec<SourceVolume>, AgentError> {
+        let plan = SnapshotPlan::new(&self.plan.app, &self.record, &self.volumes);
+        let (sources, left_out) = plan.sources(self.agent).await?;
+        for (name, why) in left_out {
+            return Err(AgentError::Conflict(match why {
+                LeftOut::NotCreated | LeftOut::TooLarge => continue,
+                LeftOut::Missing => {
+                    format!(
+                        "the volume {name} is missing; `raptor volume recover {name}` brings it back"
+                    )
+                }
+                LeftOut::Unreadable => format!("only root reads {name}, and the agent is not root"),
+            }));
+        }
+        Ok(sources.into_iter().map(|source| SourceVolume { size_max: None, ..source }).collect())
+    }
+
+    /// Takes a snapshot into the target's store, and returns what the target must unpack.
+    async fn send(&mut self, consistency: Consistency) -> Result<Vec<VolumeRestore>, AgentError> {
+        let sources = self.sources().await?;
+        if consistency == Consistency::Stopped {
+            check_unwritten(self.agent, &sources).await?;
+        }
+        let request = SnapshotRequest {
+            sources: sources.clone(),
+            consistency,
+            scratch: self.agent.copies().scratch(&self.plan.app),
+            parent: self.parent.take().map(|snapshot| snapshot.id),
+            unless_listing: None,
+            host: self.plan.source_name.to_string(),
+            tag: "move".to_owned(),
+        };
+        let password = self.session.store.password.clone();
+        let job = Job::Take { password, request, pause_max: Duration::ZERO };
+        self.parent = self.session.run::<TakenSnapshot>(job).await?.snapshot;
+        let Some(snapshot) = &self.parent else { return Ok(Vec::new()) };
+        self.moved.sent_bytes += snapshot.sent_bytes;
+        let sent = self.volumes.iter().filter(|it| sources.iter().any(|s| s.name == it.name));
+        let restore = |volume: &AppVolume| VolumeRestore {
+            name: volume.name.clone(),
+            is_container: volume.is_container,
+            store: self.store.clone(),
+            holder: self.plan.target,
+            snapshot: snapshot.id.clone(),
+            source: volume.name.clone(),
+            keys: volume.placed_by.clone(),
+            computer: computer(),
+        };
+        Ok(sent.map(restore).collect())
+    }
+
+    fn request(&self, mode: RestoreMode, volumes: Vec<VolumeRestore>) -> RestoreSnapshots {
+        RestoreSnapshots { node: self.plan.target, app: self.plan.app.clone(), volumes, mode }
+    }
+
+    async fn unpack(
+        &mut self,
+        mode: RestoreMode,
+        volumes: Vec<VolumeRestore>,
+    ) -> Result<(), AgentError> {
+        let request = self.request(mode, volumes);
+        let mut new =
+            self.while_target_answers(self.agent.call_member(request.node, &request)).await?;
+        new.warnings.retain(|warning| !self.moved.restored.warnings.contains(warning));
+        new.warnings.append(&mut self.moved.restored.warnings);
+        self.moved.restored = new;
+        Ok(())
+    }
+
+    async fn hand_over(&mut self, last_round: Duration) -> Result<(), AgentError> {
+        let (agent, plan) = (self.agent, self.plan);
+        let (_alone, gate) =
+            self.while_target_answers(close_gate(agent, plan, &self.volumes)).await?;
+        let started = Instant::now();
+        current(agent, plan).await?;
+        self.while_target_answers(stop(agent, &self.volumes)).await?;
+        let (stopped_at, limit) = (Instant::now(), HANDOVER_TIMEOUT + 3 * last_round);
+        let rest = async {
+            let volumes = self.send(Consistency::Stopped).await?;
+            self.unpack(RestoreMode::TakeOver, volumes).await
+        };
+        let late = format!("the last changes did not arrive in {} s", limit.as_secs());
+        tokio::select! {
+            sent = timeout(limit, rest) => sent.unwrap_or(Err(AgentError::Unavailable(late)))?,
+            error = failure_of_target(agent, plan) => return Err(error),
+        }
+        let record = self.give_away().await?;
+        drop(gate);
+        self.moved.handover_ms = millis(started.elapsed());
+        let mut lost = unchecked_volumes(agent, &plan.app, &record);
+        lost.retain(|it| plan.volumes.contains(&it.volume.name));
+        // Without the note, a snapshot shows that there is no fork.
+        let _ = note_checked(agent, (&plan.app, &record), &lost);
+        if let Err(error) = self.keep_copy(stopped_at).await {
+            let (source, target) = (&plan.source_name, &plan.target_name);
+            self.moved.restored.warnings.push(format!(
+                "until the first snapshot of {target}, a recovery lacks the last writes on {source}: {error}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Writes the new generations. Returns the record with them, once no task can start here any more.
+    async fn give_away(&self) -> Result<AppRecord, AgentError> {
+        let (agent, plan @ DataMove { app, target, .. }) = (self.agent, self.plan);
+        let (record, _) = current(agent, plan).await?;
+        let sent = self.parent.as_ref().map(|it| it.volumes.clone()).unwrap_or_default();
+        let changes = plan.keys.iter().flat_map(|key| {
+            let name = data_name(app, key);
+            let content = sent.get(&name).map_or("", |it| &it.content);
+            let is_shared = self.moved.restored.shared.contains(&name);
+            let content = if is_shared { Generation::SAME_VOLUME } else { content };
+            set_owner((app, &record), key, *target, content)
+        });
+        let note = format!("move data of {app} to {}", plan.target_name);
+        let written = agent.write(WriteRequest { note, changes: changes.collect() }).await;
+        let is_given = |apps: &AppRecords| {
+            let is_kept = |it: &AppRecord, key| it.volumes.get(key) == Some(&plan.source);
+            !apps.get(app).is_some_and(|it| plan.keys.iter().all(|key| is_kept(it, key)))
+        };
+        // A change that the disk has refused may count all the same.
+        if !is_given(&*agent.handle().ask(Command::Apps).await?) {
+            return Err(written
+                .err()
+                .unwrap_or(AgentError::Conflict("the write was undone".into())));
+        }
+        let mut records = agent.apps().records.subscribe();
+        let arrived = records.wait_for(|apps| apps.as_deref().is_some_and(is_given));
+        let apps = arrived.await.map_err(|_| AgentError::stopping())?.clone().unwrap_or_default();
+        Ok(apps.get(app).cloned().unwrap_or_default())
+    }
+
+    /// The target may die before its first snapshot, so another member keeps the state that it began with.
+    async fn keep_copy(&self, stopped_at: Instant) -> Result<(), AgentError> {
+        let (agent, plan) = (self.agent, self.plan);
+        let mut copied: Vec<AppVolume> =
+            volume_groups(&plan.app, &self.record).into_iter().flat_map(|it| it.volumes).collect();
+        copied.retain(|it| {
+            self.volumes.contains(it) && !self.moved.restored.shared.contains(&it.name)
+        });
+        let snapshot = SnapshotPlan {
+            stopped_at: Some(stopped_at),
+            ..SnapshotPlan::new(&plan.app, &self.record, &copied)
+        };
+        let holders = standbys(agent, &self.record).into_iter().filter(|it| *it != plan.target);
+        snapshot.take_anywhere(agent, holders).await.map(drop)
+    }
+}
+
+/// Takes the app's lock and closes its gate, at a moment when no job works on the volumes: a run is never
+/// cut short.
+async fn close_gate(
+    agent: &AgentContext,
+    plan: &DataMove,
+    volumes: &[AppVolume],
+) -> Result<(OwnedMutexGuard<()>, OwnedRwLockWriteGuard<()>), AgentError> {
+    let running_job = || {
+        let (users, own) = (tasks_with(agent, volumes), agent.apps().own.borrow());
+        let has_ended = |task: &KnownTask| matches!(task.phase(), Some(TaskPhase::Exited { .. }));
+        users.into_iter().find(|id| {
+            own.tasks.get(id).is_some_and(|it| (it.is_job || id.is_one_off()) && !has_ended(it))
+        })
+    };
+    let mut changes = agent.apps().own.subscribe();
+    let wait = async { while running_job().is_some() && changes.changed().await.is_ok() {} };
+    let _ = timeout(JOB_TIMEOUT, wait).await;
+    let closed = (lock_app(agent, &plan.app).await, agent.apps().gates.close(&plan.app).await);
+    running_job().map_or(Ok(closed), |task| {
+        Err(AgentError::Conflict(format!("{task} works on the data; try again when it has ended")))
+    })
+}
+
+/// Ends when the target fails. A call to it would wait for longer, and the services are down.
+async fn failure_of_target(agent: &AgentContext, plan: &DataMove) -> AgentError {
+    loop {
+        sleep(MEMBER_POLL_INTERVAL).await;
+        let members = agent.membership().await.unwrap_or_default().members;
+        if !members.get(&plan.target).is_some_and(ClusterMember::answers) {
+            return AgentError::Unavailable(format!("{} does not answer", plan.target_name));
+        }
+    }
+}
+
+/// A scheduled snapshot gives way.
+async fn lock_app(agent: &AgentContext, app: &str) -> OwnedMutexGuard<()> {
+    agent.copies().restored.send_replace(app.to_owned());
+    agent.copies().work.lock(app).await
+}
+
+/// Lets open requests end first. The gateways hold the new ones.
+async fn stop(agent: &AgentContext, volumes: &[AppVolume]) -> Result<(), AgentError> {
+    let (mut own, mut tasks) = (agent.apps().own.subscribe(), tasks_with(agent, volumes));
+    let ready = agent.apps().task_readiness().unwrap_or_default();
+    tasks.retain(|id| ready.get(&id.to_string()) == Some(&true));
+    agent
+        .apps()
+        .act(tasks.iter().cloned().map(|task| TaskAction::Drain { task }).collect())
+        .await?;
+    let are_drained = |own: &OwnTasks| {
+        tasks.iter().all(|id| own.tasks.get(id).is_none_or(|it| it.traffic == Traffic::Drained))
+    };
+    let _ = timeout(DRAIN_TIMEOUT, own.wait_for(are_drained)).await;
+    stop_tasks(agent, volumes).await
+}

@@ -1,0 +1,149 @@
+//! Moves services with their data, for `service move` and `drain`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use raptor_api::ApiClient;
+use raptor_api::request::ListVolumes;
+use raptor_api::snapshots::{MoveData, Moved, PlanMoves};
+use raptor_planner::services::plan::DataMove;
+use raptor_sys::wait::announced;
+use serde::Serialize;
+
+use crate::cli::error::CliError;
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::readiness::unready_services;
+use crate::cli::output::{Report, Text, bytes, printable};
+
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct DataMoves {
+    pub moves: Vec<SizedMove>,
+    /// By `APP/SERVICE`, why its data cannot move.
+    #[serde(skip)]
+    pub staying: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub struct SizedMove {
+    #[serde(flatten)]
+    pub plan: DataMove,
+    /// None if a volume has too many files to count.
+    size_bytes: Option<u64>,
+    #[serde(flatten)]
+    moved: Option<Moved>,
+}
+
+impl DataMoves {
+    pub async fn plan(client: &ApiClient, request: &PlanMoves) -> Result<Self, CliError> {
+        let plan = client.call(request).await?;
+        let listed =
+            if plan.moves.is_empty() { None } else { client.call(&ListVolumes).await.ok() };
+        let sized = |plan: DataMove| {
+            let size = |name: &String| {
+                let mut all = listed.iter().flatten();
+                all.find(|it| it.name == *name && it.node.as_ref() == Some(&plan.source_name))?
+                    .size_bytes
+            };
+            SizedMove { size_bytes: plan.volumes.iter().map(size).sum(), plan, moved: None }
+        };
+        Ok(Self { moves: plan.moves.into_iter().map(sized).collect(), staying: plan.staying })
+    }
+}
+
+impl Report for DataMoves {
+    fn text(&self, text: &mut Text) {
+        for it in &self.moves {
+            match it.summary() {
+                Some(summary) => text.note(summary),
+                None => text.line(it.describe()),
+            }
+        }
+    }
+}
+
+impl SizedMove {
+    /// As `APP/SERVICE`.
+    pub fn services(&self) -> BTreeSet<String> {
+        self.plan.services.iter().map(|name| format!("{}/{name}", self.plan.app)).collect()
+    }
+
+    pub fn describe(&self) -> String {
+        let DataMove { source_name, target_name, volumes, .. } = &self.plan;
+        let size = self.size_bytes.map(|size| format!(" ({})", bytes(size))).unwrap_or_default();
+        let data = if volumes.is_empty() {
+            String::new()
+        } else {
+            format!(" with {}{size}", list(volumes))
+        };
+        format!("move {}{data} from {source_name} to {target_name}", list(&self.services()))
+    }
+
+    fn summary(&self) -> Option<String> {
+        let (moved, DataMove { source_name, target_name, volumes, .. }) =
+            (self.moved.as_ref()?, &self.plan);
+        let services = list(&self.services());
+        let mut lines = vec![format!("moved {services} to {target_name}")];
+        lines.extend(moved.restored.saved_as.iter().map(|name| {
+            format!("What {target_name} had under the same name is kept as the snapshot {name}")
+        }));
+        let old = volumes.difference(&moved.restored.shared).filter(|it| !it.ends_with(".project"));
+        lines.extend(old.map(|name| {
+            format!("{source_name} keeps the old files until `raptor volume rm {name} --node {source_name}`")
+        }));
+        Some(lines.join("\n"))
+    }
+
+    /// Returns when the services are ready on their new member.
+    pub async fn perform(
+        &mut self,
+        (globals, client): (&GlobalOptions, &ApiClient),
+        interrupt: &Interrupt,
+    ) -> Result<(), CliError> {
+        let (services, request) = (list(&self.services()), MoveData(self.plan.clone()));
+        let DataMove { app, source_name, target_name, .. } = &self.plan;
+        globals.note(&self.describe());
+        globals
+            .note("The data goes ahead. Then the tasks stop for a restart and their last writes");
+        let (started, mut raised) = (Instant::now(), interrupt.clone());
+        let moved = tokio::select! {
+            moved = announced("the data to move", client.call(&request)) => moved,
+            () = raised.raised() => return Err(CliError::interrupted().with_hint(
+                "the move ends, unless the tasks have stopped already; `raptor services` shows their member",
+            )),
+        };
+        let moved = moved.map_err(|error| {
+            CliError::remote(format!("cannot move {services} to {target_name}: {error}")).with_hint(
+                format!(
+                    "no write is lost; `raptor services` shows whether it goes on on {source_name}"
+                ),
+            )
+        })?;
+        globals.note(&format!(
+            "sent {} in {:.0?}; the stop and the last writes took {:.1?}",
+            bytes(moved.sent_bytes),
+            started.elapsed(),
+            std::time::Duration::from_millis(moved.handover_ms),
+        ));
+        for warning in &moved.restored.warnings {
+            globals.note(&format!("warning: {}", printable(warning)));
+        }
+        self.moved = Some(moved);
+        let awaited: Vec<_> =
+            self.plan.services.iter().map(|it| (app.clone(), it.clone())).collect();
+        let unready = unready_services(client, (&awaited, target_name), interrupt).await?;
+        match self.services().first().filter(|_| !unready.is_empty()) {
+            None => Ok(()),
+            Some(first) => {
+                Err(CliError::user(format!("{target_name} has the data, but {}", unready.join("; ")))
+                    .with_hint(format!(
+                        "`raptor logs {first}` may say why; `raptor service move {first} {source_name}` goes back"
+                    )))
+            }
+        }
+    }
+}
+
+pub fn list(names: &BTreeSet<String>) -> String {
+    names.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,370 @@
+//! Plans the moves of data between members that answer: what must go together, and where it can go.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_model::service::paths_overlap;
+use raptor_model::{AppRecord, AppRecords, Attempt, Name, NodeId};
+use serde::{Deserialize, Serialize};
+
+use crate::services::copies::unmanaged;
+use crate::services::desired::owning_service;
+use crate::services::plan::placement::{MemberView, MemberViews, Placer};
+use crate::services::plan::view::{AppView, ServiceTarget};
+use crate::services::volumes::{AppVolume, app_volumes, data_name, volumes_of};
+
+/// Services of one app that share data, and so move together.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataMove {
+    pub app: String,
+    /// A later deploy may need other data, so it ends the move.
+    pub attempt: Attempt,
+    pub source: NodeId,
+    pub source_name: Name,
+    pub target: NodeId,
+    pub target_name: Name,
+    pub services: BTreeSet<String>,
+    /// Keys of [`AppRecord::volumes`].
+    pub keys: BTreeSet<String>,
+    /// Their names. An exclusive service may have none.
+    pub volumes: BTreeSet<String>,
+}
+
+impl DataMove {
+    /// Its volumes; none if the app is not as it was when the move was planned.
+    pub fn current_volumes(&self, record: &AppRecord) -> Option<Vec<AppVolume>> {
+        let is_owned = |key: &String| record.volumes.get(key) == Some(&self.source);
+        (record.desired == self.attempt && self.keys.iter().all(is_owned))
+            .then(|| volumes_with(&self.app, record, &self.keys))
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct MovePlan {
+    pub moves: Vec<DataMove>,
+    /// By `APP/SERVICE`, why its data cannot move. For people.
+    pub staying: BTreeMap<String, String>,
+}
+
+/// Services, and the keys of their data on one member.
+#[derive(Default)]
+struct Unit<'a> {
+    services: BTreeMap<&'a str, &'a ServiceTarget>,
+    keys: BTreeSet<String>,
+}
+
+/// The moves of one app. `members` have the load of the other apps.
+pub struct MovePlanner<'a> {
+    pub apps: &'a AppRecords,
+    pub view: &'a AppView,
+    pub members: &'a MemberViews,
+}
+
+impl<'a> MovePlanner<'a> {
+    /// Adds the moves that bring all data of `service` to `target`.
+    pub fn move_service(&self, service: &str, target: NodeId, plan: &mut MovePlan) {
+        if self.view.service(service).is_some_and(|it| it.is_global && it.has_data) {
+            let why = "it is global, and has data of its own on each member";
+            plan.staying.insert(format!("{}/{service}", self.view.name), why.to_owned());
+        }
+        let sources: BTreeSet<NodeId> = self.view.volumes.values().copied().collect();
+        for source in sources.into_iter().filter(|node| *node != target) {
+            for unit in self.units(source).iter().filter(|it| it.services.contains_key(service)) {
+                self.add(unit, source, Some(target), plan);
+            }
+        }
+    }
+
+    /// Adds the moves that take all data of the app's services away from `source`.
+    pub fn drain(&self, source: NodeId, plan: &mut MovePlan) {
+        for unit in self.units(source) {
+            self.add(&unit, source, None, plan);
+        }
+    }
+
+    fn units(&self, source: NodeId) -> Vec<Unit<'a>> {
+        let (view, mut units) = (self.view, Vec::<Unit<'a>>::new());
+        let services = view.revisions.get(view.target()).into_iter().flatten();
+        for (name, target) in services.filter(|(_, target)| !target.is_global) {
+            let data = target.binds.iter().chain(target.slot_binds.values().flatten());
+            let data: Vec<String> = data.map(super::HostResource::key).collect();
+            let is_used =
+                |key: &&String| data.iter().any(|it| it == *key || paths_overlap(it, key));
+            let owned = view.volumes.iter().filter(|(_, node)| **node == source).map(|it| it.0);
+            let keys: BTreeSet<String> = owned.filter(is_used).cloned().collect();
+            if keys.is_empty() {
+                continue;
+            }
+            let mut unit = Unit { services: [(name.as_str(), target)].into(), keys };
+            let joined: Vec<_> = units.extract_if(.., |it| self.are_tied(&unit, it)).collect();
+            for other in joined {
+                unit.services.extend(other.services);
+                unit.keys.extend(other.keys);
+            }
+            units.push(unit);
+        }
+        units
+    }
+
+    /// All written paths of the project folder are one volume.
+    fn are_tied(&self, one: &Unit<'_>, other: &Unit<'_>) -> bool {
+        let names = |unit: &Unit<'_>| -> BTreeSet<String> {
+            unit.keys.iter().map(|key| data_name(&self.view.name, key)).collect()
+        };
+        let follows = |one: &Unit<'_>, other: &Unit<'_>| {
+            let mut leaders = one.services.values().filter_map(|it| it.beside.as_deref());
+            leaders.any(|leader| other.services.contains_key(leader))
+        };
+        !names(one).is_disjoint(&names(other)) || follows(one, other) || follows(other, one)
+    }
+
+    fn add(&self, unit: &Unit<'_>, source: NodeId, wanted: Option<NodeId>, plan: &mut MovePlan) {
+        let app = &self.view.name;
+        let Some(record) = self.apps.get(app) else { return };
+        let services = unit.services.keys().map(|name| owning_service(name).to_owned());
+        let volumes = volumes_with(app, record, &unit.keys);
+        let planned = self.check(unit, source, (record, &volumes)).and_then(|source_name| {
+            let standbys = record.standbys.get(&source).cloned().unwrap_or_default();
+            Ok((source_name, self.choose(unit, (source, wanted), &standbys)?))
+        });
+        match planned {
+            Ok((source_name, (target, target_name))) => plan.moves.push(DataMove {
+                app: app.clone(),
+                attempt: record.desired.clone(),
+                source,
+                source_name,
+                target,
+                target_name,
+                services: services.collect(),
+                keys: unit.keys.clone(),
+                volumes: volumes.into_iter().map(|volume| volume.name).collect(),
+            }),
+            Err(why) => {
+                plan.staying.extend(services.map(|it| (format!("{app}/{it}"), why.clone())));
+            }
+        }
+    }
+
+    /// Returns the name of `source`, or why the unit cannot leave it.
+    fn check(
+        &self,
+        unit: &Unit<'_>,
+        source: NodeId,
+        (record, volumes): (&AppRecord, &[AppVolume]),
+    ) -> Result<Name, String> {
+        if let Some(path) = unit.keys.iter().find(|key| key.starts_with('/')) {
+            return Err(format!("{path} is a folder of the machine, which raptor does not copy"));
+        }
+        let all = app_volumes(self.apps);
+        for volume @ AppVolume { name, .. } in volumes {
+            if let Some(why) = unmanaged(record, volume) {
+                return Err(format!("raptor does not copy {name} ({why})"));
+            }
+            let mut uses = all.iter().filter(|it| it.name == *name && it.node == Some(source));
+            if let Some(other) = uses.find(|it| it.app != volume.app) {
+                return Err(format!("the app {} uses {name}, too", other.app));
+            }
+        }
+        if let Some(key) = unit.keys.iter().find(|key| record.global_volumes.contains_key(*key)) {
+            return Err(format!("a global service uses {key}, too"));
+        }
+        let mut leaders = unit.services.values().filter_map(|it| it.beside.as_deref());
+        if let Some(leader) = leaders.find(|it| !unit.services.contains_key(it)) {
+            return Err(format!("it uses the network of {leader}, which has no data to follow"));
+        }
+        let Some(owner) = self.members.get(&source).filter(|member| member.is_alive) else {
+            let first = volumes.first().map_or("VOLUME", |volume| &volume.name);
+            return Err(format!(
+                "its member does not answer; `raptor volume recover {first}` starts from a copy"
+            ));
+        };
+        if owner.role.is_worker() {
+            return Err(format!("{} is a worker, which cannot give data away", owner.name));
+        }
+        if self.view.is_attempt() {
+            return Err("a deploy of its app is under way".to_owned());
+        }
+        Ok(owner.name.clone())
+    }
+
+    /// A standby goes first: it has most of the data, and the images.
+    fn choose(
+        &self,
+        unit: &Unit<'_>,
+        (source, wanted): (NodeId, Option<NodeId>),
+        standbys: &BTreeSet<NodeId>,
+    ) -> Result<(NodeId, Name), String> {
+        let mut others: Vec<(&NodeId, &MemberView)> = self.members.iter().collect();
+        others.retain(|(node, _)| **node != source && wanted.is_none_or(|it| it == **node));
+        others.sort_by_key(|(node, it)| (it.is_suspect, !standbys.contains(node), it.tasks));
+        let mut refusal = None;
+        for (node, member) in others {
+            match unit.services.iter().find_map(|it| self.refusal((*node, member), it)) {
+                Some(why) => refusal = refusal.or(Some(format!("{} {why}", member.name))),
+                None => return Ok((*node, member.name.clone())),
+            }
+        }
+        Err(match (refusal, wanted) {
+            (Some(why), Some(_)) => why,
+            (Some(why), None) => format!("no other member can take it: {why}"),
+            (None, _) => "there is no other member".to_owned(),
+        })
+    }
+
+    fn refusal(
+        &self,
+        (node, member): (NodeId, &MemberView),
+        (service, target): (&&str, &&ServiceTarget),
+    ) -> Option<String> {
+        let obstacles = [
+            (!member.is_alive, "does not answer"),
+            (member.is_drained, "is drained"),
+            (member.is_full, "has a full disk"),
+            (member.refuses_tasks, "refuses tasks"),
+            (target.needs_docker && !member.has_docker, "has no Docker that answers"),
+            (!member.can_execute(target), "has a processor for which the image is not built"),
+            (!member.is_allowed(node, target), "is not where the file places it"),
+        ];
+        let plain = obstacles.into_iter().find(|it| it.0).map(|it| it.1.to_owned());
+        plain.or_else(|| {
+            let alone = [(node, member.clone())].into();
+            let why = Placer::new(self.view, &alone).best(service, target, &[]).err()?;
+            Some(format!("cannot run {service} ({why})"))
+        })
+    }
+}
+
+fn volumes_with(app: &str, record: &AppRecord, keys: &BTreeSet<String>) -> Vec<AppVolume> {
+    let mut volumes = volumes_of(app, record);
+    volumes.retain(|volume| !volume.placed_by.is_disjoint(keys));
+    volumes
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::Role;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::services::desired::targets;
+    use crate::services::plan::placement::testing::{members, node};
+
+    fn mount(name: &str) -> Value {
+        let source = match name.as_bytes()[0] {
+            b'/' => json!({"type": "host_path", "path": name}),
+            b'.' => json!({"type": "project", "path": name, "is_written": true}),
+            _ => json!({"type": "volume", "name": name}),
+        };
+        json!({"target": name, "source": source})
+    }
+
+    /// An app whose services mount this data. All of it is on member 1, whose standby is member 3.
+    fn app(name: &str, services: &[(&str, &[&str])]) -> AppRecord {
+        let mounts = |data: &[&str]| data.iter().copied().map(mount).collect::<Vec<_>>();
+        let specs: BTreeMap<_, _> =
+            services.iter().map(|(name, data)| (*name, json!({"mounts": mounts(data)}))).collect();
+        let volumes = json!({
+            "a": {"name": "a"}, "b": {"name": "b"}, "c": {"name": "c"},
+            "photos": {"name": "photos", "external": true},
+        });
+        let copy_policies = json!({"c": {"copies": 0}});
+        let spec = json!({
+            "name": name, "services": specs, "volumes": volumes, "copy_policies": copy_policies,
+        });
+        AppRecord {
+            desired: "r".into(),
+            last_good: Some("r".into()),
+            revisions: [("r".into(), spec.to_string().into())].into(),
+            volumes: services
+                .iter()
+                .flat_map(|it| it.1)
+                .map(|it| ((*it).into(), node(1)))
+                .collect(),
+            standbys: [(node(1), [node(3)].into())].into(),
+            ..AppRecord::default()
+        }
+    }
+
+    /// The plan for the first app: a line for each move and each service that stays.
+    fn planned(records: &[AppRecord], members: &MemberViews, service: Option<&str>) -> Vec<String> {
+        let spec = |record: &AppRecord| record.current_specs().next().unwrap().clone();
+        let apps = records.iter().map(|it| (spec(it).name, it.clone())).collect();
+        let record = &records[0];
+        let view = AppView {
+            name: spec(record).name,
+            volumes: record.volumes.clone(),
+            desired: record.desired.clone(),
+            last_good: record.last_good.clone(),
+            revisions: [("r".into(), targets(record, &spec(record), &|_| String::new()))].into(),
+            ..AppView::default()
+        };
+        let (planner, mut plan) =
+            (MovePlanner { apps: &apps, view: &view, members }, MovePlan::default());
+        match service {
+            Some(service) => planner.move_service(service, node(2), &mut plan),
+            None => planner.drain(node(1), &mut plan),
+        }
+        let join = |set: &BTreeSet<String>| set.iter().cloned().collect::<Vec<_>>().join("+");
+        let moves = plan.moves.iter().map(|it| {
+            assert_eq!(it.current_volumes(record).unwrap().len(), it.volumes.len());
+            format!("{} with {} to {}", join(&it.services), join(&it.volumes), it.target_name)
+        });
+        moves.chain(plan.staying.iter().map(|(name, why)| format!("{name}: {why}"))).collect()
+    }
+
+    #[test]
+    fn services_that_share_data_move_together_and_a_drain_prefers_the_standby() {
+        let shop = [app(
+            "shop",
+            &[
+                ("db", &["a"]),
+                ("mail", &["b", "./x"]),
+                ("own", &["c"]),
+                ("sync", &["a", "b"]),
+                ("up", &["./y"]),
+                ("web", &[]),
+            ],
+        )];
+        let together = "db+mail+sync+up with a+b+shop.project to";
+        assert_eq!(planned(&shop, &members(3), Some("db")), [format!("{together} m2")]);
+        assert_eq!(planned(&shop, &members(3), Some("web")), [""; 0]);
+        assert_eq!(
+            planned(&shop, &members(3), None),
+            ["own with c to m3".to_owned(), format!("{together} m3")]
+        );
+    }
+
+    #[test]
+    fn data_that_raptor_cannot_take_along_keeps_all_its_services() {
+        let stays = |records: &[AppRecord], why: &str| {
+            let lines = planned(records, &members(3), Some("db"));
+            assert!(lines[0].starts_with("shop/db: ") && lines[0].contains(why), "{lines:?}");
+        };
+        let shop = |data| app("shop", &[("db", &["a"]), ("web", &["a", data])]);
+        stays(&[shop("/srv")], "/srv is a folder of the machine");
+        stays(&[shop("photos")], "photos (external)");
+        stays(&[shop("b"), app("blog", &[("db", &["b"])])], "the app blog uses b");
+        stays(&[AppRecord { last_good: None, ..shop("b") }], "a deploy");
+    }
+
+    #[test]
+    fn both_members_must_be_able() {
+        type Change = fn(&mut MemberView);
+        let shop = [app("shop", &[("db", &["a"])])];
+        let changes: [(u64, Change, &str); 6] = [
+            (1, |it| it.is_alive = false, "`raptor volume recover a`"),
+            (1, |it| it.role = Role::Worker, "m1 is a worker"),
+            (2, |it| it.is_alive = false, "m2 does not answer"),
+            (2, |it| it.is_drained = true, "m2 is drained"),
+            (2, |it| it.is_full = true, "m2 has a full disk"),
+            (2, |it| it.role = Role::Worker, "m2 is not where the file places it"),
+        ];
+        for (number, change, why) in changes {
+            let mut members = members(2);
+            change(members.get_mut(&node(number)).unwrap());
+            for service in [Some("db"), None] {
+                let lines = planned(&shop, &members, service);
+                assert!(lines[0].contains(why), "{lines:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! `service move` and `drain` with a volume.
+
+use std::fs;
+
+use raptor_sys::file_lock::wait_for_folder;
+
+use crate::e2e::copies::{Counter, LIMIT, VOLUME};
+use crate::support::run::Invocation;
+use crate::support::wait::wait_until;
+
+impl Counter {
+    fn move_to(&self, node: &str) -> Invocation {
+        self.shop.sandbox.raptor(["service", "move", "shop/db", node]).limit(2 * LIMIT)
+    }
+
+    /// A lost write or a second writer would repeat a count.
+    fn ledger(&self) -> Vec<u64> {
+        let text = fs::read_to_string(self.shop.sandbox.path().join("ledger")).unwrap();
+        let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+        let counts: Vec<u64> = lines.map(|line| line.parse().unwrap()).collect();
+        assert_eq!(counts.windows(2).find(|pair| pair[0] >= pair[1]), None);
+        counts
+    }
+
+    fn wait_until_it_counts_on(&self, node: &str) {
+        wait_until(LIMIT, "the service", || {
+            let row = self.shop.service("db");
+            if row["ready"] == 1 && row["nodes"][0] == node { Ok(()) } else { Err(row) }
+        });
+        let before = self.ledger().len();
+        wait_until(LIMIT, "new counts", || {
+            (self.ledger().len() > before).then_some(()).ok_or("none")
+        });
+    }
+
+    fn wait_for_staged(&self, is_there: bool) {
+        let staged = self.folder(&self.standby).with_added_extension("raptor-unpacking");
+        wait_until(LIMIT, "the staged volume", || {
+            (staged.exists() == is_there).then_some(()).ok_or(!is_there)
+        });
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn moves_and_a_drain_lose_no_write() {
+    let app = Counter::deploy(2, "pause: 30s");
+    let (sandbox, first, second) = (&app.shop.sandbox, &app.owner, &app.standby);
+    let plan = format!("move shop/db with {VOLUME} (48.0 MiB) from {first} to {second}\n");
+    app.move_to(second).args(["--dry-run"]).success().stdout_is(&plan);
+    // `just snapshots` asks for 20.
+    let count = std::env::var("RAPTOR_TEST_MOVES").map_or(2, |count| count.parse().unwrap());
+    for (old, new) in [(first, second), (second, first)].into_iter().cycle().take(count) {
+        app.move_to(new).success().stderr_contains(&format!("volume rm {VOLUME} --node {old}"));
+        app.wait_until_it_counts_on(new);
+    }
+    sandbox
+        .raptor(["drain", first, "--leave-data"])
+        .success()
+        .stderr_contains("stay with their data");
+    app.wait_until_it_counts_on(first);
+    sandbox.raptor(["drain", first]).limit(2 * LIMIT).success().stderr_contains("shop/db moved");
+    app.wait_until_it_counts_on(second);
+    app.move_to(first).run().status(1).stderr_contains(&format!("{first} is drained"));
+    let history = app.history();
+    assert!(history.iter().all(|row| row["kind"] == "scheduled"), "{history:?}");
+    // It would survive the new owner.
+    let is_kept =
+        |row: &serde_json::Value| row["owner"] == first.as_str() && row["holder"] == row["owner"];
+    assert!(history.iter().any(is_kept), "{history:?}");
+
+    // The old files differ from what the app went on with.
+    sandbox.raptor(["drain", first, "--undo"]).success();
+    fs::write(app.folder(first).join("stray"), "write").unwrap();
+    app.move_to(first).success().stderr_contains("is kept as the snapshot before-restore-");
+    app.wait_until_it_counts_on(first);
+    assert!(!app.folder(first).join("stray").exists());
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn move_that_loses_its_command_or_a_member_leaves_one_writer_with_all_data() {
+    let app = Counter::deploy(2, "pause: 30s");
+    let (sandbox, source, target) = (&app.shop.sandbox, &app.owner, &app.standby);
+    let (program, scratch) = (app.program(), sandbox.machine(target).join("services/copies/shop"));
+    fs::create_dir_all(&scratch).unwrap();
+    let lock = wait_for_folder(&scratch).unwrap();
+    let command = app.move_to(target).start();
+    app.wait_for_staged(true);
+    drop(command);
+    wait_until(LIMIT, "the end of the move", || {
+        let events = sandbox.raptor(["events", "--kind", "volume"]).success().stdout;
+        if events.contains("could not move") { Ok(()) } else { Err(events) }
+    });
+    drop(lock);
+    app.wait_for_staged(false);
+    assert!(program.is_running());
+
+    let (catch, hold) = (sandbox.path().join("catch"), sandbox.path().join("hold"));
+    let caught = || {
+        fs::write(&catch, "").unwrap();
+        let command = app.move_to(target).start();
+        wait_until(LIMIT, "the stop of its task", || hold.exists().then_some(()).ok_or("it runs"));
+        command
+    };
+    for node in [target, source] {
+        let command = caught();
+        sandbox.kill_machine(node);
+        fs::remove_file(&hold).unwrap();
+        command.finish(2 * LIMIT).status(1).stderr_contains("no write is lost");
+        let home = sandbox.machine(node);
+        sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "start"]).success();
+        sandbox.wait_for_status(source, target, "alive");
+        app.wait_until_it_counts_on(source);
+    }
+
+    drop(caught());
+    fs::remove_file(&hold).unwrap();
+    app.wait_until_it_counts_on(target);
+    app.wait_for_staged(false);
+}
