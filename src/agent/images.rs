@@ -489,6 +489,12 @@ fn app_images(apps: &AppRecords, with_old: bool) -> BTreeMap<String, Vec<String>
     images.into_iter().map(|(image, apps)| (image, apps.into_iter().collect())).collect()
 }
 
+/// The images in use that no registry has.
+pub(crate) fn local_images(apps: &AppRecords) -> Vec<String> {
+    let images = app_images(apps, false).into_keys();
+    images.filter(|image| policy_of(apps, image) == PullPolicy::Never).collect()
+}
+
 /// When a service that needs `image` asks a registry for it.
 fn policy_of(apps: &AppRecords, image: &str) -> PullPolicy {
     let specs = apps.values().flat_map(|record| specs(record, true));
@@ -654,6 +660,37 @@ impl Images {
             }
         }
         None
+    }
+
+    /// Brings the files of an image into [`Self::store`], but for the layers that are `known` by their diff id.
+    pub(crate) async fn gather(
+        &self,
+        image: &str,
+        known: &BTreeMap<String, ImageBlob>,
+    ) -> Result<ImageContent, AgentError> {
+        let names = [image.to_owned()];
+        let mut found = self.find(&names).await.pop().map(|report| (self.shared.me, report));
+        if found.is_none() {
+            let mut others = self.reports(&names).await.into_iter();
+            found = others.find_map(|(member, mut it)| Some((member.id, it.pop()?)));
+        }
+        let lost = || AgentError::NotFound("no full member that answers has it".to_owned());
+        let (node, ImageReport { mut layers, .. }) = found.ok_or_else(lost)?;
+        layers.retain(|layer| !known.contains_key(layer));
+        let question = ExportImage { image: image.to_owned(), layers };
+        let mut content = if node == self.shared.me {
+            self.export(&question).await?
+        } else {
+            self.shared.client.api(node).call(&question).await?
+        };
+        self.make_room(&content).await?;
+        for blob in content.blobs() {
+            self.download(node, blob).await?;
+        }
+        for layer in content.layers.iter_mut().filter(|layer| layer.blob.is_none()) {
+            layer.blob = known.get(&layer.diff_id).cloned();
+        }
+        Ok(content)
     }
 
     async fn copy_from(

@@ -154,6 +154,6 @@ impl ProjectFetcher {
     }
 }
 
-fn manifests(apps: &AppRecords) -> BTreeSet<String> {
+pub(crate) fn manifests(apps: &AppRecords) -> BTreeSet<String> {
     apps.values().flat_map(AppRecord::all_specs).filter_map(|spec| spec.manifest.clone()).collect()
 }

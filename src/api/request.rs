@@ -28,9 +28,10 @@ use crate::bans::{
 use crate::one_off::{PlaceRun, RunPlace, RunRequest, RunUpdate, StartRun};
 use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
 use crate::snapshots::{
-    CheckStore, CloseStore, ForgetSnapshot, GetStoreFile, ListOwnSnapshots, ListSnapshots,
-    ListStoreFiles, MoveData, Moved, OpenStore, PlanMoves, PutStoreFile, RecoverVolume, Recovery,
-    RestoreSnapshots, Restored, SnapshotList, StoreCheck, StoreSession, TakeSnapshot,
+    BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetStoreFile,
+    ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData, Moved,
+    OpenStore, PlanMoves, PutStoreFile, RecoverVolume, Recovery, RestoreSnapshots, Restored,
+    SnapshotList, StoreCheck, StoreSession, TakeSnapshot, VolumesBackedUp,
 };
 use crate::{
     AdmitRequest, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
@@ -141,7 +142,9 @@ routes! {
     GET    "/v1/volumes"                      ListVolumes => Vec<VolumeReport>, SLOW;
     POST   "/v1/volumes"                      CreateVolume => (), SLOW;
     DELETE "/v1/volumes"                      RemoveVolume => (), SLOW;
-    POST   "/v1/volumes/swap"                 SwapVolume => bool, UNLIMITED;
+    POST   "/v1/volumes/backup"               BackUpVolumes => VolumesBackedUp, UNLIMITED;
+    GET    "/v1/volumes/backup"               ListBackedUpSnapshots => SnapshotList, UNLIMITED;
+    POST   "/v1/volumes/backup/fetch"         FetchAppFiles => Vec<String>, UNLIMITED;
     POST   "/v1/volumes/recover"              RecoverVolume => Recovery, UNLIMITED;
     POST   "/v1/moves/plan"                   PlanMoves => MovePlan, SLOW;
     POST   "/v1/moves"                        MoveData => Moved, UNLIMITED;
@@ -418,16 +421,6 @@ pub struct CreateVolume(pub VolumeRequest);
 /// Removes a volume with its data.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RemoveVolume(pub VolumeRequest);
-
-/// Exchanges the content of two volumes of one member in one step. The answer is false if it cannot do that:
-/// then no task starts with `volume` until the caller has filled it, and has removed its `restore_marker`.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct SwapVolume {
-    /// It is created if it is missing.
-    pub volume: VolumeRequest,
-    /// The name of the other one, which has the same driver.
-    pub with: String,
-}
 
 /// The images that apps need, and who has them.
 #[derive(Debug, Serialize, Deserialize)]

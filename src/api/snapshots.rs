@@ -1,10 +1,10 @@
 //! Requests about the snapshots of volumes. One that names a `node` is passed on to that member.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport};
-use raptor_model::{Name, NodeId};
+use raptor_model::{Name, NodeId, Timestamp};
 use raptor_planner::services::copies::RecoveryPlan;
 use raptor_planner::services::plan::DataMove;
 use serde::{Deserialize, Serialize};
@@ -67,6 +67,9 @@ pub struct RestoreSnapshots {
     pub app: String,
     pub volumes: Vec<VolumeRestore>,
     pub mode: RestoreMode,
+    /// The backup target that has the snapshots; none: their holders do.
+    #[serde(default)]
+    pub from: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,6 +119,9 @@ pub struct RecoverVolume {
     /// The member that gets it; none: the one that has the copy, if it fits.
     pub target: Option<NodeId>,
     pub is_dry_run: bool,
+    /// The backup target whose copies count; none: those of the members.
+    #[serde(default)]
+    pub from: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -124,6 +130,36 @@ pub struct Recovery {
     pub plan: RecoveryPlan,
     #[serde(flatten)]
     pub restored: Restored,
+}
+
+/// Sends the latest snapshots, project folders and local images of all apps to a backup target.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BackUpVolumes {
+    /// Its name in `backup.targets`, as in the next two.
+    pub target: String,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct VolumesBackedUp {
+    pub sent_bytes: u64,
+    /// By volume, the moment whose data the target has.
+    pub volumes: BTreeMap<String, Timestamp>,
+    /// What the target lacks, and why.
+    pub errors: Vec<String>,
+    /// Why old files could not be deleted.
+    pub left: Option<String>,
+}
+
+/// The stores at a backup target: of this cluster, and of those from which it was restored.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListBackedUpSnapshots {
+    pub target: String,
+}
+
+/// Gets the project folders and local images that no member has from a backup target. The answer has warnings.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FetchAppFiles {
+    pub target: String,
 }
 
 /// Asks the coordinator how data could move.

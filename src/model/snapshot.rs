@@ -253,4 +253,7 @@ pub struct CopyStatus {
     pub sent_bytes_per_day: Option<u64>,
     /// The names of its forks.
     pub forks: Vec<String>,
+    /// By backup target that takes volumes, the moment whose data it has.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub backups: BTreeMap<String, Option<Timestamp>>,
 }

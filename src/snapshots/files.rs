@@ -11,7 +11,7 @@ use rustic_core::FileType;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FileKind {
     Config,
@@ -19,6 +19,33 @@ pub enum FileKind {
     Index,
     Snapshot,
     Pack,
+}
+
+impl FileKind {
+    fn folder(self) -> &'static str {
+        match self {
+            Self::Config => "",
+            Self::Key => "keys",
+            Self::Index => "index",
+            Self::Snapshot => "snapshots",
+            Self::Pack => "data",
+        }
+    }
+
+    /// Where a repository has this file. Fails unless `id` is one.
+    pub fn path(self, id: &str) -> io::Result<String> {
+        match self {
+            Self::Config => Ok("config".to_owned()),
+            _ if !is_id(id) => Err(io::Error::new(ErrorKind::InvalidInput, "no id of a file")),
+            Self::Pack => Ok(format!("{}/{}/{id}", self.folder(), &id[..2])),
+            _ => Ok(format!("{}/{id}", self.folder())),
+        }
+    }
+
+    /// Whether `content` is that of the file `id`. Nothing tells that of the config.
+    pub fn is_whole(self, id: &str, content: &[u8]) -> bool {
+        self == Self::Config || id_of(content) == id
+    }
 }
 
 impl From<FileType> for FileKind {
@@ -65,23 +92,8 @@ impl StoreFolder {
     /// Packs have 4 MiB, but the list of a huge folder is never cut in two.
     pub const FILE_SIZE_MAX: usize = 128 << 20;
 
-    fn folder(&self, kind: FileKind) -> PathBuf {
-        self.0.join(match kind {
-            FileKind::Config => "",
-            FileKind::Key => "keys",
-            FileKind::Index => "index",
-            FileKind::Snapshot => "snapshots",
-            FileKind::Pack => "data",
-        })
-    }
-
     fn path(&self, kind: FileKind, id: &str) -> io::Result<PathBuf> {
-        match kind {
-            FileKind::Config => Ok(self.0.join("config")),
-            _ if !is_id(id) => Err(io::Error::new(ErrorKind::InvalidInput, "no id of a file")),
-            FileKind::Pack => Ok(self.folder(kind).join(&id[..2]).join(id)),
-            _ => Ok(self.folder(kind).join(id)),
-        }
+        Ok(self.0.join(kind.path(id)?))
     }
 
     /// All files of a kind, and what interrupted writes have left.
@@ -90,7 +102,7 @@ impl StoreFolder {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
             entries => entries?.collect::<io::Result<Vec<_>>>(),
         };
-        let entries = read(&self.folder(kind))?;
+        let entries = read(&self.0.join(kind.folder()))?;
         if kind != FileKind::Pack {
             return Ok(entries);
         }

@@ -11,7 +11,7 @@ use raptor_machines::config::{BackupConfig, BackupTarget, Home};
 use raptor_machines::executor::create::sibling_home;
 use raptor_model::{FieldPath, NodeId, Problem, ProblemKind, Role, Status, Timestamp};
 use raptor_store::backup::{
-    ArchiveHeader, BackupReceipt, Credentials, StoreAccess, catalog, store,
+    ArchiveHeader, BackupLocation, BackupReceipt, Credentials, StoreAccess, catalog, store,
 };
 use raptor_store::document::BACKUPS;
 use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use crate::backups;
+use crate::controller::FleetObservation;
 use crate::handle::{AgentHandle, Command};
 use crate::secrets::Vault;
 
@@ -57,17 +58,108 @@ pub struct LastBackup {
     /// Why an old backup could not be deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left: Option<String>,
+    /// In a [`volumes_record`]: by volume, the moment whose data the target has.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes: BTreeMap<String, Timestamp>,
+}
+
+impl LastBackup {
+    /// The changes that make it the record `name` in place of `before`. Objects are merged, so what has ended
+    /// must be removed.
+    pub(crate) fn changes(&self, name: &str, before: &Self) -> Vec<DocumentChange> {
+        let path = FieldPath::root().join(BACKUPS).join(name);
+        let fields = [("error", &self.error, &before.error), ("left", &self.left, &before.left)];
+        let ended = fields.into_iter().filter(|(_, now, before)| now.is_none() && before.is_some());
+        let gone = before.volumes.keys().filter(|name| !self.volumes.contains_key(*name));
+        let unset = ended.map(|it| path.clone().join(it.0));
+        let unset = unset.chain(gone.map(|name| path.clone().join("volumes").join(name)));
+        let set = DocumentChange::Set { path: path.to_string(), value: json!(self) };
+        unset.map(|path| DocumentChange::Unset { path: path.to_string() }).chain([set]).collect()
+    }
+}
+
+/// Volumes have a record of their own, because they may take hours and must not hold up the archives. Its times
+/// are those at which an attempt began.
+pub(crate) fn volumes_record(target: &str) -> String {
+    format!("{target}:volumes")
+}
+
+/// The member that writes backups; none while this one does not know its cluster.
+pub(crate) fn backup_member(fleet: &FleetObservation) -> Option<NodeId> {
+    let living = fleet
+        .members
+        .iter()
+        .filter(|(_, member)| member.role == Role::Full && member.status == Status::Alive);
+    let lowest = living.map(|(node, _)| *node).filter(|node| fleet.accept(*node).commands).min();
+    lowest.filter(|_| fleet.not_synced.is_none())
+}
+
+/// Connects to nothing yet. The error is for people.
+pub(crate) fn open_target(
+    target: &BackupTarget,
+    vault: &Vault,
+    home: &Home,
+) -> Result<BackupLocation, String> {
+    let secret = target.secret.as_ref().map(|name| -> Result<Zeroizing<String>, String> {
+        vault.open(name).map_err(|error| format!("the secret {name:?}: {error}"))
+    });
+    let access = StoreAccess {
+        credentials: secret.transpose()?.map(|text| Credentials::new(&text)),
+        known_hosts: home.known_hosts_file(),
+        identity_file: None,
+    };
+    store::open(&target.url, access).map_err(|error| chain(&error))
 }
 
 impl BackupState {
+    pub(crate) fn record(&self, name: &str) -> LastBackup {
+        self.records.get(name).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn volume_targets(&self) -> impl Iterator<Item = &String> {
+        self.config.targets.iter().filter(|(_, target)| target.volumes).map(|(name, _)| name)
+    }
+
+    /// When the volumes of the target `name` are due: after each archive, which names what they must bring.
+    pub(crate) fn volumes_due_at(&self, name: &str) -> Option<Timestamp> {
+        let every = Some(Duration::from_millis(self.config.every_ms)).filter(|it| !it.is_zero())?;
+        let (archive, own) = (self.record(name).at, self.record(&volumes_record(name)));
+        match own.tried_at {
+            tried if archive > tried => archive,
+            tried => {
+                tried.filter(|_| own.error.is_some()).map(|at| at.after(every.min(IDLE_INTERVAL)))
+            }
+        }
+    }
+
+    /// See [`raptor_model::snapshot::CopyStatus::backups`].
+    pub(crate) fn of_volume(&self, volume: &str) -> BTreeMap<String, Option<Timestamp>> {
+        let at = |name| self.records.get(&volumes_record(name))?.volumes.get(volume).copied();
+        self.volume_targets().map(|name| (name.clone(), at(name))).collect()
+    }
+
+    /// A warning if the volumes are two archives behind, and no error says why.
+    fn late_volumes(&self, name: &str) -> Option<Problem> {
+        let (archive, own) = (self.record(name).at?, self.record(&volumes_record(name)));
+        let limit = Duration::from_millis(self.config.every_ms).saturating_mul(2) + RETRY_INTERVAL;
+        let state = match own.at {
+            _ if own.error.is_some() || self.config.every_ms == 0 => return None,
+            Some(at) if archive.since(at) <= limit => return None,
+            Some(at) => format!("the volumes in {name} are from {} UTC", at.date_and_time()),
+            None => format!("{name} has no volumes yet"),
+        };
+        let message = format!("{state}: their upload has not ended");
+        let remedy = "wait, or raise `volumes.max_rate`";
+        Some(Problem::new(ProblemKind::Backup, message, remedy).warning_if(own.at.is_none()))
+    }
+
     /// When the target `name` is due. `None` if it has no automatic backups.
     fn due_at(&self, name: &str) -> Option<Timestamp> {
         let every = Duration::from_millis(self.config.every_ms);
         if every.is_zero() {
             return None;
         }
-        let none = LastBackup::default();
-        let record = self.records.get(name).unwrap_or(&none);
+        let record = self.record(name);
         let next = record.at.map_or_else(Timestamp::default, |at| at.after(every));
         match (&record.error, record.tried_at) {
             (Some(_), Some(tried)) => Some(next.max(tried.after(every.min(RETRY_INTERVAL)))),
@@ -76,13 +168,15 @@ impl BackupState {
     }
 
     pub fn problems(&self) -> impl Iterator<Item = Problem> {
-        let mut problems = Vec::new();
-        for (name, record) in &self.records {
-            if !self.config.targets.contains_key(name) {
-                continue;
-            }
+        let mut problems: Vec<Problem> =
+            self.volume_targets().filter_map(|name| self.late_volumes(name)).collect();
+        let archives = self.config.targets.keys().map(|name| ("", name, self.record(name)));
+        let volumes = self
+            .volume_targets()
+            .map(|name| (" of volumes", name, self.record(&volumes_record(name))));
+        for (part, name, record) in archives.chain(volumes) {
             if let Some(why) = &record.error {
-                let message = format!("the backup to {name} failed: {why}");
+                let message = format!("the backup{part} to {name} failed: {why}");
                 let effect = "tries again; check that target first";
                 problems.push(Problem::with_command(
                     ProblemKind::Backup,
@@ -160,13 +254,7 @@ impl BackupScheduler<'_> {
     /// This machine's node id, if this member is responsible for backups.
     async fn chosen(&self) -> Option<NodeId> {
         let fleet = self.handle.ask(Command::Fleet).await.ok()?;
-        let living = fleet
-            .members
-            .iter()
-            .filter(|(_, member)| member.role == Role::Full && member.status == Status::Alive);
-        let lowest =
-            living.map(|(node, _)| *node).filter(|node| fleet.accept(*node).commands).min()?;
-        (lowest == fleet.me && fleet.not_synced.is_none()).then_some(lowest)
+        backup_member(&fleet).filter(|node| *node == fleet.me)
     }
 
     async fn make(&self) -> Result<(ArchiveHeader, Vec<u8>), String> {
@@ -186,15 +274,7 @@ impl BackupScheduler<'_> {
         archive: &[u8],
         keep: u32,
     ) -> Result<BackupReceipt, String> {
-        let secret = target.secret.as_ref().map(|name| -> Result<Zeroizing<String>, String> {
-            self.vault.open(name).map_err(|error| format!("the secret {name:?}: {error}"))
-        });
-        let access = StoreAccess {
-            credentials: secret.transpose()?.map(|text| Credentials::new(&text)),
-            known_hosts: self.home.known_hosts_file(),
-            identity_file: None,
-        };
-        let target = store::open(&target.url, access).map_err(|error| chain(&error))?;
+        let target = open_target(target, self.vault, &self.home)?;
         catalog::write(&target, head, archive, keep).await.map_err(|error| chain(&error))
     }
 
@@ -207,7 +287,8 @@ impl BackupScheduler<'_> {
     ) {
         let now = wall_clock();
         let change = |(target, outcome): (String, Result<BackupReceipt, String>)| {
-            let mut record = spec.records.get(&target).cloned().unwrap_or_default();
+            let before = spec.record(&target);
+            let mut record = before.clone();
             record.tried_at = Some(now);
             record.by = Some(me);
             match outcome {
@@ -220,12 +301,11 @@ impl BackupScheduler<'_> {
                     record.error = Some(why);
                 }
             }
-            let path = FieldPath::root().join(BACKUPS).join(target).to_string();
-            DocumentChange::Set { path, value: json!(record) }
+            record.changes(&target, &before)
         };
         let request = WriteRequest {
             note: "backup".to_owned(),
-            changes: outcomes.into_iter().map(change).collect(),
+            changes: outcomes.into_iter().flat_map(change).collect(),
         };
         if let Err(error) = self.handle.ask(|reply| Command::Write(request, reply)).await {
             tracing::warn!(%error, "the result of a backup could not be recorded");
@@ -251,5 +331,38 @@ mod tests {
         assert_eq!(spec(500, Some(good)).due_at("a"), at(1_500));
         assert_eq!(spec(500_000, Some(bad.clone())).due_at("a"), at(960_000));
         assert_eq!(spec(2_000_000, Some(bad)).due_at("a"), at(2_001_000));
+    }
+
+    #[test]
+    fn volumes_follow_each_archive_and_status_tells_when_they_fall_behind() {
+        let at = |minutes: u64| Some(Timestamp::from_millis(minutes * 60_000));
+        let state = |archive, (done, tried), error: Option<&str>| {
+            let target = BackupTarget { volumes: true, ..BackupTarget::default() };
+            let targets = [("a".to_owned(), target)].into();
+            let error = error.map(str::to_owned);
+            let own = LastBackup { at: done, tried_at: tried, error, ..LastBackup::default() };
+            let archive = LastBackup { at: archive, ..LastBackup::default() };
+            let state = BackupState {
+                config: BackupConfig { every_ms: 3_600_000, targets, ..BackupConfig::default() },
+                records: [("a".to_owned(), archive), (volumes_record("a"), own)].into(),
+            };
+            let problems: Vec<String> = state.problems().map(|it| it.message).collect();
+            (state.volumes_due_at("a"), problems.concat())
+        };
+        assert_eq!(state(None, (None, None), None), (None, String::new()));
+        assert_eq!(state(at(60), (at(61), at(61)), None), (None, String::new()));
+        assert_eq!(state(at(120), (at(61), at(61)), None), (at(120), String::new()));
+        assert!(state(at(60), (None, None), None).1.starts_with("a has no volumes yet"));
+        assert!(state(at(240), (at(61), at(61)), None).1.contains("are from 1970-01-01 01:01"));
+        let failed = (at(126), "the backup of volumes to a failed: x".to_owned());
+        assert_eq!(state(at(120), (at(61), at(121)), Some("x")), failed);
+    }
+
+    #[test]
+    fn success_removes_the_error_from_the_document() {
+        let failed = LastBackup { error: Some("x".to_owned()), ..LastBackup::default() };
+        let changes = LastBackup::default().changes("a", &failed);
+        let path = FieldPath::root().join(BACKUPS).join("a").join("error").to_string();
+        assert_eq!(changes[0], DocumentChange::Unset { path });
     }
 }

@@ -271,6 +271,10 @@ fn statuses(
         }
     }
     add_notes(&mut apps, &agent.certificates());
+    let backups = agent.controller().backups.borrow();
+    for status in apps.iter_mut().flat_map(|app| &mut app.volumes) {
+        status.backups = backups.of_volume(&status.volume);
+    }
     apps
 }
 

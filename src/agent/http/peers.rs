@@ -6,7 +6,7 @@ use raptor_api::bans::{CheckBans, CompareBans, PushBans};
 use raptor_api::one_off::{PlaceRun, StartRun};
 use raptor_api::request::{
     CreateVolume, GetAppReports, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs,
-    ListOwnVolumes, PerformActions, RemoveVolume, RenewPresence, SurveyMember, SwapVolume,
+    ListOwnVolumes, PerformActions, RemoveVolume, RenewPresence, SurveyMember,
 };
 use raptor_api::ring::{NextLap, OfferToken, PassToken};
 use raptor_api::snapshots::{
@@ -84,7 +84,6 @@ static FOR_TASKS: RouteList = routes_of![
     StartRun,
     CreateVolume,
     RemoveVolume,
-    SwapVolume,
     TakeSnapshot,
     RestoreSnapshots,
     MoveData,

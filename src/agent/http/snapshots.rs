@@ -5,18 +5,19 @@ use axum::body::to_bytes;
 use axum::response::IntoResponse;
 use raptor_api::AgentError;
 use raptor_api::snapshots::{
-    CheckStore, CloseStore, ForgetSnapshot, GetStoreFile, ListOwnSnapshots, ListSnapshots,
-    ListStoreFiles, MoveData, PutStoreFile, RecoverVolume, RestoreSnapshots, TakeSnapshot,
+    BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetStoreFile,
+    ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData, PutStoreFile,
+    RecoverVolume, RestoreSnapshots, TakeSnapshot,
 };
 use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
 
 use crate::http::files::detached;
 use crate::http::server::Routes;
-use crate::services::copies::{blocking, list_all, move_data, recover, restore, take_now};
+use crate::services::copies::{blocking, list_all, move_data, offsite, recover, restore, take_now};
 
 /// What changes data goes on when its caller hangs up: half a restore helps nobody.
 pub(super) fn routes(routes: Routes) -> Routes {
-    store_routes(routes)
+    backup_routes(store_routes(routes))
         .json(|agent, ListSnapshots| async move { list_all(&agent).await })
         .json(|agent, ListOwnSnapshots| async move { Ok(agent.copies().stores.list(agent.me()).await) })
         .json(|agent, request: RecoverVolume| detached(async move { recover(&agent, &request).await }))
@@ -50,6 +51,19 @@ pub(super) fn routes(routes: Routes) -> Routes {
             }
             let CheckStore { store, only_locates, .. } = request;
             detached(async move { agent.copies().stores.check_now(&agent, &store, only_locates).await }).await
+        })
+}
+
+fn backup_routes(routes: Routes) -> Routes {
+    routes
+        .json(|agent, request: BackUpVolumes| {
+            detached(async move { offsite::back_up_now(&agent, &request).await })
+        })
+        .json(|agent, ListBackedUpSnapshots { target }| async move {
+            offsite::list(&agent, &target).await
+        })
+        .json(|agent, FetchAppFiles { target }| async move {
+            offsite::fetch_app_files(&agent, &target).await
         })
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::request::{CreateVolume, ListOwnVolumes, ListVolumes, RemoveVolume, SwapVolume};
+use raptor_api::request::{CreateVolume, ListOwnVolumes, ListVolumes, RemoveVolume};
 use raptor_api::{AgentError, VolumeDriver, VolumeReport, VolumeRequest};
 use raptor_model::{Member, NodeId, Status};
 use raptor_planner::services::volumes::app_volumes;
@@ -20,7 +20,7 @@ use crate::services::volumes::OwnVolumes;
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes.json(list_own).json(list).json(create).json(remove).json(swap)
+    routes.json(list_own).json(list).json(create).json(remove)
 }
 
 async fn list_own(agent: AgentContext, _: ListOwnVolumes) -> Result<Vec<VolumeReport>, AgentError> {
@@ -66,7 +66,7 @@ async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, 
     let (grants, placed) = (Arc::clone(&agent.apps().grants.borrow()), app_volumes(&apps));
     for (node, mut reports) in found {
         if let Some(grant) = grants.get(&node) {
-            // `volume backup` and `restore` go to the member that is said to have the volume.
+            // `volume rm` goes to the member that is said to have the volume.
             reports.retain(|report| {
                 let mut users =
                     placed.iter().filter(|volume| volume.name == report.name).peekable();
@@ -107,14 +107,6 @@ async fn remove(agent: AgentContext, request: RemoveVolume) -> Result<(), AgentE
     match other_member(&agent, volume).await? {
         Some(node) => agent.call(node, &request).await,
         None => OwnVolumes::of(&agent).await?.remove(volume.driver, &volume.name).await,
-    }
-}
-
-async fn swap(agent: AgentContext, request: SwapVolume) -> Result<bool, AgentError> {
-    let SwapVolume { volume, with } = &request;
-    match other_member(&agent, volume).await? {
-        Some(node) => agent.call(node, &request).await,
-        None => OwnVolumes::of(&agent).await?.swap(volume.driver, &volume.name, with).await,
     }
 }
 

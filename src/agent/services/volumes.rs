@@ -208,13 +208,9 @@ impl OwnVolumes {
         Ok(())
     }
 
-    /// See [`raptor_api::request::SwapVolume`].
-    pub(crate) async fn swap(
-        &self,
-        driver: VolumeDriver,
-        name: &str,
-        with: &str,
-    ) -> Result<bool, AgentError> {
+    /// Exchanges the content of two volumes in one step, and creates `name` if it is missing. Returns false if it
+    /// cannot do that: then no task starts with `name` until its [`restore_marker`] is removed.
+    async fn swap(&self, driver: VolumeDriver, name: &str, with: &str) -> Result<bool, AgentError> {
         check_name(name).and(check_name(with))?;
         if driver == VolumeDriver::Docker {
             let filter = format!("--filter=volume={name}");

@@ -20,6 +20,7 @@ use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::cli::commands::volume::offsite::{VolumeBackup, back_up, groups, volume_targets};
 use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
@@ -33,7 +34,8 @@ const CONCURRENT: usize = 4;
 
 /// Back up the cluster's configuration, secrets and modules
 ///
-/// Files on the machines are NOT included. The backup is encrypted: only the recovery key opens it.
+/// Volumes go only to the entries of backup.targets with "volumes": true. Other files on the machines are NOT
+/// included. The backup is encrypted: only the recovery key opens it.
 ///
 /// TARGET is a folder, or a file that ends in .raptor. It is local, or at http(s)://, webdav(s)://,
 /// s3://BUCKET/FOLDER?region=R&endpoint=https://HOST, sftp://USER@HOST/FOLDER or
@@ -112,8 +114,25 @@ pub async fn run(globals: &GlobalOptions, arguments: BackupArguments) -> Command
         if outcomes.iter().any(|outcome| outcome.error.is_none()) {
             record(globals, &connection.client).await;
         }
-        Ok(outcomes.into())
+        let targets = volume_targets(&document).into_iter().map(|(name, _)| name);
+        let targets = targets.filter(|_| arguments.targets.is_empty()).collect();
+        let volumes = back_up(&connection.client, &groups(&document), targets).await;
+        Ok(Backups { archives: outcomes, volumes }.into())
     }))
+}
+
+#[derive(Debug)]
+struct Backups {
+    archives: Vec<BackupOutcome>,
+    volumes: Vec<VolumeBackup>,
+}
+
+/// One list, with the archives first.
+impl Serialize for Backups {
+    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let archives = self.archives.iter().map(|it| json!(it));
+        to.collect_seq(archives.chain(self.volumes.iter().map(|it| json!(it))))
+    }
 }
 
 /// For `raptor doctor`. The backup is good without it.
@@ -176,17 +195,18 @@ async fn write(
     Ok(futures_util::stream::iter(writing).buffered(CONCURRENT).collect().await)
 }
 
-impl Report for Vec<BackupOutcome> {
+impl Report for Backups {
     fn text(&self, text: &mut Text) {
-        for BackupOutcome { target, name, bytes, .. } in self {
+        for BackupOutcome { target, name, bytes, .. } in &self.archives {
             if let (Some(name), Some(bytes)) = (name, bytes) {
                 text.line(format!("{target}: {name}, {bytes} bytes, verified"));
             }
         }
+        self.volumes.text(text);
     }
 
     fn remarks(&self, text: &mut Text) {
-        for BackupOutcome { target, left, error, .. } in self {
+        for BackupOutcome { target, left, error, .. } in &self.archives {
             if let Some(error) = error {
                 text.message(format!("error: {error}"));
             }
@@ -196,11 +216,13 @@ impl Report for Vec<BackupOutcome> {
                 ));
             }
         }
+        self.volumes.remarks(text);
     }
 
     fn exit_status(&self) -> ExitStatus {
-        let failed = self.iter().filter(|outcome| outcome.error.is_some()).count();
-        ExitStatus::of_failures(failed, self.len())
+        let failed = self.archives.iter().filter(|outcome| outcome.error.is_some()).count()
+            + self.volumes.iter().filter(|backup| backup.has_failed()).count();
+        ExitStatus::of_failures(failed, self.archives.len() + self.volumes.len())
     }
 }
 

@@ -9,7 +9,7 @@ use clap::Args;
 use data_encoding::BASE64;
 use futures_util::StreamExt;
 use raptor_agent::backups::{self, install_modules};
-use raptor_api::WriteRequest;
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::Driver;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home};
@@ -26,6 +26,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cli::commands::backup::{access, credentials};
+use crate::cli::commands::volume::offsite::{Recoveries, groups, recover_all, volume_targets};
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind, ExitStatus, with_causes};
 use crate::cli::global_options::GlobalOptions;
@@ -43,7 +44,8 @@ use crate::cli::{configuration, trust};
 /// raptor creates one machine with the backup's configuration and secrets. The cluster's rules create
 /// the others. First, raptor looks for machines of the old cluster. If it finds any, it does nothing.
 /// The new cluster has an id of its own, and never touches machines of the old one. To test a backup,
-/// use --drill: rules, hooks and scheduled backups are off.
+/// use --drill: rules, hooks and scheduled backups are off, and no volume is recovered. Otherwise the apps
+/// get their data back, if a target in the backup's configuration has "volumes": true.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor restore /mnt/backups --key recovery.key
@@ -126,6 +128,7 @@ struct Restored {
     left: usize,
     /// What to do next with a drill.
     drill: Option<String>,
+    apps: Recoveries,
 }
 
 impl Report for Restored {
@@ -134,16 +137,18 @@ impl Report for Restored {
 
     fn text(&self, text: &mut Text) {
         self.members.text(text);
+        self.apps.text(text);
     }
 
     fn remarks(&self, text: &mut Text) {
+        self.apps.remarks(text);
         if let Some(next_steps) = &self.drill {
             text.note(next_steps);
         }
     }
 
     fn exit_status(&self) -> ExitStatus {
-        if self.left == 0 { ExitStatus::DONE } else { ExitStatus::PARTIAL }
+        if self.left == 0 { self.apps.exit_status() } else { ExitStatus::PARTIAL }
     }
 }
 
@@ -201,7 +206,7 @@ async fn perform<'a>(
     let is_founded = place.living.is_none();
     let connection = match place.living {
         Some(connection) => connection,
-        None => match create_cluster(&mut globals, arguments, &backup, interrupt).await? {
+        None => match create_cluster(&mut globals, arguments, &backup, interrupt.clone()).await? {
             Ok(connection) => connection,
             Err(status) => return Ok(Outcome::Ended(status)),
         },
@@ -209,9 +214,41 @@ async fn perform<'a>(
     write(&globals, &connection, &backup, is_founded).await?;
     let left =
         if arguments.destroy_old { destroy_old_machines(&globals, place.old).await } else { 0 };
+    let mut apps = Recoveries::default();
+    if is_founded && !arguments.drill {
+        let document = &backup.archive.content.document;
+        apps =
+            recover_apps((&globals, &connection.client), (document, arguments), &interrupt).await?;
+    }
     let members = Members::new(connection.client.members().await?);
-    Ok(Restored { members, left, drill: arguments.drill.then(|| drill_next_steps(&globals)) }
+    Ok(Restored { members, left, apps, drill: arguments.drill.then(|| drill_next_steps(&globals)) }
         .into())
+}
+
+/// Uses the target from which the archive came, if that has volumes.
+async fn recover_apps(
+    (globals, client): (&GlobalOptions, &ApiClient),
+    (document, arguments): (&Value, &RestoreArguments),
+    interrupt: &Interrupt,
+) -> Result<Recoveries, CliError> {
+    let targets = volume_targets(document).into_iter();
+    let Some((target, _)) = targets.min_by_key(|(_, url)| !arguments.target.starts_with(url))
+    else {
+        if !groups(document).is_empty() {
+            globals
+                .note("warning: no target of the backup takes volumes, so the apps have no data");
+        }
+        return Ok(Recoveries::default());
+    };
+    let hint = format!(
+        "the cluster is restored; `raptor volume recover --from {target}` tries the apps again"
+    );
+    let recovered = recover_all((globals, client), (target, None), interrupt).await;
+    let recovered = recovered.map_err(|error| error.with_hint(hint.clone()))?;
+    if recovered.exit_status() != ExitStatus::DONE {
+        globals.note(&hint);
+    }
+    Ok(recovered)
 }
 
 /// Any full member can make a backup, so it is trusted no more than the document.

@@ -1,42 +1,31 @@
 //! `raptor volume`: the data of services.
 
+pub(super) mod offsite;
 mod snapshots;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::builder::NonEmptyStringValueParser;
-use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 use raptor_api::deploy::{records, set_owner};
 use raptor_api::request::{CreateVolume, ListVolumes};
-use raptor_api::{AppStatus, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
-use raptor_machines::config::Home;
+use raptor_api::{VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_machines::executor::machine_records::machines;
-use raptor_machines::recovery_key;
 use raptor_model::Name;
 use raptor_model::snapshot::CopyStatus;
 use raptor_planner::services::volumes::AppVolume;
-use raptor_store::backup::{BackupLocation, Credentials, store};
-use raptor_store::secrets::age;
-use raptor_sys::clock::{self, wall_clock};
-use raptor_sys::wait::announced;
+use raptor_sys::clock::wall_clock;
 use serde::Serialize;
-use zeroize::Zeroizing;
 
-use crate::cli::commands::backup;
 use crate::cli::connect::{Connection, agent};
-use crate::cli::error::{CliError, ErrorKind};
+use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::check_readable;
 use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::volumes::{
-    VolumeMember, describe, forget_path, leave, remove_volume, uses,
-};
-use crate::cli::operations::{secrets, throwaway};
+use crate::cli::operations::volumes::{describe, forget_path, leave, remove_volume, uses};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, bytes, format_duration};
-use crate::cli::trust;
 
 /// Manage volumes: data that outlives services and machines
 ///
@@ -59,10 +48,15 @@ pub enum VolumeCommand {
     /// The last 6 stay, one for each of 24 hours and 7 days, and 5 from before deploys. Those with another
     /// name stay until `raptor volume forget`.
     #[command(after_long_help = "Examples:
-  raptor volume history shop_db")]
+  raptor volume history shop_db
+  raptor volume history shop_db --from nas")]
     History {
         /// Volume
         name: String,
+
+        /// Backup target to look in, by its name in backup.targets [default: the members]
+        #[arg(long, value_name = "TARGET")]
+        from: Option<String>,
     },
     /// Take a snapshot now, and keep it until it is forgotten
     ///
@@ -84,10 +78,16 @@ pub enum VolumeCommand {
     /// brings back a volume that somebody has deleted.
     #[command(after_long_help = "Examples:
   raptor volume recover shop_db
-  raptor volume recover shop_db --node web-2")]
+  raptor volume recover shop_db --node web-2
+  raptor volume recover --from nas     all that is lost, with project folders and local images")]
     Recover {
-        /// Volume
-        name: String,
+        /// Volume [default with --from: each whose member has left the cluster]
+        #[arg(required_unless_present = "from")]
+        name: Option<String>,
+
+        /// Backup target to look in, by its name in backup.targets [default: the members]
+        #[arg(long, value_name = "TARGET")]
+        from: Option<String>,
 
         /// The member that gets it [default: the one that has the copy]
         #[arg(long)]
@@ -143,71 +143,65 @@ pub enum VolumeCommand {
         #[arg(long)]
         node: Option<Name>,
     },
-    /// Write a volume of at most 1 GiB to a backup target, encrypted
+    /// Take a snapshot now, and send it to the backup targets that take volumes
     ///
-    /// TARGET is the same as for `raptor backup`. The copy is made while the services run: stop those that
-    /// write all the time first. Only the recovery key opens it.
+    /// These are the entries of backup.targets with "volumes": true. They get the snapshots of all apps with
+    /// each backup, and the project folders and local images, too. The members write to them.
     #[command(after_long_help = "Examples:
-  raptor volume backup shop_db /mnt/backups
-  raptor volume backup shop_db s3://my-backups/volumes --secret s3-key")]
-    Backup(CopyArguments),
-    /// Go back to a snapshot, or to a backup
+  raptor config set backup.targets.nas '{\"url\": \"sftp://me@nas/backups\", \"volumes\": true}'
+  raptor volume backup shop_db")]
+    Backup {
+        /// Volume
+        name: String,
+
+        /// Name of one of these targets [default: all]
+        target: Option<String>,
+    },
+    /// Go back to a snapshot
     ///
-    /// With --at, the snapshot is unpacked beside the volume. Then the services that use the volume stop, its
-    /// data is saved as the snapshot before-restore-TIME, and they start again with the old data.
-    ///
-    /// With FILE, stop those services first; the volume's last snapshot has what is replaced. If the member
-    /// that had the volume is gone, name another: the services move there.
+    /// The snapshot is unpacked beside the volume. Then the services that use the volume stop, its data is saved
+    /// as the snapshot before-restore-TIME, and they start again with the old data.
     #[command(after_long_help = "Examples:
   raptor volume restore shop_db --at 14:04
   raptor volume restore shop_db --at before-restore     undo that
   raptor volume restore shop_db --at 2h --all           with the app's other volumes
   raptor volume restore shop_db --at fork --as old_db   look at the writes of a member that was given up
-  raptor volume restore shop_db /mnt/backups/volume-shop_db-2026-12-23T02-00-00Z.raptor")]
+  raptor volume restore shop_db --at latest --from nas  from a backup target")]
     Restore(RestoreArguments),
 }
 
 impl VolumeCommand {
     /// True if the members go on after Ctrl-C, which the command then says.
     pub fn waits(&self) -> bool {
-        matches!(self, Self::Recover { .. } | Self::Restore(RestoreArguments { at: Some(_), .. }))
+        matches!(self, Self::Recover { .. } | Self::Restore(_))
     }
 }
 
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("source").required(true).args(["file", "at"]))]
 pub struct RestoreArguments {
     /// Volume
     pub name: String,
 
-    /// A file of `raptor volume backup`, or its address
-    #[arg(value_parser = NonEmptyStringValueParser::new())]
-    pub file: Option<String>,
-
     /// A snapshot's name or id, `latest`, or the last one until the end of a minute in UTC (14:04, 2026-12-29
     /// 14:04), of a second (14:04:05), or so long ago (2h)
     #[arg(long, value_name = "TIME_OR_NAME")]
-    pub at: Option<String>,
+    pub at: String,
 
     /// Unpack the snapshot into a new volume of this name
-    #[arg(long = "as", value_name = "NEW", conflicts_with = "file")]
+    #[arg(long = "as", value_name = "NEW")]
     pub new_name: Option<String>,
 
     /// Restore all volumes of the snapshot at once, so that they fit together
-    #[arg(long, conflicts_with_all = ["file", "new_name"])]
+    #[arg(long, conflicts_with = "new_name")]
     pub all: bool,
 
     /// The member that has the volume, or gets it
     #[arg(long)]
     pub node: Option<Name>,
 
-    /// Secret of the cluster with the credentials for FILE
-    #[arg(long, value_name = "NAME", conflicts_with = "at")]
-    pub secret: Option<String>,
-
-    /// File with these credentials, mode 0600
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["secret", "at"])]
-    pub credentials_file: Option<PathBuf>,
+    /// Backup target to look in, by its name in backup.targets [default: the members]
+    #[arg(long, value_name = "TARGET")]
+    pub from: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -232,28 +226,6 @@ pub enum DriverArgument {
     Docker,
     /// A folder, for processes
     Folder,
-}
-
-#[derive(Debug, Args)]
-pub struct CopyArguments {
-    /// Volume
-    pub name: String,
-
-    /// A folder, a file that ends in .raptor, or an address
-    #[arg(value_parser = NonEmptyStringValueParser::new())]
-    pub target: String,
-
-    /// The member that has the volume
-    #[arg(long)]
-    pub node: Option<Name>,
-
-    /// Secret of the cluster with the credentials
-    #[arg(long, value_name = "NAME")]
-    pub secret: Option<String>,
-
-    /// File with the credentials, mode 0600
-    #[arg(long, value_name = "FILE", conflicts_with = "secret")]
-    pub credentials_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Serialize)]
@@ -282,33 +254,12 @@ enum VolumeChange {
     Created(String),
     Deleted(String),
     Forgotten(String),
-    Restored(String),
 }
 
 impl Report for VolumeChanged {
     const SORTS_KEYS: bool = true;
 
-    fn text(&self, text: &mut Text) {
-        match &self.change {
-            VolumeChange::Restored(name) => text.note(format!("{name} has the data of the backup")),
-            VolumeChange::Created(_) | VolumeChange::Deleted(_) | VolumeChange::Forgotten(_) => {}
-        }
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct VolumeBackup {
-    bytes: usize,
-    name: String,
-    volume: String,
-    #[serde(skip)]
-    target: String,
-}
-
-impl Report for VolumeBackup {
-    fn text(&self, text: &mut Text) {
-        text.line(format!("{}: {}, {} bytes, verified", self.target, self.name, self.bytes));
-    }
+    fn text(&self, _: &mut Text) {}
 }
 
 #[derive(Debug, Serialize)]
@@ -333,14 +284,18 @@ pub async fn run(
     let connection = agent::open(globals).await?;
     match command {
         VolumeCommand::Ls => Ok(list(&connection).await?.into()),
-        VolumeCommand::History { name } => {
-            Ok(snapshots::history(globals, &connection, &name).await?.into())
+        VolumeCommand::History { name, from } => {
+            Ok(snapshots::history(globals, &connection, &name, from.as_ref()).await?.into())
         }
         VolumeCommand::Snapshot { name, snapshot } => {
             snapshots::take(globals, connection, name, snapshot).await
         }
-        VolumeCommand::Recover { name, node } => {
-            snapshots::recover(globals, connection, (name, node), interrupt).await
+        VolumeCommand::Recover { name, node, from } => {
+            let Some(name) = name else {
+                let target = from.unwrap_or_default();
+                return offsite::recover_lost(globals, connection, (target, node), interrupt).await;
+            };
+            snapshots::recover(globals, connection, (name, node, from), interrupt).await
         }
         VolumeCommand::Forget { name, snapshot } => {
             snapshots::forget(globals, connection, name, snapshot).await
@@ -366,29 +321,12 @@ pub async fn run(
                 Ok(VolumeChanged { change: VolumeChange::Deleted(name), driver, node }.into())
             }))
         }
-        VolumeCommand::Backup(arguments) => {
-            let volumes = connection.client.call(&ListVolumes).await?;
-            let node = arguments.node.as_ref().or_else(|| used_on(&volumes, &arguments.name));
-            let volume = find(&volumes, &arguments.name, node)?.clone();
-            let plan = VolumePlan { plan: "back up volume", volume: volume.name.clone() };
-            Ok(Outcome::change(plan, async move {
-                Ok(back_up(globals, &connection, &volume, &arguments).await?.into())
-            }))
+        VolumeCommand::Backup { name, target } => {
+            offsite::back_up_volume(globals, connection, name, target).await
         }
-        VolumeCommand::Restore(arguments) => {
-            let RestoreArguments { name, file, at, new_name, all, node, secret, credentials_file } =
-                arguments;
-            if let Some(at) = at {
-                let options = snapshots::RestoreOptions { volume: name, at, new_name, all, node };
-                return options.run(globals, connection, interrupt).await;
-            }
-            let target = file.unwrap_or_default();
-            restore(
-                globals,
-                connection,
-                CopyArguments { name, target, node, secret, credentials_file },
-            )
-            .await
+        VolumeCommand::Restore(RestoreArguments { name, at, new_name, all, node, from }) => {
+            let options = snapshots::RestoreOptions { volume: name, at, new_name, all, node, from };
+            options.run(globals, connection, interrupt).await
         }
     }
 }
@@ -426,19 +364,25 @@ async fn forget(
     }))
 }
 
-/// Who has the copy, the time whose writes a recovery would lose, the last pause, and the traffic.
-fn copy_cells(copy: &CopyStatus) -> [String; 4] {
+/// Who has the copy, the time whose writes a recovery would lose, the last pause, the traffic, and the
+/// age of the copy at each backup target.
+fn copy_cells(copy: &CopyStatus) -> [String; 5] {
     let standbys: Vec<&str> = copy.standbys.iter().map(Name::as_str).collect();
     // A copy beside the data is lost with it.
     let is_elsewhere = copy.standbys.iter().any(|name| Some(name) != copy.owner.as_ref());
     let age =
         copy.copied_at.filter(|_| is_elsewhere).map(|at| format_duration(wall_clock().since(at)));
+    let backups = copy.backups.iter().map(|(target, at)| {
+        let age = at.map(|at| format_duration(wall_clock().since(at)));
+        format!("{target} {}", age.as_deref().unwrap_or("none"))
+    });
     let pause = Duration::from_millis(copy.pause_ms).as_secs_f64();
     [
         standbys.join(","),
         age.unwrap_or_else(|| "all".to_owned()),
         copy.copied_at.map(|_| format!("{pause:.2}s")).unwrap_or_default(),
         copy.sent_bytes_per_day.map(bytes).unwrap_or_default(),
+        backups.collect::<Vec<_>>().join(", "),
     ]
 }
 
@@ -453,6 +397,7 @@ fn table(volumes: &[VolumeRow]) -> String {
         "At risk",
         "Pause",
         "Sent a day",
+        "Off-site",
         "Path",
     ]);
     for VolumeRow { volume, copy } in volumes {
@@ -465,10 +410,11 @@ fn table(volumes: &[VolumeRow]) -> String {
         let path = volume.error.as_ref().unwrap_or(&volume.path);
         let apps = volume.apps.join(",");
         if volume.name.is_empty() {
-            table.push(["?", &node, "", "", "", "", "", "", "", path]);
+            table.push(["?", &node, "", "", "", "", "", "", "", "", path]);
         } else {
             let apps = if apps.is_empty() { "(no app)" } else { &apps };
-            let [standbys, age, pause, sent] = &copy.as_ref().map(copy_cells).unwrap_or_default();
+            let [standbys, age, pause, sent, backups] =
+                &copy.as_ref().map(copy_cells).unwrap_or_default();
             table.push([
                 &volume.name,
                 &node,
@@ -479,6 +425,7 @@ fn table(volumes: &[VolumeRow]) -> String {
                 age,
                 pause,
                 sent,
+                backups,
                 path,
             ]);
         }
@@ -500,8 +447,7 @@ fn find<'v>(
         (Some(VolumeReport { node, error: Some(error), .. }), None) => {
             let place = node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
             Err(CliError::user(format!("the volume {name}{place}: {error}")).with_hint(
-                "`raptor volume recover` starts from its copy, `raptor volume restore --node NAME` from a \
-                 backup, and `raptor volume create --node NAME` empty",
+                "`raptor volume recover` starts from its copy, and `raptor volume create --node NAME` empty",
             ))
         }
         (Some(volume), None) => Ok(volume),
@@ -514,157 +460,12 @@ fn find<'v>(
     }
 }
 
-/// The member whose copy the apps use, if there is only one.
-fn used_on<'v>(volumes: &'v [VolumeReport], name: &str) -> Option<&'v Name> {
-    let mut used = volumes.iter().filter(|volume| volume.name == name && !volume.apps.is_empty());
-    let first = used.next()?;
-    first.node.as_ref().filter(|_| used.all(|other| other.node == first.node))
-}
-
 /// The members whose copy stays in use when another gets one. Where apps use several copies, as those of a
 /// project folder, each has data of its own, and only lost ones are replaced. A single copy moves.
 fn staying(volumes: &[VolumeReport], name: &str) -> Vec<Name> {
     let used = volumes.iter().filter(|volume| volume.name == name && !volume.apps.is_empty());
     let has_several = used.clone().count() > 1;
     used.filter(|it| has_several && it.error.is_none()).filter_map(|it| it.node.clone()).collect()
-}
-
-/// The member of a volume, to run programs there.
-fn member<'c>(
-    globals: &'c GlobalOptions,
-    connection: &'c Connection,
-    volume: &VolumeReport,
-) -> VolumeMember<'c> {
-    let node = volume.node.clone().unwrap_or_else(|| connection.status.name.clone());
-    VolumeMember { globals, client: &connection.client, node }
-}
-
-async fn back_up(
-    globals: &GlobalOptions,
-    connection: &Connection,
-    volume: &VolumeReport,
-    arguments: &CopyArguments,
-) -> Result<VolumeBackup, CliError> {
-    let document = connection.client.document().await?;
-    let target = open_target(globals, connection, &document, arguments).await?;
-    let failed = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
-    let recipients = recovery_key::recipients(&document).map_err(|error| failed(&error))?;
-    if recipients.is_empty() {
-        return Err(CliError::user(
-            "the cluster has no recovery key, so nobody could open the copy",
-        )
-        .with_hint("`raptor secret recovery --new` creates one"));
-    }
-    throwaway::keep_key(globals, &connection.client, &document, connection.status.cluster_id)
-        .await?;
-    let content = member(globals, connection, volume).read(volume).await?;
-    let seed = Zeroizing::new(clock::random::<32>().map_err(|error| failed(&error))?);
-    let sealed = age::seal(&content, &recipients, &seed).map_err(|error| failed(&error))?;
-    let time = wall_clock().to_string();
-    let time = time.split('.').next().unwrap_or(&time).replace(':', "-");
-    let name = target.file.unwrap_or_else(|| format!("volume-{}-{time}Z.raptor", volume.name));
-    let what = format!("{} to store {}", target.title, bytes(sealed.len() as u64));
-    announced(&what, target.store.put(&name, &sealed)).await.map_err(|error| failed(&error))?;
-    let read_back = announced("the copy to be read back", target.store.get(&name))
-        .await
-        .map_err(|error| failed(&error))?;
-    if read_back.as_deref() != Some(sealed.as_slice()) {
-        return Err(CliError::remote(format!(
-            "{}: {name} differs from what was written",
-            target.title
-        )));
-    }
-    Ok(VolumeBackup {
-        bytes: sealed.len(),
-        name,
-        volume: volume.name.clone(),
-        target: target.title,
-    })
-}
-
-async fn restore(
-    globals: &GlobalOptions,
-    connection: Connection,
-    arguments: CopyArguments,
-) -> CommandResult<'_> {
-    let failed = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
-    let client = &connection.client;
-    let document = client.document().await?;
-    check_readable(&document, |_| true)?;
-    let uses = uses(&records(&document), &arguments.name);
-    let volumes = client.call(&ListVolumes).await?;
-    let target = open_target(globals, &connection, &document, &arguments).await?;
-    let file = target.file.as_ref().ok_or_else(|| {
-        CliError::usage("the backup's file is missing: write its whole name, which ends in .raptor")
-    })?;
-    let sealed = announced("the backup to be read", target.store.get(file))
-        .await
-        .map_err(|error| failed(&error))?;
-    let sealed = sealed.ok_or_else(|| CliError::user(format!("there is no {}", target.title)))?;
-    let path = Home::new(&globals.home).recovery_file(connection.status.cluster_id);
-    let key = recovery_key::load(&path).map_err(|error| failed(&error))?;
-    let key = key.ok_or_else(|| {
-        CliError::user("the recovery key is not here, and only it opens the copy")
-            .with_hint("`raptor secret recovery` says where it is")
-    })?;
-    let content = age::open(&sealed, &[key]).map_err(|error| failed(&error))?;
-    let volume = restore_target(&volumes, &uses, &arguments)?;
-    let staying = staying(&volumes, &volume.name);
-    let gives_up = volumes
-        .iter()
-        .any(|it| it.name == volume.name && it.node != volume.node && it.error.is_some());
-    // Its tasks wait for it, and cannot start before it is whole.
-    let blocking = if volume.is_missing { Vec::new() } else { uses.clone() };
-    check_unused(&client.apps().await?, &blocking)?;
-    Ok(Outcome::change(VolumePlan { plan: "restore volume", volume: arguments.name }, async move {
-        let (client, member) = (&connection.client, member(globals, &connection, &volume));
-        let question = if volume.path.is_empty() {
-            format!(
-                "restore the volume {} on {}, and let its apps use that copy",
-                volume.name, member.node
-            )
-        } else {
-            let what = describe(std::slice::from_ref(&volume));
-            let more = if gives_up { ", and give up its copies that are out of reach" } else { "" };
-            format!("replace the content of the volume {what} on {}{more}", member.node)
-        };
-        confirm(globals, &question).await?;
-        let is_unused = async { check_unused(&client.apps().await?, &blocking) };
-        member.replace((volume.name.as_str(), volume.driver), &content, is_unused).await?;
-        record_member(globals, &connection, &member.node, &uses, &staying).await?;
-        super::deploy::warn(globals, &member.remove_staged(&volume, &volumes).await);
-        let VolumeReport { name, driver, node, .. } = volume;
-        Ok(VolumeChanged { change: VolumeChange::Restored(name), driver, node }.into())
-    }))
-}
-
-/// The copy that a restore replaces or creates.
-fn restore_target(
-    volumes: &[VolumeReport],
-    uses: &[AppVolume],
-    arguments: &CopyArguments,
-) -> Result<VolumeReport, CliError> {
-    let name = &arguments.name;
-    let node = arguments.node.as_ref().or_else(|| used_on(volumes, name));
-    let there =
-        volumes.iter().find(|it| it.name == *name && node.is_some() && it.node.as_ref() == node);
-    match (there, node, uses.first()) {
-        (Some(fork), Some(node), Some(_)) if fork.apps.is_empty() => {
-            let what = describe(std::slice::from_ref(fork));
-            let error =
-                format!("{node} has another copy of {what}, whose data may exist nowhere else");
-            Err(CliError::user(error).with_hint(format!(
-                "`raptor volume backup {name} TARGET --node {node}` saves it; then delete it with `raptor \
-                 volume rm {name} --node {node}`"
-            )))
-        }
-        (Some(missing), ..) if missing.is_missing => Ok(missing.clone()),
-        (None, Some(node), Some(known)) => Ok(VolumeReport {
-            node: Some(node.clone()),
-            ..VolumeReport::named(name, VolumeDriver::of(known))
-        }),
-        _ => find(volumes, name, node).cloned(),
-    }
 }
 
 async fn create(
@@ -750,46 +551,6 @@ async fn record_member(
         globals.note(&request.note);
     }
     Ok(())
-}
-
-/// Refuses to change data under a running service.
-fn check_unused(apps: &[AppStatus], uses: &[AppVolume]) -> Result<(), CliError> {
-    for known in uses {
-        let services = apps.iter().filter(|app| app.app == known.app).flat_map(|app| &app.services);
-        for report in services.filter(|report| known.services.contains(&report.service)) {
-            if !report.tasks.is_empty() {
-                let service = format!("{}/{}", known.app, report.service);
-                let error = CliError::user(format!("{service} uses the volume {}", known.name));
-                return Err(
-                    error.with_hint(format!("stop it first: raptor service stop {service}"))
-                );
-            }
-        }
-    }
-    Ok(())
-}
-
-async fn open_target(
-    globals: &GlobalOptions,
-    connection: &Connection,
-    document: &serde_json::Value,
-    arguments: &CopyArguments,
-) -> Result<BackupLocation, CliError> {
-    let config =
-        trust::confirmed(globals, Some(document), |it| it.section() == "ssh").await?.config;
-    let credentials = match &arguments.secret {
-        Some(name) => {
-            let text =
-                secrets::read(globals, connection, document, name).await?.map_err(|why| {
-                    CliError::user(format!("the secret {name:?} cannot be used: {why}"))
-                })?;
-            Some(Credentials::new(&text))
-        }
-        None => backup::credentials(arguments.credentials_file.as_ref())?,
-    };
-    let access = backup::access(globals, &config, credentials);
-    store::open(&arguments.target, access)
-        .map_err(|error| CliError::caused(ErrorKind::User, &error))
 }
 
 #[cfg(test)]

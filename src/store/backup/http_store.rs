@@ -152,9 +152,9 @@ impl WebDav {
         Ok(Self { web, makes_folders: true })
     }
 
-    /// Creates the folder and its parents. Errors about existing ones do not matter.
-    async fn make_folders(&self, step: &str) -> Result<(), BackupStoreError> {
-        let place = self.web.url("./")?;
+    /// Creates the folder of the file `name` and its parents. Errors about existing ones do not matter.
+    async fn make_folders(&self, step: &str, name: &str) -> Result<(), BackupStoreError> {
+        let place = self.web.url(name.rsplit_once('/').map_or("./", |(folder, _)| folder))?;
         let mut path = String::from("/");
         for part in place.path().split('/').filter(|part| !part.is_empty()) {
             path.push_str(part);
@@ -189,7 +189,7 @@ impl BackupStore for WebDav {
         let mut answer = self.web.send(&step, put()).await?;
         let lacks_folder = [StatusCode::CONFLICT, StatusCode::NOT_FOUND].contains(&answer.status);
         if lacks_folder && self.makes_folders {
-            self.make_folders(&step).await?;
+            self.make_folders(&step, name).await?;
             answer = self.web.send(&step, put()).await?;
         }
         self.web.accepted(&step, answer).map(drop)
@@ -229,9 +229,14 @@ impl CouchDb {
         HttpStore::open(with_scheme(url, url.scheme() == "couchdbs")?, credentials).map(Self)
     }
 
+    /// A slash would begin the name of an attachment.
+    fn document(&self, name: &str, rest: &str) -> Result<Url, BackupStoreError> {
+        self.0.url(&(name.replace('/', "%2F") + rest))
+    }
+
     /// The revision of a document, which every change must name.
     async fn revision(&self, step: &str, name: &str) -> Result<Option<String>, BackupStoreError> {
-        let request = self.0.request(Method::GET, self.0.url(name)?);
+        let request = self.0.request(Method::GET, self.document(name, "")?);
         let answer = self.0.send(step, request).await?;
         match answer.status {
             StatusCode::NOT_FOUND => Ok(None),
@@ -249,7 +254,7 @@ impl CouchDb {
 impl BackupStore for CouchDb {
     async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
         let step = format!("read {name}");
-        let url = self.0.url(&format!("{name}/{ATTACHMENT}"))?;
+        let url = self.document(name, &format!("/{ATTACHMENT}"))?;
         let answer = self.0.send(&step, self.0.request(Method::GET, url)).await?;
         match answer.status {
             status if status.is_success() => Ok(Some(answer.body)),
@@ -267,7 +272,7 @@ impl BackupStore for CouchDb {
         if let Some(revision) = self.revision(&step, name).await? {
             document["_rev"] = revision.into();
         }
-        let request = self.0.request(Method::PUT, self.0.url(name)?).json(&document);
+        let request = self.0.request(Method::PUT, self.document(name, "")?).json(&document);
         let answer = self.0.send(&step, request).await?;
         self.0.accepted(&step, answer).map(drop)
     }
@@ -282,7 +287,7 @@ impl BackupStore for CouchDb {
     async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
         let step = format!("remove {name}");
         let Some(revision) = self.revision(&step, name).await? else { return Ok(()) };
-        let mut url = self.0.url(name)?;
+        let mut url = self.document(name, "")?;
         url.query_pairs_mut().append_pair("rev", &revision);
         let answer = self.0.send(&step, self.0.request(Method::DELETE, url)).await?;
         let is_gone = answer.status.is_success() || answer.status == StatusCode::NOT_FOUND;

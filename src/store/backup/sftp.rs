@@ -165,7 +165,7 @@ impl BackupStore for Sftp {
         let path = self.path(name);
         let mut batch = String::new();
         let mut above = String::new();
-        for part in self.folder.split_inclusive('/').filter(|_| !self.folder.is_empty()) {
+        for part in path.split_inclusive('/').filter(|part| part.ends_with('/')) {
             above.push_str(part);
             let made = above.trim_end_matches('/');
             if !made.is_empty() {

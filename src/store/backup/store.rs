@@ -21,6 +21,7 @@ pub const ENDING: &str = ".raptor";
 pub(crate) const SCHEMES: [&str; 8] =
     ["http", "https", "webdav", "webdavs", "s3", "sftp", "couchdb", "couchdbs"];
 
+/// A name may have folders, separated by `/`, which are created as needed.
 #[async_trait]
 pub trait BackupStore: Send + Sync {
     /// Reads a file; none if it does not exist.
@@ -160,7 +161,12 @@ impl BackupStore for FolderStore {
         let (folder, path, bytes) = (self.0.clone(), self.0.join(name), bytes.to_vec());
         let fail = self.fail(format!("write {name}"));
         let work = move || {
-            files::create_folder(&folder)?;
+            let parent = path.parent().unwrap_or(&folder);
+            if !parent.exists() {
+                files::create_folder(parent)?;
+                let mut above = parent.ancestors().skip(1).take_while(|it| it.starts_with(&folder));
+                above.try_for_each(files::sync_folder)?;
+            }
             files::write_atomic(&path, &bytes)
         };
         match tokio::task::spawn_blocking(work).await {

@@ -259,6 +259,11 @@ async fn writes_keeps_and_finds(kind: Kind, address: &str, credentials: &str, pr
     };
     assert_eq!((files.len(), wrong), (3, Vec::new()), "{kind:?}: two and their index: {files:?}");
     assert!(files.iter().all(|path| path.starts_with(prefix)), "{files:?}");
+    let name = "volumes/a/data/0b";
+    target.store.put(name, b"pack").await.unwrap();
+    assert_eq!(target.store.get(name).await.unwrap().unwrap(), b"pack", "{kind:?}");
+    target.store.delete(name).await.unwrap();
+    assert_eq!(target.store.get(name).await.unwrap(), None, "{kind:?}");
     // Wrong credentials give no access.
     let closed = open(&address, "you:nothing more");
     let refused = catalog::read(&closed, None).await.unwrap_err().to_string();

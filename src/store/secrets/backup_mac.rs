@@ -1,13 +1,13 @@
 //! Proves that a trusted member wrote a backup: a MAC with a key derived from the secret recovery key.
 //! Members have that key as a secret. Anybody with only the public recovery key can encrypt a backup, but
-//! cannot create this proof.
+//! cannot create this proof. The same key encrypts what members must read again from a backup target.
 
 use data_encoding::BASE64;
 use ring::hmac;
 use zeroize::Zeroizing;
 
-use crate::secrets::AgeIdentity;
-use crate::secrets::age::hkdf;
+use crate::secrets::age::{Cipher, hkdf, open_payload, seal_payload};
+use crate::secrets::{AgeIdentity, SealError};
 
 pub use raptor_model::secret::PROOF_SECRET;
 
@@ -48,6 +48,22 @@ impl BackupMacKey {
         hmac::verify(&self.key(), message, proof).is_ok()
     }
 
+    /// Encrypts a file so that it opens only under this `name`. Use a new `salt` for each call.
+    pub fn seal(&self, name: &str, text: &[u8], salt: &[u8; 32]) -> Result<Vec<u8>, SealError> {
+        let payload = seal_payload(&self.cipher(name, salt)?, text).ok_or(SealError::WeakKey)?;
+        Ok([salt.as_slice(), &payload].concat())
+    }
+
+    pub fn open(&self, name: &str, file: &[u8]) -> Result<Zeroizing<Vec<u8>>, SealError> {
+        let (salt, payload) = file.split_first_chunk().ok_or(SealError::Altered)?;
+        open_payload(&self.cipher(name, salt)?, payload)
+    }
+
+    fn cipher(&self, name: &str, salt: &[u8; 32]) -> Result<Cipher, SealError> {
+        let purpose = format!("backup file {name}");
+        Cipher::new(&hkdf(self.0.as_slice(), salt, purpose.as_bytes())).ok_or(SealError::WeakKey)
+    }
+
     fn key(&self) -> hmac::Key {
         hmac::Key::new(hmac::HMAC_SHA256, self.0.as_slice())
     }
@@ -75,5 +91,14 @@ mod tests {
         assert!(
             BackupMacKey::from_text("eA==").is_none() && BackupMacKey::from_text("?").is_none()
         );
+    }
+
+    #[test]
+    fn file_at_a_backup_target_opens_only_whole_and_under_its_own_name() {
+        let [key, other] = [1, 2].map(|it| BackupMacKey::of(&AgeIdentity::from_seed(&[it; 32])));
+        let file = key.seal("shop", b"rows", &[7; 32]).unwrap();
+        assert_eq!(key.open("shop", &file).unwrap().as_slice(), b"rows");
+        assert!(key.open("blog", &file).is_err() && other.open("shop", &file).is_err());
+        assert!((0..file.len()).all(|length| key.open("shop", &file[..length]).is_err()));
     }
 }

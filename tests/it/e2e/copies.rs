@@ -1,9 +1,10 @@
 //! Snapshots of volumes, their history and their recovery, with processes. The real restic is the oracle.
 
 mod moves;
+mod offsite;
 
 use std::fs;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -53,7 +54,10 @@ impl Counter {
     fn deploy(members: usize, settings: &str) -> Self {
         let shop = Shop::new(members);
         shop.write("counter.pl", COUNTER);
-        let outside = shop.sandbox.path().display();
+        let outside = shop.sandbox.path().join("outside");
+        fs::create_dir(&outside).unwrap();
+        fs::set_permissions(&outside, fs::Permissions::from_mode(0o777)).unwrap();
+        let outside = outside.display();
         let file = format!(
             "services:
   db:

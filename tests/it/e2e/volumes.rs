@@ -36,17 +36,9 @@ fn volume(sandbox: &Sandbox, node: &str) -> Option<Value> {
     rows.as_array().unwrap().iter().find(is_it).cloned()
 }
 
-/// The only file in a folder.
-fn only_file(folder: &Path) -> String {
-    let mut files = fs::read_dir(folder).unwrap();
-    let file = files.next().unwrap().unwrap().path();
-    assert!(files.next().is_none());
-    file.display().to_string()
-}
-
 #[test]
 #[ignore = "end to end: run by ./runtests.sh"]
-fn volume_of_a_dead_member_is_restored_on_another() {
+fn volume_comes_back_from_a_backup_target_and_outlives_its_app() {
     let shop = Shop::new(2);
     shop.write("keeper.sh", KEEPER);
     shop.write("compose.yaml", COMPOSE);
@@ -61,20 +53,21 @@ fn volume_of_a_dead_member_is_restored_on_another() {
     });
     assert_eq!((&found["apps"][0], &found["driver"]), (&"shop".into(), &"folder".into()));
 
-    let folder = sandbox.path().join("copies");
-    let place = folder.to_str().unwrap();
-    sandbox.raptor(["volume", "backup", "shop_data", place]).success().stdout_contains("verified");
-    let copy = only_file(&folder);
-    let restore = ["volume", "restore", "shop_data", &copy, "--yes"];
-    let busy = sandbox.raptor(restore).run().status(1);
-    busy.stderr_contains("shop/db uses the volume").stderr_contains("raptor service stop shop/db");
+    let backup = ["volume", "backup", "shop_data"];
+    sandbox.raptor(backup).run().status(1).stderr_contains("no backup target takes volumes");
+    let target = serde_json::json!({"url": sandbox.path().join("copies"), "volumes": true});
+    sandbox.raptor(["config", "set", "backup.targets.nas", &target.to_string()]).success();
+    for node in nodes {
+        sandbox.wait_for_value(node, "config.backup.targets.nas", &target);
+    }
+    sandbox.raptor(backup).success().stdout_contains("nas: shop_data of ");
 
     sandbox.kill_machine(old);
     sandbox.wait_for_status(new, old, "failed");
-    let away = sandbox.raptor(restore).run().status(1);
-    away.stderr_contains("its member does not answer").stderr_contains("--node NAME");
-    let moved = sandbox.raptor(restore).args(["--node", new]).success();
-    moved.stderr_contains(&format!("the volume shop_data is on {new}"));
+    fs::remove_dir_all(sandbox.machine(new).join("snapshots")).unwrap();
+    let recover = ["volume", "recover", "shop_data", "--yes"];
+    sandbox.raptor(recover).run().status(1).stderr_contains("no member that answers has a copy");
+    sandbox.raptor(recover).args(["--from", "nas"]).success();
     let path = text(&volume(sandbox, new).unwrap()["path"]);
     assert_eq!(fs::read_to_string(format!("{path}/inner/word")).unwrap(), "first\n");
     let mode = |path: String| fs::metadata(path).unwrap().permissions().mode() & 0o777;
@@ -108,13 +101,8 @@ fn second_copy_is_listed_and_only_a_person_gives_up_the_first() {
         sandbox.raptor([command, old]).run().status(1).stderr_contains("give up data");
     }
 
-    let (fork, copies) =
-        (sandbox.machine(new).join("volumes/shop_data"), sandbox.path().join("copies"));
-    fs::create_dir_all(&fork).unwrap();
+    fs::create_dir_all(sandbox.machine(new).join("volumes/shop_data")).unwrap();
     assert_eq!(volume(sandbox, new).unwrap()["apps"], Value::Array(Vec::new()));
-    sandbox.raptor(["volume", "backup", "shop_data", copies.to_str().unwrap()]).success();
-    let restore = ["volume", "restore", "shop_data", &only_file(&copies), "--node", new, "--yes"];
-    sandbox.raptor(restore).run().status(1).stderr_contains(&format!("{new} has another copy"));
     sandbox.raptor(["volume", "rm", "shop_data", "--node", new, "--yes"]).success();
 
     let create = ["volume", "create", "shop_data", "--node", new];

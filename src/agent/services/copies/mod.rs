@@ -6,6 +6,7 @@ mod copier;
 mod gate;
 mod guard;
 mod moves;
+pub(crate) mod offsite;
 mod owner;
 mod recovery;
 mod restore;
@@ -14,11 +15,13 @@ mod stores;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_machines::config::Home;
 use raptor_model::AppRecords;
 use raptor_runtime::NamedLocks;
+use raptor_sys::sync::lock;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -64,6 +67,15 @@ impl Copies {
         }
     }
 
+    /// When so many bytes may go, at `rate` bytes per second for all uploads of this member together.
+    fn turn_to_send(&self, length: usize, rate: u64) -> Instant {
+        let mut next = lock(&self.next_byte);
+        let turn = Instant::now().max(*next);
+        *next = turn
+            + Duration::from_micros((length as u64 * 1_000_000).checked_div(rate).unwrap_or(0));
+        turn
+    }
+
     /// The folder for an app's shadow and cache.
     fn scratch(&self, app: &str) -> std::path::PathBuf {
         self.home.services_folder().join("copies").join(app)
@@ -72,7 +84,12 @@ impl Copies {
 
 /// Runs as long as the agent.
 pub(super) async fn run(agent: &AgentContext) {
-    tokio::join!(owner::run(agent), stores::run(agent), recovery::follow_evictions(agent));
+    tokio::join!(
+        owner::run(agent),
+        stores::run(agent),
+        recovery::follow_evictions(agent),
+        offsite::run(agent)
+    );
 }
 
 fn records(agent: &AgentContext) -> Arc<AppRecords> {

@@ -264,7 +264,13 @@ impl Transfer<'_> {
     }
 
     fn request(&self, mode: RestoreMode, volumes: Vec<VolumeRestore>) -> RestoreSnapshots {
-        RestoreSnapshots { node: self.plan.target, app: self.plan.app.clone(), volumes, mode }
+        RestoreSnapshots {
+            node: self.plan.target,
+            app: self.plan.app.clone(),
+            volumes,
+            mode,
+            from: None,
+        }
     }
 
     async fn unpack(

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::AgentContext;
 use crate::controller::FleetObservation;
 use crate::handle::Command;
-use crate::services::copies::records;
+use crate::services::copies::{offsite, records};
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -71,7 +71,10 @@ pub(crate) async fn recover(
     agent: &AgentContext,
     request: &RecoverVolume,
 ) -> Result<Recovery, AgentError> {
-    let (list, name) = (list_all(agent).await?, &request.volume);
+    let (mut list, name) = (list_all(agent).await?, &request.volume);
+    if let Some(target) = &request.from {
+        list.stores = offsite::list(agent, target).await?.stores;
+    }
     let seen = agent.handle().ask(Command::Fleet).await?;
     if seen.members.get(&agent.me()).is_some_and(|me| me.role.is_worker()) {
         return Err(AgentError::Forbidden(
@@ -101,7 +104,7 @@ pub(crate) async fn recover(
     if request.is_dry_run {
         return Ok(Recovery { plan, restored: Restored::default() });
     }
-    let restored = unpack(agent, &plan).await?;
+    let restored = unpack(agent, &plan, request.from.clone()).await?;
     let (app, owner) = (&plan.app, &plan.owner_name);
     let names: Vec<&str> = plan.volumes.iter().map(|volume| volume.name.as_str()).collect();
     let note = format!("recovered {} on {owner}", names.join(", "));
@@ -115,7 +118,11 @@ pub(crate) async fn recover(
     Ok(Recovery { plan, restored })
 }
 
-async fn unpack(agent: &AgentContext, plan: &RecoveryPlan) -> Result<Restored, AgentError> {
+async fn unpack(
+    agent: &AgentContext,
+    plan: &RecoveryPlan,
+    from: Option<String>,
+) -> Result<Restored, AgentError> {
     let mut volumes = Vec::new();
     for volume in plan.volumes.iter().filter(|volume| volume.in_use.is_none()) {
         let (name, is_container) = (volume.name.clone(), volume.is_container);
@@ -144,7 +151,7 @@ async fn unpack(agent: &AgentContext, plan: &RecoveryPlan) -> Result<Restored, A
     agent
         .call_member(
             plan.owner,
-            &RestoreSnapshots { node: plan.owner, app: plan.app.clone(), volumes, mode },
+            &RestoreSnapshots { node: plan.owner, app: plan.app.clone(), volumes, mode, from },
         )
         .await
 }
@@ -206,8 +213,11 @@ pub(super) async fn follow_evictions(agent: &AgentContext) {
             let (at, tries) =
                 due.entry(volume.clone()).or_insert((Instant::now() + EVICTION_DELAY, 0));
             if *at <= Instant::now() {
-                if let Err(error) =
-                    recover(agent, &RecoverVolume { volume, target: None, is_dry_run: false }).await
+                if let Err(error) = recover(
+                    agent,
+                    &RecoverVolume { volume, target: None, is_dry_run: false, from: None },
+                )
+                .await
                 {
                     tracing::warn!(%error, "a volume of an evicted member is not recovered");
                 }

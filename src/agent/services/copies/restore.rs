@@ -26,11 +26,12 @@ use raptor_sys::sync::lock;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
-use crate::services::copies::blocking;
 use crate::services::copies::copier::Job;
 use crate::services::copies::guard::check_unwritten;
+use crate::services::copies::offsite::BackedUpStore;
 use crate::services::copies::owner::{SnapshotPlan, computer, standbys};
 use crate::services::copies::session::Session;
+use crate::services::copies::{blocking, unavailable};
 use crate::services::file_work::FileWork;
 use crate::services::known_task::OwnTasks;
 use crate::services::volumes::{OwnVolumes, check_name};
@@ -139,7 +140,8 @@ async fn restore_with(
     check(own, request).await?;
     let (app, shared) = (&request.app, shared_volumes(agent, own, request).await?);
     let volumes = request.volumes.iter().filter(|it| !shared.contains(&it.name)).cloned().collect();
-    let request = &RestoreSnapshots { volumes, app: app.clone(), ..*request };
+    let request =
+        &RestoreSnapshots { volumes, app: app.clone(), from: request.from.clone(), ..*request };
     let earlier = earlier.filter(|earlier| {
         earlier.volumes.len() == request.volumes.len()
             && request.volumes.iter().all(|it| earlier.snapshot_of(it).is_some())
@@ -154,9 +156,9 @@ async fn restore_with(
     }
     for volume in &request.volumes {
         let base = earlier.as_ref().and_then(|it| it.snapshot_of(volume));
-        let mut unpacked = unpack(agent, own, (app, volume), base.clone()).await;
+        let mut unpacked = unpack(agent, own, (request, volume), base.clone()).await;
         if unpacked.is_err() && base.is_some() {
-            unpacked = unpack(agent, own, (app, volume), None).await;
+            unpacked = unpack(agent, own, (request, volume), None).await;
         }
         restored.warnings.extend(unpacked?);
     }
@@ -245,7 +247,7 @@ async fn shared_volumes(
 async fn unpack(
     agent: &AgentContext,
     own: &OwnVolumes,
-    (app, volume): (&str, &VolumeRestore),
+    (request, volume): (&RestoreSnapshots, &VolumeRestore),
     base: Option<String>,
 ) -> Result<Vec<String>, AgentError> {
     let (driver, staged) = (driver(volume), staged(volume));
@@ -257,16 +259,20 @@ async fn unpack(
     }
     let folder = own.folder_of(driver, &staged).await?;
     check_replaceable(own, volume, &folder).await?;
-    let mut session = Session::open(agent, (volume.holder, &volume.store), false).await?;
-    let job = Job::Unpack {
-        password: session.store.password.clone(),
-        scratch: agent.copies().scratch(app),
+    let job = |password: &str| Job::Unpack {
+        password: password.to_owned(),
+        scratch: agent.copies().scratch(&request.app),
         base,
         snapshot: volume.snapshot.clone(),
         volume: volume.source.clone(),
         folder,
     };
-    let warnings = session.run(job).await?;
+    if let Some(target) = &request.from {
+        let mut store = BackedUpStore::open(agent, target, volume).await?;
+        return job(store.password()).run(&mut store).await.map_err(|error| unavailable(&error));
+    }
+    let mut session = Session::open(agent, (volume.holder, &volume.store), false).await?;
+    let warnings = session.run(job(&session.store.password)).await?;
     // Otherwise it ends by itself.
     let _ = session.close(SessionOutcome::Nothing).await;
     Ok(warnings)

@@ -14,12 +14,11 @@ use raptor_machines::config::usable::of_document;
 use raptor_model::snapshot::StoreId;
 use raptor_model::{NodeId, Status};
 use raptor_snapshots::{FileKind, SnapshotError, SourceVolume};
-use raptor_sys::sync::lock;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedRwLockWriteGuard;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::AgentContext;
 use crate::handle::Command;
@@ -152,6 +151,16 @@ impl<'a> Session<'a> {
         ask((&self.holder_name, ANSWER_TIMEOUT), api.call(&CloseStore { session, outcome })).await
     }
 
+    pub(super) async fn list(&self, kind: FileKind) -> Result<Vec<(String, u32)>, AgentError> {
+        let request = ListStoreFiles { session: self.store.id.clone(), kind: word(kind) };
+        ask((&self.holder_name, WORK_TIMEOUT), self.agent.api_of(self.holder).call(&request)).await
+    }
+
+    pub(super) async fn read(&self, kind: FileKind, id: String) -> Result<Vec<u8>, AgentError> {
+        let (api, request) = (self.agent.api_of(self.holder), self.file(kind, id));
+        ask((&self.holder_name, WORK_TIMEOUT), api.download(&request)).await
+    }
+
     fn file(&self, kind: FileKind, id: String) -> GetStoreFile {
         GetStoreFile { session: self.store.id.clone(), kind: word(kind), id }
     }
@@ -165,9 +174,7 @@ impl<'a> Session<'a> {
         let starts = futures_util::stream::iter((0..content.len()).step_by(PACE_SIZE));
         Body::wrap_stream(starts.then(move |start| {
             let piece = content.slice(start..content.len().min(start + PACE_SIZE));
-            let mut next = lock(&agent.copies().next_byte);
-            let turn = Instant::now().max(*next);
-            *next = turn + Duration::from_micros(piece.len() as u64 * 1_000_000 / rate);
+            let turn = agent.copies().turn_to_send(piece.len(), rate);
             async move {
                 sleep_until(turn).await;
                 Ok::<_, Infallible>(piece)
@@ -185,15 +192,9 @@ impl CopierHandler for Session<'_> {
         self.closed_gate = None;
         let (api, holder) = (self.agent.api_of(self.holder), (&*self.holder_name, WORK_TIMEOUT));
         let value = match call {
-            CopierRequest::List(kind) => {
-                let request = ListStoreFiles { session: self.store.id.clone(), kind: word(kind) };
-                json!(ask(holder, api.call(&request)).await?)
-            }
+            CopierRequest::List(kind) => json!(self.list(kind).await?),
             CopierRequest::Read(kind, id) => {
-                return Ok((
-                    Value::Null,
-                    ask(holder, api.download(&self.file(kind, id))).await?.into(),
-                ));
+                return Ok((Value::Null, self.read(kind, id).await?.into()));
             }
             CopierRequest::Write(kind, id) => {
                 let request = PutStoreFile(self.file(kind, id));

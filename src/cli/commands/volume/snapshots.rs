@@ -7,20 +7,22 @@ use raptor_api::AppImage;
 use raptor_api::deploy::records;
 use raptor_api::request::ListImages;
 use raptor_api::snapshots::{
-    CheckStore, ForgetSnapshot, ListSnapshots, RecoverVolume, Recovery, RestoreMode,
-    RestoreSnapshots, Restored, StoreCheck, TakeSnapshot, VolumeRestore,
+    CheckStore, FetchAppFiles, ForgetSnapshot, ListBackedUpSnapshots, ListSnapshots, RecoverVolume,
+    Recovery, RestoreMode, RestoreSnapshots, Restored, StoreCheck, TakeSnapshot, VolumeRestore,
 };
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, is_plain_name};
 use raptor_model::{EventKind, Member, Name, NodeId, Status, Timestamp};
-use raptor_planner::services::copies::{RecoveryPlan, volume_groups};
+use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup};
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announced;
 use serde::Serialize;
+use serde_json::Value;
 
 use crate::cli::commands::deploy::warn;
 use crate::cli::commands::volume::VolumePlan;
+use crate::cli::commands::volume::offsite::groups;
 use crate::cli::connect::Connection;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
@@ -48,9 +50,9 @@ pub(super) struct HistoryRow {
     kind: SnapshotKind,
     at: Timestamp,
     size_bytes: u64,
-    /// The member that took it, and the one that keeps it. None if it has left.
+    /// The member that took it, and the member or backup target that keeps it. None if it has left.
     owner: Option<Name>,
-    holder: Option<Name>,
+    holder: Option<String>,
     is_damaged: bool,
     /// It grows with each recovery.
     epoch: u64,
@@ -71,7 +73,7 @@ impl Report for Vec<HistoryRow> {
                 row.id.get(..8).unwrap_or(&row.id),
                 &bytes(row.size_bytes),
                 &name(&row.owner),
-                &name(&row.holder),
+                row.holder.as_deref().unwrap_or_default(),
                 format!("{}{damaged}", row.name).trim(),
             ]);
         }
@@ -79,14 +81,21 @@ impl Report for Vec<HistoryRow> {
     }
 }
 
-/// The snapshots of a volume on all members that answer, the oldest first.
+/// The snapshots of a volume on all members that answer, or at the backup target `from`, the oldest first.
 pub(super) async fn history(
     globals: &GlobalOptions,
     connection: &Connection,
     volume: &str,
+    from: Option<&String>,
 ) -> Result<Vec<HistoryRow>, CliError> {
     let client = &connection.client;
-    let (list, members) = (client.call(&ListSnapshots).await?, client.members().await?);
+    let list = match from.cloned() {
+        Some(target) => {
+            announced("the backup target", client.call(&ListBackedUpSnapshots { target })).await?
+        }
+        None => client.call(&ListSnapshots).await?,
+    };
+    let members = client.members().await?;
     let name = |node| members.iter().find(|it| it.id == node).map(|member| member.name.clone());
     let mut rows = Vec::new();
     for store in &list.stores {
@@ -99,7 +108,7 @@ pub(super) async fn history(
                 at: snapshot.at,
                 size_bytes: taken.size_bytes,
                 owner: name(store.id.owner),
-                holder: name(store.holder),
+                holder: from.cloned().or(name(store.holder).map(|it| it.to_string())),
                 is_damaged: snapshot.is_damaged,
                 epoch: taken.epoch,
                 volumes: snapshot.volumes.keys().cloned().collect(),
@@ -205,6 +214,19 @@ impl Report for SnapshotTaken {
     }
 }
 
+/// Fails if there is none.
+pub(super) fn groups_with(document: &Value, volume: &str) -> Result<Vec<VolumeGroup>, CliError> {
+    let mut groups = groups(document);
+    groups.retain(|group| group.volumes.iter().any(|it| it.name == volume));
+    if groups.is_empty() {
+        return Err(CliError::user(format!("raptor does not copy the volume {volume}")).with_hint(
+            "it copies those of deployed apps, unless they are external, have a driver, belong to a global \
+             service or say `copies: 0`",
+        ));
+    }
+    Ok(groups)
+}
+
 pub(super) async fn take(
     globals: &GlobalOptions,
     connection: Connection,
@@ -222,19 +244,11 @@ pub(super) async fn take(
             OWN_NAMES.join(", ")
         )));
     }
-    if history(globals, &connection, &volume).await?.iter().any(|row| row.name == name) {
+    if history(globals, &connection, &volume, None).await?.iter().any(|row| row.name == name) {
         return Err(CliError::user(format!("{volume} has a snapshot {name} already"))
             .with_hint(format!("`raptor volume forget {volume} {name}` deletes it")));
     }
-    let apps = records(&connection.client.document().await?);
-    let mut groups: Vec<_> = apps.iter().flat_map(|(app, it)| volume_groups(app, it)).collect();
-    groups.retain(|group| group.volumes.iter().any(|it| it.name == volume));
-    if groups.is_empty() {
-        return Err(CliError::user(format!("raptor does not copy the volume {volume}")).with_hint(
-            "it copies those of deployed apps, unless they are external, have a driver, belong to a global \
-             service or say `copies: 0`",
-        ));
-    }
+    let groups = groups_with(&connection.client.document().await?, &volume)?;
     Ok(Outcome::change(
         VolumePlan { plan: "take a snapshot of", volume: volume.clone() },
         async move {
@@ -279,7 +293,7 @@ pub(super) async fn forget(
     volume: String,
     name: String,
 ) -> CommandResult<'_> {
-    let mut rows = history(globals, &connection, &volume).await?;
+    let mut rows = history(globals, &connection, &volume, None).await?;
     rows.retain(|row| is_named(row, &name));
     let volumes = rows.first().ok_or_else(|| no_snapshot(&volume, &name))?.volumes.clone();
     let what = format!("{name} of {}", volumes.join(", "));
@@ -350,7 +364,7 @@ pub(super) async fn check(
     volume: String,
     only_locates: bool,
 ) -> CommandResult<'_> {
-    let rows = history(globals, &connection, &volume).await?;
+    let rows = history(globals, &connection, &volume, None).await?;
     if rows.is_empty() {
         return Err(no_snapshot(&volume, LATEST));
     }
@@ -362,7 +376,7 @@ pub(super) async fn check(
             let mut stores = Vec::new();
             for (holder, owner, node, store) in places {
                 let owner = owner.map_or_else(|| "a former member".to_owned(), |it| it.to_string());
-                let holder = holder.map(|name| name.to_string()).unwrap_or_default();
+                let holder = holder.unwrap_or_default();
                 let (what, request) = (
                     format!("{holder} to read its store"),
                     CheckStore { node, store, only_locates },
@@ -415,9 +429,10 @@ pub(super) struct RestoreOptions {
     pub(super) new_name: Option<String>,
     pub(super) all: bool,
     pub(super) node: Option<Name>,
+    pub(super) from: Option<String>,
 }
 
-fn find_member<'a>(members: &'a [Member], name: &Name) -> Result<&'a Member, CliError> {
+pub(super) fn find_member<'a>(members: &'a [Member], name: &Name) -> Result<&'a Member, CliError> {
     members.iter().find(|member| member.name == *name).ok_or_else(|| {
         let known = members.iter().map(|member| member.name.as_str());
         CliError::unknown("member", name.as_str(), known, "`raptor members` lists them")
@@ -442,6 +457,9 @@ impl RestoreOptions {
                 owners.iter().chain([&store.owner, holder]).filter_map(|it| answering(*it));
             return named
                 .or_else(|| likely.next())
+                .or_else(|| {
+                    members.iter().find(|it| answering(it.id).is_some() && !it.role.is_worker())
+                })
                 .ok_or_else(|| CliError::user("no member answers"));
         }
         // Each member of a project folder has other paths of it.
@@ -463,7 +481,8 @@ impl RestoreOptions {
         connection: Connection,
         interrupt: Interrupt,
     ) -> CommandResult<'_> {
-        let (rows, now) = (history(globals, &connection, &self.volume).await?, wall_clock());
+        let (rows, now) =
+            (history(globals, &connection, &self.volume, self.from.as_ref()).await?, wall_clock());
         check_single_fork(&rows, &self.at)?;
         let row =
             choose(&rows, &self.at, now).ok_or_else(|| no_snapshot(&self.volume, &self.at))?;
@@ -495,7 +514,7 @@ impl RestoreOptions {
         let name = volumes.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
         let mode = if self.new_name.is_some() { RestoreMode::Create } else { RestoreMode::Replace };
         let app = users.first().map_or(&row.place.0.app, |user| &user.app).clone();
-        let request = RestoreSnapshots { node: target.id, app, volumes, mode };
+        let request = RestoreSnapshots { node: target.id, app, volumes, mode, from: self.from };
         let part = if snapshot.is_damaged { "what is left of the damaged" } else { "the" };
         let (label, time) = (snapshot.label(), snapshot.at.time_of_day(now));
         let what = format!("{name} on {} from {part} snapshot {label} of {time}", target.name);
@@ -564,7 +583,7 @@ impl PlannedRestore {
     }
 }
 
-async fn until_interrupted<T>(
+pub(super) async fn until_interrupted<T>(
     what: &str,
     work: impl Future<Output = Result<T, raptor_api::ClientError>>,
     interrupt: &Interrupt,
@@ -580,7 +599,7 @@ async fn until_interrupted<T>(
 }
 
 /// What a recovery does, as sentences.
-fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
+pub(super) fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
     let RecoveryPlan { app, owner_name, .. } = plan;
     let services: Vec<String> = plan.services.iter().map(|name| format!("{app}/{name}")).collect();
     let verb = if services.len() == 1 { "starts" } else { "start" };
@@ -661,22 +680,31 @@ impl Report for RecoveryReport {
 pub(super) async fn recover(
     globals: &GlobalOptions,
     connection: Connection,
-    (volume, node): (String, Option<Name>),
+    (volume, node, from): (String, Option<Name>, Option<String>),
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
     let members = connection.client.members().await?;
     let target = node.map(|name| find_member(&members, &name).map(|it| it.id)).transpose()?;
-    let mut request = RecoverVolume { volume, target, is_dry_run: true };
+    let mut request = RecoverVolume { volume, target, is_dry_run: true, from };
     let planned =
         announced("the members to list their copies", connection.client.call(&request)).await?;
     let previous = members.iter().find(|member| member.id == planned.plan.previous_owner);
     let lines = describe(&planned.plan, previous.map(|member| &member.name));
     // A recovery must work whatever else does not.
-    let images = connection.client.call(&ListImages).await.unwrap_or_default();
+    let mut images = connection.client.call(&ListImages).await.unwrap_or_default();
+    images.retain(|_| request.from.is_none());
     warn(globals, &caveats(&planned.plan, &members, &images));
     (request.target, request.is_dry_run) = (Some(planned.plan.owner), false);
     Ok(Outcome::change(RecoveryReport { recovery: planned, lines: lines.clone() }, async move {
         confirm(globals, &format!("{}. Go on", lines.join(". "))).await?;
+        if let Some(target) = request.from.clone() {
+            let request = FetchAppFiles { target };
+            let fetching = connection.client.call(&request);
+            warn(
+                globals,
+                &until_interrupted("project folders and images", fetching, &interrupt).await?,
+            );
+        }
         let recovering = connection.client.call(&request);
         let recovery = until_interrupted("the copy to be unpacked", recovering, &interrupt).await?;
         let Recovery { plan, restored } = &recovery;

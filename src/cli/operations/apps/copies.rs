@@ -200,7 +200,7 @@ pub async fn copy_before_removal(
 }
 
 /// The error is for people.
-async fn take(
+pub async fn take(
     client: &ApiClient,
     group: &VolumeGroup,
     kind: SnapshotKind,

@@ -17,6 +17,8 @@ function volumeRow(copy) {
   const { volume, owner, standbys, copied_at, pause_ms, sent_bytes_per_day, forks } = copy;
   const others = standbys.filter((name) => name !== owner);
   const links = others.map((name) => html`<div><${MemberLink} name=${name} /></div>`);
+  const backups = Object.entries(copy.backups ?? {}).map(([target, time]) =>
+    html`<div>${target}: ${time ? html`<${Age} time=${time} />` : "none"}</div>`);
   return html`
     <tr key=${volume}>
       <th scope="row">${volume}</th>
@@ -29,14 +31,16 @@ function volumeRow(copy) {
       <td class="number"><${Age} time=${copied_at} /></td>
       <td class="number">${copied_at ? `${pause_ms} ms` : "–"}</td>
       <td class="number">${bytes(sent_bytes_per_day)}</td>
+      <td>${backups.length > 0 ? backups : "–"}</td>
     </tr>`;
 }
 
 export function Volumes({ volumes }) {
   const numbers = ["Age of copy", "Pause", "Sent a day"].map((text) => [text, "number"]);
+  const columns = ["Volume", "State", "Member", "Copy on", ...numbers, "Off-site"];
   return html`
     <${Card} kind="flush" title="Volumes">
-      <${Table} label="Volumes" columns=${["Volume", "State", "Member", "Copy on", ...numbers]}>
+      <${Table} label="Volumes" columns=${columns}>
         ${volumes.map(volumeRow)}
       <//>
     <//>`;

@@ -201,6 +201,10 @@ pub struct BackupTarget {
     pub url: String,
     /// The cluster's secret with the credentials.
     pub secret: Option<String>,
+    /// Whether it also gets the snapshots of volumes, the project folders of apps, and their local images.
+    /// Every full member must reach it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub volumes: bool,
 }
 
 /// The encrypted overlay network.

@@ -113,6 +113,7 @@ impl<'a> Assessment<'a> {
                 pause_ms: own.map_or(0, |own| own.pause_ms),
                 sent_bytes_per_day: own.and_then(|own| own.sent_bytes_per_day),
                 forks: forks.map(|fork| fork.name.clone()).collect(),
+                backups: BTreeMap::new(),
             }
         };
         group.volumes.iter().map(status).collect()

@@ -185,8 +185,8 @@ fn misplaced_data(
         let member = members.get(&node).filter(|member| !member.is_allowed(node, target))?;
         let data: Vec<String> = target.binds_of(slot).map(super::HostResource::key).collect();
         Some(format!(
-            "its data ({}) is on {}, where the file does not let it run; allow that member, or move the data \
-             with `raptor volume backup` and `raptor volume restore --node`",
+            "its data ({}) is on {}, where the file does not let it run; allow that member, too. \
+             Then `raptor service move` takes the data to another",
             data.join(", "),
             member.name
         ))

@@ -15,7 +15,7 @@ impl Counter {
 
     /// A lost write or a second writer would repeat a count.
     fn ledger(&self) -> Vec<u64> {
-        let text = fs::read_to_string(self.shop.sandbox.path().join("ledger")).unwrap();
+        let text = fs::read_to_string(self.shop.sandbox.path().join("outside/ledger")).unwrap();
         let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
         let counts: Vec<u64> = lines.map(|line| line.parse().unwrap()).collect();
         assert_eq!(counts.windows(2).find(|pair| pair[0] >= pair[1]), None);
@@ -96,7 +96,7 @@ fn move_that_loses_its_command_or_a_member_leaves_one_writer_with_all_data() {
     app.wait_for_staged(false);
     assert!(program.is_running());
 
-    let (catch, hold) = (sandbox.path().join("catch"), sandbox.path().join("hold"));
+    let (catch, hold) = (sandbox.path().join("outside/catch"), sandbox.path().join("outside/hold"));
     let caught = || {
         fs::write(&catch, "").unwrap();
         let command = app.move_to(target).start();

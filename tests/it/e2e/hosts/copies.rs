@@ -175,6 +175,34 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
     standby.sh("raptor volume restore cut_data --at fork --all --yes");
     assert_eq!(standby.sh(FACTS), facts);
     moves_take_all_along(standby, owner, &facts);
+    backup_target_has_the_volumes_and_the_image(standby, owner, &facts);
+}
+
+/// The member that writes backups has the target in a folder, and is the only survivor. It has lost all else.
+fn backup_target_has_the_volumes_and_the_image(owner: &Container, other: &Container, facts: &str) {
+    owner.sh(r#"raptor config set backup.targets.nas '{"url": "/srv/nas", "volumes": true}'"#);
+    wait_until(WORK_LIMIT, "the setting", || {
+        let targets = other.sh("raptor config get backup.targets");
+        if targets.contains("nas") { Ok(()) } else { Err(targets) }
+    });
+    owner.sh("raptor volume backup cut_data");
+    let is_writer = |host: &Container| !host.sh("ls /srv/nas 2>/dev/null || true").is_empty();
+    let (writer, lost) = if is_writer(owner) { (owner, other) } else { (other, owner) };
+    let name = lost.sh("hostname");
+    writer.sh("raptor service stop cut/db");
+    lost.kill();
+    wait_until(WORK_LIMIT, "the death", || {
+        let members = writer.sh("raptor members || true");
+        let is_dead =
+            members.lines().any(|it| it.starts_with(name.trim()) && it.contains("failed"));
+        if is_dead { Ok(()) } else { Err(members) }
+    });
+    writer.sh("docker volume rm cut_data && docker rmi --force $(docker images --quiet)");
+    writer.sh(
+        "rm -rf /var/lib/raptor/snapshots /var/lib/raptor/images /var/lib/raptor/services/packs",
+    );
+    writer.sh("raptor volume recover cut_data --from nas --yes && raptor service start cut/db");
+    assert_eq!(writer.sh(FACTS), facts);
 }
 
 fn moves_take_all_along(first: &Container, second: &Container, facts: &str) {

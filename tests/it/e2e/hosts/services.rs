@@ -212,13 +212,9 @@ volumes: {{data: }}
     assert_eq!(shell("stat -c '%u:%g' /var/seed/file"), "1234:4321");
 
     shell("cd /var/data; echo first > word; chmod 640 word; chown 70:71 . word; chmod 711 .");
-    let copies = sandbox.path().join("copies");
-    sandbox.raptor(["volume", "backup", &volume, copies.to_str().unwrap()]).success();
-    let copy = fs::read_dir(&copies).unwrap().next().unwrap().unwrap().path();
+    sandbox.raptor(["volume", "snapshot", &volume, "first"]).success();
     shell("cd /var/data; echo second > word; touch new; chown 0:0 . word");
-    sandbox.raptor(["service", "stop", &db]).success();
-    sandbox.raptor(["volume", "restore", &volume, copy.to_str().unwrap(), "--yes"]).success();
-    sandbox.raptor(["service", "start", &db]).success();
+    sandbox.raptor(["volume", "restore", &volume, "--at", "first", "--yes"]).success();
     let found = shell("cd /var/data; cat word; stat -c '%u:%g %a' . word; ls");
     assert_eq!(found, "first\n70:71 711\n70:71 640\nword");
 

@@ -1,0 +1,199 @@
+//! What a backup target has of a cluster's volumes, what it must get, and what it may drop. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_api::ImageContent;
+use raptor_model::snapshot::StoreReport;
+use raptor_model::{AppRecords, Timestamp};
+use raptor_planner::services::copies::{VolumeGroup, latest_copy, volume_groups};
+use raptor_snapshots::FileKind;
+use serde::{Deserialize, Serialize};
+
+/// How long that stays which no app needs any more. An older archive may.
+const GRACE: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// It is encrypted, and has no `Debug`, so that no log gets a password.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Catalog {
+    /// By the name of their folder.
+    pub(super) stores: BTreeMap<String, Mirror>,
+    /// The files of project folders and images, by SHA-256: their size, and when they were needed last.
+    pub(super) files: BTreeMap<String, (u64, Timestamp)>,
+    /// By reference.
+    pub(super) images: BTreeMap<String, ImageContent>,
+    /// The names of files that nothing needs, until they are deleted.
+    pub(super) obsolete: BTreeSet<String>,
+}
+
+/// The copy of one store.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Mirror {
+    /// It has only the snapshots whose files have all arrived.
+    pub(super) report: StoreReport,
+    pub(super) password: String,
+    /// The id and the size of each.
+    pub(super) files: BTreeMap<FileKind, BTreeMap<String, u32>>,
+    /// When its holder has had it last.
+    pub(super) seen_at: Timestamp,
+}
+
+impl Mirror {
+    /// The kind, the id and the name of each file, if `folder` is the name of the store.
+    pub(super) fn names(&self, folder: &str) -> Vec<(FileKind, String, String)> {
+        let all = self.files.iter().flat_map(|(kind, ids)| ids.keys().map(move |id| (*kind, id)));
+        all.filter_map(|(kind, id)| Some((kind, id.clone(), file_name(folder, kind, id)?)))
+            .collect()
+    }
+}
+
+/// None for an invalid id.
+pub(super) fn file_name(folder: &str, kind: FileKind, id: &str) -> Option<String> {
+    Some(format!("{folder}/{}", kind.path(id).ok()?))
+}
+
+/// The file with the password of a store, encrypted for the recovery key. Only restic needs it.
+pub(super) fn password_name(folder: &str) -> String {
+    format!("{folder}/password.age")
+}
+
+impl Catalog {
+    fn reports(&self) -> impl Iterator<Item = &StoreReport> {
+        self.stores.values().map(|mirror| &mirror.report)
+    }
+
+    pub(super) fn has(&self, store: &StoreReport) -> bool {
+        self.reports().any(|it| (&it.id, it.holder) == (&store.id, store.holder))
+    }
+
+    /// The store from which the target gets a group. It stays the same while it keeps up: another needs all
+    /// data again.
+    pub(super) fn choose<'a>(
+        &self,
+        group: &VolumeGroup,
+        stores: &'a [StoreReport],
+    ) -> Option<&'a StoreReport> {
+        let age = |store: &'a StoreReport| {
+            let live =
+                store.snapshots.iter().filter(|it| it.kind.is_of_live_data() && !it.is_damaged);
+            Some((store, live.map(|it| it.current_at).max()?))
+        };
+        let own = stores.iter().filter(|it| it.id.app == group.app && it.id.owner == group.owner);
+        let own: Vec<_> = own.filter_map(age).collect();
+        let newest = own.iter().map(|(_, at)| *at).max()?;
+        let keeps_up = |at| newest.since(at) <= group.interval().saturating_mul(2);
+        own.into_iter()
+            .max_by_key(|(store, at)| (keeps_up(*at), self.has(store), *at))
+            .map(|it| it.0)
+    }
+
+    /// By volume, the store with its latest copy, and the moment whose data that has.
+    pub(super) fn latest(&self, apps: &AppRecords) -> BTreeMap<String, (&StoreReport, Timestamp)> {
+        let mut latest = BTreeMap::new();
+        for (app, record) in apps {
+            for volume in volume_groups(app, record).into_iter().flat_map(|group| group.volumes) {
+                let copy =
+                    latest_copy(record, &volume, self.reports()).filter(|it| !it.1.is_damaged);
+                latest.extend(copy.map(|(store, it)| (volume.name, (store, it.current_at))));
+            }
+        }
+        latest
+    }
+
+    /// Drops what has not been needed for a week, but never the latest copy of a volume, nor a named snapshot
+    /// whose holder cannot say that a person has deleted it. Returns the SHA-256 and size of the dropped files.
+    pub(super) fn expire(
+        &mut self,
+        apps: &AppRecords,
+        answers: impl Fn(&StoreReport) -> bool,
+        now: Timestamp,
+    ) -> Vec<(String, u64)> {
+        let needed: Vec<StoreReport> =
+            self.latest(apps).into_values().map(|it| it.0.clone()).collect();
+        let has_expired = |Mirror { report, seen_at, .. }: &Mirror| {
+            now.since(*seen_at) > GRACE
+                && !needed.contains(report)
+                && (answers(report) || report.snapshots.iter().all(|it| it.kind.expires()))
+        };
+        for (folder, mirror) in self.stores.extract_if(.., |_, mirror| has_expired(mirror)) {
+            self.obsolete.extend(mirror.names(&folder).into_iter().map(|(.., name)| name));
+            self.obsolete.insert(password_name(&folder));
+        }
+        let dropped = self.files.extract_if(.., |_, (_, needed_at)| now.since(*needed_at) > GRACE);
+        let dropped = dropped.map(|(digest, (size, _))| (digest, size)).collect();
+        self.images
+            .retain(|_, image| image.blobs().all(|blob| self.files.contains_key(&blob.sha256)));
+        dropped
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_model::snapshot::{Snapshot, SnapshotKind, SnapshotVolume, StoreId};
+    use raptor_model::{AppRecord, NodeId};
+    use serde_json::json;
+
+    use super::*;
+
+    fn node(number: u64) -> NodeId {
+        key(number).node_id()
+    }
+
+    fn at(minutes: u64) -> Timestamp {
+        Timestamp::from_millis(minutes * 60_000)
+    }
+
+    fn apps() -> AppRecords {
+        let mount = json!({"target": "/db", "source": {"type": "volume", "name": "db"}});
+        let spec =
+            json!({"name": "shop", "services": {"db": {"mounts": [mount]}}, "volumes": {"db": {}}});
+        let record = json!({
+            "desired": "a", "revisions": {"a": spec.to_string()}, "volumes": {"shop_db": node(1)},
+        });
+        [("shop".to_owned(), AppRecord::read(&record.to_string()))].into()
+    }
+
+    fn store(holder: u64, minute: u64, kind: SnapshotKind) -> StoreReport {
+        let volumes = [("shop_db".to_owned(), SnapshotVolume::default())].into();
+        let snapshot = Snapshot { current_at: at(minute), kind, volumes, ..Snapshot::default() };
+        let id = StoreId { app: "shop".to_owned(), owner: node(1) };
+        StoreReport { id, holder: node(holder), snapshots: vec![snapshot], notice: None }
+    }
+
+    fn catalog(stores: &[StoreReport]) -> Catalog {
+        let mirror = |(number, report): (usize, &StoreReport)| {
+            let (password, files, seen_at) = Default::default();
+            (number.to_string(), Mirror { report: report.clone(), password, files, seen_at })
+        };
+        Catalog { stores: stores.iter().enumerate().map(mirror).collect(), ..Catalog::default() }
+    }
+
+    #[test]
+    fn target_stays_with_one_standby_until_that_falls_behind() {
+        let group = volume_groups("shop", &apps()["shop"]).remove(0);
+        let scheduled = |holder, minute| store(holder, minute, SnapshotKind::Scheduled);
+        let known = catalog(&[scheduled(2, 0)]);
+        for (minute, holder) in [(55, 2), (45, 3)] {
+            let stores = [scheduled(2, minute), scheduled(3, 60), store(4, 99, SnapshotKind::Fork)];
+            assert_eq!(known.choose(&group, &stores).unwrap().holder, node(holder));
+        }
+    }
+
+    #[test]
+    fn latest_copy_and_named_snapshots_of_a_lost_member_outlast_the_week() {
+        let stores = [
+            store(2, 1, SnapshotKind::Scheduled),
+            store(3, 2, SnapshotKind::Manual),
+            store(4, 3, SnapshotKind::Manual),
+            store(5, 4, SnapshotKind::Scheduled),
+        ];
+        let left = |apps: &AppRecords, days: u64| {
+            let mut catalog = catalog(&stores);
+            catalog.expire(apps, |it| it.holder != node(3), at(days * 24 * 60));
+            catalog.stores.into_keys().collect::<String>()
+        };
+        assert_eq!([left(&apps(), 6), left(&apps(), 8), left(&[].into(), 8)], ["0123", "13", "1"]);
+    }
+}

@@ -1,0 +1,306 @@
+//! Brings a backup target up to date. A file is written before the catalog names it, and deleted after the
+//! catalog has ceased to, so the target is whole whenever this is cut off.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_api::AgentError;
+use raptor_api::snapshots::VolumesBackedUp;
+use raptor_machines::config::ArtefactStore;
+use raptor_machines::config::usable::of_document;
+use raptor_machines::recovery_key::recipients;
+use raptor_model::snapshot::StoreReport;
+use raptor_model::{EventKind, Timestamp};
+use raptor_planner::services::copies::volume_groups;
+use raptor_snapshots::FileKind;
+use raptor_store::secrets::age;
+use raptor_sys::clock::{random, wall_clock};
+use tokio::io::AsyncReadExt as _;
+use tokio::time::{Instant, sleep_until};
+use zeroize::Zeroizing;
+
+use crate::AgentContext;
+use crate::handle::Command;
+use crate::images::local_images;
+use crate::project_fetcher::{PackList, manifests};
+use crate::services::copies::offsite::catalog::{Catalog, Mirror, file_name, password_name};
+use crate::services::copies::offsite::folder::{BackupFolder, PIECE_SIZE};
+use crate::services::copies::session::Session;
+use crate::services::copies::{list_all, unavailable};
+
+/// An upload that is cut off goes on from the last catalog.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A file needs only those of later kinds. They are listed in this order, and sent in the opposite one.
+const KINDS: [FileKind; 5] =
+    [FileKind::Snapshot, FileKind::Index, FileKind::Pack, FileKind::Key, FileKind::Config];
+
+struct Upload<'a> {
+    agent: &'a AgentContext,
+    folder: BackupFolder,
+    catalog: Catalog,
+    now: Timestamp,
+    saved_at: Instant,
+    /// Bytes per second; 0: no limit.
+    max_rate: u64,
+    result: VolumesBackedUp,
+}
+
+/// What fails for one app does not keep the others from the target.
+pub(super) async fn all(agent: &AgentContext, target: &str) -> Result<VolumesBackedUp, AgentError> {
+    let seen = agent.handle().ask(Command::Fleet).await?;
+    let cluster = agent.handle().ask(Command::Status).await?.cluster_id;
+    let folder = BackupFolder::open(agent, target, cluster)?;
+    let mut upload = Upload {
+        agent,
+        catalog: folder.catalog().await?.unwrap_or_default(),
+        folder,
+        now: wall_clock(),
+        saved_at: Instant::now(),
+        max_rate: of_document(&seen.config, &["volumes"]).volumes.max_rate,
+        result: VolumesBackedUp::default(),
+    };
+    let (apps, list) = (agent.handle().ask(Command::Apps).await?, list_all(agent).await?);
+    let answers = |node| seen.members.get(&node).is_some_and(|it| !list.silent.contains(&it.name));
+    let mut stores: Vec<&StoreReport> =
+        list.stores.iter().filter(|it| upload.catalog.has(it)).collect();
+    for group in apps.iter().flat_map(|(app, record)| volume_groups(app, record)) {
+        let chosen = upload.catalog.choose(&group, &list.stores);
+        stores.extend(chosen.filter(|it| !upload.catalog.has(it)));
+        let mut standbys = apps[&group.app].standbys.get(&group.owner).into_iter().flatten();
+        if chosen.is_none() && standbys.any(|node| !answers(*node)) {
+            upload.result.errors.push(format!("{}: its standby does not answer", group.app));
+        }
+    }
+    for store in stores {
+        let mirrored = upload.mirror(store).await;
+        upload.note(&store.id.app, mirrored);
+    }
+    upload.check_files().await?;
+    for manifest in manifests(&apps) {
+        let sent = upload.project(&manifest).await;
+        upload.note("a project folder", sent);
+    }
+    for image in local_images(&apps) {
+        let sent = upload.image(&image).await;
+        upload.note(&format!("the image {}", image.split('@').next().unwrap_or_default()), sent);
+    }
+    for (digest, size) in upload.catalog.expire(&apps, |it| answers(it.holder), upload.now) {
+        upload.catalog.obsolete.extend(upload.folder.pieces(&digest, size));
+    }
+    upload.save().await?;
+    upload.result.left = upload.delete_obsolete().await.err().map(|error| error.to_string());
+    let latest = upload.catalog.latest(&apps).into_iter();
+    upload.result.volumes = latest.map(|(volume, (_, at))| (volume, at)).collect();
+    Ok(upload.result)
+}
+
+/// One of `all`, by chance.
+fn sample<T>(all: &[T]) -> Option<&T> {
+    all.get((u32::from_le_bytes(random().ok()?) as usize).checked_rem(all.len())?)
+}
+
+impl Upload<'_> {
+    fn note(&mut self, subject: &str, result: Result<(), AgentError>) {
+        self.result.errors.extend(result.err().map(|error| format!("{subject}: {error}")));
+    }
+
+    async fn save(&mut self) -> Result<(), AgentError> {
+        self.saved_at = Instant::now();
+        self.folder.save(&self.catalog).await
+    }
+
+    async fn put(&mut self, name: &str, content: &[u8]) -> Result<(), AgentError> {
+        self.catalog.obsolete.remove(name);
+        if self.saved_at.elapsed() > SAVE_INTERVAL {
+            self.save().await?;
+        }
+        sleep_until(self.agent.copies().turn_to_send(content.len(), self.max_rate)).await;
+        self.folder.put(name, content).await?;
+        self.result.sent_bytes += content.len() as u64;
+        Ok(())
+    }
+
+    async fn delete_obsolete(&mut self) -> Result<(), AgentError> {
+        if self.catalog.obsolete.is_empty() {
+            return Ok(());
+        }
+        // From the end: snapshots go before the index, and that before the data.
+        while let Some(name) = self.catalog.obsolete.pop_last() {
+            self.folder.delete(&name).await?;
+        }
+        self.save().await
+    }
+
+    async fn mirror(&mut self, store: &StoreReport) -> Result<(), AgentError> {
+        if store.snapshots.iter().all(|it| it.is_damaged) && !store.snapshots.is_empty() {
+            return Err(AgentError::Conflict("all its snapshots are damaged".to_owned()));
+        }
+        // While it is open, the store deletes nothing.
+        let session = Session::open(self.agent, (store.holder, &store.id), false).await?;
+        let renewal = session.keep_open();
+        tokio::select! {
+            mirrored = self.mirror_from(&session, store.clone()) => mirrored,
+            error = renewal => Err(error),
+        }
+    }
+
+    async fn mirror_from(
+        &mut self,
+        session: &Session<'_>,
+        mut report: StoreReport,
+    ) -> Result<(), AgentError> {
+        let password = &session.store.password;
+        let folder = format!("{}-{}", report.id.app, self.folder.name_for(password));
+        let mut files = BTreeMap::<FileKind, BTreeMap<String, u32>>::new();
+        for kind in KINDS {
+            files.insert(kind, session.list(kind).await?.into_iter().collect());
+        }
+        let snapshots = files.entry(FileKind::Snapshot).or_default();
+        report.snapshots.retain(|snapshot| snapshots.contains_key(&snapshot.id));
+        snapshots.retain(|id, _| report.snapshots.iter().any(|snapshot| snapshot.id == *id));
+        let new = Mirror { report, password: password.clone(), files, seen_at: self.now };
+        if !self.catalog.stores.contains_key(&folder) {
+            self.put_password(&folder, password).await?;
+            let report = StoreReport { snapshots: Vec::new(), ..new.report.clone() };
+            let empty = Mirror { report, files: BTreeMap::new(), ..new.clone() };
+            self.catalog.stores.insert(folder.clone(), empty);
+        }
+        self.forget_lost_files(&folder).await?;
+        for kind in KINDS.into_iter().rev() {
+            for (id, size) in &new.files[&kind] {
+                self.copy(session, &folder, (kind, id, *size)).await?;
+            }
+        }
+        let kept: BTreeSet<String> =
+            new.names(&folder).into_iter().map(|(.., name)| name).collect();
+        let old = self.catalog.stores.insert(folder.clone(), new);
+        let old = old.iter().flat_map(|mirror| mirror.names(&folder)).map(|(.., name)| name);
+        self.catalog.obsolete.extend(old.filter(|name| !kept.contains(name)));
+        Ok(())
+    }
+
+    async fn put_password(&mut self, folder: &str, password: &str) -> Result<(), AgentError> {
+        let document = self.agent.handle().ask(Command::Document).await?;
+        let keys = recipients(&document).map_err(|error| unavailable(&error))?;
+        let seed = Zeroizing::new(random().map_err(|error| unavailable(&error))?);
+        let file =
+            age::seal(password.as_bytes(), &keys, &seed).map_err(|error| unavailable(&error))?;
+        self.put(&password_name(folder), &file).await
+    }
+
+    fn files_of(&mut self, folder: &str, kind: FileKind) -> Option<&mut BTreeMap<String, u32>> {
+        Some(self.catalog.stores.get_mut(folder)?.files.entry(kind).or_default())
+    }
+
+    async fn copy(
+        &mut self,
+        session: &Session<'_>,
+        folder: &str,
+        (kind, id, size): (FileKind, &str, u32),
+    ) -> Result<(), AgentError> {
+        if self.files_of(folder, kind).is_some_and(|files| files.contains_key(id)) {
+            return Ok(());
+        }
+        let content = session.read(kind, id.to_owned()).await?;
+        let Some(name) = file_name(folder, kind, id).filter(|_| kind.is_whole(id, &content)) else {
+            let why = "a file of its standby is damaged; `raptor volume check` removes it";
+            return Err(AgentError::Conflict(why.to_owned()));
+        };
+        self.put(&name, &content).await?;
+        // To read all packs again would double the traffic.
+        if kind != FileKind::Pack && self.folder.get(&name).await?.as_ref() != Some(&content) {
+            return Err(AgentError::Unavailable(format!("{name} differs from what was written")));
+        }
+        self.files_of(folder, kind).map(|files| files.insert(id.to_owned(), size));
+        Ok(())
+    }
+
+    /// Reads one pack and one other file. If one is lost, it reads all, so that the lost ones are sent again.
+    async fn forget_lost_files(&mut self, folder: &str) -> Result<(), AgentError> {
+        let all = self.catalog.stores.get(folder).map(|it| it.names(folder)).unwrap_or_default();
+        let (packs, others): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.0 == FileKind::Pack);
+        let mut is_sound = true;
+        for file in sample(&packs).into_iter().chain(sample(&others)) {
+            is_sound &= self.is_there(file).await?;
+        }
+        for file @ (kind, id, _) in all.iter().filter(|_| !is_sound) {
+            if !self.is_there(file).await? {
+                self.files_of(folder, *kind).map(|files| files.remove(id));
+            }
+        }
+        if !is_sound {
+            let text = "a backup target has lost or changed files, which are sent again".to_owned();
+            self.agent.journal().record(EventKind::Volume, folder, text, None);
+        }
+        Ok(())
+    }
+
+    async fn is_there(
+        &self,
+        (kind, id, name): &(FileKind, String, String),
+    ) -> Result<bool, AgentError> {
+        Ok(self.folder.get(name).await?.is_some_and(|content| kind.is_whole(id, &content)))
+    }
+
+    /// Reads one piece of a project folder or an image. If it is lost, all of them are sent again.
+    async fn check_files(&mut self) -> Result<(), AgentError> {
+        let files = self.catalog.files.iter();
+        let pieces: Vec<_> =
+            files.flat_map(|(digest, it)| self.folder.pieces(digest, it.0)).collect();
+        let Some(piece) = sample(&pieces) else { return Ok(()) };
+        match self.folder.get_sealed(piece).await {
+            Err(AgentError::NotFound(_) | AgentError::Refused(_)) => {
+                (self.catalog.files, self.catalog.images) = Default::default();
+                self.catalog.obsolete.extend(pieces);
+                Ok(())
+            }
+            read => read.map(drop),
+        }
+    }
+
+    async fn project(&mut self, manifest: &str) -> Result<(), AgentError> {
+        let store = self.agent.project_files();
+        let list = PackList::read(store, manifest).await.map(|list| list.packs).unwrap_or_default();
+        for digest in list.keys().map(String::as_str).chain([manifest]) {
+            self.file(store, digest).await?;
+        }
+        Ok(())
+    }
+
+    async fn image(&mut self, image: &str) -> Result<(), AgentError> {
+        let images = self.agent.images();
+        let content = if let Some(content) = self.catalog.images.get(image) {
+            content.clone()
+        } else {
+            let layers = self.catalog.images.values().flat_map(|image| &image.layers);
+            let known =
+                layers.filter_map(|it| Some((it.diff_id.clone(), it.blob.clone()?))).collect();
+            images.gather(image, &known).await?
+        };
+        for blob in content.blobs() {
+            self.file(images.store(), &blob.sha256).await?;
+        }
+        self.catalog.images.insert(image.to_owned(), content);
+        Ok(())
+    }
+
+    async fn file(&mut self, store: &ArtefactStore, digest: &str) -> Result<(), AgentError> {
+        if let Some((_, needed_at)) = self.catalog.files.get_mut(digest) {
+            *needed_at = self.now;
+            return Ok(());
+        }
+        let missing = || AgentError::NotFound("this member lacks one of its files".to_owned());
+        let failed = |error: std::io::Error| unavailable(&error);
+        let mut file =
+            tokio::fs::File::open(store.find(digest).ok_or_else(missing)?).await.map_err(failed)?;
+        let size = file.metadata().await.map_err(failed)?.len();
+        for name in self.folder.pieces(digest, size) {
+            let mut piece = Vec::new();
+            (&mut file).take(PIECE_SIZE).read_to_end(&mut piece).await.map_err(failed)?;
+            self.put(&name, &self.folder.seal(&name, &piece)?).await?;
+        }
+        self.catalog.files.insert(digest.to_owned(), (size, self.now));
+        Ok(())
+    }
+}

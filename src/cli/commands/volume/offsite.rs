@@ -1,0 +1,215 @@
+//! Sends volumes to backup targets, and recovers all that is lost from there.
+
+use std::collections::BTreeSet;
+
+use raptor_api::ApiClient;
+use raptor_api::deploy::records;
+use raptor_api::snapshots::{
+    BackUpVolumes, FetchAppFiles, RecoverVolume, Recovery, VolumesBackedUp,
+};
+use raptor_machines::config::usable::of_document;
+use raptor_model::snapshot::SnapshotKind;
+use raptor_model::{Name, NodeId};
+use raptor_planner::services::copies::{VolumeGroup, volume_groups};
+use raptor_store::document::CONFIG;
+use raptor_sys::clock::wall_clock;
+use raptor_sys::wait::announced;
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::cli::commands::deploy::warn;
+use crate::cli::commands::volume::VolumePlan;
+use crate::cli::commands::volume::snapshots::{describe, find_member, until_interrupted};
+use crate::cli::connect::Connection;
+use crate::cli::error::{CliError, ExitStatus};
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::copies::take;
+use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::throwaway;
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Text, bytes, printable};
+
+/// The names and addresses of the backup targets that take volumes. Only the shared configuration counts,
+/// because the members write to them.
+pub fn volume_targets(document: &Value) -> Vec<(String, String)> {
+    let targets = of_document(&document[CONFIG], &["backup"]).backup.targets.into_iter();
+    targets.filter(|(_, it)| it.volumes).map(|(name, it)| (name, it.url)).collect()
+}
+
+pub fn groups(document: &Value) -> Vec<VolumeGroup> {
+    records(document).iter().flat_map(|(app, record)| volume_groups(app, record)).collect()
+}
+
+#[derive(Debug, Serialize)]
+pub struct VolumeBackup {
+    target: String,
+    #[serde(flatten)]
+    result: VolumesBackedUp,
+}
+
+impl VolumeBackup {
+    pub fn has_failed(&self) -> bool {
+        !self.result.errors.is_empty()
+    }
+}
+
+impl Report for Vec<VolumeBackup> {
+    fn text(&self, text: &mut Text) {
+        for VolumeBackup { target, result } in self {
+            for (volume, at) in &result.volumes {
+                text.line(format!("{target}: {volume} of {}", at.time_of_day(wall_clock())));
+            }
+        }
+    }
+
+    fn remarks(&self, text: &mut Text) {
+        for VolumeBackup { target, result } in self {
+            text.note(format!("{target}: sent {} of volumes and apps", bytes(result.sent_bytes)));
+            for error in &result.errors {
+                text.message(format!("error: {target}: {}", printable(error)));
+            }
+            if let Some(why) = &result.left {
+                text.message(format!("{target}: old files are left: {}", printable(why)));
+            }
+        }
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::of_failures(self.iter().filter(|it| it.has_failed()).count(), self.len())
+    }
+}
+
+/// Takes a snapshot of each group, and then brings the targets up to date.
+pub async fn back_up(
+    client: &ApiClient,
+    groups: &[VolumeGroup],
+    targets: Vec<String>,
+) -> Vec<VolumeBackup> {
+    let (mut unsaved, mut backups) = (Vec::new(), Vec::new());
+    for group in groups.iter().filter(|_| !targets.is_empty()) {
+        let failure = take(client, group, SnapshotKind::Scheduled, "").await.err();
+        unsaved.extend(failure.map(|why| format!("{} has got no new snapshot: {why}", group.app)));
+    }
+    for target in targets {
+        let request = BackUpVolumes { target: target.clone() };
+        let sent =
+            announced(&format!("{target} to store the volumes"), client.call(&request)).await;
+        let mut result = sent.unwrap_or_else(|error| VolumesBackedUp {
+            errors: vec![error.to_string()],
+            ..VolumesBackedUp::default()
+        });
+        if result.errors.is_empty() {
+            let names = groups.iter().flat_map(|group| &group.volumes).map(|volume| &volume.name);
+            let missing = names.filter(|name| !result.volumes.contains_key(*name));
+            result.errors = missing
+                .map(|it| format!("{it} has no snapshot; `raptor status` says why"))
+                .collect();
+        }
+        result.errors.extend_from_slice(&unsaved);
+        backups.push(VolumeBackup { target, result });
+    }
+    backups
+}
+
+pub(super) async fn back_up_volume(
+    globals: &GlobalOptions,
+    connection: Connection,
+    volume: String,
+    target: Option<String>,
+) -> CommandResult<'_> {
+    let document = connection.client.document().await?;
+    let mut targets: Vec<String> = volume_targets(&document).into_iter().map(|it| it.0).collect();
+    targets.retain(|name| target.as_ref().is_none_or(|wanted| wanted == name));
+    if targets.is_empty() {
+        let which = target.map(|name| format!(" with the name {name:?}")).unwrap_or_default();
+        return Err(CliError::user(format!("no backup target{which} takes volumes")).with_hint(
+            r#"`raptor config set backup.targets.nas '{"url": "sftp://me@nas/backups", "volumes": true}'`"#,
+        ));
+    }
+    let groups = super::snapshots::groups_with(&document, &volume)?;
+    Ok(Outcome::change(VolumePlan { plan: "back up volume", volume }, async move {
+        let (client, cluster) = (&connection.client, connection.status.cluster_id);
+        throwaway::keep_key(globals, client, &document, cluster).await?;
+        Ok(back_up(client, &groups, targets).await.into())
+    }))
+}
+
+#[derive(Debug, Default, Serialize)]
+pub struct Recoveries {
+    recovered: Vec<Recovery>,
+    errors: Vec<String>,
+}
+
+impl Report for Recoveries {
+    fn text(&self, text: &mut Text) {
+        for line in self.recovered.iter().flat_map(|it| describe(&it.plan, None)) {
+            text.note(line);
+        }
+    }
+
+    fn remarks(&self, text: &mut Text) {
+        for error in &self.errors {
+            text.message(format!("error: {}", printable(error)));
+        }
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        if self.errors.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
+    }
+}
+
+/// A volume of each group whose owner is no member.
+async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CliError> {
+    let members: BTreeSet<NodeId> = client.members().await?.iter().map(|it| it.id).collect();
+    let lost =
+        groups(&client.document().await?).into_iter().filter(|it| !members.contains(&it.owner));
+    // The project folder may have other parts on other members.
+    let first = |it: VolumeGroup| {
+        it.volumes.into_iter().map(|it| it.name).min_by_key(|it| it.ends_with(".project"))
+    };
+    Ok(lost.filter_map(first).collect())
+}
+
+/// Brings back the project folders, local images and volumes that no member has.
+pub async fn recover_all(
+    (globals, client): (&GlobalOptions, &ApiClient),
+    (from, target): (String, Option<NodeId>),
+    interrupt: &Interrupt,
+) -> Result<Recoveries, CliError> {
+    let request = FetchAppFiles { target: from.clone() };
+    let errors =
+        until_interrupted("project folders and images", client.call(&request), interrupt).await?;
+    let mut all = Recoveries { recovered: Vec::new(), errors };
+    for volume in lost_volumes(client).await? {
+        let (what, from) = (format!("{volume} to be unpacked"), Some(from.clone()));
+        let request = RecoverVolume { volume: volume.clone(), target, is_dry_run: false, from };
+        match until_interrupted(&what, async { Ok(client.call(&request).await) }, interrupt).await?
+        {
+            Ok(recovery) => {
+                warn(globals, &recovery.restored.warnings);
+                all.recovered.push(recovery);
+            }
+            Err(error) => all.errors.push(format!("{volume} is not recovered: {error}")),
+        }
+    }
+    Ok(all)
+}
+
+pub(super) async fn recover_lost(
+    globals: &GlobalOptions,
+    connection: Connection,
+    (from, node): (String, Option<Name>),
+    interrupt: Interrupt,
+) -> CommandResult<'_> {
+    let (members, lost) =
+        (connection.client.members().await?, lost_volumes(&connection.client).await?);
+    let target = node.map(|name| find_member(&members, &name).map(|it| it.id)).transpose()?;
+    let what =
+        [lost.as_slice(), &["missing project folders and images".to_owned()]].concat().join(", ");
+    let volume = format!("{what} from {from}");
+    Ok(Outcome::change(VolumePlan { plan: "recover", volume: volume.clone() }, async move {
+        confirm(globals, &format!("recover {volume}")).await?;
+        Ok(recover_all((globals, &connection.client), (from, target), &interrupt).await?.into())
+    }))
+}

@@ -1,0 +1,107 @@
+//! Volumes at a backup target. The real restic is the oracle.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use raptor_store::secrets::{AgeIdentity, age};
+use serde_json::json;
+
+use crate::e2e::copies::{Counter, LIMIT, VOLUME, count, row};
+use crate::e2e::text;
+use crate::support::wait::wait_until;
+
+/// The files below `folder` whose path has `part`.
+fn files(folder: &Path, part: &str) -> Vec<PathBuf> {
+    let all = walkdir::WalkDir::new(folder).into_iter().flatten().map(walkdir::DirEntry::into_path);
+    all.filter(|path| path.is_file() && path.to_str().unwrap().contains(part)).collect()
+}
+
+impl Counter {
+    /// Checks the only store at `target` with nothing but the recovery key, and returns its last count.
+    fn count_by_restic(&self, target: &Path, key: &Path) -> u64 {
+        let (sandbox, sealed) = (&self.shop.sandbox, files(target, "password.age").remove(0));
+        let key = AgeIdentity::from_file(&fs::read_to_string(key).unwrap()).unwrap();
+        let password = age::open(&fs::read(&sealed).unwrap(), &[key]).unwrap();
+        let (file, restored) = (sandbox.path().join("password"), sandbox.path().join("by-restic"));
+        fs::write(&file, password).unwrap();
+        let [repository, file, place] =
+            [sealed.parent().unwrap(), &file, &restored].map(|it| it.to_str().unwrap());
+        for words in
+            [["check", "--read-data"].as_slice(), &["restore", "latest", "--target", place]]
+        {
+            let store = ["--no-lock", "--no-cache", "-r", repository, "--password-file", file];
+            sandbox.program("restic").args(store).args(words).success();
+        }
+        count(&restored.join(VOLUME), "a")
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn target_and_recovery_key_bring_an_app_back_when_all_machines_are_gone() {
+    let app = Counter::deploy(2, "pause: 30s");
+    let sandbox = &app.shop.sandbox;
+    let (target, key) = (sandbox.path().join("target"), sandbox.path().join("recovery.key"));
+    fs::copy(sandbox.raptor(["secret", "recovery"]).success().stdout.trim(), &key).unwrap();
+    let early = app.rest(&app.owner);
+    app.volume("snapshot", &["early"]).success();
+
+    // A file is in the way at first.
+    fs::create_dir(&target).unwrap();
+    fs::write(target.join("volumes"), "").unwrap();
+    let backup = json!({"every_ms": 2000, "targets": {"nas": {"url": target, "volumes": true}}});
+    sandbox.raptor(["config", "set", "backup", &backup.to_string()]).success();
+    app.wait_for_problem("the backup of volumes to nas failed");
+    fs::remove_file(target.join("volumes")).unwrap();
+    wait_until(LIMIT, "the volume at the target, and no problem", || {
+        let status = sandbox.raptor(["status"]).run().stdout;
+        let is_there = row(sandbox)["copy"]["backups"]["nas"].is_string();
+        if is_there && !status.contains("nas") { Ok(()) } else { Err(status) }
+    });
+    sandbox.raptor(["config", "set", "backup.every_ms", "0"]).success();
+
+    // The target loses all data, and the app goes on.
+    for pack in files(&target, "/data/") {
+        fs::write(pack, "other").unwrap();
+    }
+    fs::remove_file(app.folder(&app.owner).join("rest")).unwrap();
+    wait_until(LIMIT, "new counts", || {
+        (count(&app.folder(&app.owner), "z") > early).then_some(()).ok_or("none")
+    });
+    let last = app.rest(&app.owner);
+    sandbox.raptor(["backup"]).success().stdout_contains("nas: shop_data of ");
+    assert_eq!(app.count_by_restic(&target, &key), last);
+    let is_plain = |path: &PathBuf| fs::read(path).unwrap().windows(8).any(|it| it == b"syswrite");
+    assert!(!files(&target, "").iter().any(is_plain));
+
+    sandbox.raptor(["destroy", "--all", "--yes"]).success();
+    sandbox.raptor(["clean", "--delete-recovery-keys", "--yes"]).success();
+    sandbox.wait_for_silence();
+    fs::remove_dir_all(sandbox.path().join("shop")).unwrap();
+    fs::write(files(&target, "/catalog").iter().min().unwrap(), "cut off").unwrap();
+    let restore = ["restore", target.to_str().unwrap(), "--key", key.to_str().unwrap()];
+    sandbox
+        .raptor(restore)
+        .limit(2 * LIMIT)
+        .success()
+        .stderr_contains("shop_data gets the data of");
+    let node = wait_until(LIMIT, "the service", || {
+        let row = app.shop.service("db");
+        if row["ready"] == 1 { Ok(text(&row["nodes"][0])) } else { Err(row) }
+    });
+    assert_eq!(count(&app.folder(&node), "a"), last);
+
+    app.volume("history", &["--from", "nas"]).success().stdout_contains("early");
+    app.volume("restore", &["--at", "early", "--from", "nas", "--as", "old"]).success();
+    assert_eq!(count(&app.folder(&node).with_file_name("old"), "a"), early);
+
+    // Whoever can write to the target puts one snapshot in the place of the others.
+    let snapshots = files(&target, "/snapshots/");
+    let first = fs::read(&snapshots[0]).unwrap();
+    fs::write(&snapshots[0], fs::read(&snapshots[1]).unwrap()).unwrap();
+    snapshots[1..].iter().for_each(|path| fs::write(path, &first).unwrap());
+    fs::remove_dir_all(sandbox.machine(&node).join("services/copies/shop/cache")).unwrap();
+    let swapped = app.volume("restore", &["--at", "early", "--from", "nas"]).run();
+    swapped.status(1).stderr_contains("has lost or changed the file");
+    assert_eq!(count(&app.folder(&node), "a"), last);
+}
