@@ -1,26 +1,30 @@
 //! Copies of volumes, with a database of 300 MB: the pause, the copier's memory, the bytes of a round
-//! beside restic and rsync, and a recovery. It needs root, and the programs `restic` and `rsync`.
+//! beside restic and rsync, a recovery, and moves between two hosts (only these with `--moves`). It needs root,
+//! and the programs `restic` and `rsync`.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
 mod support;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
 use serde_json::Value;
-use support::hosts::{docker, image};
+use support::hosts::{Hosts, docker, image};
 use support::process::{kill, processes_with};
 use support::user::{LocalMachine, User};
-use support::{Aim, Samples, print_beside, run, time, until, verdict};
+use support::{Aim, Samples, is_asked, print_beside, run, time, until, verdict};
 
 const LIMIT: Duration = Duration::from_secs(300);
 const COUNT: usize = 7;
 const MB: f64 = 1e6;
 
 const DATABASES: &str = include_str!("../tests/support/databases.dockerfile");
+
+const IMAGE: &str = "raptor-bench-databases";
 
 struct Bank {
     user: User,
@@ -36,7 +40,11 @@ fn main() {
     fs::write(folder.path().join("Dockerfile"), format!("FROM {}\n{DATABASES}", image())).unwrap();
     fs::write(folder.path().join("databases.sh"), include_str!("../tests/support/databases.sh"))
         .unwrap();
-    let image = docker(&["build", "--quiet", folder.path().to_str().unwrap()]);
+    let image = docker(&["build", "--quiet", "--tag", IMAGE, folder.path().to_str().unwrap()]);
+    moves(&image);
+    if is_asked("--moves") {
+        return;
+    }
     let app = format!("bench{}", std::process::id());
     let (machines, volume) = (user.spawn_local(2), format!("{app}_db"));
     let bank = Bank { user, machines, folder, image, app, volume };
@@ -149,6 +157,97 @@ volumes: {{db: {{x-raptor: {{every: 1h, pause: 10s}}}}}}
         let verdict = verdict(took < Duration::from_secs(10), "10 s");
         println!("recover until it answers: {took:.1?}, copier at most {peak:.0} MB  {verdict}");
     }
+}
+
+const ENGINE: &str = "RUN apt-get -qq update && apt-get -qq install -y --no-install-recommends docker.io iptables \
+ && { command -v docker || apt-get -qq install -y --no-install-recommends docker-cli; }";
+
+/// What a container needs to run an engine.
+const NESTING: &str = "--init --cap-add=ALL --cap-drop=SYS_RESOURCE --volume=/var/lib/docker \
+--security-opt=seccomp=unconfined --security-opt=systempaths=unconfined";
+
+const SERVER: &str = "services:
+  db:
+    image: IMAGE
+    user: postgres
+    command:
+      - sh
+      - -c
+      - |
+        cd /var/lib/postgresql
+        [ -e db ] || { initdb --no-sync -D db && echo 'host all all all trust' >>db/pg_hba.conf; }
+        exec postgres -D db -c listen_addresses='*' -c max_wal_size=80MB -c min_wal_size=32MB
+    stop_signal: SIGINT
+    ports: ['5432:5432']
+    volumes: ['db:/var/lib/postgresql']
+volumes: {db: {x-raptor: {every: 1h}}}
+";
+
+/// Commits 200 times a second, and prints the time of each numbered row that the server has confirmed.
+const CLIENT: &str = "while :; do pgbench -n -c 2 -R 200 -T 1000 >/dev/null 2>&1; sleep 0.1; done &
+for row in $(seq 1000000); do
+    psql -qc \"insert into ledger values ($row)\" 2>/dev/null && echo $row $(date +%s%3N)
+    sleep 0.05
+done";
+
+/// Members on one computer would share their engine, so these are hosts with one each.
+fn moves(databases: &str) {
+    let (folder, mut hosts) = (tempfile::tempdir().unwrap(), Hosts::prepare());
+    fs::write(folder.path().join("Dockerfile"), format!("FROM {}\n{ENGINE}", image())).unwrap();
+    let engine = docker(&["build", "--quiet", folder.path().to_str().unwrap()]);
+    let options: Vec<&str> = NESTING.split(' ').chain(["--device-cgroup-rule=a *:* rwm"]).collect();
+    hosts.boot_from(2, &engine, &options);
+    let (user, key) = (User::new().leaving_its_machines(), hosts.key().display().to_string());
+    for (id, (address, name)) in hosts.ids.iter().zip(hosts.addresses.iter().zip(["a", "b"])) {
+        let start = "for it in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,rw $it; done; dockerd";
+        docker(&["exec", "--detach", id, "sh", "-c", start]);
+        until(LIMIT, "the engine", || {
+            hosts.ssh(address, "docker ps").output().unwrap().status.success()
+        });
+        run(&mut user.raptor(&["slave", "-i", &key, "--name", name, &format!("root@{address}")]));
+    }
+    fs::write(folder.path().join("compose.yaml"), SERVER.replace("IMAGE", IMAGE)).unwrap();
+    run(user.raptor(&["deploy", "--app", "bank"]).current_dir(&folder));
+    let server = format!("--env=PGHOST={}", hosts.addresses[0]);
+    let client = |mode: &str, line: &str| {
+        docker(&["run", mode, &server, "--env=PGUSER=postgres", databases, "sh", "-c", line])
+    };
+    client("--rm", "pgbench -i -q -s 20 && psql -c 'create table ledger (row int)'");
+    let ledger = client("--detach", CLIENT);
+    hosts.ids.push(ledger.clone());
+    let confirmed = || -> Vec<(u64, u64)> {
+        let pair = |line: &str| {
+            line.split_once(' ').map(|it| (it.0.parse().unwrap(), it.1.parse().unwrap()))
+        };
+        docker(&["logs", &ledger]).lines().filter_map(pair).collect()
+    };
+    let longest_gap = |arguments: &[&str]| {
+        let start = confirmed().len();
+        until(LIMIT, "rows before", || confirmed().len() > start + 50);
+        run(&mut user.raptor(arguments));
+        let end = confirmed().len();
+        until(LIMIT, "rows after", || confirmed().len() > end + 10);
+        Duration::from_millis(
+            confirmed()[start..].windows(2).map(|it| it[1].1 - it[0].1).max().unwrap(),
+        )
+    };
+    // The service may be there already.
+    longest_gap(&["service", "move", "bank/db", "b"]);
+    let mut targets = ["a", "b"].into_iter().cycle();
+    let moved = Samples::of(COUNT, || {
+        longest_gap(&["service", "move", "bank/db", targets.next().unwrap()])
+    });
+    let restarted = Samples::of(3, || longest_gap(&["service", "restart", "bank/db"]));
+    print_beside(
+        "downtime of a move",
+        &moved,
+        ("of a restart", &restarted),
+        Aim::Median(Duration::from_secs(5)),
+    );
+    let (confirmed, stored) = (confirmed(), client("--rm", "psql -Atc 'select row from ledger'"));
+    let stored: BTreeSet<u64> = stored.lines().map(|row| row.parse().unwrap()).collect();
+    let lost = confirmed.iter().filter(|(row, _)| !stored.contains(row)).count();
+    println!("lost commits: {lost} of {}  {}", confirmed.len(), verdict(lost == 0, "0"));
 }
 
 /// Also returns the most resident memory that a copier has had meanwhile, in MB.

@@ -87,6 +87,16 @@ pub fn set_owner(
     owner: NodeId,
     content: &str,
 ) -> Vec<DocumentChange> {
+    change_owner((app, record), key, owner, (content, false))
+}
+
+/// The same, with [`Generation::is_move`].
+pub fn change_owner(
+    (app, record): (&str, &AppRecord),
+    key: &str,
+    owner: NodeId,
+    (content, is_move): (&str, bool),
+) -> Vec<DocumentChange> {
     let mut changes = vec![set(app, &["volumes", key], json!(owner))];
     let generation = record.generation(key);
     match record.volumes.get(key).copied() {
@@ -94,7 +104,13 @@ pub fn set_owner(
         previous => {
             if let Some(previous_owner) = previous.or(generation.map(|it| it.owner)) {
                 let epoch = generation.map_or(0, |it| it.epoch).saturating_add(1);
-                let new = Generation { epoch, owner, previous_owner, content: content.to_owned() };
+                let new = Generation {
+                    epoch,
+                    owner,
+                    previous_owner,
+                    content: content.to_owned(),
+                    is_move,
+                };
                 let id = format!("{epoch}-{}", owner.short());
                 changes.push(set(app, &["generations", key, &id], json!(new)));
             }

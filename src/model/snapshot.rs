@@ -59,6 +59,9 @@ pub struct Generation {
     /// The [`SnapshotVolume::content`] with which the owner began; empty if that was no snapshot.
     #[serde(default)]
     pub content: String,
+    /// True if the previous owner has handed all its writes over.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_move: bool,
 }
 
 impl Generation {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use raptor_api::error::chain;
 use raptor_api::{AgentError, DocumentChange, WriteRequest};
+use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::config::{BackupConfig, BackupTarget, Home};
 use raptor_machines::executor::create::sibling_home;
 use raptor_model::{FieldPath, NodeId, Problem, ProblemKind, Role, Status, Timestamp};
@@ -40,6 +41,8 @@ pub struct BackupState {
     pub config: BackupConfig,
     /// `backups`, by target.
     pub records: BTreeMap<String, LastBackup>,
+    /// The public recovery keys.
+    pub keys: Vec<String>,
 }
 
 /// `backups.<target>`: the results of the last backups.
@@ -68,10 +71,11 @@ impl LastBackup {
     /// must be removed.
     pub(crate) fn changes(&self, name: &str, before: &Self) -> Vec<DocumentChange> {
         let path = FieldPath::root().join(BACKUPS).join(name);
-        let fields = [("error", &self.error, &before.error), ("left", &self.left, &before.left)];
-        let ended = fields.into_iter().filter(|(_, now, before)| now.is_none() && before.is_some());
+        let (now, earlier) = (json!(self), json!(before));
+        let ended = ["at", "error", "left"].into_iter();
+        let ended = ended.filter(|key| now[key].is_null() && !earlier[key].is_null());
         let gone = before.volumes.keys().filter(|name| !self.volumes.contains_key(*name));
-        let unset = ended.map(|it| path.clone().join(it.0));
+        let unset = ended.map(|key| path.clone().join(key));
         let unset = unset.chain(gone.map(|name| path.clone().join("volumes").join(name)));
         let set = DocumentChange::Set { path: path.to_string(), value: json!(self) };
         unset.map(|path| DocumentChange::Unset { path: path.to_string() }).chain([set]).collect()
@@ -116,6 +120,19 @@ impl BackupState {
         self.records.get(name).cloned().unwrap_or_default()
     }
 
+    /// Changes with the folder that the volumes of a target go to. It is the `name` in their record.
+    pub(crate) fn volumes_place(&self, target: &str) -> Option<String> {
+        Some(digest_of(
+            json!([self.config.targets.get(target)?.url, self.keys]).to_string().as_bytes(),
+        ))
+    }
+
+    /// What is known of another address or recovery key does not count.
+    pub(crate) fn volumes(&self, target: &str) -> LastBackup {
+        let record = self.record(&volumes_record(target));
+        if record.name == self.volumes_place(target) { record } else { LastBackup::default() }
+    }
+
     pub(crate) fn volume_targets(&self) -> impl Iterator<Item = &String> {
         self.config.targets.iter().filter(|(_, target)| target.volumes).map(|(name, _)| name)
     }
@@ -123,7 +140,7 @@ impl BackupState {
     /// When the volumes of the target `name` are due: after each archive, which names what they must bring.
     pub(crate) fn volumes_due_at(&self, name: &str) -> Option<Timestamp> {
         let every = Some(Duration::from_millis(self.config.every_ms)).filter(|it| !it.is_zero())?;
-        let (archive, own) = (self.record(name).at, self.record(&volumes_record(name)));
+        let (archive, own) = (self.record(name).at, self.volumes(name));
         match own.tried_at {
             tried if archive > tried => archive,
             tried => {
@@ -134,13 +151,13 @@ impl BackupState {
 
     /// See [`raptor_model::snapshot::CopyStatus::backups`].
     pub(crate) fn of_volume(&self, volume: &str) -> BTreeMap<String, Option<Timestamp>> {
-        let at = |name| self.records.get(&volumes_record(name))?.volumes.get(volume).copied();
+        let at = |name: &str| self.volumes(name).volumes.get(volume).copied();
         self.volume_targets().map(|name| (name.clone(), at(name))).collect()
     }
 
     /// A warning if the volumes are two archives behind, and no error says why.
     fn late_volumes(&self, name: &str) -> Option<Problem> {
-        let (archive, own) = (self.record(name).at?, self.record(&volumes_record(name)));
+        let (archive, own) = (self.record(name).at?, self.volumes(name));
         let limit = Duration::from_millis(self.config.every_ms).saturating_mul(2) + RETRY_INTERVAL;
         let state = match own.at {
             _ if own.error.is_some() || self.config.every_ms == 0 => return None,
@@ -171,9 +188,7 @@ impl BackupState {
         let mut problems: Vec<Problem> =
             self.volume_targets().filter_map(|name| self.late_volumes(name)).collect();
         let archives = self.config.targets.keys().map(|name| ("", name, self.record(name)));
-        let volumes = self
-            .volume_targets()
-            .map(|name| (" of volumes", name, self.record(&volumes_record(name))));
+        let volumes = self.volume_targets().map(|name| (" of volumes", name, self.volumes(name)));
         for (part, name, record) in archives.chain(volumes) {
             if let Some(why) = &record.error {
                 let message = format!("the backup{part} to {name} failed: {why}");
@@ -323,6 +338,7 @@ mod tests {
         let spec = |every_ms, record: Option<LastBackup>| BackupState {
             config: BackupConfig { every_ms, ..BackupConfig::default() },
             records: record.map(|record| ("a".to_owned(), record)).into_iter().collect(),
+            keys: Vec::new(),
         };
         let good = LastBackup { at: at(1_000), tried_at: at(1_000), ..LastBackup::default() };
         let bad = LastBackup { tried_at: at(900_000), error: Some("x".to_owned()), ..good.clone() };
@@ -340,12 +356,18 @@ mod tests {
             let target = BackupTarget { volumes: true, ..BackupTarget::default() };
             let targets = [("a".to_owned(), target)].into();
             let error = error.map(str::to_owned);
-            let own = LastBackup { at: done, tried_at: tried, error, ..LastBackup::default() };
             let archive = LastBackup { at: archive, ..LastBackup::default() };
-            let state = BackupState {
+            let mut state = BackupState {
                 config: BackupConfig { every_ms: 3_600_000, targets, ..BackupConfig::default() },
-                records: [("a".to_owned(), archive), (volumes_record("a"), own)].into(),
+                records: [("a".to_owned(), archive)].into(),
+                keys: Vec::new(),
             };
+            let name = state.volumes_place("a");
+            let own =
+                LastBackup { at: done, tried_at: tried, error, name, ..LastBackup::default() };
+            state.records.insert(volumes_record("a"), own);
+            let renewed = BackupState { keys: vec!["new".to_owned()], ..state.clone() };
+            assert_eq!(renewed.volumes("a"), LastBackup::default());
             let problems: Vec<String> = state.problems().map(|it| it.message).collect();
             (state.volumes_due_at("a"), problems.concat())
         };

@@ -19,8 +19,8 @@ use raptor_model::{
 use raptor_planner::services::volumes::data_by_member;
 use raptor_planner::upgrade::Upgrade;
 use raptor_store::document::{
-    BACKUPS, Batch, Document, Ipv4Addresses, LostUpdate, MemberRecord, TicketRecord, UPGRADES,
-    agreed,
+    BACKUPS, Batch, Document, Ipv4Addresses, LostUpdate, MemberRecord, RECOVERY, TicketRecord,
+    UPGRADES, agreed,
 };
 use raptor_sys::clock::{self, wall_clock};
 use serde_json::{Value, json};
@@ -110,11 +110,17 @@ impl FleetRecords {
     fn read(document: &Document) -> Self {
         let config = Arc::new(document.config_layer());
         let records = document.get(&FieldPath::root().join(BACKUPS));
+        let keys = document.get(&FieldPath::root().join(RECOVERY));
         let backups = BackupState {
             config: of_document(&config, &["backup"]).backup,
             records: records
                 .and_then(|value| serde_json::from_value(value).ok())
                 .unwrap_or_default(),
+            keys: keys
+                .iter()
+                .filter_map(|it| it.as_object())
+                .flat_map(|it| it.keys().cloned())
+                .collect(),
         };
         let artefacts: RequiredArtefacts = match config.get("artefacts") {
             Some(artefacts) => serde_json::from_value(strip(artefacts)).ok(),

@@ -360,8 +360,8 @@ impl TaskManager {
     fn adopt(&mut self, kind: RuntimeKind, status: &TaskStatus) {
         let mut task = KnownTask::adopted(self.apps.clock.now(), kind, status.clone());
         describe(&mut task, &self.known, &self.context.preparer.vault);
-        if task.id.is_one_off() {
-            // Its client was connected to the agent before.
+        // The client of a one-off task was connected to the agent before.
+        if task.id.is_one_off() || self.context.preparer.was_stopping(&task.id) {
             task.stop();
         }
         self.serials.remember(&task.id);

@@ -97,6 +97,7 @@ impl From<TaskError> for StepAbort {
 impl TaskRunner {
     /// Runs a task that the coordinator has ordered.
     pub(super) async fn run_new(self, app: Arc<AppSpec>) {
+        self.context.preparer.note_stopping(&self.id, false);
         match self.prepare(app).await {
             Ok(spec) => self.run_prepared(&spec).await,
             Err(StepAbort::Stopped) => {}
@@ -341,6 +342,7 @@ impl TaskRunner {
     /// Stops and removes the task, however long the runtime takes to confirm it.
     async fn remove(&self) {
         let service = self.task.borrow().service().cloned().unwrap_or_default();
+        self.context.preparer.note_stopping(&self.id, true);
         self.run_commands("pre_stop", &service.pre_stop, PRE_STOP_WAIT).await;
         let grace = service.stop_grace_ms.map_or(STOP_GRACE, Duration::from_millis);
         loop {

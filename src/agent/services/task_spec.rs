@@ -64,12 +64,33 @@ impl TaskPreparer {
 
     pub(super) async fn forget(&self, id: &TaskId) {
         self.remove_secrets(id);
+        self.note_stopping(id, false);
         let remains = TaskFolder::of(&self.folder.join("tasks"), id).remains();
         if remains.exists()
             && let Err(error) = FileWork::RemoveFolder(remains).run::<bool>().await
         {
             tracing::warn!(task = %id, %error, "files of a removed task stay");
         }
+    }
+
+    fn stop_note(&self, id: &TaskId) -> PathBuf {
+        self.folder.join("stopping").join(id.to_string())
+    }
+
+    /// The next agent must end a stop that this one has begun. Otherwise a server that exits with 0 on its
+    /// signal would pass for a job that is done, and stay down.
+    pub(super) fn note_stopping(&self, id: &TaskId, is_stopping: bool) {
+        let note = self.stop_note(id);
+        // A full disk must not keep a task from stopping.
+        let _ = if is_stopping {
+            note.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&note, ""))
+        } else {
+            fs::remove_file(&note)
+        };
+    }
+
+    pub(super) fn was_stopping(&self, id: &TaskId) -> bool {
+        self.stop_note(id).exists()
     }
 
     /// Writes the secrets of a task again if a boot has removed them. The error is for people.

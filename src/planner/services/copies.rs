@@ -162,9 +162,14 @@ fn generations<'a>(
     volume.placed_by.iter().filter_map(|key| record.generations.get(key)).flat_map(BTreeMap::values)
 }
 
-/// What the owners of an app's volumes have begun with. The app has gone on from each.
-pub fn known_contents(record: &AppRecord) -> BTreeSet<String> {
-    record.generations.values().flat_map(BTreeMap::values).map(|it| it.content.clone()).collect()
+/// What owners of an app's volumes have begun with, if the present data descends from it. A recovery may have
+/// gone back behind the moves before it.
+pub fn superseded_contents(record: &AppRecord) -> BTreeSet<String> {
+    let of_key = |all: &BTreeMap<String, Generation>| -> Vec<String> {
+        let recovery = all.values().filter(|it| !it.is_move).map(|it| it.epoch).max();
+        all.values().filter(|it| Some(it.epoch) >= recovery).map(|it| it.content.clone()).collect()
+    };
+    record.generations.values().flat_map(of_key).collect()
 }
 
 /// The last epoch in which `node` has got or lost the volume; none if it never has.
@@ -229,6 +234,26 @@ pub fn latest_copy<'a>(
         let epoch = snapshot.volumes.get(&volume.name).map(|it| it.epoch);
         (!snapshot.is_damaged, is_owner(store), epoch, snapshot.current_at)
     })
+}
+
+/// A restored document may be older than a move or a recovery. This lets the stores of the later owner pass for
+/// those of the one that it knows. Only for stores of a backup target, which members have checked.
+pub fn accept_later_owners(apps: &AppRecords, stores: &mut [StoreReport]) {
+    for (app, record) in apps {
+        for volume in volume_groups(app, record).iter().flat_map(|group| &group.volumes) {
+            let known = latest_copy(record, volume, &*stores).map(|(_, it)| it.current_at);
+            let is_later = |snapshot: &Snapshot| {
+                let taken = snapshot.volumes.get(&volume.name);
+                Some(snapshot.current_at) > known
+                    && taken.is_some_and(|it| it.epoch > epoch(record, volume))
+            };
+            for store in stores.iter_mut().filter(|it| it.id.app == *app) {
+                if let Some(owner) = volume.node.filter(|_| store.snapshots.iter().any(is_later)) {
+                    store.id.owner = owner;
+                }
+            }
+        }
+    }
 }
 
 /// The standbys of owners that do not answer, and the members with snapshots that never expire. Each comes

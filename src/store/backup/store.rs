@@ -138,6 +138,21 @@ impl FolderStore {
         Self(path)
     }
 
+    /// Others may write to the folder. A link there would lead out of it, and a pipe would never end.
+    async fn path(&self, name: &str) -> Result<PathBuf, BackupStoreError> {
+        let mut path = self.0.clone();
+        for part in name.split('/') {
+            path.push(part);
+            let found = tokio::fs::symlink_metadata(&path).await;
+            if name.contains('/') && found.is_ok_and(|it| !it.is_dir() && !it.is_file()) {
+                return Err(self.fail(format!("use {name}"))(format!(
+                    "{part} is no plain file or folder"
+                )));
+            }
+        }
+        Ok(path)
+    }
+
     fn fail(&self, step: String) -> impl FnOnce(String) -> BackupStoreError {
         let place = self.0.display().to_string();
         move |why| BackupStoreError { place, step, why }
@@ -147,7 +162,7 @@ impl FolderStore {
 #[async_trait]
 impl BackupStore for FolderStore {
     async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupStoreError> {
-        let (path, fail) = (self.0.join(name), self.fail(format!("read {name}")));
+        let (path, fail) = (self.path(name).await?, self.fail(format!("read {name}")));
         let work = move || files::read_bounded(&path, ARCHIVE_SIZE_MAX);
         match tokio::task::spawn_blocking(work).await {
             Ok(Ok(bytes)) => Ok(Some(bytes)),
@@ -158,7 +173,7 @@ impl BackupStore for FolderStore {
     }
 
     async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), BackupStoreError> {
-        let (folder, path, bytes) = (self.0.clone(), self.0.join(name), bytes.to_vec());
+        let (folder, path, bytes) = (self.0.clone(), self.path(name).await?, bytes.to_vec());
         let fail = self.fail(format!("write {name}"));
         let work = move || {
             let parent = path.parent().unwrap_or(&folder);
@@ -189,7 +204,7 @@ impl BackupStore for FolderStore {
     }
 
     async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {
-        match tokio::fs::remove_file(self.0.join(name)).await {
+        match tokio::fs::remove_file(self.path(name).await?).await {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 Err(self.fail(format!("remove {name}"))(error.to_string()))
             }
@@ -213,6 +228,16 @@ mod tests {
         ] {
             assert_eq!(split_name(path), (folder, file.map(str::to_owned)), "{path}");
         }
+    }
+
+    #[tokio::test]
+    async fn link_in_a_folder_of_volumes_is_not_followed() {
+        let [target, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let store = FolderStore::new(target.path().to_owned());
+        store.put("volumes/a/config", b"one").await.unwrap();
+        std::os::unix::fs::symlink(other.path(), target.path().join("volumes/b")).unwrap();
+        assert!(store.put("volumes/b/config", b"two").await.is_err());
+        assert!(!other.path().join("config").exists());
     }
 
     #[test]

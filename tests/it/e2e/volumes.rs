@@ -58,7 +58,7 @@ fn volume_comes_back_from_a_backup_target_and_outlives_its_app() {
     let target = serde_json::json!({"url": sandbox.path().join("copies"), "volumes": true});
     sandbox.raptor(["config", "set", "backup.targets.nas", &target.to_string()]).success();
     for node in nodes {
-        sandbox.wait_for_value(node, "config.backup.targets.nas", &target);
+        sandbox.wait_for_value(node, "backup.targets.nas", &target);
     }
     sandbox.raptor(backup).success().stdout_contains("nas: shop_data of ");
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::deploy::set_owner;
+use raptor_api::deploy::change_owner;
 use raptor_api::snapshots::{Moved, PlanMoves, RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_api::{AgentError, TaskAction, WriteRequest};
 use raptor_model::service::Runtime;
@@ -330,7 +330,7 @@ impl Transfer<'_> {
             let content = sent.get(&name).map_or("", |it| &it.content);
             let is_shared = self.moved.restored.shared.contains(&name);
             let content = if is_shared { Generation::SAME_VOLUME } else { content };
-            set_owner((app, &record), key, *target, content)
+            change_owner((app, &record), key, *target, (content, true))
         });
         let note = format!("move data of {app} to {}", plan.target_name);
         let written = agent.write(WriteRequest { note, changes: changes.collect() }).await;

@@ -16,7 +16,9 @@ use raptor_api::{AgentError, DocumentChange, VolumeDriver, VolumeRequest, WriteR
 use raptor_model::snapshot::{Generation, Snapshot, StoreReport};
 use raptor_model::time::backoff;
 use raptor_model::{AppRecords, EventKind, MemberAttributes, NodeId, Status};
-use raptor_planner::services::copies::{RecoveryPlan, is_granted, plan_recovery};
+use raptor_planner::services::copies::{
+    RecoveryPlan, accept_later_owners, is_granted, plan_recovery,
+};
 use raptor_planner::services::volumes::app_volumes;
 use raptor_planner::workers::Grants;
 use tokio::time::{Instant, sleep, timeout};
@@ -72,9 +74,6 @@ pub(crate) async fn recover(
     request: &RecoverVolume,
 ) -> Result<Recovery, AgentError> {
     let (mut list, name) = (list_all(agent).await?, &request.volume);
-    if let Some(target) = &request.from {
-        list.stores = offsite::list(agent, target).await?.stores;
-    }
     let seen = agent.handle().ask(Command::Fleet).await?;
     if seen.members.get(&agent.me()).is_some_and(|me| me.role.is_worker()) {
         return Err(AgentError::Forbidden(
@@ -82,6 +81,10 @@ pub(crate) async fn recover(
         ));
     }
     let apps = agent.handle().ask(Command::Apps).await?;
+    if let Some(target) = &request.from {
+        list.stores = offsite::list(agent, target).await?.stores;
+        accept_later_owners(&apps, &mut list.stores);
+    }
     let answering = seen.members.iter().filter(|(_, member)| !list.silent.contains(&member.name));
     let members: Vec<MemberAttributes> = answering
         .map(|(id, it)| MemberAttributes {

@@ -16,7 +16,7 @@ use raptor_api::{AgentError, TaskAction, VolumeDriver};
 use raptor_model::TaskId;
 use raptor_model::manifest::location;
 use raptor_model::snapshot::{LeftOut, SnapshotKind};
-use raptor_planner::services::copies::known_contents;
+use raptor_planner::services::copies::superseded_contents;
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::volumes::AppVolume;
 use raptor_snapshots::SourceVolume;
@@ -34,7 +34,7 @@ use crate::services::copies::session::Session;
 use crate::services::copies::{blocking, unavailable};
 use crate::services::file_work::FileWork;
 use crate::services::known_task::OwnTasks;
-use crate::services::volumes::{OwnVolumes, check_name};
+use crate::services::volumes::{Content, OwnVolumes, check_name};
 
 /// Longer than any usual `stop_grace_period`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -42,6 +42,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 /// After a boot, the Docker engine may answer later than the agent starts.
 const CLEAN_UP_TRIES: usize = 30;
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The services of a move are down meanwhile, and a move in the other direction may wait for its source.
+const HANDOVER_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a move has unpacked is removed if its source says no more for so long.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -120,7 +123,11 @@ pub(crate) async fn restore(
     let (copies, app) = (agent.copies(), &request.app);
     TaskId::new(app, "a", 1, 1).map_err(|_| AgentError::Invalid(format!("{app:?} is no app")))?;
     copies.restored.send_replace(app.clone());
-    let _alone = copies.work.lock(app).await;
+    let ends_move = request.mode == RestoreMode::TakeOver && lock(&copies.staged).contains_key(app);
+    let limit = if ends_move { HANDOVER_LOCK_TIMEOUT } else { Duration::MAX };
+    let _alone = timeout(limit, copies.work.lock(app)).await.map_err(|_| {
+        AgentError::Unavailable(format!("it is busy with another move or snapshot of {app}"))
+    })?;
     let own = OwnVolumes::of(agent).await?;
     let earlier = lock(&copies.staged).remove(app);
     let restored = restore_with(agent, &own, request, earlier).await;
@@ -186,12 +193,12 @@ async fn remove_superseded(
     own: &OwnVolumes,
     request: &RestoreSnapshots,
 ) -> Result<(), AgentError> {
-    let known = own.apps.get(&request.app).map(known_contents).unwrap_or_default();
+    let known = own.apps.get(&request.app).map(superseded_contents).unwrap_or_default();
     for volume in &request.volumes {
         let (driver, name) = (driver(volume), &volume.name);
         let is_used = own.uses(driver, name).iter().any(|it| it.node == Some(own.me));
         if !is_used
-            && own.find(driver, name).await?.is_some()
+            && matches!(own.find(driver, name).await?, Some(Content::Folder(..)))
             && save(agent, own, (&request.app, from_ref(volume)), &known).await?.is_none()
         {
             // What stays is saved.
@@ -207,7 +214,12 @@ async fn check(own: &OwnVolumes, request: &RestoreSnapshots) -> Result<(), Agent
         check_name(&staged(volume))?;
         let record = own.apps.get(&request.app);
         let is_own = |key: &String| record.is_some_and(|it| it.volumes.get(key) == Some(&own.me));
+        let owners: Vec<_> =
+            own.uses(driver(volume), name).iter().filter_map(|it| it.node).collect();
         let conflict = match request.mode {
+            RestoreMode::Replace if !owners.is_empty() && !owners.contains(&own.me) => {
+                "is on another member"
+            }
             RestoreMode::Create if own.find(driver(volume), name).await?.is_some() => "exists",
             RestoreMode::TakeOver | RestoreMode::Stage if volume.keys.iter().any(is_own) => {
                 "has been recovered"

@@ -69,7 +69,13 @@ fn recovered(changes: &[(u64, u64, u64)]) -> AppRecord {
     let mut record = shop();
     for &(epoch, from, to) in changes {
         let content = format!("content {epoch}");
-        let generation = Generation { epoch, owner: node(to), previous_owner: node(from), content };
+        let generation = Generation {
+            epoch,
+            owner: node(to),
+            previous_owner: node(from),
+            content,
+            is_move: false,
+        };
         record
             .generations
             .entry("shop_db".to_owned())
@@ -108,6 +114,27 @@ fn only_the_latest_owner_starts_a_task_with_a_volume_that_has_changed_hands() {
     let moved = recovered(&[(1, 1, 2)]);
     assert_eq!([1, 2].map(|it| is_refused(&moved, "shop_db", it)), [true, false]);
     assert!(!is_refused(&moved, "shop_cache", 2) && !is_refused(&shop(), "shop_db", 2));
+}
+
+#[test]
+fn old_files_are_superseded_only_if_no_recovery_has_gone_back_since() {
+    let mut record = recovered(&[(1, 1, 2), (2, 2, 3), (3, 3, 4)]);
+    for generation in record.generations.get_mut("shop_db").unwrap().values_mut() {
+        generation.is_move = generation.epoch != 2;
+    }
+    assert_eq!(superseded_contents(&record), ["content 2", "content 3"].map(String::from).into());
+}
+
+#[test]
+fn later_owner_counts_for_a_document_that_is_older_than_its_snapshots() {
+    let (record, apps) = (shop(), [("shop".to_owned(), shop())].into());
+    let volume = &volume_groups("shop", &record)[0].volumes[0];
+    for (minute, expected) in [(9, "9"), (1, "5")] {
+        let mut stores =
+            [store((1, 2), vec![snapshot(5, 0)]), store((2, 3), vec![snapshot(minute, 1)])];
+        accept_later_owners(&apps, &mut stores);
+        assert_eq!(latest_copy(&record, volume, &stores).unwrap().1.id, expected);
+    }
 }
 
 #[test]

@@ -194,7 +194,10 @@ impl<'a> MovePlanner<'a> {
         standbys: &BTreeSet<NodeId>,
     ) -> Result<(NodeId, Name), String> {
         let mut others: Vec<(&NodeId, &MemberView)> = self.members.iter().collect();
-        others.retain(|(node, _)| **node != source && wanted.is_none_or(|it| it == **node));
+        // Data cannot leave a worker again, so only a person sends it there.
+        others.retain(|(node, member)| {
+            **node != source && wanted.map_or(!member.role.is_worker(), |it| it == **node)
+        });
         others.sort_by_key(|(node, it)| (it.is_suspect, !standbys.contains(node), it.tasks));
         let mut refusal = None;
         for (node, member) in others {
@@ -206,7 +209,7 @@ impl<'a> MovePlanner<'a> {
         Err(match (refusal, wanted) {
             (Some(why), Some(_)) => why,
             (Some(why), None) => format!("no other member can take it: {why}"),
-            (None, _) => "there is no other member".to_owned(),
+            (None, _) => "there is no other full member".to_owned(),
         })
     }
 
@@ -350,13 +353,12 @@ mod tests {
     fn both_members_must_be_able() {
         type Change = fn(&mut MemberView);
         let shop = [app("shop", &[("db", &["a"])])];
-        let changes: [(u64, Change, &str); 6] = [
+        let changes: [(u64, Change, &str); 5] = [
             (1, |it| it.is_alive = false, "`raptor volume recover a`"),
             (1, |it| it.role = Role::Worker, "m1 is a worker"),
             (2, |it| it.is_alive = false, "m2 does not answer"),
             (2, |it| it.is_drained = true, "m2 is drained"),
             (2, |it| it.is_full = true, "m2 has a full disk"),
-            (2, |it| it.role = Role::Worker, "m2 is not where the file places it"),
         ];
         for (number, change, why) in changes {
             let mut members = members(2);
@@ -366,5 +368,11 @@ mod tests {
                 assert!(lines[0].contains(why), "{lines:?}");
             }
         }
+        let mut members = members(2);
+        members.get_mut(&node(2)).unwrap().role = Role::Worker;
+        assert!(
+            planned(&shop, &members, Some("db"))[0].ends_with("is not where the file places it")
+        );
+        assert!(planned(&shop, &members, None)[0].ends_with("there is no other full member"));
     }
 }

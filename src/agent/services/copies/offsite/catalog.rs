@@ -17,6 +17,8 @@ const GRACE: Duration = Duration::from_secs(7 * 24 * 3600);
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Catalog {
+    /// It grows with each change, so that a member notices another one that writes.
+    pub(super) serial: u64,
     /// By the name of their folder.
     pub(super) stores: BTreeMap<String, Mirror>,
     /// The files of project folders and images, by SHA-256: their size, and when they were needed last.
@@ -35,11 +37,34 @@ pub(super) struct Mirror {
     pub(super) password: String,
     /// The id and the size of each.
     pub(super) files: BTreeMap<FileKind, BTreeMap<String, u32>>,
+    /// The SHA-256 of the one file that is not named by it.
+    pub(super) config: String,
     /// When its holder has had it last.
     pub(super) seen_at: Timestamp,
 }
 
 impl Mirror {
+    /// Whether the store has lost data that this copy may still have. Then that goes to another folder.
+    pub(super) fn is_better_than(&self, store: &StoreReport) -> bool {
+        let known = &self.report.snapshots;
+        let mut damaged = store.snapshots.iter().filter(|it| it.is_damaged);
+        !known.is_empty() && damaged.any(|new| known.iter().all(|it| it.id != new.id))
+    }
+
+    /// Keeps the files of `old` that the store has lost. A prune removes both packs and index files.
+    pub(super) fn keep_lost_files(&mut self, old: &Self) {
+        let gone = |kind| {
+            let (old, new) = (old.files.get(&kind).into_iter().flatten(), self.files.get(&kind));
+            let gone = old.filter(|(id, _)| new.is_none_or(|new| !new.contains_key(*id)));
+            (kind, gone.map(|(id, size)| (id.clone(), *size)).collect::<Vec<_>>())
+        };
+        let [packs, index, keys] = [FileKind::Pack, FileKind::Index, FileKind::Key].map(gone);
+        let is_pruned = !packs.1.is_empty() && !index.1.is_empty();
+        for (kind, files) in [packs, index].into_iter().filter(|_| !is_pruned).chain([keys]) {
+            self.files.entry(kind).or_default().extend(files);
+        }
+    }
+
     /// The kind, the id and the name of each file, if `folder` is the name of the store.
     pub(super) fn names(&self, folder: &str) -> Vec<(FileKind, String, String)> {
         let all = self.files.iter().flat_map(|(kind, ids)| ids.keys().map(move |id| (*kind, id)));
@@ -122,9 +147,13 @@ impl Catalog {
         }
         let dropped = self.files.extract_if(.., |_, (_, needed_at)| now.since(*needed_at) > GRACE);
         let dropped = dropped.map(|(digest, (size, _))| (digest, size)).collect();
+        self.drop_partial_images();
+        dropped
+    }
+
+    pub(super) fn drop_partial_images(&mut self) {
         self.images
             .retain(|_, image| image.blobs().all(|blob| self.files.contains_key(&blob.sha256)));
-        dropped
     }
 }
 
@@ -164,8 +193,11 @@ mod tests {
 
     fn catalog(stores: &[StoreReport]) -> Catalog {
         let mirror = |(number, report): (usize, &StoreReport)| {
-            let (password, files, seen_at) = Default::default();
-            (number.to_string(), Mirror { report: report.clone(), password, files, seen_at })
+            let (password, files, config, seen_at) = Default::default();
+            (
+                number.to_string(),
+                Mirror { report: report.clone(), password, files, config, seen_at },
+            )
         };
         Catalog { stores: stores.iter().enumerate().map(mirror).collect(), ..Catalog::default() }
     }
@@ -195,5 +227,30 @@ mod tests {
             catalog.stores.into_keys().collect::<String>()
         };
         assert_eq!([left(&apps(), 6), left(&apps(), 8), left(&[].into(), 8)], ["0123", "13", "1"]);
+    }
+
+    #[test]
+    fn damage_on_the_standby_does_not_reach_the_target() {
+        let mirror = |packs: &str, index: &str| {
+            let ids = |ids: &str| ids.chars().map(|id| (id.to_string(), 0)).collect();
+            let files = [(FileKind::Pack, ids(packs)), (FileKind::Index, ids(index))].into();
+            let mirror =
+                catalog(&[store(2, 1, SnapshotKind::Manual)]).stores.pop_first().unwrap().1;
+            Mirror { files, ..mirror }
+        };
+        let old = mirror("ab", "i");
+        for (mut new, kept) in
+            [(mirror("b", "i"), "iab"), (mirror("ab", "j"), "ijab"), (mirror("b", "j"), "jb")]
+        {
+            new.keep_lost_files(&old);
+            assert_eq!(
+                new.files.into_values().flat_map(BTreeMap::into_keys).collect::<String>(),
+                kept
+            );
+        }
+        let mut repaired = old.report.clone();
+        assert!(!old.is_better_than(&repaired));
+        (repaired.snapshots[0].id, repaired.snapshots[0].is_damaged) = ("rest".to_owned(), true);
+        assert!(old.is_better_than(&repaired));
     }
 }

@@ -14,12 +14,14 @@ use crate::project_fetcher::{PackList, manifests};
 use crate::services::copies::copier::{Answer, CopierHandler, CopierRequest};
 use crate::services::copies::offsite::catalog::{Catalog, Mirror, file_name};
 use crate::services::copies::offsite::folder::BackupFolder;
+use crate::services::copies::offsite::wait_for_target;
 use crate::services::copies::{blocking, unavailable};
 
 type Backup = (BackupFolder, Catalog);
 
 /// Those of this cluster and of the ones from which it was restored. There is at least one.
 async fn backups(agent: &AgentContext, target: &str) -> Result<Vec<Backup>, AgentError> {
+    wait_for_target(agent, target).await?;
     let own = agent.handle().ask(Command::Status).await?.cluster_id;
     let (earlier, mut found) =
         (ancestors(&agent.handle().ask(Command::Document).await?), Vec::new());
@@ -56,7 +58,8 @@ impl BackedUpStore {
         volume: &VolumeRestore,
     ) -> Result<Self, AgentError> {
         let has_it = |Mirror { report, .. }: &Mirror| {
-            report.id == volume.store && report.snapshots.iter().any(|it| it.id == volume.snapshot)
+            report.id.app == volume.store.app
+                && report.snapshots.iter().any(|it| it.id == volume.snapshot)
         };
         let found = backups(agent, target).await?.into_iter().find_map(|(folder, catalog)| {
             let (name, mirror) = catalog.stores.into_iter().find(|(_, mirror)| has_it(mirror))?;

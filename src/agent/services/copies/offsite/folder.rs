@@ -88,6 +88,13 @@ impl BackupFolder {
         })
     }
 
+    pub(super) async fn has_sealed(&self, name: &str) -> Result<bool, AgentError> {
+        match self.get_sealed(name).await {
+            Err(AgentError::NotFound(_) | AgentError::Refused(_)) => Ok(false),
+            read => read.map(|_| true),
+        }
+    }
+
     /// None if the cluster has never written here. There are two copies, because not every target replaces a
     /// file in one step.
     pub(super) async fn catalog(&self) -> Result<Option<Catalog>, AgentError> {

@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use raptor_api::snapshots::{BackUpVolumes, VolumesBackedUp};
 use raptor_api::{AgentError, WriteRequest};
+use raptor_machines::config::usable::of_document;
 use raptor_model::display::abridged_list;
+use raptor_store::document::CONFIG;
 use raptor_sys::clock::wall_clock;
 use tokio::time::{sleep, timeout};
 
@@ -39,13 +41,28 @@ pub(super) async fn run(agent: &AgentContext) {
             let _ = timeout(wait, changes.changed()).await;
             continue;
         };
-        let fleet = agent.handle().ask(Command::Fleet).await;
-        if fleet.is_ok_and(|fleet| backup_member(&fleet) == Some(fleet.me)) {
+        if check_responsible(agent).await.is_ok() {
             // Its record has the error.
             let _ = back_up(agent, target).await;
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+async fn check_responsible(agent: &AgentContext) -> Result<(), AgentError> {
+    let fleet = agent.handle().ask(Command::Fleet).await?;
+    let replaced = || AgentError::Unavailable("another member writes the backups now".to_owned());
+    (backup_member(&fleet) == Some(fleet.me)).then_some(()).ok_or_else(replaced)
+}
+
+/// The settings and secrets follow the document by a moment.
+async fn wait_for_target(agent: &AgentContext, target: &str) -> Result<(), AgentError> {
+    let document = agent.handle().ask(Command::Document).await?;
+    let wanted = of_document(&document[CONFIG], &["backup"]).backup.targets.remove(target);
+    let mut state = agent.controller().backups.subscribe();
+    let arrival = state.wait_for(|it| it.config.targets.get(target) == wanted.as_ref());
+    let _ = timeout(POLL_INTERVAL, arrival).await;
+    Ok(())
 }
 
 pub(crate) async fn back_up_now(
@@ -63,14 +80,23 @@ pub(crate) async fn back_up_now(
 async fn back_up(agent: &AgentContext, target: &str) -> Result<VolumesBackedUp, AgentError> {
     let name = volumes_record(target);
     let _alone = agent.copies().work.lock(&name).await;
+    wait_for_target(agent, target).await?;
     let (started, state) = (wall_clock(), agent.controller().backups.borrow().clone());
     if state.volume_targets().all(|it| it != target) {
         return Err(AgentError::Invalid(format!("the backup target {target} takes no volumes")));
     }
-    let (result, before) = (upload::all(agent, target).await, state.record(&name));
+    let result = upload::all(agent, target).await;
+    // Its successor has the newer result.
+    check_responsible(agent).await?;
+    let before = state.volumes(target);
     // The clock of the member that wrote the archive may be ahead.
     let tried_at = Some(started).max(state.record(target).at);
-    let mut record = LastBackup { tried_at, by: Some(agent.me()), ..before.clone() };
+    let mut record = LastBackup {
+        tried_at,
+        by: Some(agent.me()),
+        name: state.volumes_place(target),
+        ..before.clone()
+    };
     match &result {
         Ok(VolumesBackedUp { volumes, errors, left, .. }) => {
             (record.volumes, record.left) = (volumes.clone(), left.clone());
@@ -79,8 +105,10 @@ async fn back_up(agent: &AgentContext, target: &str) -> Result<VolumesBackedUp, 
         }
         Err(error) => record.error = Some(error.to_string()),
     }
-    let request =
-        WriteRequest { note: "backup".to_owned(), changes: record.changes(&name, &before) };
+    let request = WriteRequest {
+        note: "backup".to_owned(),
+        changes: record.changes(&name, &agent.controller().backups.borrow().record(&name)),
+    };
     if let Err(error) = agent.handle().ask(|reply| Command::Write(request, reply)).await {
         tracing::warn!(%error, "the result of a backup could not be recorded");
     }

@@ -2,15 +2,17 @@
 //! catalog has ceased to, so the target is whole whenever this is cut off.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::AgentError;
-use raptor_api::snapshots::VolumesBackedUp;
+use raptor_api::snapshots::{ListOwnSnapshots, VolumesBackedUp};
 use raptor_machines::config::ArtefactStore;
+use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::config::usable::of_document;
 use raptor_machines::recovery_key::recipients;
 use raptor_model::snapshot::StoreReport;
-use raptor_model::{EventKind, Timestamp};
+use raptor_model::{AppRecords, EventKind, Timestamp};
 use raptor_planner::services::copies::volume_groups;
 use raptor_snapshots::FileKind;
 use raptor_store::secrets::age;
@@ -24,9 +26,10 @@ use crate::handle::Command;
 use crate::images::local_images;
 use crate::project_fetcher::{PackList, manifests};
 use crate::services::copies::offsite::catalog::{Catalog, Mirror, file_name, password_name};
+use crate::services::copies::offsite::check_responsible;
 use crate::services::copies::offsite::folder::{BackupFolder, PIECE_SIZE};
 use crate::services::copies::session::Session;
-use crate::services::copies::{list_all, unavailable};
+use crate::services::copies::{check_stores, list_all, records, unavailable};
 
 /// An upload that is cut off goes on from the last catalog.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -60,7 +63,14 @@ pub(super) async fn all(agent: &AgentContext, target: &str) -> Result<VolumesBac
         max_rate: of_document(&seen.config, &["volumes"]).volumes.max_rate,
         result: VolumesBackedUp::default(),
     };
-    let (apps, list) = (agent.handle().ask(Command::Apps).await?, list_all(agent).await?);
+    let (apps, mut list) = (agent.handle().ask(Command::Apps).await?, list_all(agent).await?);
+    // Any worker that may run an app can say that it has snapshots of it.
+    list.stores.retain(|StoreReport { id, holder, snapshots, .. }| {
+        let standbys = apps.get(&id.app).and_then(|record| record.standbys.get(&id.owner));
+        !snapshots.is_empty()
+            && (standbys.is_some_and(|it| it.contains(holder))
+                || seen.members.get(holder).is_some_and(|it| !it.role.is_worker()))
+    });
     let answers = |node| seen.members.get(&node).is_some_and(|it| !list.silent.contains(&it.name));
     let mut stores: Vec<&StoreReport> =
         list.stores.iter().filter(|it| upload.catalog.has(it)).collect();
@@ -76,6 +86,7 @@ pub(super) async fn all(agent: &AgentContext, target: &str) -> Result<VolumesBac
         let mirrored = upload.mirror(store).await;
         upload.note(&store.id.app, mirrored);
     }
+    upload.check_other_stores(&apps).await?;
     upload.check_files().await?;
     for manifest in manifests(&apps) {
         let sent = upload.project(&manifest).await;
@@ -100,14 +111,29 @@ fn sample<T>(all: &[T]) -> Option<&T> {
     all.get((u32::from_le_bytes(random().ok()?) as usize).checked_rem(all.len())?)
 }
 
+async fn is_there(
+    folder: &BackupFolder,
+    config: &str,
+    (kind, id, name): &(FileKind, String, String),
+) -> Result<bool, AgentError> {
+    let digest = if *kind == FileKind::Config { config } else { id };
+    Ok(folder.get(name).await?.is_some_and(|content| digest_of(&content) == digest))
+}
+
 impl Upload<'_> {
     fn note(&mut self, subject: &str, result: Result<(), AgentError>) {
         self.result.errors.extend(result.err().map(|error| format!("{subject}: {error}")));
     }
 
     async fn save(&mut self) -> Result<(), AgentError> {
-        self.saved_at = Instant::now();
-        self.folder.save(&self.catalog).await
+        check_responsible(self.agent).await?;
+        if self.folder.catalog().await?.unwrap_or_default().serial != self.catalog.serial {
+            return Err(AgentError::Conflict(
+                "another member has written to it meanwhile".to_owned(),
+            ));
+        }
+        (self.saved_at, self.catalog.serial) = (Instant::now(), self.catalog.serial + 1);
+        self.folder.save(&self.catalog).await.inspect_err(|_| self.catalog.serial -= 1)
     }
 
     async fn put(&mut self, name: &str, content: &[u8]) -> Result<(), AgentError> {
@@ -133,14 +159,17 @@ impl Upload<'_> {
     }
 
     async fn mirror(&mut self, store: &StoreReport) -> Result<(), AgentError> {
-        if store.snapshots.iter().all(|it| it.is_damaged) && !store.snapshots.is_empty() {
-            return Err(AgentError::Conflict("all its snapshots are damaged".to_owned()));
-        }
         // While it is open, the store deletes nothing.
         let session = Session::open(self.agent, (store.holder, &store.id), false).await?;
+        // The list may be hours old by now.
+        let mut stores = self.agent.call_member(store.holder, &ListOwnSnapshots).await?;
+        let grants = Arc::clone(&self.agent.apps().grants.borrow());
+        check_stores(&mut stores, store.holder, (&grants, &records(self.agent)));
+        let found = stores.into_iter().find(|it| it.id == store.id && !it.snapshots.is_empty());
+        let Some(store) = found else { return Ok(()) };
         let renewal = session.keep_open();
         tokio::select! {
-            mirrored = self.mirror_from(&session, store.clone()) => mirrored,
+            mirrored = self.mirror_from(&session, store) => mirrored,
             error = renewal => Err(error),
         }
     }
@@ -151,7 +180,7 @@ impl Upload<'_> {
         mut report: StoreReport,
     ) -> Result<(), AgentError> {
         let password = &session.store.password;
-        let folder = format!("{}-{}", report.id.app, self.folder.name_for(password));
+        let folder = self.folder_for(&report, password);
         let mut files = BTreeMap::<FileKind, BTreeMap<String, u32>>::new();
         for kind in KINDS {
             files.insert(kind, session.list(kind).await?.into_iter().collect());
@@ -159,12 +188,22 @@ impl Upload<'_> {
         let snapshots = files.entry(FileKind::Snapshot).or_default();
         report.snapshots.retain(|snapshot| snapshots.contains_key(&snapshot.id));
         snapshots.retain(|id, _| report.snapshots.iter().any(|snapshot| snapshot.id == *id));
-        let new = Mirror { report, password: password.clone(), files, seen_at: self.now };
+        if report.snapshots.is_empty() {
+            return Err(AgentError::Conflict("its standby has lost its snapshots".to_owned()));
+        }
+        let config = digest_of(&session.read(FileKind::Config, "0".to_owned()).await?);
+        let mut new =
+            Mirror { report, password: password.clone(), files, config, seen_at: self.now };
         if !self.catalog.stores.contains_key(&folder) {
             self.put_password(&folder, password).await?;
             let report = StoreReport { snapshots: Vec::new(), ..new.report.clone() };
             let empty = Mirror { report, files: BTreeMap::new(), ..new.clone() };
             self.catalog.stores.insert(folder.clone(), empty);
+        }
+        if self.catalog.stores[&folder].config != new.config {
+            return Err(AgentError::Conflict(
+                "the config file of its standby's store has changed".to_owned(),
+            ));
         }
         self.forget_lost_files(&folder).await?;
         for kind in KINDS.into_iter().rev() {
@@ -172,12 +211,27 @@ impl Upload<'_> {
                 self.copy(session, &folder, (kind, id, *size)).await?;
             }
         }
+        new.keep_lost_files(&self.catalog.stores[&folder]);
         let kept: BTreeSet<String> =
             new.names(&folder).into_iter().map(|(.., name)| name).collect();
         let old = self.catalog.stores.insert(folder.clone(), new);
         let old = old.iter().flat_map(|mirror| mirror.names(&folder)).map(|(.., name)| name);
         self.catalog.obsolete.extend(old.filter(|name| !kept.contains(name)));
         Ok(())
+    }
+
+    /// A store that was damaged goes on in a new folder, and the old one stays for its week.
+    fn folder_for(&self, store: &StoreReport, password: &str) -> String {
+        let subject = format!("{} {} {password}", store.id, store.holder);
+        let first = format!("{}-{}", store.id.app, self.folder.name_for(&subject));
+        let last = self.catalog.stores.iter().rfind(|(name, _)| name.starts_with(&first));
+        match last {
+            Some((_, old)) if old.is_better_than(store) => {
+                format!("{first}-{}", self.now.compact())
+            }
+            Some((name, _)) => name.clone(),
+            None => first,
+        }
     }
 
     async fn put_password(&mut self, folder: &str, password: &str) -> Result<(), AgentError> {
@@ -216,47 +270,70 @@ impl Upload<'_> {
         Ok(())
     }
 
-    /// Reads one pack and one other file. If one is lost, it reads all, so that the lost ones are sent again.
-    async fn forget_lost_files(&mut self, folder: &str) -> Result<(), AgentError> {
-        let all = self.catalog.stores.get(folder).map(|it| it.names(folder)).unwrap_or_default();
-        let (packs, others): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.0 == FileKind::Pack);
+    /// Reads the config, one pack and one other file. If one is lost, it reads all, so that the lost ones are sent
+    /// again. Until then no snapshot of the store counts as whole. Returns whether none is lost.
+    async fn forget_lost_files(&mut self, folder: &str) -> Result<bool, AgentError> {
+        let Some(mirror) = self.catalog.stores.get_mut(folder) else { return Ok(true) };
+        let all = mirror.names(folder);
+        let of = |is_it: fn(FileKind) -> bool| {
+            sample(&all.iter().filter(|it| is_it(it.0)).collect::<Vec<_>>()).copied()
+        };
+        let samples = [
+            of(|kind| kind == FileKind::Config),
+            of(|kind| kind == FileKind::Pack),
+            of(|kind| ![FileKind::Config, FileKind::Pack].contains(&kind)),
+        ];
         let mut is_sound = true;
-        for file in sample(&packs).into_iter().chain(sample(&others)) {
-            is_sound &= self.is_there(file).await?;
+        for file in samples.into_iter().flatten() {
+            is_sound &= is_there(&self.folder, &mirror.config, file).await?;
         }
-        for file @ (kind, id, _) in all.iter().filter(|_| !is_sound) {
-            if !self.is_there(file).await? {
-                self.files_of(folder, *kind).map(|files| files.remove(id));
+        if is_sound {
+            return Ok(true);
+        }
+        mirror.report.snapshots.iter_mut().for_each(|snapshot| snapshot.is_damaged = true);
+        for file @ (kind, id, _) in &all {
+            if !is_there(&self.folder, &mirror.config, file).await? {
+                mirror.files.entry(*kind).or_default().remove(id);
             }
         }
-        if !is_sound {
-            let text = "a backup target has lost or changed files, which are sent again".to_owned();
-            self.agent.journal().record(EventKind::Volume, folder, text, None);
+        let text = "a backup target has lost or changed files".to_owned();
+        self.agent.journal().record(EventKind::Volume, &mirror.report.id.app, text, None);
+        Ok(false)
+    }
+
+    /// Those that have the latest copy of a volume, and whose holder has not answered.
+    async fn check_other_stores(&mut self, apps: &AppRecords) -> Result<(), AgentError> {
+        let latest = self.catalog.latest(apps);
+        let stores = self.catalog.stores.iter().filter(|(_, mirror)| {
+            mirror.seen_at != self.now
+                && latest.values().any(|(report, _)| **report == mirror.report)
+        });
+        for folder in stores.map(|(folder, _)| folder.clone()).collect::<Vec<_>>() {
+            if !self.forget_lost_files(&folder).await? {
+                self.result.errors.push(format!("{folder} has lost files that no member has"));
+            }
         }
         Ok(())
     }
 
-    async fn is_there(
-        &self,
-        (kind, id, name): &(FileKind, String, String),
-    ) -> Result<bool, AgentError> {
-        Ok(self.folder.get(name).await?.is_some_and(|content| kind.is_whole(id, &content)))
-    }
-
-    /// Reads one piece of a project folder or an image. If it is lost, all of them are sent again.
+    /// Does the same for the pieces of project folders and images.
     async fn check_files(&mut self) -> Result<(), AgentError> {
-        let files = self.catalog.files.iter();
-        let pieces: Vec<_> =
-            files.flat_map(|(digest, it)| self.folder.pieces(digest, it.0)).collect();
-        let Some(piece) = sample(&pieces) else { return Ok(()) };
-        match self.folder.get_sealed(piece).await {
-            Err(AgentError::NotFound(_) | AgentError::Refused(_)) => {
-                (self.catalog.files, self.catalog.images) = Default::default();
-                self.catalog.obsolete.extend(pieces);
-                Ok(())
-            }
-            read => read.map(drop),
+        let of_file = |(digest, (size, _)): (&String, &(u64, _))| {
+            let pieces = self.folder.pieces(digest, *size).into_iter();
+            pieces.map(|piece| (digest.clone(), piece)).collect::<Vec<_>>()
+        };
+        let pieces: Vec<(String, String)> = self.catalog.files.iter().flat_map(of_file).collect();
+        let Some((_, piece)) = sample(&pieces) else { return Ok(()) };
+        if self.folder.has_sealed(piece).await? {
+            return Ok(());
         }
+        for (digest, piece) in &pieces {
+            if !self.folder.has_sealed(piece).await? {
+                self.catalog.files.remove(digest);
+            }
+        }
+        self.catalog.drop_partial_images();
+        Ok(())
     }
 
     async fn project(&mut self, manifest: &str) -> Result<(), AgentError> {
