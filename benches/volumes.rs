@@ -1,6 +1,6 @@
 //! Copies of volumes, with a database of 300 MB: the pause, the copier's memory, the bytes of a round
-//! beside restic and rsync, a recovery, and moves between two hosts (only these with `--moves`). It needs root,
-//! and the programs `restic` and `rsync`.
+//! beside restic and rsync, a recovery, and moves between two hosts (only these with `--moves`). It needs
+//! root, and the programs `restic` and `rsync`.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
@@ -24,8 +24,6 @@ const MB: f64 = 1e6;
 
 const DATABASES: &str = include_str!("../tests/support/databases.dockerfile");
 
-const IMAGE: &str = "raptor-bench-databases";
-
 struct Bank {
     user: User,
     machines: Vec<LocalMachine>,
@@ -36,15 +34,15 @@ struct Bank {
 }
 
 fn main() {
+    moves();
+    if is_asked("--moves") {
+        return;
+    }
     let (user, folder) = (User::new(), tempfile::tempdir().unwrap());
     fs::write(folder.path().join("Dockerfile"), format!("FROM {}\n{DATABASES}", image())).unwrap();
     fs::write(folder.path().join("databases.sh"), include_str!("../tests/support/databases.sh"))
         .unwrap();
-    let image = docker(&["build", "--quiet", "--tag", IMAGE, folder.path().to_str().unwrap()]);
-    moves(&image);
-    if is_asked("--moves") {
-        return;
-    }
+    let image = docker(&["build", "--quiet", folder.path().to_str().unwrap()]);
     let app = format!("bench{}", std::process::id());
     let (machines, volume) = (user.spawn_local(2), format!("{app}_db"));
     let bank = Bank { user, machines, folder, image, app, volume };
@@ -159,8 +157,14 @@ volumes: {{db: {{x-raptor: {{every: 1h, pause: 10s}}}}}}
     }
 }
 
-const ENGINE: &str = "RUN apt-get -qq update && apt-get -qq install -y --no-install-recommends docker.io iptables \
+const ENGINE: &str = "RUN apt-get -qq update \
+ && apt-get -qq install -y --no-install-recommends docker.io iptables \
  && { command -v docker || apt-get -qq install -y --no-install-recommends docker-cli; }";
+
+const IMAGE: &str = "raptor-bench-postgres";
+const POSTGRES: &str = "RUN apt-get -qq update && apt-get -qq install -y --no-install-recommends postgresql \
+ && ln -s /usr/lib/postgresql/*/bin/* /usr/local/bin/ \
+ && rm -rf /var/lib/apt/lists/* /var/lib/postgresql/* /usr/lib/*/libLLVM* /usr/lib/*/libz3*";
 
 /// What a container needs to run an engine.
 const NESTING: &str = "--init --cap-add=ALL --cap-drop=SYS_RESOURCE --volume=/var/lib/docker \
@@ -183,23 +187,29 @@ const SERVER: &str = "services:
 volumes: {db: {x-raptor: {every: 1h}}}
 ";
 
-/// Commits 200 times a second, and prints the time of each numbered row that the server has confirmed.
-const CLIENT: &str = "while :; do pgbench -n -c 2 -R 200 -T 1000 >/dev/null 2>&1; sleep 0.1; done &
-for row in $(seq 1000000); do
+/// Commits `RATE` times a second, and prints the time of each numbered row that the server has confirmed.
+const CLIENT: &str =
+    "while :; do pgbench -n -c 2 -R $RATE -T 1000 >/dev/null 2>&1; sleep 0.1; done &
+for row in $(seq ${RATE}00000 ${RATE}99999); do
     psql -qc \"insert into ledger values ($row)\" 2>/dev/null && echo $row $(date +%s%3N)
-    sleep 0.05
+    sleep 0.2
 done";
 
 /// Members on one computer would share their engine, so these are hosts with one each.
-fn moves(databases: &str) {
+fn deploy_on_two_hosts() -> (Hosts, User) {
     let (folder, mut hosts) = (tempfile::tempdir().unwrap(), Hosts::prepare());
-    fs::write(folder.path().join("Dockerfile"), format!("FROM {}\n{ENGINE}", image())).unwrap();
-    let engine = docker(&["build", "--quiet", folder.path().to_str().unwrap()]);
+    let build = |lines: &str, options: &[&str]| {
+        fs::write(folder.path().join("Dockerfile"), format!("FROM {}\n{lines}", image())).unwrap();
+        docker(&[&["build", "--quiet", folder.path().to_str().unwrap()], options].concat())
+    };
+    let (engine, _) = (build(ENGINE, &[]), build(POSTGRES, &["--tag", IMAGE]));
     let options: Vec<&str> = NESTING.split(' ').chain(["--device-cgroup-rule=a *:* rwm"]).collect();
     hosts.boot_from(2, &engine, &options);
     let (user, key) = (User::new().leaving_its_machines(), hosts.key().display().to_string());
     for (id, (address, name)) in hosts.ids.iter().zip(hosts.addresses.iter().zip(["a", "b"])) {
-        let start = "for it in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,rw $it; done; dockerd";
+        let start =
+            "for it in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,rw $it; done
+            dockerd";
         docker(&["exec", "--detach", id, "sh", "-c", start]);
         until(LIMIT, "the engine", || {
             hosts.ssh(address, "docker ps").output().unwrap().status.success()
@@ -208,46 +218,54 @@ fn moves(databases: &str) {
     }
     fs::write(folder.path().join("compose.yaml"), SERVER.replace("IMAGE", IMAGE)).unwrap();
     run(user.raptor(&["deploy", "--app", "bank"]).current_dir(&folder));
+    (hosts, user)
+}
+
+fn moves() {
+    let (mut hosts, user) = deploy_on_two_hosts();
     let server = format!("--env=PGHOST={}", hosts.addresses[0]);
     let client = |mode: &str, line: &str| {
-        docker(&["run", mode, &server, "--env=PGUSER=postgres", databases, "sh", "-c", line])
+        docker(&["run", mode, &server, "--env=PGUSER=postgres", IMAGE, "sh", "-c", line])
     };
     client("--rm", "pgbench -i -q -s 20 && psql -c 'create table ledger (row int)'");
-    let ledger = client("--detach", CLIENT);
-    hosts.ids.push(ledger.clone());
-    let confirmed = || -> Vec<(u64, u64)> {
-        let pair = |line: &str| {
-            line.split_once(' ').map(|it| (it.0.parse().unwrap(), it.1.parse().unwrap()))
+    // It may be there already.
+    run(&mut user.raptor(&["service", "move", "bank/db", "a"]));
+    let mut targets = ["b", "a"].into_iter().cycle();
+    for rate in [5, 200] {
+        let ledger = client("--detach", &format!("RATE={rate}; {CLIENT}"));
+        hosts.ids.push(ledger.clone());
+        let confirmed = || -> Vec<(u64, u64)> {
+            thread::sleep(Duration::from_millis(500));
+            let pair = |(row, time): (&str, &str)| (row.parse().unwrap(), time.parse().unwrap());
+            docker(&["logs", &ledger])
+                .lines()
+                .filter_map(|it| it.split_once(' '))
+                .map(pair)
+                .collect()
         };
-        docker(&["logs", &ledger]).lines().filter_map(pair).collect()
-    };
-    let longest_gap = |arguments: &[&str]| {
-        let start = confirmed().len();
-        until(LIMIT, "rows before", || confirmed().len() > start + 50);
-        run(&mut user.raptor(arguments));
-        let end = confirmed().len();
-        until(LIMIT, "rows after", || confirmed().len() > end + 10);
-        Duration::from_millis(
-            confirmed()[start..].windows(2).map(|it| it[1].1 - it[0].1).max().unwrap(),
-        )
-    };
-    // The service may be there already.
-    longest_gap(&["service", "move", "bank/db", "b"]);
-    let mut targets = ["a", "b"].into_iter().cycle();
-    let moved = Samples::of(COUNT, || {
-        longest_gap(&["service", "move", "bank/db", targets.next().unwrap()])
-    });
-    let restarted = Samples::of(3, || longest_gap(&["service", "restart", "bank/db"]));
-    print_beside(
-        "downtime of a move",
-        &moved,
-        ("of a restart", &restarted),
-        Aim::Median(Duration::from_secs(5)),
-    );
-    let (confirmed, stored) = (confirmed(), client("--rm", "psql -Atc 'select row from ledger'"));
-    let stored: BTreeSet<u64> = stored.lines().map(|row| row.parse().unwrap()).collect();
-    let lost = confirmed.iter().filter(|(row, _)| !stored.contains(row)).count();
-    println!("lost commits: {lost} of {}  {}", confirmed.len(), verdict(lost == 0, "0"));
+        let longest_gap = |arguments: &[&str]| {
+            let start = confirmed().len();
+            until(LIMIT, "rows before", || confirmed().len() > start + 10);
+            run(&mut user.raptor(arguments));
+            let end = confirmed().len();
+            until(LIMIT, "rows after", || confirmed().len() > end + 3);
+            Duration::from_millis(
+                confirmed()[start..].windows(2).map(|it| it[1].1 - it[0].1).max().unwrap(),
+            )
+        };
+        let moved = Samples::of(3, || {
+            longest_gap(&["service", "move", "bank/db", targets.next().unwrap()])
+        });
+        let restarted = Samples::of(3, || longest_gap(&["service", "restart", "bank/db"]));
+        let aim = Aim::Median(Duration::from_secs(5));
+        print_beside(&format!("move at {rate} commits/s"), &moved, ("restart", &restarted), aim);
+        docker(&["kill", &ledger]);
+        let (confirmed, stored) =
+            (confirmed(), client("--rm", "psql -Atc 'select row from ledger'"));
+        let stored: BTreeSet<u64> = stored.lines().map(|row| row.parse().unwrap()).collect();
+        let lost = confirmed.iter().filter(|(row, _)| !stored.contains(row)).count();
+        println!("lost commits: {lost} of {}  {}", confirmed.len(), verdict(lost == 0, "0"));
+    }
 }
 
 /// Also returns the most resident memory that a copier has had meanwhile, in MB.

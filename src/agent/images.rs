@@ -662,7 +662,8 @@ impl Images {
         None
     }
 
-    /// Brings the files of an image into [`Self::store`], but for the layers that are `known` by their diff id.
+    /// Brings the files of an image into [`Self::store`], but for the layers that are `known` by their diff
+    /// id.
     pub(crate) async fn gather(
         &self,
         image: &str,

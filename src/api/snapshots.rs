@@ -80,8 +80,8 @@ pub enum RestoreMode {
     Create,
     /// Refuses if the member has become the owner meanwhile, by another recovery.
     TakeOver,
-    /// Only unpacks, so that the `TakeOver` which ends a move has little to write. Without volumes, it removes
-    /// what was unpacked.
+    /// Only unpacks, so that the `TakeOver` which ends a move has little to write. Without volumes, it
+    /// removes what was unpacked.
     Stage,
 }
 
@@ -156,7 +156,8 @@ pub struct ListBackedUpSnapshots {
     pub target: String,
 }
 
-/// Gets the project folders and local images that no member has from a backup target. The answer has warnings.
+/// Gets the project folders and local images that no member has from a backup target. The answer has
+/// warnings.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FetchAppFiles {
     pub target: String,

@@ -5,11 +5,9 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use data_encoding::HEXLOWER;
-use raptor_sys::files::{create_folder, read_bounded, sync_folder, write_atomic};
+use raptor_sys::files::{create_folder, read_bounded, sha256, sync_folder, write_atomic};
 use rustic_core::FileType;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -78,7 +76,8 @@ pub trait StoreFiles: Send + Sync + 'static {
 }
 
 pub(crate) fn id_of(content: &[u8]) -> String {
-    HEXLOWER.encode(&Sha256::digest(content))
+    // Reading a slice cannot fail.
+    sha256(content).unwrap_or_default()
 }
 
 fn is_id(text: &str) -> bool {

@@ -5,13 +5,16 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
-use std::io;
 use std::os::unix::fs::{
     DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _, lchown, symlink,
 };
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::{io, thread};
 
 use raptor_sys::os::{mknod, syncfs};
+use raptor_sys::sync::lock;
 use rustic_core::repofile::{BlobType, Metadata, Node, NodeType, PackId};
 use rustic_core::{DataId, IndexedFullStatus, Repository};
 use rustix::fs::{
@@ -25,6 +28,9 @@ use crate::room::Room;
 use crate::store::Store;
 
 const WARNINGS_MAX: usize = 5;
+
+/// They decrypt and check chunks, while the services wait for their data.
+const THREADS_MAX: usize = 4;
 
 /// A chunk, and where it belongs. They are sorted so that each pack is read once.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -73,8 +79,8 @@ impl Store {
         self.unpack_over(None, snapshot, volume, folder)
     }
 
-    /// Like [`Self::unpack`], but writes only what differs from the snapshot `base`. The folder must be as the
-    /// unpacking of that has left it. After an error it is neither of the two.
+    /// Like [`Self::unpack`], but writes only what differs from the snapshot `base`. The folder must be as
+    /// the unpacking of that has left it. After an error it is neither of the two.
     pub fn unpack_over(
         &self,
         base: Option<&str>,
@@ -260,9 +266,12 @@ impl Unpacking<'_> {
 
     fn write_content(&mut self) -> Result<(), SnapshotError> {
         self.pieces.sort_unstable();
-        for same in self.pieces.chunk_by(|one, other| one.chunk == other.chunk) {
+        let threads = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
+        let (repository, created, room) =
+            (self.repository, &self.created, Mutex::new(&mut self.room));
+        let write = |same: &&[Piece]| {
             let id = same[0].chunk.to_hex();
-            let bytes = self.repository.cat_blob(BlobType::Data, &id).ok();
+            let bytes = repository.cat_blob(BlobType::Data, &id).ok();
             let Some(bytes) = bytes.filter(|bytes| id_of(bytes) == *id) else {
                 let why = "some data cannot be read; `raptor volume check` finds what is left";
                 return Err(SnapshotError::Damaged(why.to_owned()));
@@ -270,12 +279,26 @@ impl Unpacking<'_> {
             // Zeros stay holes.
             let is_hole = bytes.iter().all(|byte| *byte == 0);
             for Piece { file, offset, .. } in same.iter().filter(|it| it.overwrites || !is_hole) {
-                self.room.take(bytes.len())?;
-                let path = &self.created[*file].0;
+                lock(&room).take(bytes.len())?;
+                let path = &created[*file].0;
                 let opened = OpenOptions::new().write(true).open(path);
                 let written = opened.and_then(|file| file.write_all_at(&bytes, *offset));
                 written.map_err(SnapshotError::file("write", path))?;
             }
+            Ok(())
+        };
+        // All threads work on one pack, because the store keeps only the last one.
+        for pack in self.pieces.chunk_by(|one, other| one.pack == other.pack) {
+            let chunks: Vec<&[Piece]> =
+                pack.chunk_by(|one, other| one.chunk == other.chunk).collect();
+            thread::scope(|scope| {
+                let shares = chunks.chunks(chunks.len().div_ceil(threads));
+                let running: Vec<_> =
+                    shares.map(|share| scope.spawn(|| share.iter().try_for_each(write))).collect();
+                running
+                    .into_iter()
+                    .try_for_each(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic)))
+            })?;
         }
         Ok(())
     }

@@ -82,8 +82,8 @@ impl LastBackup {
     }
 }
 
-/// Volumes have a record of their own, because they may take hours and must not hold up the archives. Its times
-/// are those at which an attempt began.
+/// Volumes have a record of their own, because they may take hours and must not hold up the archives. Its
+/// times are those at which an attempt began.
 pub(crate) fn volumes_record(target: &str) -> String {
     format!("{target}:volumes")
 }

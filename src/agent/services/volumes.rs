@@ -208,8 +208,8 @@ impl OwnVolumes {
         Ok(())
     }
 
-    /// Exchanges the content of two volumes in one step, and creates `name` if it is missing. Returns false if it
-    /// cannot do that: then no task starts with `name` until its [`restore_marker`] is removed.
+    /// Exchanges the content of two volumes in one step, and creates `name` if it is missing. Returns false
+    /// if it cannot do that: then no task starts with `name` until its [`restore_marker`] is removed.
     async fn swap(&self, driver: VolumeDriver, name: &str, with: &str) -> Result<bool, AgentError> {
         check_name(name).and(check_name(with))?;
         if driver == VolumeDriver::Docker {

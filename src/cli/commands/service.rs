@@ -123,8 +123,8 @@ pub enum ServiceCommand {
     Scale(ScaleArguments),
     /// Move a service to another member, without dropping a request
     ///
-    /// Its volumes go along, with all services that share them. The data is sent while they run. Then they stop
-    /// for a few seconds, and start on the other member. No write is lost.
+    /// Its volumes go along, with all services that share them. The data is sent while they run. Then they
+    /// stop for a few seconds, and start on the other member. No write is lost.
     #[command(after_long_help = "Examples:
   raptor service move shop/web web-2
   raptor service move shop/db db-2 --dry-run     what would go along, and its size")]

@@ -159,8 +159,8 @@ pub enum VolumeCommand {
     },
     /// Go back to a snapshot
     ///
-    /// The snapshot is unpacked beside the volume. Then the services that use the volume stop, its data is saved
-    /// as the snapshot before-restore-TIME, and they start again with the old data.
+    /// The snapshot is unpacked beside the volume. Then the services that use the volume stop, its data is
+    /// saved as the snapshot before-restore-TIME, and they start again with the old data.
     #[command(after_long_help = "Examples:
   raptor volume restore shop_db --at 14:04
   raptor volume restore shop_db --at before-restore     undo that

@@ -139,8 +139,8 @@ pub fn epoch(record: &AppRecord, volume: &AppVolume) -> u64 {
     generations.map(|generation| generation.epoch).max().unwrap_or(0)
 }
 
-/// Whether a move or a recovery has given a volume of `service` to another member than `node`. `names` are the
-/// volumes of its task.
+/// Whether a move or a recovery has given a volume of `service` to another member than `node`. `names` are
+/// the volumes of its task.
 pub fn is_given_away(
     (app, record): (&str, &AppRecord),
     (service, names): (&str, &[String]),
@@ -236,8 +236,8 @@ pub fn latest_copy<'a>(
     })
 }
 
-/// A restored document may be older than a move or a recovery. This lets the stores of the later owner pass for
-/// those of the one that it knows. Only for stores of a backup target, which members have checked.
+/// A restored document may be older than a move or a recovery. This lets the stores of the later owner pass
+/// for those of the one that it knows. Only for stores of a backup target, which members have checked.
 pub fn accept_later_owners(apps: &AppRecords, stores: &mut [StoreReport]) {
     for (app, record) in apps {
         for volume in volume_groups(app, record).iter().flat_map(|group| &group.volumes) {

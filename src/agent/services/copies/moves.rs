@@ -1,8 +1,9 @@
 //! Moves volumes to another member, and loses no write. Their owner does it, so that one member decides
 //! whether its tasks start again or the target's do.
 //!
-//! It sends drafts while the tasks run, until one is quick. Then it stops the tasks, sends the rest, and writes
-//! the new generation. After any failure before that write, the coordinator starts the tasks here again.
+//! It sends drafts while the tasks run, until one is quick. Then it stops the tasks, sends the rest, and
+//! writes the new generation. After any failure before that write, the coordinator starts the tasks here
+//! again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -35,7 +36,7 @@ use crate::services::copies::session::Session;
 use crate::services::known_task::{KnownTask, OwnTasks};
 use crate::services::member_link::{ClusterMember, MemberLink as _};
 
-/// A draft that takes no longer leaves little for the time in which the tasks are stopped.
+/// A round as quick as this leaves little for the time in which the tasks are stopped.
 const QUICK_ROUND: Duration = Duration::from_secs(2);
 const ROUNDS_MAX: usize = 5;
 

@@ -134,12 +134,14 @@ impl SizedMove {
         let unready = unready_services(client, (&awaited, target_name), interrupt).await?;
         match self.services().first().filter(|_| !unready.is_empty()) {
             None => Ok(()),
-            Some(first) => {
-                Err(CliError::user(format!("{target_name} has the data, but {}", unready.join("; ")))
-                    .with_hint(format!(
-                        "`raptor logs {first}` may say why; `raptor service move {first} {source_name}` goes back"
-                    )))
-            }
+            Some(first) => Err(CliError::user(format!(
+                "{target_name} has the data, but {}",
+                unready.join("; ")
+            ))
+            .with_hint(format!(
+                "`raptor logs {first}` may say why; `raptor service move {first} {source_name}` \
+                         goes back"
+            ))),
         }
     }
 }

@@ -127,7 +127,8 @@ impl Catalog {
     }
 
     /// Drops what has not been needed for a week, but never the latest copy of a volume, nor a named snapshot
-    /// whose holder cannot say that a person has deleted it. Returns the SHA-256 and size of the dropped files.
+    /// whose holder cannot say that a person has deleted it. Returns the SHA-256 and size of the dropped
+    /// files.
     pub(super) fn expire(
         &mut self,
         apps: &AppRecords,

@@ -1,6 +1,6 @@
-//! Volumes at backup targets (decision 41). The member that writes backups [`upload`]s the files of the standbys'
-//! stores as they are, so each is a restic repository there, too. A [`catalog`] lists them, because some
-//! targets cannot. A restore reads what it needs from there, and [`download`]s nothing else.
+//! Volumes at backup targets (decision 41). The member that writes backups [`upload`]s the files of the
+//! standbys' stores as they are, so each is a restic repository there, too. A [`catalog`] lists them, because
+//! some targets cannot. A restore reads what it needs from there, and [`download`]s nothing else.
 
 mod catalog;
 mod download;

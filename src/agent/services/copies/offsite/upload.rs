@@ -270,8 +270,8 @@ impl Upload<'_> {
         Ok(())
     }
 
-    /// Reads the config, one pack and one other file. If one is lost, it reads all, so that the lost ones are sent
-    /// again. Until then no snapshot of the store counts as whole. Returns whether none is lost.
+    /// Reads the config, one pack and one other file. If one is lost, it reads all, so that the lost ones are
+    /// sent again. Until then no snapshot of the store counts as whole. Returns whether none is lost.
     async fn forget_lost_files(&mut self, folder: &str) -> Result<bool, AgentError> {
         let Some(mirror) = self.catalog.stores.get_mut(folder) else { return Ok(true) };
         let all = mirror.names(folder);
