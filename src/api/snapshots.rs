@@ -181,6 +181,8 @@ pub struct Moved {
     pub sent_bytes: u64,
     /// From the stop of the tasks until the target may start them.
     pub handover_ms: u64,
+    /// The volumes that the source has deleted, because a snapshot has their last state.
+    pub removed: BTreeSet<String>,
     #[serde(flatten)]
     pub restored: Restored,
 }

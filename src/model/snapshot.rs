@@ -249,6 +249,9 @@ pub struct CopyStatus {
     pub standbys: Vec<Name>,
     /// The moment whose data a recovery would bring back; none if there is no copy.
     pub copied_at: Option<Timestamp>,
+    /// The member with that copy. After a change it is no standby, until one has a newer copy.
+    #[serde(default)]
+    pub holder: Option<Name>,
     pub every_ms: u64,
     pub is_late: bool,
     /// That of the last snapshot.
@@ -259,4 +262,12 @@ pub struct CopyStatus {
     /// By backup target that takes volumes, the moment whose data it has.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub backups: BTreeMap<String, Option<Timestamp>>,
+}
+
+impl CopyStatus {
+    /// The backup target whose copy is newer than that of any member that answers, and its moment.
+    pub fn newer_backup(&self) -> Option<(&String, Timestamp)> {
+        let all = self.backups.iter().filter_map(|(target, at)| Some((target, (*at)?)));
+        all.filter(|(_, at)| Some(*at) > self.copied_at).max_by_key(|(_, at)| *at)
+    }
 }

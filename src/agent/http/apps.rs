@@ -17,6 +17,7 @@ use raptor_api::{
     AgentError, AppReport, AppState, AppStatus, CommandRequest, LogRecord, LogsRequest,
     PlanRequest, ReportedState, ServiceKind, ServiceReport, TaskCommand, TaskReport,
 };
+use raptor_model::snapshot::CopyStatus;
 use raptor_model::{
     AppRecord, AppRecords, Attempt, Member, Name, NodeId, Problem, ProblemKind, ServiceSpec, Status,
 };
@@ -272,10 +273,23 @@ fn statuses(
     }
     add_notes(&mut apps, &agent.certificates());
     let backups = agent.controller().backups.borrow();
-    for status in apps.iter_mut().flat_map(|app| &mut app.volumes) {
-        status.backups = backups.of_volume(&status.volume);
+    for app in &mut apps {
+        for status in &mut app.volumes {
+            status.backups = backups.of_volume(&status.volume);
+            app.problems.extend(newer_backup(status));
+        }
     }
     apps
+}
+
+fn newer_backup(status: &CopyStatus) -> Option<Problem> {
+    let ((target, at), volume) =
+        (status.newer_backup().filter(|_| status.is_late)?, &status.volume);
+    let time = at.time_of_day(wall_clock());
+    let message =
+        format!("{volume}: {target} has a copy from {time}, newer than that of any member");
+    let remedy = format!("if its owner is dead: `raptor volume recover {volume} --from {target}`");
+    Some(Problem::new(ProblemKind::Volume, message, remedy).warning())
 }
 
 fn nodes(report: &AppReport) -> Vec<Name> {

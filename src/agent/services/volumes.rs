@@ -208,6 +208,16 @@ impl OwnVolumes {
         Ok(())
     }
 
+    /// Removes a volume whose files a snapshot has. Returns false if it stays, as one does with a file system
+    /// mounted in it: others may use that.
+    pub(super) async fn remove_saved(&self, driver: VolumeDriver, name: &str) -> bool {
+        let Ok(old) = self.folder_of(driver, name).await else { return false };
+        let above = if driver == VolumeDriver::Docker { 2 } else { 1 };
+        let new = old.ancestors().nth(above).unwrap_or(&old).to_owned();
+        let mount = FileWork::FindObstructingMount { old, new }.run::<Option<PathBuf>>().await;
+        mount == Ok(None) && self.remove(driver, name).await.is_ok()
+    }
+
     /// Exchanges the content of two volumes in one step, and creates `name` if it is missing. Returns false
     /// if it cannot do that: then no task starts with `name` until its [`restore_marker`] is removed.
     async fn swap(&self, driver: VolumeDriver, name: &str, with: &str) -> Result<bool, AgentError> {

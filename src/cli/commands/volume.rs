@@ -367,7 +367,8 @@ async fn forget(
 /// Who has the copy, the time whose writes a recovery would lose, the last pause, the traffic, and the
 /// age of the copy at each backup target.
 fn copy_cells(copy: &CopyStatus) -> [String; 5] {
-    let standbys: Vec<&str> = copy.standbys.iter().map(Name::as_str).collect();
+    let former = copy.holder.iter().filter(|name| !copy.standbys.contains(name));
+    let standbys: Vec<&str> = former.chain(&copy.standbys).map(Name::as_str).collect();
     // A copy beside the data is lost with it.
     let is_elsewhere = copy.standbys.iter().any(|name| Some(name) != copy.owner.as_ref());
     let age =

@@ -64,7 +64,14 @@ fn volume_comes_back_from_a_backup_target_and_outlives_its_app() {
 
     sandbox.kill_machine(old);
     sandbox.wait_for_status(new, old, "failed");
-    fs::remove_dir_all(sandbox.machine(new).join("snapshots")).unwrap();
+    let history = sandbox.raptor(["volume", "history", "shop_data", "-o", "json"]).success();
+    for row in history.stdout_json().as_array().unwrap() {
+        sandbox.raptor(["volume", "forget", "shop_data", &text(&row["id"]), "--yes"]).success();
+    }
+    wait_until(LIMIT, "the advice", || {
+        let status = sandbox.raptor(["status"]).run().stdout;
+        if status.contains("volume recover shop_data --from nas") { Ok(()) } else { Err(status) }
+    });
     let recover = ["volume", "recover", "shop_data", "--yes"];
     sandbox.raptor(recover).run().status(1).stderr_contains("no member that answers has a copy");
     sandbox.raptor(recover).args(["--from", "nas"]).success();

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raptor_api::deploy::change_owner;
 use raptor_api::snapshots::{Moved, PlanMoves, RestoreMode, RestoreSnapshots, VolumeRestore};
-use raptor_api::{AgentError, TaskAction, WriteRequest};
+use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
 use raptor_model::service::Runtime;
 use raptor_model::snapshot::{Generation, LeftOut, Snapshot, StoreId};
 use raptor_model::time::millis;
@@ -35,6 +35,7 @@ use crate::services::copies::restore::{stop_tasks, tasks_with};
 use crate::services::copies::session::Session;
 use crate::services::known_task::{KnownTask, OwnTasks};
 use crate::services::member_link::{ClusterMember, MemberLink as _};
+use crate::services::volumes::OwnVolumes;
 
 /// A round as quick as this leaves little for the time in which the tasks are stopped.
 const QUICK_ROUND: Duration = Duration::from_secs(2);
@@ -284,6 +285,7 @@ impl Transfer<'_> {
             self.while_target_answers(self.agent.call_member(request.node, &request)).await?;
         new.warnings.retain(|warning| !self.moved.restored.warnings.contains(warning));
         new.warnings.append(&mut self.moved.restored.warnings);
+        new.saved_as = self.moved.restored.saved_as.take().or(new.saved_as);
         self.moved.restored = new;
         Ok(())
     }
@@ -352,7 +354,8 @@ impl Transfer<'_> {
     }
 
     /// The target may die before its first snapshot, so another member keeps the state that it began with.
-    async fn keep_copy(&self, stopped_at: Instant) -> Result<(), AgentError> {
+    /// The files that this snapshot has are deleted here: a later deploy could take them for the app's data.
+    async fn keep_copy(&mut self, stopped_at: Instant) -> Result<(), AgentError> {
         let (agent, plan) = (self.agent, self.plan);
         let mut copied: Vec<AppVolume> =
             volume_groups(&plan.app, &self.record).into_iter().flat_map(|it| it.volumes).collect();
@@ -364,7 +367,16 @@ impl Transfer<'_> {
             ..SnapshotPlan::new(&plan.app, &self.record, &copied)
         };
         let holders = standbys(agent, &self.record).into_iter().filter(|it| *it != plan.target);
-        snapshot.take_anywhere(agent, holders).await.map(drop)
+        let (_, round) = snapshot.take_anywhere(agent, holders).await?;
+        let own = OwnVolumes::of(agent).await?;
+        for volume in
+            copied.iter().filter(|it| round.age.is_some() && !round.left_out.contains_key(&it.name))
+        {
+            if own.remove_saved(VolumeDriver::of(volume), &volume.name).await {
+                self.moved.removed.insert(volume.name.clone());
+            }
+        }
+        Ok(())
     }
 }
 

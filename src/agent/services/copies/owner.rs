@@ -62,7 +62,7 @@ pub(super) struct Round {
     pub(super) left_out: BTreeMap<String, LeftOut>,
     pub(super) is_added: bool,
     /// How long ago the volumes were as the store has them; none if it got nothing.
-    age: Option<Duration>,
+    pub(super) age: Option<Duration>,
     pause_ms: u64,
     sent_bytes_per_day: Option<u64>,
 }

@@ -6,16 +6,15 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::slice::from_ref;
 use std::time::Duration;
 
 use raptor_api::snapshots::{
     RestoreMode, RestoreSnapshots, Restored, SessionOutcome, VolumeRestore,
 };
 use raptor_api::{AgentError, TaskAction, VolumeDriver};
-use raptor_model::TaskId;
 use raptor_model::manifest::location;
 use raptor_model::snapshot::{LeftOut, SnapshotKind};
+use raptor_model::{EventKind, TaskId};
 use raptor_planner::services::copies::superseded_contents;
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::volumes::AppVolume;
@@ -157,7 +156,7 @@ async fn restore_with(
     if earlier.is_none() {
         remove_staged(own, &staged_list(agent, app)).await;
         if request.mode == RestoreMode::Stage {
-            remove_superseded(agent, own, request).await?;
+            restored.saved_as = remove_unused(agent, own, request).await?;
         }
         note_staged(agent, request).await?;
     }
@@ -186,26 +185,32 @@ async fn expire(agent: AgentContext, app: String) {
     clean_up(agent, app).await;
 }
 
-/// Removes the volumes that an earlier move has left here, if they are still as their next owner got them.
-/// Otherwise they would be saved while the services are stopped.
-async fn remove_superseded(
+/// Saves and removes the volumes that a move would replace and no app uses, so that this does not happen
+/// while the services are stopped. One that is as an earlier owner has handed it over needs no snapshot.
+async fn remove_unused(
     agent: &AgentContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
-) -> Result<(), AgentError> {
-    let known = own.apps.get(&request.app).map(superseded_contents).unwrap_or_default();
+) -> Result<Option<String>, AgentError> {
+    let (app, mut unused) = (&request.app, Vec::new());
     for volume in &request.volumes {
         let (driver, name) = (driver(volume), &volume.name);
         let is_used = own.uses(driver, name).iter().any(|it| it.node == Some(own.me));
-        if !is_used
-            && matches!(own.find(driver, name).await?, Some(Content::Folder(..)))
-            && save(agent, own, (&request.app, from_ref(volume)), &known).await?.is_none()
-        {
-            // What stays is saved.
-            let _ = own.remove(driver, name).await;
+        if !is_used && matches!(own.find(driver, name).await?, Some(Content::Folder(..))) {
+            unused.push(volume.clone());
         }
     }
-    Ok(())
+    let known = own.apps.get(app).map(superseded_contents).unwrap_or_default();
+    let saved_as = save(agent, own, (app, &unused), &known).await?;
+    if let Some(name) = &saved_as {
+        let text = format!("kept the files that a move of {app} replaces as {name}");
+        agent.journal().record(EventKind::Volume, app, text, None);
+    }
+    for volume in &unused {
+        // What stays is saved again.
+        own.remove_saved(driver(volume), &volume.name).await;
+    }
+    Ok(saved_as)
 }
 
 async fn check(own: &OwnVolumes, request: &RestoreSnapshots) -> Result<(), AgentError> {

@@ -11,7 +11,7 @@ use raptor_api::snapshots::{
     Recovery, RestoreMode, RestoreSnapshots, Restored, StoreCheck, TakeSnapshot, VolumeRestore,
 };
 use raptor_model::display::abridged_list;
-use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, is_plain_name};
+use raptor_model::snapshot::{CopyStatus, Snapshot, SnapshotKind, StoreId, is_plain_name};
 use raptor_model::{EventKind, Member, Name, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup};
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
@@ -694,6 +694,16 @@ pub(super) async fn recover(
     let mut images = connection.client.call(&ListImages).await.unwrap_or_default();
     images.retain(|_| request.from.is_none());
     warn(globals, &caveats(&planned.plan, &members, &images));
+    let apps = if request.from.is_none() { connection.client.apps().await.ok() } else { None };
+    let copies = apps.iter().flatten().flat_map(|app| &app.volumes);
+    if let Some((target, at)) =
+        copies.filter(|it| it.volume == request.volume).find_map(CopyStatus::newer_backup)
+    {
+        let time = at.time_of_day(wall_clock());
+        globals.note(&format!(
+            "warning: {target} has a newer copy, from {time}; `--from {target}` uses it"
+        ));
+    }
     (request.target, request.is_dry_run) = (Some(planned.plan.owner), false);
     Ok(Outcome::change(RecoveryReport { recovery: planned, lines: lines.clone() }, async move {
         confirm(globals, &format!("{}. Go on", lines.join(". "))).await?;

@@ -87,7 +87,13 @@ impl SizedMove {
         lines.extend(moved.restored.saved_as.iter().map(|name| {
             format!("What {target_name} had under the same name is kept as the snapshot {name}")
         }));
-        let old = volumes.difference(&moved.restored.shared).filter(|it| !it.ends_with(".project"));
+        if !moved.removed.is_empty() {
+            lines.push(format!(
+                "{source_name} has deleted its files; a snapshot has their last state"
+            ));
+        }
+        let old =
+            volumes.difference(&moved.restored.shared).filter(|it| !moved.removed.contains(*it));
         lines.extend(old.map(|name| {
             format!("{source_name} keeps the old files until `raptor volume rm {name} --node {source_name}`")
         }));

@@ -108,6 +108,7 @@ impl<'a> Assessment<'a> {
                     .filter_map(|it| Some(self.members.get(it)?.name.clone()))
                     .collect(),
                 copied_at: copy.filter(|(_, it)| !it.is_damaged).map(|(_, it)| it.current_at),
+                holder: copy.and_then(|(it, _)| Some(self.members.get(&it.holder)?.name.clone())),
                 every_ms: millis(group.interval()),
                 is_late: is_late || left_out.is_some_and(|why| *why != LeftOut::NotCreated),
                 pause_ms: own.map_or(0, |own| own.pause_ms),

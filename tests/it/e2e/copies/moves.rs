@@ -51,7 +51,8 @@ fn moves_and_a_drain_lose_no_write() {
     // `just snapshots` asks for 20.
     let count = std::env::var("RAPTOR_TEST_MOVES").map_or(2, |count| count.parse().unwrap());
     for (old, new) in [(first, second), (second, first)].into_iter().cycle().take(count) {
-        app.move_to(new).success().stderr_contains(&format!("volume rm {VOLUME} --node {old}"));
+        app.move_to(new).success().stderr_contains(&format!("{old} has deleted its files"));
+        assert!(!app.folder(old).exists());
         app.wait_until_it_counts_on(new);
     }
     sandbox
@@ -69,12 +70,14 @@ fn moves_and_a_drain_lose_no_write() {
         |row: &serde_json::Value| row["owner"] == first.as_str() && row["holder"] == row["owner"];
     assert!(history.iter().any(is_kept), "{history:?}");
 
-    // The old files differ from what the app went on with.
+    // The target has other data under the same name.
     sandbox.raptor(["drain", first, "--undo"]).success();
+    fs::create_dir(app.folder(first)).unwrap();
     fs::write(app.folder(first).join("stray"), "write").unwrap();
     app.move_to(first).success().stderr_contains("is kept as the snapshot before-restore-");
     app.wait_until_it_counts_on(first);
     assert!(!app.folder(first).join("stray").exists());
+    assert_eq!(app.history().iter().filter(|row| row["kind"] == "before_restore").count(), 1);
 }
 
 #[test]

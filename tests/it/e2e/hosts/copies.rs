@@ -197,7 +197,7 @@ fn backup_target_has_the_volumes_and_the_image(owner: &Container, other: &Contai
             members.lines().any(|it| it.starts_with(name.trim()) && it.contains("failed"));
         if is_dead { Ok(()) } else { Err(members) }
     });
-    writer.sh("docker volume rm cut_data && docker rmi --force $(docker images --quiet)");
+    writer.sh("docker volume rm --force cut_data && docker rmi --force $(docker images --quiet)");
     writer.sh(
         "rm -rf /var/lib/raptor/snapshots /var/lib/raptor/images /var/lib/raptor/services/packs",
     );
@@ -207,14 +207,18 @@ fn backup_target_has_the_volumes_and_the_image(owner: &Container, other: &Contai
 
 fn moves_take_all_along(first: &Container, second: &Container, facts: &str) {
     for (old, new) in [(first, second), (second, first)] {
-        let name = new.sh("hostname");
+        let (name, last) = (new.sh("hostname"), lines(old, "cut_data"));
         old.sh(&format!("raptor service move cut/db {}", name.trim()));
         assert_eq!(new.sh(FACTS), facts);
-        let last = lines(old, "cut_data");
+        let first = lines(new, "cut_data");
+        assert!(first >= last);
         wait_until(WORK_LIMIT, "new lines", || {
-            (lines(new, "cut_data") > last).then_some(()).ok_or("none")
+            (lines(new, "cut_data") > first).then_some(()).ok_or("none")
         });
-        assert_eq!(old.sh("docker ps --all --quiet"), "");
+        assert_eq!(
+            old.sh("docker ps --all --quiet; docker volume ls --quiet --filter name=cut_data"),
+            ""
+        );
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raptor_api::ImageContent;
 use raptor_model::snapshot::StoreReport;
-use raptor_model::{AppRecords, Timestamp};
+use raptor_model::{AppRecords, NodeId, Timestamp};
 use raptor_planner::services::copies::{VolumeGroup, latest_copy, volume_groups};
 use raptor_snapshots::FileKind;
 use serde::{Deserialize, Serialize};
@@ -92,11 +92,11 @@ impl Catalog {
         self.reports().any(|it| (&it.id, it.holder) == (&store.id, store.holder))
     }
 
-    /// The store from which the target gets a group. It stays the same while it keeps up: another needs all
-    /// data again.
+    /// The store from which the target gets a group: the one with the newest copy. Of several standbys it
+    /// stays the same while it keeps up, because another needs all data again.
     pub(super) fn choose<'a>(
         &self,
-        group: &VolumeGroup,
+        (group, standbys): (&VolumeGroup, &BTreeSet<NodeId>),
         stores: &'a [StoreReport],
     ) -> Option<&'a StoreReport> {
         let age = |store: &'a StoreReport| {
@@ -106,11 +106,12 @@ impl Catalog {
         };
         let own = stores.iter().filter(|it| it.id.app == group.app && it.id.owner == group.owner);
         let own: Vec<_> = own.filter_map(age).collect();
-        let newest = own.iter().map(|(_, at)| *at).max()?;
+        let (first, newest) = *own.iter().max_by_key(|(_, at)| *at)?;
+        let is_standby = |store: &StoreReport| standbys.contains(&store.holder);
         let keeps_up = |at| newest.since(at) <= group.interval().saturating_mul(2);
-        own.into_iter()
-            .max_by_key(|(store, at)| (keeps_up(*at), self.has(store), *at))
-            .map(|it| it.0)
+        let known =
+            own.into_iter().find(|(it, at)| is_standby(it) && keeps_up(*at) && self.has(it));
+        Some(known.filter(|_| is_standby(first)).map_or(first, |(store, _)| store))
     }
 
     /// By volume, the store with its latest copy, and the moment whose data that has.
@@ -160,9 +161,9 @@ impl Catalog {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::AppRecord;
     use raptor_model::identity::testing::key;
     use raptor_model::snapshot::{Snapshot, SnapshotKind, SnapshotVolume, StoreId};
-    use raptor_model::{AppRecord, NodeId};
     use serde_json::json;
 
     use super::*;
@@ -204,13 +205,18 @@ mod tests {
     }
 
     #[test]
-    fn target_stays_with_one_standby_until_that_falls_behind() {
+    fn target_stays_with_one_standby_until_that_falls_behind_or_is_replaced() {
         let group = volume_groups("shop", &apps()["shop"]).remove(0);
         let scheduled = |holder, minute| store(holder, minute, SnapshotKind::Scheduled);
         let known = catalog(&[scheduled(2, 0)]);
-        for (minute, holder) in [(55, 2), (45, 3)] {
+        for (minute, standbys, holder) in
+            [(55, [2, 3], 2), (45, [2, 3], 3), (55, [3, 3], 3), (55, [2, 2], 3)]
+        {
             let stores = [scheduled(2, minute), scheduled(3, 60), store(4, 99, SnapshotKind::Fork)];
-            assert_eq!(known.choose(&group, &stores).unwrap().holder, node(holder));
+            assert_eq!(
+                known.choose((&group, &standbys.map(node).into()), &stores).unwrap().holder,
+                node(holder)
+            );
         }
     }
 

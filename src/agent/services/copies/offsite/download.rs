@@ -30,7 +30,7 @@ async fn backups(agent: &AgentContext, target: &str) -> Result<Vec<Backup>, Agen
         found.extend(folder.catalog().await?.map(|catalog| (folder, catalog)));
     }
     if found.is_empty() {
-        return Err(AgentError::NotFound(format!(
+        return Err(AgentError::Conflict(format!(
             "a member finds no volumes of this cluster in {target}; `raptor config get backup.targets` \
              shows where it looks"
         )));

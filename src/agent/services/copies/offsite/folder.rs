@@ -32,7 +32,7 @@ impl BackupFolder {
         cluster: ClusterId,
     ) -> Result<Self, AgentError> {
         let found = agent.controller().backups.borrow().config.targets.get(target).cloned();
-        let unknown = || AgentError::NotFound(format!("`backup.targets` has no target {target:?}"));
+        let unknown = || AgentError::Invalid(format!("`backup.targets` has no target {target:?}"));
         let target = open_target(&found.ok_or_else(unknown)?, agent.vault(), &agent.copies().home);
         let key = agent.vault().open(PROOF_SECRET).ok().and_then(|it| BackupMacKey::from_text(&it));
         let key = key.ok_or_else(|| {

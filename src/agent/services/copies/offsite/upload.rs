@@ -72,13 +72,15 @@ pub(super) async fn all(agent: &AgentContext, target: &str) -> Result<VolumesBac
                 || seen.members.get(holder).is_some_and(|it| !it.role.is_worker()))
     });
     let answers = |node| seen.members.get(&node).is_some_and(|it| !list.silent.contains(&it.name));
-    let mut stores: Vec<&StoreReport> =
-        list.stores.iter().filter(|it| upload.catalog.has(it)).collect();
+    let is_wanted = |store: &&StoreReport| {
+        upload.catalog.has(store) || store.snapshots.iter().any(|it| !it.kind.expires())
+    };
+    let mut stores: Vec<&StoreReport> = list.stores.iter().filter(is_wanted).collect();
     for group in apps.iter().flat_map(|(app, record)| volume_groups(app, record)) {
-        let chosen = upload.catalog.choose(&group, &list.stores);
-        stores.extend(chosen.filter(|it| !upload.catalog.has(it)));
-        let mut standbys = apps[&group.app].standbys.get(&group.owner).into_iter().flatten();
-        if chosen.is_none() && standbys.any(|node| !answers(*node)) {
+        let standbys = apps[&group.app].standbys.get(&group.owner).cloned().unwrap_or_default();
+        let chosen = upload.catalog.choose((&group, &standbys), &list.stores);
+        stores.extend(chosen.filter(|it| !stores.contains(it)));
+        if chosen.is_none() && standbys.iter().any(|node| !answers(*node)) {
             upload.result.errors.push(format!("{}: its standby does not answer", group.app));
         }
     }
