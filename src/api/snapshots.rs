@@ -167,8 +167,15 @@ pub struct FetchAppFiles {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PlanMoves {
-    Service { app: String, service: String, target: NodeId },
-    Drain { source: NodeId },
+    /// The caller checks that the target is not drained: it may have ended that a moment ago.
+    Service {
+        app: String,
+        service: String,
+        target: NodeId,
+    },
+    Drain {
+        source: NodeId,
+    },
 }
 
 /// Carries out a planned move. If the caller hangs up before the services have stopped, the move ends.

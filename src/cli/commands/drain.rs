@@ -27,7 +27,7 @@ use crate::cli::output::{Report, Text};
 /// Move the services of a member to others, such as before a reboot
 ///
 /// A service without data must be ready elsewhere before it stops here. One with volumes takes them along,
-/// stops for a few seconds, and loses no write. Those whose data cannot move are listed. New services avoid
+/// stops for some seconds, and loses no write. Those whose data cannot move are listed. New services avoid
 /// the member until `--undo`, which moves nothing back.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:

@@ -15,7 +15,7 @@ use raptor_api::{
     VolumeReport, WriteRequest,
 };
 use raptor_model::{EventKind, FieldPath, Name, Revision, SecretRecord, Timestamp};
-use raptor_store::document::{CERTIFICATES, SECRETS};
+use raptor_store::document::{CERTIFICATES, DRAINED, SECRETS};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::json;
@@ -431,6 +431,13 @@ impl Changer {
             return Err(CliError::user(format!("{name} cannot move to {}: {why}", member.name)));
         }
         if !data.moves.is_empty() {
+            if !self.client.document().await?[DRAINED][member.node.to_string()].is_null() {
+                return Err(CliError::user(format!(
+                    "{name} cannot move: {} is drained",
+                    member.name
+                ))
+                .with_hint(format!("`raptor drain {} --undo` ends that", member.name)));
+            }
             return Ok(Outcome::change(data.clone(), async move {
                 for one in &mut data.moves {
                     one.perform((globals, &self.client), &self.interrupt).await?;

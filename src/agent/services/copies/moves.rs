@@ -71,7 +71,14 @@ impl AppsHandle {
             // The view is older than what its own round has written.
             let (volumes, last_good) = (record.volumes.clone(), record.last_good.clone());
             let failed = record.failed.keys().cloned().collect();
-            let members = &with_load(members, views.values().filter(|other| other.name != *name));
+            let mut members =
+                with_load(members, views.values().filter(|other| other.name != *name));
+            if let PlanMoves::Service { target, .. } = request
+                && let Some(member) = members.get_mut(target)
+            {
+                member.is_drained = false;
+            }
+            let members = &members;
             let planner = MovePlanner {
                 apps,
                 view: &AppView { volumes, last_good, failed, ..view },

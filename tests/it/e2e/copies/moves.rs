@@ -113,7 +113,10 @@ fn move_that_loses_its_command_or_a_member_leaves_one_writer_with_all_data() {
         command.finish(2 * LIMIT).status(1).stderr_contains("no write is lost");
         let home = sandbox.machine(node);
         sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "start"]).success();
-        sandbox.wait_for_status(source, target, "alive");
+        wait_until(LIMIT, "both members", || {
+            let plan = app.move_to(target).args(["--dry-run"]).run();
+            if plan.code() == 0 { Ok(()) } else { Err(plan.stderr) }
+        });
         app.wait_until_it_counts_on(source);
     }
 
