@@ -167,7 +167,10 @@ fn generations<'a>(
 pub fn superseded_contents(record: &AppRecord) -> BTreeSet<String> {
     let of_key = |all: &BTreeMap<String, Generation>| -> Vec<String> {
         let recovery = all.values().filter(|it| !it.is_move).map(|it| it.epoch).max();
-        all.values().filter(|it| Some(it.epoch) >= recovery).map(|it| it.content.clone()).collect()
+        let is_ancestor = |it: &&Generation| {
+            Some(it.epoch) > recovery || (Some(it.epoch) == recovery && !it.is_move)
+        };
+        all.values().filter(is_ancestor).map(|it| it.content.clone()).collect()
     };
     record.generations.values().flat_map(of_key).collect()
 }

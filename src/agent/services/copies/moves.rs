@@ -31,7 +31,7 @@ use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::owner::{
     SnapshotPlan, computer, note_checked, standbys, unchecked_volumes,
 };
-use crate::services::copies::restore::{stop_tasks, tasks_with};
+use crate::services::copies::restore::{is_needed_here, stop_tasks, tasks_with};
 use crate::services::copies::session::Session;
 use crate::services::known_task::{KnownTask, OwnTasks};
 use crate::services::member_link::{ClusterMember, MemberLink as _};
@@ -379,7 +379,10 @@ impl Transfer<'_> {
         for volume in
             copied.iter().filter(|it| round.age.is_some() && !round.left_out.contains_key(&it.name))
         {
-            if own.remove_saved(VolumeDriver::of(volume), &volume.name).await {
+            let (driver, name) = (VolumeDriver::of(volume), &volume.name);
+            if !is_needed_here(&own, &plan.app, driver, name)
+                && own.remove_saved(driver, name).await
+            {
                 self.moved.removed.insert(volume.name.clone());
             }
         }

@@ -17,7 +17,7 @@ use raptor_model::snapshot::{LeftOut, SnapshotKind};
 use raptor_model::{EventKind, TaskId};
 use raptor_planner::services::copies::superseded_contents;
 use raptor_planner::services::desired::owning_service;
-use raptor_planner::services::volumes::AppVolume;
+use raptor_planner::services::volumes::{AppVolume, app_data};
 use raptor_snapshots::SourceVolume;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{create_folder, write_atomic};
@@ -185,6 +185,18 @@ async fn expire(agent: AgentContext, app: String) {
     clean_up(agent, app).await;
 }
 
+/// Also true for a project folder with a path that only an earlier revision writes: a rollback needs it.
+pub(super) fn is_needed_here(
+    own: &OwnVolumes,
+    app: &str,
+    driver: VolumeDriver,
+    name: &str,
+) -> bool {
+    let data = own.apps.get(app).map(|record| app_data(app, record)).unwrap_or_default();
+    data.contains(&(own.me, name.to_owned()))
+        || own.uses(driver, name).iter().any(|it| it.node == Some(own.me))
+}
+
 /// Saves and removes the volumes that a move would replace and no app uses, so that this does not happen
 /// while the services are stopped. One that is as an earlier owner has handed it over needs no snapshot.
 async fn remove_unused(
@@ -195,8 +207,9 @@ async fn remove_unused(
     let (app, mut unused) = (&request.app, Vec::new());
     for volume in &request.volumes {
         let (driver, name) = (driver(volume), &volume.name);
-        let is_used = own.uses(driver, name).iter().any(|it| it.node == Some(own.me));
-        if !is_used && matches!(own.find(driver, name).await?, Some(Content::Folder(..))) {
+        if !is_needed_here(own, app, driver, name)
+            && matches!(own.find(driver, name).await?, Some(Content::Folder(..)))
+        {
             unused.push(volume.clone());
         }
     }
@@ -221,7 +234,11 @@ async fn check(own: &OwnVolumes, request: &RestoreSnapshots) -> Result<(), Agent
         let is_own = |key: &String| record.is_some_and(|it| it.volumes.get(key) == Some(&own.me));
         let owners: Vec<_> =
             own.uses(driver(volume), name).iter().filter_map(|it| it.node).collect();
+        let is_foreign = |it: &AppVolume| it.node == Some(own.me) && it.app != request.app;
         let conflict = match request.mode {
+            RestoreMode::Stage if own.uses(driver(volume), name).iter().any(is_foreign) => {
+                "belongs to another app there"
+            }
             RestoreMode::Replace if !owners.is_empty() && !owners.contains(&own.me) => {
                 "is on another member"
             }
@@ -247,7 +264,7 @@ async fn shared_volumes(
         let name = volume.name.clone();
         if matches!(request.mode, RestoreMode::TakeOver | RestoreMode::Stage)
             && volume.computer == computer()
-            && let Ok(folder) = own.folder_of(VolumeDriver::Docker, &name).await
+            && let Some(Content::Folder(folder, _)) = own.find(VolumeDriver::Docker, &name).await?
         {
             if request.mode == RestoreMode::TakeOver {
                 let source = SourceVolume { name: name.clone(), folder, size_max: None };

@@ -125,3 +125,27 @@ fn move_that_loses_its_command_or_a_member_leaves_one_writer_with_all_data() {
     app.wait_until_it_counts_on(target);
     app.wait_for_staged(false);
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn move_refuses_a_member_where_another_app_has_a_volume_of_that_name() {
+    let app = Counter::deploy(2, "pause: 30s");
+    let (sandbox, other) = (&app.shop.sandbox, app.shop.sandbox.path().join("blog"));
+    let file = format!(
+        "services:
+  db:
+    provider: {{type: process, options: {{command: sleep 1000}}}}
+    environment: [RAPTOR_TEST_SANDBOX]
+    volumes: ['data:data']
+    x-machines: [{}]
+volumes: {{data: {{name: {VOLUME}}}}}
+",
+        app.standby
+    );
+    fs::create_dir(&other).unwrap();
+    fs::write(other.join("compose.yaml"), file).unwrap();
+    fs::create_dir_all(app.folder(&app.standby)).unwrap();
+    sandbox.raptor(["deploy", "--yes"]).current_dir(&other).limit(LIMIT).success();
+    app.move_to(&app.standby).run().status(1).stderr_contains("belongs to another app there");
+    assert!(app.folder(&app.owner).join("a").exists());
+}

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::ImageContent;
-use raptor_model::snapshot::StoreReport;
+use raptor_model::snapshot::{Snapshot, StoreReport};
 use raptor_model::{AppRecords, NodeId, Timestamp};
 use raptor_planner::services::copies::{VolumeGroup, latest_copy, volume_groups};
 use raptor_snapshots::FileKind;
@@ -59,7 +59,10 @@ impl Mirror {
             (kind, gone.map(|(id, size)| (id.clone(), *size)).collect::<Vec<_>>())
         };
         let [packs, index, keys] = [FileKind::Pack, FileKind::Index, FileKind::Key].map(gone);
-        let is_pruned = !packs.1.is_empty() && !index.1.is_empty();
+        let count = |it: &Self| it.files.get(&FileKind::Index).map_or(0, BTreeMap::len);
+        // A check writes a new index, too, and the old one may name packs that are lost.
+        let is_rewritten = !index.1.is_empty() && count(self) + index.1.len() > count(old);
+        let is_pruned = !index.1.is_empty() && (is_rewritten || !packs.1.is_empty());
         for (kind, files) in [packs, index].into_iter().filter(|_| !is_pruned).chain([keys]) {
             self.files.entry(kind).or_default().extend(files);
         }
@@ -114,34 +117,33 @@ impl Catalog {
         Some(known.filter(|_| is_standby(first)).map_or(first, |(store, _)| store))
     }
 
-    /// By volume, the store with its latest copy, and the moment whose data that has.
-    pub(super) fn latest(&self, apps: &AppRecords) -> BTreeMap<String, (&StoreReport, Timestamp)> {
-        let mut latest = BTreeMap::new();
+    /// By volume, its latest copy, which may be damaged.
+    fn copies(&self, apps: &AppRecords) -> BTreeMap<String, (&StoreReport, &Snapshot)> {
+        let mut copies = BTreeMap::new();
         for (app, record) in apps {
             for volume in volume_groups(app, record).into_iter().flat_map(|group| group.volumes) {
-                let copy =
-                    latest_copy(record, &volume, self.reports()).filter(|it| !it.1.is_damaged);
-                latest.extend(copy.map(|(store, it)| (volume.name, (store, it.current_at))));
+                let copy = latest_copy(record, &volume, self.reports());
+                copies.extend(copy.map(|copy| (volume.name, copy)));
             }
         }
-        latest
+        copies
     }
 
-    /// Drops what has not been needed for a week, but never the latest copy of a volume, nor a named snapshot
-    /// whose holder cannot say that a person has deleted it. Returns the SHA-256 and size of the dropped
-    /// files.
-    pub(super) fn expire(
-        &mut self,
-        apps: &AppRecords,
-        answers: impl Fn(&StoreReport) -> bool,
-        now: Timestamp,
-    ) -> Vec<(String, u64)> {
+    /// By volume, the store with its latest whole copy, and the moment whose data that has.
+    pub(super) fn latest(&self, apps: &AppRecords) -> BTreeMap<String, (&StoreReport, Timestamp)> {
+        let whole = self.copies(apps).into_iter().filter(|(_, (_, it))| !it.is_damaged);
+        whole.map(|(volume, (store, it))| (volume, (store, it.current_at))).collect()
+    }
+
+    /// Drops what has not been needed for a week, but never the latest copy of a volume, nor a named
+    /// snapshot: its member may have lost it. Returns the SHA-256 and size of the dropped files.
+    pub(super) fn expire(&mut self, apps: &AppRecords, now: Timestamp) -> Vec<(String, u64)> {
         let needed: Vec<StoreReport> =
-            self.latest(apps).into_values().map(|it| it.0.clone()).collect();
+            self.copies(apps).into_values().map(|it| it.0.clone()).collect();
         let has_expired = |Mirror { report, seen_at, .. }: &Mirror| {
             now.since(*seen_at) > GRACE
                 && !needed.contains(report)
-                && (answers(report) || report.snapshots.iter().all(|it| it.kind.expires()))
+                && report.snapshots.iter().all(|it| it.kind.expires())
         };
         for (folder, mirror) in self.stores.extract_if(.., |_, mirror| has_expired(mirror)) {
             self.obsolete.extend(mirror.names(&folder).into_iter().map(|(.., name)| name));
@@ -163,7 +165,7 @@ impl Catalog {
 mod tests {
     use raptor_model::AppRecord;
     use raptor_model::identity::testing::key;
-    use raptor_model::snapshot::{Snapshot, SnapshotKind, SnapshotVolume, StoreId};
+    use raptor_model::snapshot::{SnapshotKind, SnapshotVolume, StoreId};
     use serde_json::json;
 
     use super::*;
@@ -221,19 +223,21 @@ mod tests {
     }
 
     #[test]
-    fn latest_copy_and_named_snapshots_of_a_lost_member_outlast_the_week() {
-        let stores = [
+    fn latest_copy_and_named_snapshots_outlast_the_week_also_if_damaged() {
+        let mut stores = [
             store(2, 1, SnapshotKind::Scheduled),
             store(3, 2, SnapshotKind::Manual),
-            store(4, 3, SnapshotKind::Manual),
-            store(5, 4, SnapshotKind::Scheduled),
+            store(4, 3, SnapshotKind::Scheduled),
         ];
+        for store in &mut stores {
+            store.snapshots[0].is_damaged = true;
+        }
         let left = |apps: &AppRecords, days: u64| {
             let mut catalog = catalog(&stores);
-            catalog.expire(apps, |it| it.holder != node(3), at(days * 24 * 60));
+            catalog.expire(apps, at(days * 24 * 60));
             catalog.stores.into_keys().collect::<String>()
         };
-        assert_eq!([left(&apps(), 6), left(&apps(), 8), left(&[].into(), 8)], ["0123", "13", "1"]);
+        assert_eq!([left(&apps(), 6), left(&apps(), 8), left(&[].into(), 8)], ["012", "12", "1"]);
     }
 
     #[test]
@@ -246,9 +250,12 @@ mod tests {
             Mirror { files, ..mirror }
         };
         let old = mirror("ab", "i");
-        for (mut new, kept) in
-            [(mirror("b", "i"), "iab"), (mirror("ab", "j"), "ijab"), (mirror("b", "j"), "jb")]
-        {
+        for (mut new, kept) in [
+            (mirror("b", "i"), "iab"),
+            (mirror("ab", ""), "iab"),
+            (mirror("ab", "j"), "jab"),
+            (mirror("b", "j"), "jb"),
+        ] {
             new.keep_lost_files(&old);
             assert_eq!(
                 new.files.into_values().flat_map(BTreeMap::into_keys).collect::<String>(),

@@ -98,7 +98,7 @@ pub(super) async fn all(agent: &AgentContext, target: &str) -> Result<VolumesBac
         let sent = upload.image(&image).await;
         upload.note(&format!("the image {}", image.split('@').next().unwrap_or_default()), sent);
     }
-    for (digest, size) in upload.catalog.expire(&apps, |it| answers(it.holder), upload.now) {
+    for (digest, size) in upload.catalog.expire(&apps, upload.now) {
         upload.catalog.obsolete.extend(upload.folder.pieces(&digest, size));
     }
     upload.save().await?;
