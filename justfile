@@ -17,10 +17,11 @@ test *arguments:
 hypervisors:
     ./runtests.sh --hypervisors
 
-# 50 snapshots each of PostgreSQL, MariaDB and SQLite under load, restored by restic and checked; 20 moves
+# 50 snapshots each of three databases under load, restored by restic and checked; 20 moves; `failover: 2m`
 snapshots:
     RAPTOR_TEST_SNAPSHOTS=50 NEXTEST_PROFILE=long ./runtests.sh databases_under_load
     RAPTOR_TEST_MOVES=20 NEXTEST_PROFILE=long ./runtests.sh moves_and_a_drain
+    RAPTOR_TEST_FAILOVER=120 NEXTEST_PROFILE=long ./runtests.sh container_of_an_owner_that_is_cut_off
 
 # the cases of tests/compose under the Docker Compose in $COMPOSE: `record` its answers, or `verify` them
 compose mode="verify" *cases:

@@ -87,11 +87,14 @@ pub fn set_owner(
     owner: NodeId,
     content: &str,
 ) -> Vec<DocumentChange> {
-    change_owner((app, record), key, owner, (content, false))
+    if record.volumes.get(key) == Some(&owner) {
+        return Vec::new();
+    }
+    add_generation((app, record), key, owner, (content, false))
 }
 
-/// The same, with [`Generation::is_move`].
-pub fn change_owner(
+/// The same with a generation even if `owner` has the data already. See [`Generation::is_move`].
+pub fn add_generation(
     (app, record): (&str, &AppRecord),
     key: &str,
     owner: NodeId,
@@ -99,22 +102,15 @@ pub fn change_owner(
 ) -> Vec<DocumentChange> {
     let mut changes = vec![set(app, &["volumes", key], json!(owner))];
     let generation = record.generation(key);
-    match record.volumes.get(key).copied() {
-        Some(previous) if previous == owner => changes.clear(),
-        previous => {
-            if let Some(previous_owner) = previous.or(generation.map(|it| it.owner)) {
-                let epoch = generation.map_or(0, |it| it.epoch).saturating_add(1);
-                let new = Generation {
-                    epoch,
-                    owner,
-                    previous_owner,
-                    content: content.to_owned(),
-                    is_move,
-                };
-                let id = format!("{epoch}-{}", owner.short());
-                changes.push(set(app, &["generations", key, &id], json!(new)));
-            }
-        }
+    if let Some(previous_owner) = record.volumes.get(key).copied().or(generation.map(|it| it.owner))
+    {
+        let epoch = generation.map_or(0, |it| it.epoch).saturating_add(1);
+        let new = Generation { epoch, owner, previous_owner, content: content.to_owned(), is_move };
+        changes.push(set(
+            app,
+            &["generations", key, &format!("{epoch}-{}", owner.short())],
+            json!(new),
+        ));
     }
     changes
 }

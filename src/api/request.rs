@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Method;
+use raptor_model::lease::LeaseState;
 use raptor_model::snapshot::StoreReport;
 use raptor_model::{Event, EventKind, Member, NewEvent, NodeId, Timestamp};
 use raptor_planner::machines::FleetPlan;
@@ -30,8 +31,8 @@ use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChall
 use crate::snapshots::{
     BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetStoreFile,
     ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData, Moved,
-    OpenStore, PlanMoves, PutStoreFile, RecoverVolume, Recovery, RestoreSnapshots, Restored,
-    SnapshotList, StoreCheck, StoreSession, TakeSnapshot, VolumesBackedUp,
+    OpenStore, PlanMoves, PutStoreFile, RecoverVolume, Recovery, RequestLease, RestoreSnapshots,
+    Restored, RevokeLease, SnapshotList, StoreCheck, StoreSession, TakeSnapshot, VolumesBackedUp,
 };
 use crate::{
     AdmitRequest, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
@@ -173,6 +174,8 @@ routes! {
     POST   "/v1/presence"                     RenewPresence => Vec<Presence>, QUICK;
     GET    "/v1/volumes/own"                  ListOwnVolumes => Vec<VolumeReport>, QUICK;
     GET    "/v1/snapshots/own"                ListOwnSnapshots => Vec<StoreReport>, QUICK;
+    POST   "/v1/leases"                       RequestLease => LeaseState, SLOW;
+    DELETE "/v1/leases"                       RevokeLease => (), SLOW;
     POST   "/v1/stores"                       OpenStore => StoreSession, UNLIMITED;
     POST   "/v1/stores/{session}"             CloseStore => Option<u64>, SLOW;
     GET    "/v1/stores/{session}/{kind}"      ListStoreFiles => Vec<(String, u32)>, SLOW;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raptor_model::lease::{Lease, LeaseAction};
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport};
 use raptor_model::{Name, NodeId, Timestamp};
 use raptor_planner::services::copies::RecoveryPlan;
@@ -130,6 +131,24 @@ pub struct Recovery {
     pub plan: RecoveryPlan,
     #[serde(flatten)]
     pub restored: Restored,
+}
+
+/// An owner's request to a grantor.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RequestLease {
+    /// The app and the owner.
+    pub store: StoreId,
+    pub lease: Lease,
+    pub action: LeaseAction,
+}
+
+/// The witness asks the standby to agree to a failover. A refusal says why for people.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RevokeLease {
+    pub store: StoreId,
+    pub lease: Lease,
+    /// The time since the witness has granted it.
+    pub silence: Duration,
 }
 
 /// Sends the latest snapshots, project folders and local images of all apps to a backup target.

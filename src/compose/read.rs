@@ -185,6 +185,7 @@ impl Reader<'_> {
         self.check_dependencies(services, &inactive);
         self.check_replicas(services);
         self.drop_unused();
+        resources::check_failover(self);
         differences::warn(self);
     }
 

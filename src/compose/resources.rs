@@ -1,6 +1,9 @@
 //! What services share: volumes, networks, configs and secrets.
 
-use raptor_model::service::{Mount, MountSource, NetworkSpec, Runtime, SecretMount, VolumeSpec};
+use raptor_model::lease::FAILOVER_MIN;
+use raptor_model::service::{
+    Mount, MountSource, NetworkSpec, Replicas, Runtime, SecretMount, VolumeSpec,
+};
 use raptor_model::snapshot::{CopyPolicy, INTERVAL_MIN};
 use raptor_model::time::millis;
 use raptor_model::{Name, ServiceSpec};
@@ -15,6 +18,9 @@ use crate::{NewSecret, SecretFile, mounts, project_paths};
 const CONFIG_MODE: u32 = 0o444;
 /// Permissions of secrets that name none.
 pub(super) const SECRET_MODE: u32 = 0o444;
+
+/// The value of `failover` with which only a person recovers a volume.
+const MANUAL: &str = "manual";
 
 /// `external: true`, or the old `external: {name: NAME}`.
 fn external(reader: &mut Reader<'_>, map: &Map) -> (bool, Option<String>) {
@@ -52,9 +58,10 @@ pub(super) fn read_volumes(reader: &mut Reader<'_>) {
                 map.get("labels").map(|node| notes.plain_pairs(node)).unwrap_or_default();
             if let Some(node) = map.get("x-raptor") {
                 let policy = read_copy_policy(reader, key, node);
-                let is_foreign =
-                    volume.external || volume.driver.is_some() || !volume.driver_options.is_empty();
-                if is_foreign && policy != CopyPolicy::default() && policy.copies != Some(0) {
+                if is_foreign(&volume)
+                    && policy != CopyPolicy::default()
+                    && policy.copies != Some(0)
+                {
                     let reason = "raptor copies no volume that is external or has a driver";
                     reader.notes.refuse(node.place, reason, "Remove its `x-raptor`");
                 }
@@ -62,6 +69,11 @@ pub(super) fn read_volumes(reader: &mut Reader<'_>) {
         }
         reader.reading.app.volumes.insert(key.clone(), volume);
     }
+}
+
+/// raptor copies no such volume.
+fn is_foreign(volume: &VolumeSpec) -> bool {
+    volume.external || volume.driver.is_some() || !volume.driver_options.is_empty()
 }
 
 /// Stores `{copies: 1, every: 5m, pause: 1s}` for the volume `key`, or for all if that is empty.
@@ -77,19 +89,57 @@ fn read_copy_policy(reader: &mut Reader<'_>, key: &str, node: &Node) -> CopyPoli
         }
         Some(value)
     };
+    let is_manual = map.get("failover").is_none_or(|node| node.text() == Some(MANUAL));
+    let failover = (millis(FAILOVER_MIN), 24 * 3_600_000);
     let policy = CopyPolicy {
+        failover_ms: if is_manual { None } else { duration("failover", failover, "20s and 24h") },
         every_ms: duration("every", (millis(INTERVAL_MIN), 168 * 3_600_000), "10s and 168h"),
         pause_ms: duration("pause", (1, 600_000), "1ms and 10m"),
         copies: map.get("copies").and_then(|node| notes.number(node)),
     };
-    if let Some(node) = map.get("failover").filter(|node| node.text() != Some("manual")) {
-        let advice = "Write `manual`: `raptor volume recover` starts from the copy";
-        notes.refuse(node.place, "raptor has no automatic failover of volumes", advice);
-    }
     if policy != CopyPolicy::default() {
         reader.reading.app.copy_policies.insert(key.to_owned(), policy);
     }
     policy
+}
+
+/// An app's data on one member fails over together, so `failover` must fit all of it.
+pub(super) fn check_failover(reader: &mut Reader<'_>) {
+    let (root, app) = (reader.root, &reader.reading.app);
+    let defaults = root.get("x-raptor").and_then(|node| node.get("volumes"));
+    let volumes = root.get("volumes").and_then(Node::map).into_iter().flatten();
+    let settings = volumes.filter_map(|(key, node)| Some((key.as_str(), node.get("x-raptor")?)));
+    let policy = |key: &str| app.copy_policies.get(key).copied().unwrap_or_default();
+    let named: Vec<(&str, Option<u64>, &Node)> =
+        (defaults.map(|node| ("", node)).into_iter().chain(settings))
+            .filter_map(|(key, node)| Some((key, policy(key).failover_ms, node.get("failover")?)))
+            .collect();
+    let Some(&(key, time, node)) = named.iter().find(|(_, time, _)| time.is_some()) else { return };
+    let is_copied = |key: &str| policy(key).or(policy("")).copies != Some(0);
+    let services = app.services.iter().filter(|(_, it)| it.replicas != Replicas::Global);
+    let mounts = services.flat_map(|(name, it)| it.mounts.iter().map(move |mount| (name, mount)));
+    let left_behind = mounts.filter(|(_, it)| it.is_local_data()).find_map(|(service, mount)| {
+        match &mount.source {
+            MountSource::HostPath { path } => Some((service, path.as_str())),
+            _ => mount
+                .volume()
+                .filter(|key| app.volumes.get(*key).is_some_and(is_foreign))
+                .map(|key| (service, key)),
+        }
+    });
+    let (reason, advice) = if named.iter().any(|(_, other, _)| *other != time) {
+        let reason =
+            "the volumes of an app fail over together, so `failover` must be the same at all";
+        (reason.to_owned(), "Write it once, in `x-raptor.volumes` at the top of the file")
+    } else if !is_copied(key) && (!key.is_empty() || !app.volumes.keys().any(|it| is_copied(it))) {
+        ("`failover` needs a copy".to_owned(), "Remove `copies: 0`")
+    } else if let Some((service, data)) = left_behind {
+        let reason = format!("`failover` cannot take {data} along, which {service} writes");
+        (reason, "Mount it with `:ro`, or use a volume that raptor copies")
+    } else {
+        return;
+    };
+    reader.notes.refuse(node.place, reason, advice);
 }
 
 pub(super) fn read_networks(reader: &mut Reader<'_>) {

@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 use crate::exposure::PortConsent;
 use crate::identity::NodeId;
 use crate::job::{JobRun, JobTrigger};
+use crate::lease::Grantors;
 use crate::service::AppSpec;
 use crate::snapshot::Generation;
 use crate::time::Timestamp;
@@ -56,6 +57,9 @@ pub struct AppRecord {
     /// By owner, the members that keep the snapshots of its volumes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub standbys: BTreeMap<NodeId, BTreeSet<NodeId>>,
+    /// By owner, the members that should grant its lease. Only for an app that fails over.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub grantors: BTreeMap<NodeId, Grantors>,
     /// The members with snapshots of it that only a person may delete.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub snapshot_holders: BTreeSet<NodeId>,

@@ -20,6 +20,7 @@ pub mod ipv4_range;
 pub mod job;
 pub mod json;
 pub mod label;
+pub mod lease;
 pub mod machine;
 pub mod manifest;
 pub mod member;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::NodeId;
+use crate::lease::{FailoverStatus, LeaseReport};
 use crate::name::Name;
 use crate::service::is_default;
 use crate::task::TaskId;
@@ -36,6 +37,9 @@ pub struct CopyPolicy {
     /// The longest pause of the tasks that write it.
     #[serde(skip_serializing_if = "is_default")]
     pub pause_ms: Option<u64>,
+    /// At any volume, it holds for all data of the app. None: only a person recovers it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub failover_ms: Option<u64>,
 }
 
 impl CopyPolicy {
@@ -44,6 +48,7 @@ impl CopyPolicy {
             copies: self.copies.or(other.copies),
             every_ms: self.every_ms.or(other.every_ms),
             pause_ms: self.pause_ms.or(other.pause_ms),
+            failover_ms: self.failover_ms.or(other.failover_ms),
         }
     }
 }
@@ -207,6 +212,10 @@ pub struct CopyReport {
     pub is_short_of_room: bool,
     /// By app, for the volumes that it owns.
     pub owned: BTreeMap<String, OwnerReport>,
+    /// The same, for apps that fail over.
+    pub leases: BTreeMap<String, LeaseReport>,
+    /// By app and owner, why it does not fail over. Only a grantor knows.
+    pub failover_errors: BTreeMap<StoreId, String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -262,6 +271,9 @@ pub struct CopyStatus {
     /// By backup target that takes volumes, the moment whose data it has.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub backups: BTreeMap<String, Option<Timestamp>>,
+    /// None if only a person recovers it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<FailoverStatus>,
 }
 
 impl CopyStatus {

@@ -144,6 +144,9 @@ pub struct TaskSpec {
     /// Names that the task finds at fixed addresses, such as other services at the gateway.
     #[serde(default)]
     pub hosts: BTreeMap<String, IpAddr>,
+    /// The file that says until when its member may run it, if its data fails over.
+    #[serde(default)]
+    pub lease: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -25,5 +25,6 @@ pub(super) fn spec(id: &str, command: &[&str]) -> TaskSpec {
         secrets: None,
         registry_logins: None,
         hosts: BTreeMap::new(),
+        lease: None,
     }
 }

@@ -36,6 +36,12 @@ pub const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Where a container mounts the file without which the engine cannot start it after a boot.
 pub const BOOT_MARKER: &str = "/dev/.raptor-boot";
 
+/// The same for [`TaskSpec::lease`], which is removed when the lease expires.
+pub const LEASE_MARKER: &str = "/dev/.raptor-lease";
+
+/// Why a task does not run while that file is missing.
+pub const NO_LEASE: &str = "its member has no lease on its data";
+
 /// In the path of each secret's file. They are in memory, so the engine misses them after a boot, too.
 const SECRETS_PATH: &str = "/services/memory/";
 

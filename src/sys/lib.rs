@@ -10,6 +10,7 @@ pub mod file_lock;
 pub mod files;
 pub mod freezer;
 pub mod http;
+pub mod lease_file;
 pub mod log_files;
 pub mod memory_folder;
 pub mod os;

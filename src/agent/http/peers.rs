@@ -11,7 +11,8 @@ use raptor_api::request::{
 use raptor_api::ring::{NextLap, OfferToken, PassToken};
 use raptor_api::snapshots::{
     CheckStore, CloseStore, ForgetSnapshot, GetStoreFile, ListOwnSnapshots, ListStoreFiles,
-    MoveData, OpenStore, PlanMoves, PutStoreFile, RestoreSnapshots, TakeSnapshot,
+    MoveData, OpenStore, PlanMoves, PutStoreFile, RequestLease, RestoreSnapshots, RevokeLease,
+    TakeSnapshot,
 };
 use raptor_api::{
     AgentError, BringImage, ExportImage, FindImages, FindLayers, PinImage, PlanRequest,
@@ -53,6 +54,7 @@ static OF_WORKERS: RouteList = routes_of![
     GetStoreFile,
     PutStoreFile,
     CloseStore,
+    RequestLease,
 ];
 
 /// What keeps the cluster working, and starts no program that the caller chooses.
@@ -75,6 +77,8 @@ static OF_MEMBERS: RouteList = routes_of![
     PinImage,
     ListOwnVolumes,
     ListOwnSnapshots,
+    RequestLease,
+    RevokeLease,
     SurveyMember,
 ];
 

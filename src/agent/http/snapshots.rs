@@ -17,7 +17,7 @@ use crate::services::copies::{blocking, list_all, move_data, offsite, recover, r
 
 /// What changes data goes on when its caller hangs up: half a restore helps nobody.
 pub(super) fn routes(routes: Routes) -> Routes {
-    backup_routes(store_routes(routes))
+    lease_routes(backup_routes(store_routes(routes)))
         .json(|agent, ListSnapshots| async move { list_all(&agent).await })
         .json(|agent, ListOwnSnapshots| async move { Ok(agent.copies().stores.list(agent.me()).await) })
         .json(|agent, request: RecoverVolume| detached(async move { recover(&agent, &request).await }))
@@ -51,6 +51,17 @@ pub(super) fn routes(routes: Routes) -> Routes {
             }
             let CheckStore { store, only_locates, .. } = request;
             detached(async move { agent.copies().stores.check_now(&agent, &store, only_locates).await }).await
+        })
+}
+
+/// A change that has reached the disk must reach the memory, too.
+fn lease_routes(routes: Routes) -> Routes {
+    routes
+        .json(|agent, request| {
+            detached(async move { agent.copies().granted.answer(&agent, request).await })
+        })
+        .json(|agent, request| {
+            detached(async move { agent.copies().granted.revoke(&agent, request).await })
         })
 }
 

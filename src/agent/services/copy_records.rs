@@ -1,4 +1,4 @@
-//! The coordinator's part in copies: it chooses the standbys, and says how safe each volume is.
+//! The coordinator's part in copies: it chooses standbys and witnesses, and says how safe each volume is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,8 +8,8 @@ use raptor_api::deploy::{app_path, set};
 use raptor_model::snapshot::CopyStatus;
 use raptor_model::{AppRecord, NodeId, Problem, Status, Timestamp};
 use raptor_planner::services::AppView;
-use raptor_planner::services::copies::{self, CopyMember, volume_groups};
-use raptor_planner::services::plan::{MemberViews, choose_standbys};
+use raptor_planner::services::copies::{self, CopyMember, asked_failover, volume_groups};
+use raptor_planner::services::plan::{MemberViews, choose_grantors, choose_standbys};
 use serde_json::json;
 
 use crate::services::app::KnownReports;
@@ -33,8 +33,9 @@ pub(super) fn changed_standbys(
 ) -> Vec<DocumentChange> {
     let (app, groups) = (&view.name, volume_groups(&view.name, record));
     let away = seen.members.iter().filter(|(_, it)| !it.answers() && it.status_for >= ABSENCE_MAX);
+    let absent: BTreeSet<NodeId> = away.map(|it| *it.0).collect();
     let short = reports.iter().filter(|(_, known)| known.report.copies.is_short_of_room);
-    let unfit: BTreeSet<NodeId> = away.map(|it| *it.0).chain(short.map(|it| *it.0)).collect();
+    let unfit: BTreeSet<NodeId> = short.map(|it| *it.0).chain(absent.iter().copied()).collect();
     let mut changes = Vec::from_iter(changed_holders((app, record), seen, reports));
     // Without a revision that this version can read, the groups are unknown.
     if !view.revisions.contains_key(view.target()) {
@@ -45,12 +46,26 @@ pub(super) fn changed_standbys(
         changes
             .push(DocumentChange::Unset { path: app_path(app, &["standbys", &owner.to_string()]) });
     }
+    let fails_over = record.current_specs().any(|spec| asked_failover(spec).is_some());
+    let mut grantors = BTreeMap::new();
     for group in &groups {
         let current = record.standbys.get(&group.owner).cloned().unwrap_or_default();
         let chosen = choose_standbys((group, &current), view, members, &unfit);
         if chosen != current {
             changes.push(set(app, &["standbys", &group.owner.to_string()], json!(chosen)));
         }
+        let current = record.grantors.get(&group.owner).copied();
+        let chosen = choose_grantors((group, &chosen, current), view, members, &absent);
+        grantors.extend(chosen.filter(|_| fails_over).map(|chosen| (group.owner, chosen)));
+    }
+    for owner in record.grantors.keys().filter(|owner| !grantors.contains_key(owner)) {
+        changes
+            .push(DocumentChange::Unset { path: app_path(app, &["grantors", &owner.to_string()]) });
+    }
+    for (owner, new) in
+        grantors.iter().filter(|(owner, new)| record.grantors.get(owner) != Some(new))
+    {
+        changes.push(set(app, &["grantors", &owner.to_string()], json!(new)));
     }
     changes
 }

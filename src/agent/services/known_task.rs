@@ -69,6 +69,8 @@ pub(super) struct KnownTask {
 
     // How far its runner is.
     pub(super) is_starting: bool,
+    /// Only known of a task that this agent has started.
+    pub(super) needs_lease: bool,
     /// What its start does now, such as pulling the image.
     pub(super) stage: String,
     pub(super) start_error: Option<String>,
@@ -116,6 +118,7 @@ impl KnownTask {
             must_resume: false,
             may_resume: false,
             is_starting: true,
+            needs_lease: false,
             stage: String::new(),
             start_error: None,
             notices: Vec::new(),

@@ -74,7 +74,7 @@ use crate::services::service_names::ServiceNames;
 use crate::services::takeover::Takeovers;
 use crate::services::task_spec::TaskPreparer;
 
-pub use copies::{serve_copier, serve_guard};
+pub use copies::{serve_copier, serve_fence, serve_guard};
 pub use file_work::serve_file_work;
 pub(crate) use gateway::start_gateway;
 pub use handle::AppsHandle;

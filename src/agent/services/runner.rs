@@ -7,6 +7,7 @@
 mod one_off;
 
 use std::future::pending;
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,16 +19,17 @@ use raptor_model::{
     AppRecord, AppRecords, AppSpec, NodeId, ServiceSpec, TaskId, TaskPhase, TaskSpec,
 };
 use raptor_planner::services::Traffic;
-use raptor_planner::services::copies::is_given_away;
+use raptor_planner::services::copies::{is_given_away, needs_lease};
 use raptor_planner::services::desired::owning_service;
-use raptor_runtime::{STOP_GRACE, TaskError};
+use raptor_runtime::{NO_LEASE, STOP_GRACE, TaskError};
+use raptor_sys::lease_file;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::exec::process;
 use crate::services::boot_marker;
 use crate::services::cloud_metadata::MetadataGuard;
-use crate::services::copies::Gates;
+use crate::services::copies::{Gates, lease_path};
 use crate::services::data_guard::{DataGuard, volumes};
 use crate::services::gateway::GatewayLink;
 use crate::services::known_task::KnownTask;
@@ -40,8 +42,9 @@ use crate::services::task_spec::{TaskPreparer, protect_secrets};
 /// A task that could not be started shows its error for this long. Then it makes room for another try.
 const START_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// How long a task waits for the document to say that its data has come to this member.
+/// How long a task waits for the document to say that its data has come to this member, and for a lease.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(30);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const STOP_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -152,6 +155,11 @@ impl TaskRunner {
         let (runtime, record) = (self.watch.runtime.as_ref(), self.record());
         let admitted = self.context.guard.admit(runtime, &record, &mut spec);
         self.unless_stopped(admitted).await?.map_err(StepAbort::Failed)?;
+        if needs_lease(&revision, &spec.service) && !volumes(&spec).is_empty() {
+            self.update(|task| task.needs_lease = true);
+            spec.lease =
+                Some(self.unless_stopped(self.await_lease()).await?.map_err(StepAbort::Failed)?);
+        }
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
         self.unless_stopped(takeovers.fetch_images(&revision)).await?;
         takeovers.make_room(&revision, self.id.service()).await.map_err(StepAbort::Failed)?;
@@ -183,6 +191,25 @@ impl TaskRunner {
             }
         })
         .await?
+    }
+
+    /// Returns the lease's file. The error is for people.
+    async fn await_lease(&self) -> Result<PathBuf, String> {
+        let path = lease_path(&self.context.preparer.folder, self.context.me, self.id.app());
+        let held = async {
+            while !lease_file::is_held(&path) {
+                sleep(LEASE_POLL_INTERVAL).await;
+            }
+        };
+        timeout(OWNER_TIMEOUT, held).await.map_err(|_| NO_LEASE.to_owned())?;
+        Ok(path)
+    }
+
+    /// Whether the task was probably started with a lease. The engine refuses one that lacks it.
+    fn had_lease(&self) -> bool {
+        let task = self.task.borrow();
+        task.app().zip(task.service()).is_some_and(|(app, service)| needs_lease(app, service))
+            && self.record().volumes.values().any(|node| *node == self.context.me)
     }
 
     /// The last step before the task is created: it changes data. A stop waits for its end.
@@ -251,6 +278,9 @@ impl TaskRunner {
         }
         loop {
             self.wait_for(|task| task.must_resume.then_some(())).await;
+            if self.had_lease() {
+                drop(self.await_lease().await);
+            }
             boot_marker::ensure().await;
             self.context.gates.pass(self.id.app()).await;
             let error = match self.restore_secrets().await {

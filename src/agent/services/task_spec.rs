@@ -25,6 +25,16 @@ use crate::services::project_folder::ProjectFolders;
 /// The last task removes the folder in memory, and must not do so while another one comes.
 static MEMORY: Mutex<()> = Mutex::new(());
 
+/// Lets `write` put a file into the folder `memory` of `services`, which is there meanwhile.
+pub(super) fn in_memory_folder(
+    services: &Path,
+    write: impl FnOnce() -> io::Result<()>,
+) -> io::Result<()> {
+    let _alone = lock(&MEMORY);
+    create_folder(services).map_err(io::Error::other)?;
+    memory_folder::create(&services.join("memory")).and_then(|()| write())
+}
+
 #[derive(Clone)]
 pub(super) struct TaskPreparer {
     pub(super) cluster: ClusterId,
@@ -58,6 +68,7 @@ impl TaskPreparer {
             secrets: self.secrets(&task.id, &service, self.secrets_folder(&task.id))?,
             registry_logins: self.registry_logins(&task.id, &service)?,
             hosts: BTreeMap::new(),
+            lease: None,
             service,
         })
     }

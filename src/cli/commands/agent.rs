@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use raptor_agent::AgentFailure;
 use raptor_agent::bans::{self, logins};
 use raptor_agent::net::interface;
-use raptor_agent::services::{serve_copier, serve_file_work, serve_guard};
+use raptor_agent::services::{serve_copier, serve_fence, serve_file_work, serve_guard};
 use raptor_api::request::{GetMetrics, StopAgent};
 use raptor_api::{AgentStatus, ApiClient, ClientError, MetricFamily, metrics};
 use raptor_machines::compute::{SupervisorRecord, local};
@@ -430,6 +430,13 @@ pub enum TaskCommand {
     Copy,
     /// Pause the writers of volumes for a snapshot, and let them go on in time
     Pause,
+    /// Kill the tasks of a lease when it expires
+    Fence {
+        /// The lease's file
+        lease: PathBuf,
+        /// The folder of the process tasks
+        tasks: PathBuf,
+    },
     /// Do for the gateway that has started this what it needs root for
     GatewayHelper,
     /// Print a file or folder as an archive, for `raptor cp`
@@ -475,10 +482,14 @@ pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CliError> {
             print(&answer.map_err(|error| CliError::caused(ErrorKind::User, &error))?)?;
             Ok(ExitStatus::DONE)
         }
-        TaskCommand::Copy | TaskCommand::Pause | TaskCommand::GatewayHelper => {
+        TaskCommand::Copy
+        | TaskCommand::Pause
+        | TaskCommand::Fence { .. }
+        | TaskCommand::GatewayHelper => {
             let ended = clone3_fallback::enable().and_then(|()| match command {
                 TaskCommand::Copy => serve_copier(),
                 TaskCommand::Pause => serve_guard(),
+                TaskCommand::Fence { lease, tasks } => serve_fence(lease, tasks),
                 _ => raptor_gateway::serve_helper(),
             });
             ended.map_err(|error| CliError::caused(ErrorKind::User, &error))?;

@@ -12,6 +12,7 @@ use raptor_api::request::{CreateVolume, ListVolumes};
 use raptor_api::{VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::Name;
+use raptor_model::lease::FailoverStatus;
 use raptor_model::snapshot::CopyStatus;
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::clock::wall_clock;
@@ -75,7 +76,8 @@ pub enum VolumeCommand {
     ///
     /// It needs one member that has a copy, and says how old that is before it asks. The app's other volumes
     /// on the dead member come along. If that member returns, its newer writes are kept as a fork. This also
-    /// brings back a volume that somebody has deleted.
+    /// brings back a volume that somebody has deleted, and starts the services of an owner that has stopped them
+    /// because it gets no lease for `failover`.
     #[command(after_long_help = "Examples:
   raptor volume recover shop_db
   raptor volume recover shop_db --node web-2
@@ -364,9 +366,9 @@ async fn forget(
     }))
 }
 
-/// Who has the copy, the time whose writes a recovery would lose, the last pause, the traffic, and the
-/// age of the copy at each backup target.
-fn copy_cells(copy: &CopyStatus) -> [String; 5] {
+/// Who has the copy, the time whose writes a recovery would lose, the last pause, the traffic, when it fails
+/// over, and the age of the copy at each backup target.
+fn copy_cells(copy: &CopyStatus) -> [String; 6] {
     let former = copy.holder.iter().filter(|name| !copy.standbys.contains(name));
     let standbys: Vec<&str> = former.chain(&copy.standbys).map(Name::as_str).collect();
     // A copy beside the data is lost with it.
@@ -377,12 +379,20 @@ fn copy_cells(copy: &CopyStatus) -> [String; 5] {
         let age = at.map(|at| format_duration(wall_clock().since(at)));
         format!("{target} {}", age.as_deref().unwrap_or("none"))
     });
+    let failover = copy.failover.as_ref().map(|FailoverStatus { after_ms, witness, is_ready }| {
+        let after = format_duration(Duration::from_millis(*after_ms));
+        match witness {
+            Some(witness) if *is_ready => format!("{after}, witness {witness}"),
+            _ => format!("{after}, not ready"),
+        }
+    });
     let pause = Duration::from_millis(copy.pause_ms).as_secs_f64();
     [
         standbys.join(","),
         age.unwrap_or_else(|| "all".to_owned()),
         copy.copied_at.map(|_| format!("{pause:.2}s")).unwrap_or_default(),
         copy.sent_bytes_per_day.map(bytes).unwrap_or_default(),
+        failover.unwrap_or_else(|| "manual".to_owned()),
         backups.collect::<Vec<_>>().join(", "),
     ]
 }
@@ -398,6 +408,7 @@ fn table(volumes: &[VolumeRow]) -> String {
         "At risk",
         "Pause",
         "Sent a day",
+        "Failover",
         "Off-site",
         "Path",
     ]);
@@ -411,10 +422,10 @@ fn table(volumes: &[VolumeRow]) -> String {
         let path = volume.error.as_ref().unwrap_or(&volume.path);
         let apps = volume.apps.join(",");
         if volume.name.is_empty() {
-            table.push(["?", &node, "", "", "", "", "", "", "", "", path]);
+            table.push(["?", &node, "", "", "", "", "", "", "", "", "", path]);
         } else {
             let apps = if apps.is_empty() { "(no app)" } else { &apps };
-            let [standbys, age, pause, sent, backups] =
+            let [standbys, age, pause, sent, failover, backups] =
                 &copy.as_ref().map(copy_cells).unwrap_or_default();
             table.push([
                 &volume.name,
@@ -426,6 +437,7 @@ fn table(volumes: &[VolumeRow]) -> String {
                 age,
                 pause,
                 sent,
+                failover,
                 backups,
                 path,
             ]);

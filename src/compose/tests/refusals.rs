@@ -17,7 +17,10 @@ fn copy_settings_that_would_have_no_effect_are_refused() {
     };
     for (volume, expected) in [
         ("{x-raptor: {every: 9s}}", "between 10s and"),
-        ("{x-raptor: {failover: 2m}}", "no automatic failover"),
+        ("{x-raptor: {failover: 19s}}", "between 20s and"),
+        ("{x-raptor: {failover: 2m, copies: 0}}", "needs a copy"),
+        ("{x-raptor: {failover: manual}}}\nx-raptor: {volumes: {failover: 2m}", "the same at all"),
+        ("{external: true}}\nx-raptor: {volumes: {failover: 2m}", "cannot take db along"),
         ("{x-raptor: {copys: 1}}", "Did you mean `copies`"),
         ("{external: true, x-raptor: {copies: 1}}", "external or has a driver"),
     ] {
@@ -28,6 +31,13 @@ fn copy_settings_that_would_have_no_effect_are_refused() {
     let policies = read_text(&(sound + "\nx-raptor: {volumes: {pause: 3s}}")).app.copy_policies;
     assert_eq!((policies["db"].copies, policies["db"].every_ms), (Some(2), Some(10_000)));
     assert_eq!(policies[""].pause_ms, Some(3000));
+    let fails_over = file("{x-raptor: {failover: 2m}}");
+    assert_eq!(read_text(&fails_over).app.copy_policies["db"].failover_ms, Some(120_000));
+    let with =
+        |mount: &str| refusals(&fails_over.replace("'db:/db'", &format!("'db:/db', '{mount}'")));
+    assert!(
+        with("/srv:/srv")[0].contains("cannot take /srv along") && with("/srv:/srv:ro").is_empty()
+    );
 }
 
 #[test]

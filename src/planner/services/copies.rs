@@ -1,5 +1,6 @@
 //! Copies of volumes: which are made, which snapshots stay, how safe each is, and what a recovery does.
 
+mod failover;
 mod recovery;
 mod retention;
 mod status;
@@ -17,12 +18,19 @@ use crate::services::desired::volume_name;
 use crate::services::volumes::{AppVolume, project_volume, volumes_of};
 use crate::workers::Grant;
 
-pub use recovery::{RecoveredVolume, RecoveryPlan, plan_recovery};
+pub use failover::{
+    SilentOwner, asked_failover, failover, is_fresh, lease_terms, needs_lease, plan_failover,
+    tenure,
+};
+pub use recovery::{RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption};
 pub use retention::{Retention, retain};
 pub use status::{CopyMember, assess};
 
 pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(300);
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
+
+/// Added to two intervals: a short one may be less than an upload takes.
+const UPLOAD_TIME: Duration = Duration::from_secs(20);
 
 /// The copied volumes of one app on one member. They share each snapshot, so that a database fits its
 /// uploads.
@@ -45,6 +53,11 @@ impl VolumeGroup {
     pub fn interval(&self) -> Duration {
         let wanted = |it: &CopyPolicy| it.every_ms.map_or(DEFAULT_INTERVAL, Duration::from_millis);
         self.policies.iter().map(wanted).min().unwrap_or(DEFAULT_INTERVAL)
+    }
+
+    /// An older copy is late.
+    fn age_max(&self) -> Duration {
+        self.interval().saturating_mul(2).saturating_add(UPLOAD_TIME)
     }
 
     /// The longest that the file names for one of them.

@@ -14,6 +14,7 @@ use raptor_model::{AppRecord, Fingerprint, NodeId};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use crate::services::copies::needs_lease;
 use crate::services::plan::{Condition, HostResource, JobKind, Need, ServiceTarget};
 
 /// Docker's defaults for a health check without numbers.
@@ -280,7 +281,9 @@ fn content(
         secrets.chain(references.filter_map(|value| value.strip_prefix(SECRET_REFERENCE)));
     let secrets: BTreeMap<&str, String> =
         secrets.map(|secret| (secret, secret_version(secret))).collect();
-    json!([task, volumes, networks, secrets, app.restarts.get(name)])
+    let content = json!([task, volumes, networks, secrets, app.restarts.get(name)]);
+    // A fence knows a task by what it was started with.
+    if needs_lease(spec, service) { json!([content, "lease"]) } else { content }
 }
 
 /// What binds a service to one member. A path that it only reads binds it to the written ones that it

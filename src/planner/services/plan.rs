@@ -27,7 +27,7 @@ pub use moves::{DataMove, MovePlan, MovePlanner};
 pub use one_off::place_one_off;
 pub(crate) use placement::can_execute;
 pub use placement::{MemberView, MemberViews, successor};
-pub use standbys::choose_standbys;
+pub use standbys::{choose_grantors, choose_standbys};
 pub use view::{
     AppView, Condition, EXIT_UNKNOWN, HostResource, JobKind, JobRuns, Need, ProgramState,
     ServiceTarget, TaskState, TaskView, Traffic,

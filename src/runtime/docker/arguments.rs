@@ -13,7 +13,7 @@ use crate::docker::status::{
     Readiness, TASK_LABEL, UNNAMED_VOLUMES_LABEL,
 };
 use crate::process::{missing, targets};
-use crate::{TaskCause, network_name, volume_name};
+use crate::{LEASE_MARKER, TaskCause, network_name, volume_name};
 
 /// The client cannot read longer lines of an environment file (`bufio.MaxScanTokenSize`).
 const LINE_LENGTH_MAX: usize = 60 * 1024;
@@ -121,6 +121,10 @@ pub(super) fn container(
     }
     for (file, secret) in service.secret_files() {
         arguments.push(secret_argument(spec, &file, secret)?);
+    }
+    if let Some(lease) = &spec.lease {
+        let source = field("source", &lease.to_string_lossy());
+        arguments.push(format!("--mount=type=bind,{source},target={LEASE_MARKER},readonly"));
     }
     if !service.engine_options.iter().any(|option| option.starts_with("--log-driver")) {
         arguments.extend(LOG_OPTIONS.map(str::to_owned));

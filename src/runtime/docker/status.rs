@@ -8,7 +8,7 @@ use raptor_model::service::Healthcheck;
 use raptor_model::{Health, TaskExit, TaskId, TaskPhase, TaskStatus, Timestamp};
 use serde::{Deserialize, Deserializer};
 
-use crate::{BOOT_MARKER, SECRETS_PATH};
+use crate::{BOOT_MARKER, LEASE_MARKER, NO_LEASE, SECRETS_PATH};
 
 pub(super) const TASK_LABEL: &str = "raptor.task";
 pub(super) const NODE_LABEL: &str = "raptor.node";
@@ -223,9 +223,11 @@ impl Container {
     fn exit(&self) -> TaskExit {
         let State { exit_code, out_of_memory, error, finished_at, .. } = &self.state;
         let at = time(finished_at);
+        let lacks_lease = error.contains(LEASE_MARKER);
         let lacks_file = [BOOT_MARKER, SECRETS_PATH].iter().any(|path| error.contains(path));
-        if self.state.status == "exited" && (self.is_cut_off || lacks_file) {
-            let reason = Some("its machine has rebooted".to_owned());
+        if self.state.status == "exited" && (self.is_cut_off || lacks_file || lacks_lease) {
+            let reason =
+                Some(if lacks_lease { NO_LEASE } else { "its machine has rebooted" }.to_owned());
             return TaskExit { code: None, reason, is_stopped: false, at };
         }
         let reason = if *out_of_memory {

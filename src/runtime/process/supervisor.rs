@@ -9,21 +9,24 @@ use std::{io, mem};
 
 use raptor_model::service::RestartCondition;
 use raptor_model::{Health, TaskExit, TaskPhase, TaskSpec, Timestamp};
+use raptor_sys::lease_file;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
-use crate::STOP_GRACE;
 use crate::process::checks::{self, Change, Checks};
 use crate::process::folder::{ProcessState, TaskFolder, notify_agent};
 use crate::process::logs::LogCopier;
 use crate::process::program::{Program, kill_strays, parse_signal};
 use crate::process::user::User;
 use crate::restart::RestartCounter;
+use crate::{NO_LEASE, STOP_GRACE};
 
 /// How often to check whether the task's folder is gone: then its machine was destroyed.
 const FOLDER_INTERVAL: Duration = Duration::from_secs(2);
+
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 type Terminate = tokio::signal::unix::Signal;
 
@@ -79,6 +82,8 @@ enum Ended {
     Stopped(TaskExit),
     /// It can never start.
     Failed(TaskExit),
+    /// It must not start until its member has a lease again.
+    Fenced,
 }
 
 impl Supervisor {
@@ -99,6 +104,10 @@ impl Supervisor {
                 Ended::Stopped(exit) => return self.stopped(exit),
                 Ended::ByItself(exit) if self.must_stop() => return TaskPhase::Exited { exit },
                 Ended::ByItself(exit) => exit,
+                Ended::Fenced => match self.await_lease(terminate).await {
+                    Some(exit) => return self.stopped(exit),
+                    None => continue,
+                },
             };
             let policy = &self.spec.service.restart;
             let Some(pause) = self.restarts.next(policy, exit.code, started.elapsed()) else {
@@ -114,6 +123,26 @@ impl Supervisor {
             }
             self.state.restarts += 1;
         }
+    }
+
+    fn lacks_lease(&self) -> bool {
+        self.spec.lease.as_deref().is_some_and(|path| !lease_file::is_held(path))
+    }
+
+    /// Returns how the task is left if a signal comes first.
+    async fn await_lease(&mut self, terminate: &mut Terminate) -> Option<TaskExit> {
+        // Without a code, it would count as a program that cannot start.
+        let (code, reason) = (Some(128 + Signal::KILL.as_raw()), Some(NO_LEASE.to_owned()));
+        let exit = TaskExit { code, reason, at: Some(now()), ..TaskExit::default() };
+        self.state.phase = TaskPhase::Restarting { exit: exit.clone() };
+        self.save();
+        while self.lacks_lease() && !self.must_stop() {
+            tokio::select! {
+                () = sleep(LEASE_POLL_INTERVAL) => {}
+                _ = terminate.recv() => return Some(exit),
+            }
+        }
+        None
     }
 
     /// The start of the program has reported an error.
@@ -151,6 +180,9 @@ impl Supervisor {
         }
         if self.must_stop() {
             return Err(Ended::Failed(exit(Some("stopped before it started".to_owned()))));
+        }
+        if self.lacks_lease() {
+            return Err(Ended::Fenced);
         }
         // A supervisor that is killed right after the start leaves this, and the next one looks for the
         // program.

@@ -14,7 +14,7 @@ use crate::document::{Document, HistoryEntry, Hlc, MEMBERS, RecordedValue};
 /// What members write by themselves, and what opens no way in. `*` is any key; all below a path counts too.
 const ROUTINE: [&str; 8] = [
     "apps * nodes|slots|worker_slots|servers|unready|global_volumes|host_paths",
-    "apps * standbys|snapshot_holders",
+    "apps * standbys|grantors|snapshot_holders",
     "apps * job_triggers|job_runs|observed_jobs|last_good|previous_good|failed|moved|moves|restarts",
     "secrets * values * keys|recovery|exposed",
     "members * endpoints|ipv4|former_ipv4",

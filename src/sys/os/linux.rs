@@ -19,13 +19,15 @@ use rustix::thread::{
     set_thread_res_gid, set_thread_res_uid,
 };
 use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
     timerfd_settime,
 };
 
 pub use rustix::fs::syncfs;
 pub use rustix::net::sockopt::set_tcp_user_timeout;
 pub use rustix::pipe::fcntl_setpipe_size;
+
+pub const CLOCK_BOOTTIME: ClockId = ClockId::Boottime;
 
 /// Opens a file only to name it. That has no effect on a pipe or a device.
 pub const O_PATH: OFlags = OFlags::PATH;

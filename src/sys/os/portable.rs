@@ -9,11 +9,13 @@ use rustix::fs::OFlags;
 use rustix::io::{Errno, Result};
 use rustix::net::{RecvFlags, SendFlags};
 use rustix::process::{Gid, Pid, Uid};
+use rustix::time::ClockId;
 
 pub use rustix::fs::fchown;
 
 /// Opens for reading, without waiting for the writer of a pipe.
 pub const O_PATH: OFlags = OFlags::NONBLOCK;
+pub const CLOCK_BOOTTIME: ClockId = ClockId::Monotonic;
 pub const MSG_CMSG_CLOEXEC: RecvFlags = RecvFlags::empty();
 pub const MSG_NOSIGNAL: SendFlags = SendFlags::empty();
 

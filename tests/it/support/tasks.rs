@@ -31,6 +31,7 @@ pub fn task(id: &str, command: &[&str]) -> TaskSpec {
         secrets: None,
         registry_logins: None,
         hosts: BTreeMap::new(),
+        lease: None,
     }
 }
 

@@ -249,7 +249,7 @@ impl Halt {
     }
 }
 
-fn signal(pids: &BTreeSet<i32>, signal: Signal) {
+pub(super) fn signal(pids: &BTreeSet<i32>, signal: Signal) {
     for pid in pids.iter().filter_map(|pid| Pid::from_raw(*pid)) {
         // It may have ended.
         let _ = kill_process(pid, signal);

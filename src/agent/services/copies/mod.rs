@@ -3,6 +3,7 @@
 //! `rustic_core` runs in the [`copier`], a process of its own.
 
 mod copier;
+mod failover;
 mod gate;
 mod guard;
 mod moves;
@@ -22,12 +23,14 @@ use raptor_machines::config::Home;
 use raptor_model::AppRecords;
 use raptor_runtime::NamedLocks;
 use raptor_sys::sync::lock;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedMutexGuard, Semaphore, watch};
 use tokio::time::Instant;
 
 use crate::AgentContext;
 
 pub use copier::serve_copier;
+pub(super) use failover::lease_path;
+pub use failover::serve_fence;
 pub(crate) use gate::Gates;
 pub use guard::serve_guard;
 pub(crate) use moves::move_data;
@@ -43,6 +46,8 @@ const SCHEDULED_COPIERS_MAX: usize = 3;
 pub(crate) struct Copies {
     home: Home,
     pub(crate) stores: Stores,
+    pub(crate) granted: failover::GrantedLeases,
+    holders: failover::Holders,
     /// By app: one snapshot or restore at a time.
     work: NamedLocks,
     /// The app whose volumes a restore wants, or has changed. Its scheduled snapshot begins anew.
@@ -59,12 +64,20 @@ impl Copies {
         Self {
             home: home.clone(),
             stores: Stores::new(home.snapshots_folder()),
+            granted: failover::GrantedLeases::new(home),
+            holders: failover::Holders::default(),
             work: NamedLocks::default(),
             restored: watch::Sender::default(),
             staged: Mutex::default(),
             copiers: Semaphore::new(SCHEDULED_COPIERS_MAX),
             next_byte: Mutex::new(Instant::now()),
         }
+    }
+
+    /// Takes the app's lock. A scheduled snapshot gives way.
+    async fn lock_app(&self, app: &str) -> OwnedMutexGuard<()> {
+        self.restored.send_replace(app.to_owned());
+        self.work.lock(app).await
     }
 
     /// When so many bytes may go, at `rate` bytes per second for all uploads of this member together.
@@ -88,6 +101,7 @@ pub(super) async fn run(agent: &AgentContext) {
         owner::run(agent),
         stores::run(agent),
         recovery::follow_evictions(agent),
+        failover::run(agent),
         offsite::run(agent)
     );
 }

@@ -8,13 +8,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::deploy::change_owner;
+use raptor_api::deploy::{add_generation, running_spec};
 use raptor_api::snapshots::{Moved, PlanMoves, RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
 use raptor_model::service::Runtime;
 use raptor_model::snapshot::{Generation, LeftOut, Snapshot, StoreId};
 use raptor_model::time::millis;
-use raptor_model::{AppRecord, AppRecords, EventKind, ServiceSpec, TaskPhase};
+use raptor_model::{AppRecord, AppRecords, EventKind, TaskPhase};
 use raptor_planner::services::copies::volume_groups;
 use raptor_planner::services::plan::{DataMove, MovePlan, MovePlanner, with_load};
 use raptor_planner::services::volumes::{AppVolume, data_name};
@@ -27,6 +27,7 @@ use crate::AgentContext;
 use crate::handle::Command;
 use crate::services::AppsHandle;
 use crate::services::copies::copier::Job;
+use crate::services::copies::failover::suspend;
 use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::owner::{
     SnapshotPlan, computer, note_checked, standbys, unchecked_volumes,
@@ -46,7 +47,8 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const JOB_TIMEOUT: Duration = Duration::from_secs(60);
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long open requests may take. The gateways hold new ones meanwhile.
+const OPEN_REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl AppsHandle {
@@ -171,19 +173,15 @@ struct Transfer<'a> {
 impl Transfer<'_> {
     /// Sends the images and most of the data. Returns how long the last round has taken.
     async fn send_ahead(&mut self) -> Result<Duration, AgentError> {
-        let specs = self.record.current_specs().flat_map(|spec| &spec.services);
-        let specs = specs.filter(|(name, _)| self.plan.services.contains(*name));
-        let good = self.record.last_good.as_ref().and_then(|it| self.record.spec(it));
         // A revision that has failed may have done so for its image.
-        let is_good = |(name, it): &(&String, &ServiceSpec)| {
-            good.is_none_or(|good| good.services.get(*name) == Some(*it))
-        };
-        let images = specs.filter(is_good).filter_map(|(_, service)| match &service.runtime {
+        let specs = running_spec(&self.record).into_iter().flat_map(|spec| &spec.services);
+        let specs = specs.filter(|(name, _)| self.plan.services.contains(*name));
+        let images = specs.filter_map(|(_, service)| match &service.runtime {
             Runtime::Docker { image, .. } => Some(image.clone()),
             Runtime::Process => None,
         });
         for image in images.collect::<BTreeSet<_>>() {
-            let fetched = self.while_target_answers(self.agent.prefetch(self.plan.target, &image));
+            let fetched = self.session.during(self.agent.prefetch(self.plan.target, &image));
             fetched.await.map_err(|error| {
                 let target = &self.plan.target_name;
                 AgentError::Unavailable(format!("{target} cannot get an image: {error}"))
@@ -191,7 +189,8 @@ impl Transfer<'_> {
         }
         let mut last = Duration::MAX;
         for _ in 0..ROUNDS_MAX {
-            let (started, alone) = (Instant::now(), lock_app(self.agent, &self.plan.app).await);
+            let (started, alone) =
+                (Instant::now(), self.agent.copies().lock_app(&self.plan.app).await);
             let volumes = self.send(Consistency::Draft).await?;
             drop(alone);
             self.unpack(RestoreMode::Stage, volumes).await?;
@@ -202,22 +201,6 @@ impl Transfer<'_> {
             }
         }
         Ok(last)
-    }
-
-    fn while_target_answers<T, F>(
-        &self,
-        work: F,
-    ) -> impl Future<Output = Result<T, AgentError>> + use<T, F>
-    where
-        F: Future<Output = Result<T, AgentError>>,
-    {
-        let renewal = self.session.keep_open();
-        async move {
-            tokio::select! {
-                done = work => done,
-                error = renewal => Err(error),
-            }
-        }
     }
 
     /// All volumes that exist, whatever their size.
@@ -288,8 +271,7 @@ impl Transfer<'_> {
         volumes: Vec<VolumeRestore>,
     ) -> Result<(), AgentError> {
         let request = self.request(mode, volumes);
-        let mut new =
-            self.while_target_answers(self.agent.call_member(request.node, &request)).await?;
+        let mut new = self.session.during(self.agent.call_member(request.node, &request)).await?;
         new.warnings.retain(|warning| !self.moved.restored.warnings.contains(warning));
         new.warnings.append(&mut self.moved.restored.warnings);
         new.saved_as = self.moved.restored.saved_as.take().or(new.saved_as);
@@ -299,11 +281,10 @@ impl Transfer<'_> {
 
     async fn hand_over(&mut self, last_round: Duration) -> Result<(), AgentError> {
         let (agent, plan) = (self.agent, self.plan);
-        let (_alone, gate) =
-            self.while_target_answers(close_gate(agent, plan, &self.volumes)).await?;
+        let (_alone, gate) = self.session.during(close_gate(agent, plan, &self.volumes)).await?;
         let started = Instant::now();
         current(agent, plan).await?;
-        self.while_target_answers(stop(agent, &self.volumes)).await?;
+        self.session.during(stop(agent, &self.volumes)).await?;
         let (stopped_at, limit) = (Instant::now(), HANDOVER_TIMEOUT + 3 * last_round);
         let rest = async {
             let volumes = self.send(Consistency::Stopped).await?;
@@ -333,6 +314,7 @@ impl Transfer<'_> {
     /// Writes the new generations. Returns the record with them, once no task can start here any more.
     async fn give_away(&self) -> Result<AppRecord, AgentError> {
         let (agent, plan @ DataMove { app, target, .. }) = (self.agent, self.plan);
+        let _no_failover = suspend(agent, app).await?;
         let (record, _) = current(agent, plan).await?;
         let sent = self.parent.as_ref().map(|it| it.volumes.clone()).unwrap_or_default();
         let changes = plan.keys.iter().flat_map(|key| {
@@ -340,7 +322,7 @@ impl Transfer<'_> {
             let content = sent.get(&name).map_or("", |it| &it.content);
             let is_shared = self.moved.restored.shared.contains(&name);
             let content = if is_shared { Generation::SAME_VOLUME } else { content };
-            change_owner((app, &record), key, *target, (content, true))
+            add_generation((app, &record), key, *target, (content, true))
         });
         let note = format!("move data of {app} to {}", plan.target_name);
         let written = agent.write(WriteRequest { note, changes: changes.collect() }).await;
@@ -407,7 +389,8 @@ async fn close_gate(
     let mut changes = agent.apps().own.subscribe();
     let wait = async { while running_job().is_some() && changes.changed().await.is_ok() {} };
     let _ = timeout(JOB_TIMEOUT, wait).await;
-    let closed = (lock_app(agent, &plan.app).await, agent.apps().gates.close(&plan.app).await);
+    let closed =
+        (agent.copies().lock_app(&plan.app).await, agent.apps().gates.close(&plan.app).await);
     running_job().map_or(Ok(closed), |task| {
         Err(AgentError::Conflict(format!("{task} works on the data; try again when it has ended")))
     })
@@ -424,12 +407,6 @@ async fn failure_of_target(agent: &AgentContext, plan: &DataMove) -> AgentError 
     }
 }
 
-/// A scheduled snapshot gives way.
-async fn lock_app(agent: &AgentContext, app: &str) -> OwnedMutexGuard<()> {
-    agent.copies().restored.send_replace(app.to_owned());
-    agent.copies().work.lock(app).await
-}
-
 /// Lets open requests end first. The gateways hold the new ones.
 async fn stop(agent: &AgentContext, volumes: &[AppVolume]) -> Result<(), AgentError> {
     let (mut own, mut tasks) = (agent.apps().own.subscribe(), tasks_with(agent, volumes));
@@ -442,6 +419,6 @@ async fn stop(agent: &AgentContext, volumes: &[AppVolume]) -> Result<(), AgentEr
     let are_drained = |own: &OwnTasks| {
         tasks.iter().all(|id| own.tasks.get(id).is_none_or(|it| it.traffic == Traffic::Drained))
     };
-    let _ = timeout(DRAIN_TIMEOUT, own.wait_for(are_drained)).await;
+    let _ = timeout(OPEN_REQUESTS_TIMEOUT, own.wait_for(are_drained)).await;
     stop_tasks(agent, volumes).await
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::deploy::{leave_data, set_owner};
+use raptor_api::deploy::{add_generation, leave_data, set_owner};
 use raptor_api::request::{CreateVolume, ListOwnVolumes};
 use raptor_api::snapshots::{
     ListOwnSnapshots, RecoverVolume, Recovery, RestoreMode, RestoreSnapshots, Restored,
@@ -17,9 +17,9 @@ use raptor_model::snapshot::{Generation, Snapshot, StoreReport};
 use raptor_model::time::backoff;
 use raptor_model::{AppRecords, EventKind, MemberAttributes, NodeId, Status};
 use raptor_planner::services::copies::{
-    RecoveryPlan, accept_later_owners, is_granted, plan_recovery,
+    RecoveryPlan, accept_later_owners, is_granted, plan_recovery, plan_resumption,
 };
-use raptor_planner::services::volumes::app_volumes;
+use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use raptor_planner::workers::Grants;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -27,6 +27,7 @@ use crate::AgentContext;
 use crate::controller::FleetObservation;
 use crate::handle::Command;
 use crate::services::copies::{offsite, records};
+use crate::services::member_link::MemberLink as _;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -73,7 +74,7 @@ pub(crate) async fn recover(
     agent: &AgentContext,
     request: &RecoverVolume,
 ) -> Result<Recovery, AgentError> {
-    let (mut list, name) = (list_all(agent).await?, &request.volume);
+    let mut list = list_all(agent).await?;
     let seen = agent.handle().ask(Command::Fleet).await?;
     if seen.members.get(&agent.me()).is_some_and(|me| me.role.is_worker()) {
         return Err(AgentError::Forbidden(
@@ -94,16 +95,7 @@ pub(crate) async fn recover(
             labels: it.labels.clone(),
         })
         .collect();
-    let mut is_missing = false;
-    for owner in app_volumes(&apps).iter().filter(|it| it.name == *name).filter_map(|it| it.node) {
-        if members.iter().any(|member| member.id == owner) {
-            let own = timeout(LIST_TIMEOUT, agent.call(owner, &ListOwnVolumes)).await;
-            is_missing |=
-                own.into_iter().flatten().flatten().any(|it| it.name == *name && it.is_missing);
-        }
-    }
-    let plan = plan_recovery((&apps, name), (&members, request.target), &list.stores, is_missing)
-        .map_err(AgentError::Conflict)?;
+    let plan = plan(agent, request, (&apps, &members), &list.stores).await?;
     if request.is_dry_run {
         return Ok(Recovery { plan, restored: Restored::default() });
     }
@@ -121,11 +113,40 @@ pub(crate) async fn recover(
     Ok(Recovery { plan, restored })
 }
 
+/// `members` are those that answer. An owner among them may have lost the volume, or its lease.
+async fn plan(
+    agent: &AgentContext,
+    RecoverVolume { volume: name, target, from, .. }: &RecoverVolume,
+    (apps, members): (&AppRecords, &[MemberAttributes]),
+    stores: &[StoreReport],
+) -> Result<RecoveryPlan, AgentError> {
+    let (mut is_missing, mut resumption) = (false, None);
+    for AppVolume { app, node, .. } in app_volumes(apps).iter().filter(|it| it.name == *name) {
+        let Some(owner) = members.iter().find(|member| Some(member.id) == *node) else { continue };
+        let own = timeout(LIST_TIMEOUT, agent.call(owner.id, &ListOwnVolumes)).await;
+        is_missing |=
+            own.into_iter().flatten().flatten().any(|it| it.name == *name && it.is_missing);
+        let report =
+            timeout(LIST_TIMEOUT, agent.next_report(owner.id, 0)).await.ok().and_then(Result::ok);
+        if report.is_some_and(|it| it.copies.leases.get(app).is_some_and(|lease| lease.is_expired))
+            && from.is_none()
+            && target.is_none_or(|node| node == owner.id)
+        {
+            resumption = Some(plan_resumption((app, &apps[app]), owner));
+        }
+    }
+    let recovery = || plan_recovery((apps, name), (members, *target), stores, is_missing);
+    resumption.filter(|_| !is_missing).map_or_else(recovery, Ok).map_err(AgentError::Conflict)
+}
+
 async fn unpack(
     agent: &AgentContext,
     plan: &RecoveryPlan,
     from: Option<String>,
 ) -> Result<Restored, AgentError> {
+    if plan.is_resumption {
+        return Ok(Restored::default());
+    }
     let mut volumes = Vec::new();
     for volume in plan.volumes.iter().filter(|volume| volume.in_use.is_none()) {
         let (name, is_container) = (volume.name.clone(), volume.is_container);
@@ -175,7 +196,11 @@ fn generations(
         return Err(AgentError::Conflict(why));
     };
     if plan.owner == plan.previous_owner {
-        return Ok(changes);
+        // A new generation ends the lease.
+        let keys = plan.volumes.iter().flat_map(|it| &it.keys).filter(|_| plan.is_resumption);
+        return Ok(keys
+            .flat_map(|key| add_generation((app, record), key, plan.owner, ("", false)))
+            .collect());
     }
     for volume in &plan.volumes {
         let taken =

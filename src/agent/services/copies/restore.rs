@@ -121,10 +121,9 @@ pub(crate) async fn restore(
 ) -> Result<Restored, AgentError> {
     let (copies, app) = (agent.copies(), &request.app);
     TaskId::new(app, "a", 1, 1).map_err(|_| AgentError::Invalid(format!("{app:?} is no app")))?;
-    copies.restored.send_replace(app.clone());
     let ends_move = request.mode == RestoreMode::TakeOver && lock(&copies.staged).contains_key(app);
     let limit = if ends_move { HANDOVER_LOCK_TIMEOUT } else { Duration::MAX };
-    let _alone = timeout(limit, copies.work.lock(app)).await.map_err(|_| {
+    let _alone = timeout(limit, copies.lock_app(app)).await.map_err(|_| {
         AgentError::Unavailable(format!("it is busy with another move or snapshot of {app}"))
     })?;
     let own = OwnVolumes::of(agent).await?;
@@ -232,13 +231,11 @@ async fn check(own: &OwnVolumes, request: &RestoreSnapshots) -> Result<(), Agent
         check_name(&staged(volume))?;
         let record = own.apps.get(&request.app);
         let is_own = |key: &String| record.is_some_and(|it| it.volumes.get(key) == Some(&own.me));
-        let owners: Vec<_> =
-            own.uses(driver(volume), name).iter().filter_map(|it| it.node).collect();
+        let uses = own.uses(driver(volume), name);
+        let owners: Vec<_> = uses.iter().filter_map(|it| it.node).collect();
         let is_foreign = |it: &AppVolume| it.node == Some(own.me) && it.app != request.app;
         let conflict = match request.mode {
-            RestoreMode::Stage if own.uses(driver(volume), name).iter().any(is_foreign) => {
-                "belongs to another app there"
-            }
+            RestoreMode::Stage if uses.iter().any(is_foreign) => "belongs to another app there",
             RestoreMode::Replace if !owners.is_empty() && !owners.contains(&own.me) => {
                 "is on another member"
             }

@@ -109,8 +109,24 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Keeps the session open. It ends only when the store's member does not answer.
-    pub(super) fn keep_open(&self) -> impl Future<Output = AgentError> + use<> {
+    /// Keeps the session open during `work`, and ends that if the store's member does not answer.
+    pub(super) fn during<T, F>(
+        &self,
+        work: F,
+    ) -> impl Future<Output = Result<T, AgentError>> + use<T, F>
+    where
+        F: Future<Output = Result<T, AgentError>>,
+    {
+        let renewal = self.keep_open();
+        async move {
+            tokio::select! {
+                done = work => done,
+                error = renewal => Err(error),
+            }
+        }
+    }
+
+    fn keep_open(&self) -> impl Future<Output = AgentError> + use<> {
         let (api, name) = (self.agent.api_of(self.holder), self.holder_name.clone());
         let request = ListStoreFiles { session: self.store.id.clone(), kind: word(FileKind::Key) };
         async move {

@@ -604,6 +604,13 @@ pub(super) fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<Stri
     let services: Vec<String> = plan.services.iter().map(|name| format!("{app}/{name}")).collect();
     let verb = if services.len() == 1 { "starts" } else { "start" };
     let mut lines = vec![format!("{} {verb} on {owner_name}", services.join(", "))];
+    if plan.is_resumption {
+        lines.push(format!("{owner_name} keeps its data, and gives up its lease"));
+        lines.extend(previous.map(|_| {
+            "If the standby has taken over, both write until they meet; then the writes of one become a fork".to_owned()
+        }));
+        return lines;
+    }
     for volume in &plan.volumes {
         lines.push(match &volume.copy {
             Some((.., snapshot)) => {
@@ -649,7 +656,7 @@ fn caveats(plan: &RecoveryPlan, members: &[Member], images: &[AppImage]) -> Vec<
     let missing = images.iter().filter(|it| it.nodes.is_empty() && it.apps.contains(&plan.app));
     let missing = abridged_list(missing.filter_map(|it| it.image.split('@').next()), NAMES_MAX);
     let mut lines = Vec::new();
-    if !silent.is_empty() {
+    if !silent.is_empty() && !plan.is_resumption {
         lines.push(format!("members that do not answer may have a newer copy: {silent}"));
     }
     if !missing.is_empty() {
@@ -792,6 +799,7 @@ mod tests {
             volumes: Vec::new(),
             stranded: [].into(),
             fits_placement: true,
+            is_resumption: false,
         };
         let image = |image: &str, app: &str, nodes| AppImage {
             image: format!("{image}@sha256:0a"),

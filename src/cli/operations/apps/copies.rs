@@ -9,7 +9,9 @@ use raptor_api::snapshots::{ListSnapshots, TakeSnapshot};
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{SnapshotKind, StoreReport};
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, Progress, ServiceSpec, Status};
-use raptor_planner::services::copies::{VolumeGroup, copied_data, volume_groups};
+use raptor_planner::services::copies::{
+    VolumeGroup, asked_failover, copied_data, failover, volume_groups,
+};
 use raptor_sys::wait::announced;
 use serde::Serialize;
 use tokio::time::timeout;
@@ -44,8 +46,15 @@ pub(super) fn plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<Stri
     };
     let changed = copied_data(spec).into_iter().filter(|(name, why)| before.get(name) != Some(why));
     let is_set_anew = running.is_some_and(|old| old.copy_policies != spec.copy_policies);
+    let was_automatic = running.and_then(asked_failover).is_some();
+    let failover = match (running, asked_failover(spec).is_some()) {
+        (Some(_), true) if !was_automatic => Some("failover begins, which restarts the services"),
+        (_, false) if was_automatic => Some("failover ends, which restarts the services"),
+        _ => None,
+    };
     changed
         .map(line)
+        .chain(failover.map(str::to_owned))
         .chain(is_set_anew.then(|| "the settings of copies change".to_owned()))
         .collect()
 }
@@ -83,7 +92,7 @@ pub(super) async fn save_data(
     (!volumes.is_empty()).then_some(PreDeploySnapshot { name, volumes, commands })
 }
 
-/// Says where the volumes are copied to that were not before the deploy.
+/// Says where the volumes are copied to that were not before the deploy, and what a new `failover` does.
 pub(super) async fn announce(
     client: &ApiClient,
     app: &str,
@@ -118,6 +127,27 @@ pub(super) async fn announce(
              and `x-raptor: {volumes: {copies: 0}}` at the top of the file for all"
                 .to_owned(),
         );
+    }
+    let Some(after_ms) = failover(&record).filter(|it| before.and_then(failover) != Some(*it))
+    else {
+        return Ok(lines);
+    };
+    let after = format_duration(Duration::from_millis(after_ms));
+    for VolumeGroup { owner, .. } in volume_groups(app, &record) {
+        let (grantors, owner) = (record.grantors.get(&owner), name(&owner).unwrap_or_default());
+        let names =
+            grantors.and_then(|it| Some((name(&it.standby)?, it.witness.as_ref().and_then(name))));
+        lines.push(match names {
+            Some((standby, Some(witness))) => format!(
+                "If {owner} is silent for {after}, {app} fails over to {standby} with all its data. {owner} kills \
+                 the tasks with data if it reaches neither {standby} nor the witness {witness}"
+            ),
+            Some((standby, None)) => format!(
+                "warning: without a third full member, {app} fails over to {standby} only if a compute type lists \
+                 {owner} as stopped"
+            ),
+            None => format!("warning: {app} cannot fail over from {owner}: no other member can run it"),
+        });
     }
     Ok(lines)
 }

@@ -110,7 +110,7 @@ impl SizedMove {
         let DataMove { app, source_name, target_name, .. } = &self.plan;
         globals.note(&self.describe());
         globals
-            .note("The data goes ahead. Then the tasks stop for a restart and their last writes");
+            .note("The data is sent while the tasks run. Then they stop, their last writes follow, and they start there");
         let (started, mut raised) = (Instant::now(), interrupt.clone());
         let moved = tokio::select! {
             moved = announced("the data to move", client.call(&request)) => moved,
@@ -121,7 +121,7 @@ impl SizedMove {
         let moved = moved.map_err(|error| {
             CliError::remote(format!("cannot move {services} to {target_name}: {error}")).with_hint(
                 format!(
-                    "no write is lost; `raptor services` shows whether it goes on on {source_name}"
+                    "no write is lost; `raptor services` shows whether {source_name} still runs it"
                 ),
             )
         })?;

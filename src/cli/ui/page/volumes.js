@@ -13,6 +13,14 @@ function copyState({ copied_at, is_late }, others) {
   return copied_at ? "copied" : "pending";
 }
 
+function Failover({ failover }) {
+  if (!failover) return "manual";
+  const { after_ms, witness, is_ready } = failover;
+  return html`
+    after ${after_ms / 1000} s ${!is_ready && html`<${State} state="not_ready" />`}
+    ${witness && html`<div class="muted small">witness <${MemberLink} name=${witness} /></div>`}`;
+}
+
 function volumeRow(copy) {
   const { volume, owner, standbys, copied_at, pause_ms, sent_bytes_per_day, forks } = copy;
   const others = standbys.filter((name) => name !== owner);
@@ -31,13 +39,14 @@ function volumeRow(copy) {
       <td class="number"><${Age} time=${copied_at} /></td>
       <td class="number">${copied_at ? `${pause_ms} ms` : "–"}</td>
       <td class="number">${bytes(sent_bytes_per_day)}</td>
+      <td><${Failover} failover=${copy.failover} /></td>
       <td>${backups.length > 0 ? backups : "–"}</td>
     </tr>`;
 }
 
 export function Volumes({ volumes }) {
   const numbers = ["Age of copy", "Pause", "Sent a day"].map((text) => [text, "number"]);
-  const columns = ["Volume", "State", "Member", "Copy on", ...numbers, "Off-site"];
+  const columns = ["Volume", "State", "Member", "Copy on", ...numbers, "Failover", "Off-site"];
   return html`
     <${Card} kind="flush" title="Volumes">
       <${Table} label="Volumes" columns=${columns}>

@@ -22,6 +22,9 @@ pub struct RecoveryPlan {
     pub stranded: BTreeSet<String>,
     /// False if the file places one of the services on other members. It follows its data all the same.
     pub fits_placement: bool,
+    /// True if the owner only lacks a lease, and goes on with the data that it has.
+    #[serde(default)]
+    pub is_resumption: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,9 +115,37 @@ pub fn plan_recovery(
         owner_name: owner.name.clone(),
         stranded: stranded.map(|(_, data)| data).filter(|it| is_awaited(record, app, it)).collect(),
         fits_placement: fits(owner),
+        is_resumption: false,
         services,
         volumes,
     })
+}
+
+/// Plans a new tenure for an owner whose grantors do not renew its lease.
+pub fn plan_resumption(
+    (app, record): (&str, &AppRecord),
+    owner: &MemberAttributes,
+) -> RecoveryPlan {
+    let mut all = volumes_of(app, record);
+    all.retain(|it| it.node == Some(owner.id) && !it.placed_by.is_empty());
+    let kept = |volume: &AppVolume| RecoveredVolume {
+        name: volume.name.clone(),
+        is_container: volume.is_container,
+        keys: volume.placed_by.clone(),
+        copy: None,
+        in_use: Some(String::new()),
+    };
+    RecoveryPlan {
+        app: app.to_owned(),
+        previous_owner: owner.id,
+        owner: owner.id,
+        owner_name: owner.name.clone(),
+        volumes: all.iter().map(kept).collect(),
+        services: all.into_iter().flat_map(|volume| volume.services).collect(),
+        stranded: BTreeSet::new(),
+        fits_placement: true,
+        is_resumption: true,
+    }
 }
 
 /// False for the data of a global service, and for a volume that an earlier revision has left.

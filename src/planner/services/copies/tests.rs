@@ -1,4 +1,5 @@
 use raptor_model::identity::testing::key;
+use raptor_model::lease::{Lease, LeaseReport, LeaseTerms};
 use raptor_model::service::Mount;
 use raptor_model::snapshot::{
     CopyReport, LeftOut, OwnerReport, SnapshotKind, SnapshotVolume, StoreId,
@@ -393,4 +394,105 @@ fn standby_of_a_silent_owner_counts_as_having_data() {
     assert_eq!(last_copies(&apps, |it| it != node(1))[0].0, node(2));
     let named = AppRecord { snapshot_holders: [node(3)].into(), ..shop() };
     assert_eq!(last_copies(&[("shop".to_owned(), named)].into(), |_| true)[0].0, node(3));
+}
+
+/// [`shop`] with `failover: 2m`, and member 3 as the witness.
+fn shop_that_fails_over() -> AppRecord {
+    let mut record = shop();
+    let mut spec = record.spec(&"a".into()).unwrap().clone();
+    spec.copy_policies.entry("db".to_owned()).or_default().failover_ms = Some(120_000);
+    record.revisions.insert("b".into(), json!(spec).to_string().into());
+    record.grantors.insert(node(1), (node(2), Some(node(3))).into());
+    AppRecord { desired: "b".into(), last_good: Some("b".into()), ..record }
+}
+
+#[test]
+fn app_fails_over_only_while_all_its_tasks_have_a_fence() {
+    let of = |good: Option<&str>, desired: &str, has_failed: bool| {
+        let failed = has_failed.then(|| (desired.into(), String::new())).into_iter().collect();
+        let (last_good, desired) = (good.map(Into::into), desired.into());
+        failover(&AppRecord { desired, last_good, failed, ..shop_that_fails_over() }).is_some()
+    };
+    assert!(of(Some("b"), "b", false) && of(Some("b"), "a", true));
+    assert!(!of(None, "b", false) && !of(Some("a"), "b", false) && !of(Some("b"), "a", false));
+    let record = shop_that_fails_over();
+    let fingerprint = |revision: &str| {
+        let spec = record.spec(&revision.into()).unwrap();
+        crate::services::desired::targets(&record, spec, &|_| String::new())["db"]
+            .fingerprint
+            .clone()
+    };
+    assert_ne!(fingerprint("a"), fingerprint("b"));
+    assert_eq!([1, 2].map(|it| tenure(&recovered(&[(1, 1, 2)]), node(it)).losses), [1, 0]);
+}
+
+#[test]
+fn failover_needs_silence_a_fresh_copy_and_a_witness_or_a_machine_that_is_off() {
+    let record = shop_that_fails_over();
+    let terms = lease_terms(("shop", &record), node(1)).unwrap();
+    let alone = LeaseTerms { grantors: (node(2), None).into(), ..terms };
+    let plan = |terms, (silent, standby): (u32, u32), stopped: Option<u32>| {
+        let owner = SilentOwner {
+            lease: Some(Lease { serial: 1, terms }),
+            silence: MINUTE * silent,
+            stopped_for: stopped.map(|it| MINUTE * it),
+            standby_answers_for: Some(MINUTE * standby),
+        };
+        plan_failover(terms, owner).map(|lease| lease.is_some()).ok()
+    };
+    assert_eq!(
+        [(2, 1), (1, 1), (2, 0)].map(|it| plan(terms, it, None)),
+        [true, false, false].map(Some)
+    );
+    // It has asked since it was stopped three minutes ago.
+    assert_eq!(
+        [None, Some(1), Some(3)].map(|it| plan(alone, (2, 1), it)),
+        [None, Some(true), None]
+    );
+    let (group, stores) =
+        (&volume_groups("shop", &record)[0], [store((1, 2), vec![snapshot(4, 0)])]);
+    assert_eq!([19, 20].map(|it| is_fresh((&record, group), &stores, at(it))), [true, false]);
+    assert!(!is_fresh((&record, group), &[], at(4)));
+}
+
+#[test]
+fn status_says_whether_a_volume_would_fail_over_and_why_not() {
+    let (record, names) =
+        (shop_that_fails_over(), ["a", "b", "c"].map(|it| it.parse::<Name>().unwrap()));
+    let look = |lease: Option<LeaseReport>, error: Option<&str>| {
+        let leases = lease.map(|it| [("shop".to_owned(), it)].into());
+        let owner = leases.map(|leases| CopyReport { leases, ..CopyReport::default() });
+        let store = store((1, 2), vec![snapshot(4, 0)]);
+        let failover_errors =
+            error.map(|it| (store.id.clone(), it.to_owned())).into_iter().collect();
+        let reports = [
+            owner,
+            Some(CopyReport { stores: vec![store], ..CopyReport::default() }),
+            Some(CopyReport { failover_errors, ..CopyReport::default() }),
+        ];
+        let members = (1..).zip(names.iter().zip(&reports)).map(|(number, (name, report))| {
+            let silent_since = report.is_none().then(|| at(7));
+            (node(number), CopyMember { name, report: report.as_ref(), silent_since })
+        });
+        let (volumes, problems) = assess(("shop", &record), &members.collect(), at(8));
+        let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
+        (volumes[0].failover.as_ref().unwrap().is_ready, problems.concat())
+    };
+    let grantors = Some(record.grantors[&node(1)]);
+    let held =
+        LeaseReport { grantors, granted_by: [node(2), node(3)].into(), ..LeaseReport::default() };
+    assert_eq!(look(Some(held.clone()), None), (true, String::new()));
+    let half =
+        LeaseReport { granted_by: [node(2)].into(), silent: [node(3)].into(), ..held.clone() };
+    let expired = LeaseReport { granted_by: [].into(), is_expired: true, ..held.clone() };
+    for (lease, error, expected) in [
+        (Some(half), None, "cannot fail over: a gets no lease from c"),
+        (Some(expired), None, "a has stopped their tasks: it gets no lease from b or c"),
+        (Some(held), Some("its disk is full"), "cannot fail over: its disk is full"),
+        (None, None, "It fails over to b at about 14:09"),
+        (None, Some("its copy is old"), "It does not fail over: its copy is old"),
+    ] {
+        let (is_ready, problems) = look(lease, error);
+        assert!(!is_ready && problems.contains(expected), "{problems}");
+    }
 }

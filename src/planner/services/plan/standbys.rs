@@ -1,8 +1,9 @@
-//! Chooses the members that keep the snapshots of a volume group.
+//! Chooses the members that keep the snapshots of a volume group, and those that grant its lease.
 
 use std::collections::BTreeSet;
 
 use raptor_model::NodeId;
+use raptor_model::lease::Grantors;
 
 use crate::services::copies::VolumeGroup;
 use crate::services::plan::placement::{MemberView, MemberViews};
@@ -22,12 +23,8 @@ pub fn choose_standbys(
     let Some(owner) = members.get(&group.owner).filter(|owner| owner.is_alive) else {
         return current.clone();
     };
-    let targets: Vec<&ServiceTarget> =
-        group.services().into_iter().filter_map(|service| view.service(service)).collect();
-    let fits = |node: NodeId, member: &MemberView| {
-        !targets.is_empty()
-            && targets.iter().all(|it| member.is_allowed(node, it) && member.can_execute(it))
-    };
+    let targets = targets(group, view);
+    let fits = |node: NodeId, member: &MemberView| can_run(&targets, node, member);
     let mut candidates: Vec<(&NodeId, &MemberView)> = members.iter().collect();
     // A full member that the placement excludes is better than none, and may read all data anyway.
     candidates.retain(|(node, member)| {
@@ -51,6 +48,59 @@ pub fn choose_standbys(
     if chosen.is_empty() { [group.owner].into() } else { chosen }
 }
 
+fn targets<'a>(group: &VolumeGroup, view: &'a AppView) -> Vec<&'a ServiceTarget> {
+    group.services().into_iter().filter_map(|service| view.service(service)).collect()
+}
+
+fn can_run(targets: &[&ServiceTarget], node: NodeId, member: &MemberView) -> bool {
+    !targets.is_empty()
+        && targets.iter().all(|it| member.is_allowed(node, it) && member.can_execute(it))
+}
+
+/// One of `standbys` that can run the services, and a third member; none without such a standby. `absent` are
+/// the members that have been away for long.
+pub fn choose_grantors(
+    (group, standbys, current): (&VolumeGroup, &BTreeSet<NodeId>, Option<Grantors>),
+    view: &AppView,
+    members: &MemberViews,
+    absent: &BTreeSet<NodeId>,
+) -> Option<Grantors> {
+    let Some(owner) = members.get(&group.owner).filter(|owner| owner.is_alive) else {
+        return current;
+    };
+    let targets = targets(group, view);
+    let others = || members.iter().filter(|(node, _)| **node != group.owner);
+    let is_current = |node: &NodeId| current.is_some_and(|it| it.standby == *node);
+    let (standby, place) = others()
+        .filter(|(node, member)| standbys.contains(node) && can_run(&targets, **node, member))
+        // What a silent member has is unknown.
+        .filter(|(_, member)| {
+            member.has_docker || !member.is_alive || !targets.iter().any(|it| it.needs_docker)
+        })
+        .min_by_key(|(node, member)| {
+            (absent.contains(node), !is_current(node), !member.is_alive)
+        })?;
+    let is_current = |node: &NodeId| current.is_some_and(|it| it.witness == Some(*node));
+    let witness = others()
+        .filter(|(node, member)| {
+            *node != standby && !member.role.is_worker() && !absent.contains(node)
+        })
+        .filter(|(node, member)| member.is_alive || is_current(node))
+        .min_by_key(|(node, member)| {
+            let shares_zone =
+                |other: &MemberView| member.labels.get(ZONE_LABEL) == other.labels.get(ZONE_LABEL);
+            // One that dies with the owner prevents the failover.
+            (
+                member.is_drained,
+                shares_zone(owner),
+                !is_current(node),
+                shares_zone(place),
+                **node < group.owner,
+            )
+        });
+    Some(Grantors { standby: *standby, witness: witness.map(|(node, _)| *node) })
+}
+
 #[cfg(test)]
 mod tests {
     use raptor_model::AppRecord;
@@ -60,12 +110,11 @@ mod tests {
     use crate::services::copies::volume_groups;
     use crate::services::plan::placement::testing::{members, node};
 
-    /// The standbys of member 1, by their numbers, after `change` to a cluster of `count`.
-    fn chosen(
+    /// Member 1 has a volume, after `change` to a cluster of `count`.
+    fn cluster(
         count: u64,
-        (current, unfit): (&[u64], &[u64]),
         change: impl Fn(u64, &mut MemberView, &mut ServiceTarget),
-    ) -> Vec<u64> {
+    ) -> (VolumeGroup, AppView, MemberViews) {
         let mount = json!({"target": "/db", "source": {"type": "volume", "name": "db"}});
         let spec =
             json!({"name": "shop", "services": {"db": {"mounts": [mount]}}, "volumes": {"db": {}}});
@@ -77,9 +126,42 @@ mod tests {
         (1..=count).for_each(|it| change(it, members.get_mut(&node(it)).unwrap(), &mut target));
         let revisions = [("a".into(), [("db".to_owned(), target)].into())].into();
         let view = AppView { desired: "a".into(), revisions, ..AppView::default() };
-        let nodes = |numbers: &[u64]| numbers.iter().copied().map(node).collect();
+        (group, view, members)
+    }
+
+    fn nodes(numbers: &[u64]) -> BTreeSet<NodeId> {
+        numbers.iter().copied().map(node).collect()
+    }
+
+    /// Its standbys, by their numbers.
+    fn chosen(
+        count: u64,
+        (current, unfit): (&[u64], &[u64]),
+        change: impl Fn(u64, &mut MemberView, &mut ServiceTarget),
+    ) -> Vec<u64> {
+        let (group, view, members) = cluster(count, change);
         let chosen = choose_standbys((&group, &nodes(current)), &view, &members, &nodes(unfit));
         (1..=count).filter(|number| chosen.contains(&node(*number))).collect()
+    }
+
+    #[test]
+    fn witness_is_a_third_full_member_and_stays_until_it_has_been_away_for_long() {
+        let pair =
+            |witness: Option<u64>| Some(Grantors { standby: node(2), witness: witness.map(node) });
+        let choose = |(group, view, members), current, absent: &[u64]| {
+            choose_grantors((&group, &nodes(&[2]), current), &view, &members, &nodes(absent))
+        };
+        let without = |dead| cluster(4, move |it, member, _| member.is_alive = it != dead);
+        assert_eq!(choose(without(3), None, &[]), pair(Some(4)));
+        assert_eq!(choose(without(3), pair(Some(3)), &[]), pair(Some(3)));
+        assert_eq!(choose(without(3), pair(Some(3)), &[3]), pair(Some(4)));
+        assert_eq!(choose(without(1), pair(Some(3)), &[3]), pair(Some(3)));
+        let worker = cluster(3, |it, member, _| {
+            member.role = if it == 3 { raptor_model::Role::Worker } else { member.role };
+        });
+        assert_eq!(choose(worker, None, &[]), pair(None));
+        let pinned = cluster(3, |_, _, target| target.placement.members = ["m1".to_owned()].into());
+        assert_eq!(choose(pinned, pair(Some(3)), &[]), None);
     }
 
     #[test]

@@ -9,12 +9,12 @@ use crate::support::run::Invocation;
 use crate::support::wait::wait_until;
 
 impl Counter {
-    fn move_to(&self, node: &str) -> Invocation {
+    pub(super) fn move_to(&self, node: &str) -> Invocation {
         self.shop.sandbox.raptor(["service", "move", "shop/db", node]).limit(2 * LIMIT)
     }
 
     /// A lost write or a second writer would repeat a count.
-    fn ledger(&self) -> Vec<u64> {
+    pub(super) fn ledger(&self) -> Vec<u64> {
         let text = fs::read_to_string(self.shop.sandbox.path().join("outside/ledger")).unwrap();
         let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
         let counts: Vec<u64> = lines.map(|line| line.parse().unwrap()).collect();
@@ -22,7 +22,7 @@ impl Counter {
         counts
     }
 
-    fn wait_until_it_counts_on(&self, node: &str) {
+    pub(super) fn wait_until_it_counts_on(&self, node: &str) {
         wait_until(LIMIT, "the service", || {
             let row = self.shop.service("db");
             if row["ready"] == 1 && row["nodes"][0] == node { Ok(()) } else { Err(row) }

@@ -17,6 +17,7 @@ pub(crate) mod dns;
 mod docker;
 pub(crate) mod driver_plugin;
 mod exposure;
+mod failover;
 mod harness;
 pub(crate) mod host_keys;
 mod hypervisors;

@@ -169,11 +169,7 @@ impl Upload<'_> {
         check_stores(&mut stores, store.holder, (&grants, &records(self.agent)));
         let found = stores.into_iter().find(|it| it.id == store.id && !it.snapshots.is_empty());
         let Some(store) = found else { return Ok(()) };
-        let renewal = session.keep_open();
-        tokio::select! {
-            mirrored = self.mirror_from(&session, store) => mirrored,
-            error = renewal => Err(error),
-        }
+        session.during(self.mirror_from(&session, store)).await
     }
 
     async fn mirror_from(
@@ -191,7 +187,10 @@ impl Upload<'_> {
         report.snapshots.retain(|snapshot| snapshots.contains_key(&snapshot.id));
         snapshots.retain(|id, _| report.snapshots.iter().any(|snapshot| snapshot.id == *id));
         if report.snapshots.is_empty() {
-            return Err(AgentError::Conflict("its standby has lost its snapshots".to_owned()));
+            return Err(AgentError::Conflict(
+                "its standby has lost its snapshots; `raptor volume check` sends them again"
+                    .to_owned(),
+            ));
         }
         let config = digest_of(&session.read(FileKind::Config, "0".to_owned()).await?);
         let mut new =

@@ -1,0 +1,330 @@
+//! Renews the leases of owners as their standby or witness, and carries out the failover of a silent one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+use std::{fs, io};
+
+use raptor_api::AgentError;
+use raptor_api::snapshots::{RecoverVolume, RequestLease, RevokeLease};
+use raptor_machines::config::Home;
+use raptor_model::lease::{Lease, LeaseState};
+use raptor_model::snapshot::StoreId;
+use raptor_model::time::backoff;
+use raptor_model::{AppRecord, EventKind, NodeId, Status};
+use raptor_planner::services::copies::{
+    SilentOwner, VolumeGroup, is_fresh, lease_terms, plan_failover, tenure, volume_groups,
+};
+use raptor_planner::services::lease::GrantorRecord;
+use raptor_sys::clock::wall_clock;
+use raptor_sys::files::{create_folder, write_atomic};
+use tokio::sync::{Mutex, Notify};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::AgentContext;
+use crate::controller::FleetObservation;
+use crate::handle::Command;
+use crate::http::peers::Caller;
+use crate::services::copies::{blocking, records, recover};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The pause after a first failover that has failed, and the longest.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
+
+/// The leases that this member grants. Each is a file `APP.OWNER`.
+pub(crate) struct GrantedLeases {
+    folder: PathBuf,
+    /// None until the files are read.
+    leases: Mutex<Option<BTreeMap<StoreId, GrantedLease>>>,
+    changed: Notify,
+}
+
+#[derive(Clone, Copy)]
+struct GrantedLease {
+    /// What the disk has; none until it has taken one.
+    record: Option<GrantorRecord>,
+    /// When it was granted last, or when this agent has read it.
+    granted_at: Instant,
+}
+
+impl GrantedLeases {
+    pub(in crate::services::copies) fn new(home: &Home) -> Self {
+        let folder = home.services_folder().join("granted-leases");
+        Self { folder, leases: Mutex::default(), changed: Notify::new() }
+    }
+
+    fn read(&self) -> BTreeMap<StoreId, GrantedLease> {
+        let read = |file: fs::DirEntry| {
+            let record = serde_json::from_slice(&fs::read(file.path()).ok()?).ok();
+            Some((
+                file.file_name().to_str()?.parse().ok()?,
+                GrantedLease { record, granted_at: Instant::now() },
+            ))
+        };
+        fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(read).collect()
+    }
+
+    async fn all(&self) -> BTreeMap<StoreId, GrantedLease> {
+        self.leases.lock().await.get_or_insert_with(|| self.read()).clone()
+    }
+
+    async fn write(&self, id: &StoreId, record: GrantorRecord) -> Result<(), AgentError> {
+        let (folder, name) = (self.folder.clone(), id.to_string());
+        blocking(move || {
+            let json = serde_json::to_vec(&record)?;
+            create_folder(&folder)
+                .and_then(|()| write_atomic(&folder.join(name), &json))
+                .map_err(io::Error::other)
+        })
+        .await
+    }
+
+    /// Stores what `change` makes of a record and the time without requests. False if that is nothing.
+    async fn change(
+        &self,
+        id: &StoreId,
+        change: impl FnOnce(GrantorRecord, Duration) -> Option<GrantorRecord>,
+    ) -> Result<bool, AgentError> {
+        let mut leases = self.leases.lock().await;
+        let Some(lease) = leases.get_or_insert_with(|| self.read()).get_mut(id) else {
+            return Ok(false);
+        };
+        let Some(record) = lease.record.and_then(|it| change(it, lease.granted_at.elapsed()))
+        else {
+            return Ok(false);
+        };
+        if lease.record != Some(record) {
+            self.write(id, record).await?;
+            lease.record = Some(record);
+        }
+        Ok(true)
+    }
+
+    pub(crate) async fn answer(
+        &self,
+        agent: &AgentContext,
+        RequestLease { store: id, lease, action }: RequestLease,
+    ) -> Result<LeaseState, AgentError> {
+        if let Caller::Worker(node) = agent.caller() {
+            let has_app =
+                agent.apps().grants.borrow().get(&node).is_some_and(|it| it.apps.contains(&id.app));
+            if id.owner != node || !has_app {
+                return Err(AgentError::Forbidden(
+                    "a worker asks only for its own leases".to_owned(),
+                ));
+            }
+        }
+        let apps = records(agent);
+        let app =
+            apps.get(&id.app).ok_or_else(|| AgentError::NotFound(format!("no app {}", id.app)))?;
+        let mut leases = self.leases.lock().await;
+        let entry = leases.get_or_insert_with(|| self.read()).entry(id.clone());
+        let known =
+            entry.or_insert_with(|| GrantedLease { record: None, granted_at: Instant::now() });
+        let record = GrantorRecord::after(known.record, lease, action);
+        let Some(mut record) = record.filter(|_| lease.terms.tenure >= tenure(app, id.owner))
+        else {
+            return Ok(LeaseState::Revoked);
+        };
+        if known.record != Some(record) {
+            let written = self.write(&id, record).await;
+            note_error(
+                agent,
+                &id,
+                written.as_ref().err().map(|it| format!("a grantor cannot store its lease: {it}")),
+            );
+            match written {
+                Ok(()) => known.record = Some(record),
+                // A full disk must not stop the app. A lease that is not stored leads to no failover.
+                Err(_) => record.state = LeaseState::Granted,
+            }
+            self.changed.notify_one();
+        }
+        if record.state == LeaseState::Granted {
+            known.granted_at = Instant::now();
+        }
+        Ok(record.state)
+    }
+
+    /// Agrees to a failover as the standby.
+    pub(crate) async fn revoke(
+        &self,
+        agent: &AgentContext,
+        RevokeLease { store: id, lease, silence }: RevokeLease,
+    ) -> Result<(), AgentError> {
+        let refuse = |why: &str| Err(AgentError::Conflict(why.to_owned()));
+        let (apps, stores) = (records(agent), agent.copies().stores.list(agent.me()).await);
+        let found = apps.get(&id.app).and_then(|record| Some((record, group(&id, record)?)));
+        let (Some((record, group)), Some(known)) = (found, self.all().await.remove(&id)) else {
+            return refuse("its owner had no lease from its standby yet");
+        };
+        let silent_since = wall_clock().before(silence.min(known.granted_at.elapsed()));
+        if !is_fresh((record, &group), &stores, silent_since) {
+            return refuse(
+                "its standby had no recent copy of each volume when its owner fell silent",
+            );
+        }
+        if self.change(&id, |record, silence| record.revoked(lease, silence)).await? {
+            return Ok(());
+        }
+        refuse("its standby has renewed the lease lately, or has another")
+    }
+
+    async fn forget(&self, id: &StoreId) {
+        let mut leases = self.leases.lock().await;
+        // What stays is read and removed by the next agent.
+        let _ = fs::remove_file(self.folder.join(id.to_string()));
+        leases.get_or_insert_with(|| self.read()).remove(id);
+    }
+}
+
+fn group(id: &StoreId, record: &AppRecord) -> Option<VolumeGroup> {
+    volume_groups(&id.app, record).into_iter().find(|group| group.owner == id.owner)
+}
+
+fn note_error(agent: &AgentContext, id: &StoreId, error: Option<String>) {
+    agent.apps().copies.send_if_modified(|report| match error {
+        Some(error) => report.failover_errors.insert(id.clone(), error.clone()) != Some(error),
+        None => report.failover_errors.remove(id).is_some(),
+    });
+}
+
+/// Watches each owner about whose failover this member decides.
+pub(super) async fn run(agent: &AgentContext) {
+    let (granted, me) = (&agent.copies().granted, agent.me());
+    let (mut changes, mut watchers) = (agent.apps().records.subscribe(), JoinSet::new());
+    let mut running = BTreeSet::new();
+    loop {
+        let (apps, leases) = (records(agent), granted.all().await);
+        for id in leases.keys().filter(|id| !apps.contains_key(&id.app)) {
+            granted.forget(id).await;
+            note_error(agent, id, None);
+        }
+        let named = apps.iter().flat_map(|(app, record)| {
+            record.grantors.keys().map(|owner| StoreId { app: app.clone(), owner: *owner })
+        });
+        for id in named.chain(leases.keys().cloned()) {
+            let record = leases.get(&id).and_then(|it| it.record);
+            if apps.get(&id.app).is_some_and(|app| decides((&id, app), record, me))
+                && running.insert(id.clone())
+            {
+                watchers.spawn(watch_owner(agent.clone(), id));
+            }
+        }
+        tokio::select! {
+            Ok(()) = changes.changed() => {}
+            () = granted.changed.notified() => {}
+            Some(Ok(id)) = watchers.join_next() => drop(running.remove(&id)),
+        }
+    }
+}
+
+/// A revocation that has led to no failover must be taken back, whatever the document asks for by now.
+fn is_unfinished((id, app): (&StoreId, &AppRecord), record: GrantorRecord, me: NodeId) -> bool {
+    let terms = record.lease.terms;
+    record.state == LeaseState::Revoked
+        && terms.grantors.decider() == me
+        && terms.tenure == tenure(app, id.owner)
+}
+
+fn decides((id, app): (&StoreId, &AppRecord), record: Option<GrantorRecord>, me: NodeId) -> bool {
+    lease_terms((&id.app, app), id.owner).is_some_and(|terms| terms.grantors.decider() == me)
+        || record.is_some_and(|record| is_unfinished((id, app), record, me))
+}
+
+/// Returns `id` when this member decides about it no more.
+async fn watch_owner(agent: AgentContext, id: StoreId) -> StoreId {
+    let (granted, me, mut failures) = (&agent.copies().granted, agent.me(), 0);
+    let (mut was_silent, mut retry_at) = (false, Instant::now());
+    loop {
+        sleep(POLL_INTERVAL).await;
+        // The document itself: `records` may not have the failover that has just been written.
+        let Ok(apps) = agent.handle().ask(Command::Apps).await else { return id };
+        let Ok(seen) = agent.handle().ask(Command::Fleet).await else { return id };
+        let known = granted.all().await.remove(&id);
+        let record = known.and_then(|it| it.record);
+        let Some(app) = apps.get(&id.app).filter(|app| decides((&id, app), record, me)) else {
+            note_error(&agent, &id, None);
+            return id;
+        };
+        let is_silent = seen
+            .members
+            .get(&id.owner)
+            .is_some_and(|it| !matches!(it.status, Status::Alive | Status::Suspect));
+        if std::mem::replace(&mut was_silent, is_silent) && !is_silent {
+            (failures, retry_at) = (0, Instant::now());
+            note_error(&agent, &id, None);
+        }
+        if !is_silent && record.is_some_and(|it| is_unfinished((&id, app), it, me)) {
+            // It is tried again, and the owner says that it has no lease.
+            let _ = granted.change(&id, GrantorRecord::reinstated).await;
+        }
+        let terms = lease_terms((&id.app, app), id.owner).filter(|it| it.grantors.decider() == me);
+        let Some(terms) = terms.filter(|_| is_silent && retry_at <= Instant::now()) else {
+            continue;
+        };
+        let owner = silent_owner(&seen, (id.owner, terms.grantors.standby), known);
+        let done = match plan_failover(terms, owner) {
+            Ok(Some(lease)) => {
+                fail_over(&agent, (&id, app), lease, owner.silence).await.map_err(|error| {
+                    tracing::warn!(app = id.app, %error, "a failover has failed");
+                    retry_at =
+                        Instant::now() + backoff(RETRY_INTERVAL, RETRY_INTERVAL_MAX, failures);
+                    failures += 1;
+                    error.to_string()
+                })
+            }
+            planned => planned.map(drop).map_err(str::to_owned),
+        };
+        note_error(&agent, &id, done.err());
+    }
+}
+
+fn silent_owner(
+    seen: &FleetObservation,
+    (owner, standby): (NodeId, NodeId),
+    known: Option<GrantedLease>,
+) -> SilentOwner {
+    let record = known.and_then(|it| it.record).filter(|it| it.state != LeaseState::Released);
+    let machine = seen.machines.values().find(|machine| machine.node == Some(owner));
+    let standby = seen.members.get(&standby).filter(|it| it.status == Status::Alive);
+    SilentOwner {
+        lease: record.map(|record| record.lease),
+        silence: known.map(|it| it.granted_at.elapsed()).unwrap_or_default(),
+        stopped_for: machine
+            .and_then(|it| it.lifecycle.stopped_at)
+            .map(|at| wall_clock().since(at)),
+        standby_answers_for: standby.map(|member| member.status_for),
+    }
+}
+
+async fn fail_over(
+    agent: &AgentContext,
+    (id, app): (&StoreId, &AppRecord),
+    lease: Lease,
+    silence: Duration,
+) -> Result<(), AgentError> {
+    let (standby, request) =
+        (lease.terms.grantors.standby, RevokeLease { store: id.clone(), lease, silence });
+    let late = |_| Err(AgentError::Unavailable("its standby does not answer".to_owned()));
+    timeout(ANSWER_TIMEOUT, agent.call_member(standby, &request)).await.unwrap_or_else(late)?;
+    if !agent.copies().granted.change(id, |record, silence| record.revoked(lease, silence)).await? {
+        return Err(AgentError::Conflict("its owner has renewed the lease".to_owned()));
+    }
+    let volume = group(id, app)
+        .and_then(|it| it.volumes.into_iter().next())
+        .map(|it| it.name)
+        .unwrap_or_default();
+    let request = RecoverVolume { volume, target: Some(standby), is_dry_run: false, from: None };
+    let plan = recover(agent, &request).await?.plan;
+    let copied_at =
+        plan.volumes.iter().filter_map(|it| it.copy.as_ref()).map(|it| it.2.current_at).min();
+    let time = copied_at.unwrap_or_default().date_and_time();
+    let text = format!("failed {} over to {}, with the data of {time}", id.app, plan.owner_name);
+    agent.journal().record(EventKind::Volume, &id.app, text, None);
+    Ok(())
+}

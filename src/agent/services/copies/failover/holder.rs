@@ -1,0 +1,352 @@
+//! Keeps the lease of each app whose data on this member fails over, and tells its expiry to the fence.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use std::{fs, io};
+
+use raptor_api::AgentError;
+use raptor_api::snapshots::RequestLease;
+use raptor_model::lease::{Lease, LeaseAction, LeaseReport, LeaseState, LeaseTerms};
+use raptor_model::snapshot::StoreId;
+use raptor_model::{AppRecord, Moment, NodeId};
+use raptor_planner::services::copies::{asked_failover, lease_terms, lost_volumes, tenure};
+use raptor_planner::services::lease::{HolderRecord, LeaseHolder};
+use raptor_sys::clock::wall_clock;
+use raptor_sys::files::{create_folder, write_atomic};
+use raptor_sys::lease_file::{self, uptime};
+use raptor_sys::sync::lock;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::AgentContext;
+use crate::services::copies::failover::fence;
+use crate::services::copies::restore::tasks_with;
+use crate::services::copies::{blocking, records};
+use crate::services::member_link::{ClusterMember, MemberLink as _, Membership};
+use crate::services::task_spec::in_memory_folder;
+
+/// How often to look whether a lease can begin, and whether the fence runs.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The services of a move are down meanwhile.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The file of [`lease_file`]. `services` is that folder of the home. The fence knows containers by its name,
+/// so no other member of this computer has the same.
+pub(in crate::services) fn lease_path(services: &Path, me: NodeId, app: &str) -> PathBuf {
+    services.join("memory").join(format!("lease.{me}.{app}"))
+}
+
+/// By app, what its [`Keeper`] shares with a move.
+#[derive(Default)]
+pub(in crate::services::copies) struct Holders(Mutex<BTreeMap<String, Arc<SharedHolder>>>);
+
+struct SharedHolder {
+    holder: tokio::sync::Mutex<LeaseHolder>,
+    /// While it has clones, the lease is released and no other begins.
+    suspensions: Arc<()>,
+    changed: Notify,
+}
+
+fn record_path(agent: &AgentContext, app: &str) -> PathBuf {
+    agent.copies().scratch(app).join("lease.json")
+}
+
+fn shared_holder(agent: &AgentContext, app: &str) -> Arc<SharedHolder> {
+    let load = || {
+        let read =
+            fs::read(record_path(agent, app)).and_then(|it| Ok(serde_json::from_slice(&it)?));
+        let record = match read {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => HolderRecord::default(),
+            // It may have had a lease. No grantor renews this one, so a person must decide.
+            read => read.unwrap_or_else(|_| {
+                let terms =
+                    records(agent).get(app).and_then(|it| lease_terms((app, it), agent.me()));
+                HolderRecord { serial: 0, terms }
+            }),
+        };
+        let file = lease_file::open(&lease_path(agent.services_folder(), agent.me(), app));
+        let holder = LeaseHolder::new(record, file.as_ref().map(lease_file::expiry));
+        Arc::new(SharedHolder {
+            holder: holder.into(),
+            suspensions: Arc::default(),
+            changed: Notify::new(),
+        })
+    };
+    let mut all = lock(&agent.copies().holders.0);
+    all.retain(|name, it| {
+        name == app || Arc::strong_count(it) > 1 || Arc::strong_count(&it.suspensions) > 1
+    });
+    Arc::clone(all.entry(app.to_owned()).or_insert_with(load))
+}
+
+/// Nothing of the app fails over from this member until the result is dropped. Otherwise grantors that have
+/// not heard of a move could give the data to a third member.
+pub(in crate::services::copies) async fn suspend(
+    agent: &AgentContext,
+    app: &str,
+) -> Result<impl Send + use<>, AgentError> {
+    let shared = shared_holder(agent, app);
+    let suspension = Arc::clone(&shared.suspensions);
+    shared.changed.notify_one();
+    let released = async {
+        while shared.holder.lock().await.lease().is_some() {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let why = "neither its standby nor its witness releases its lease";
+    timeout(RELEASE_TIMEOUT, released)
+        .await
+        .map_err(|_| AgentError::Unavailable(why.to_owned()))?;
+    Ok(suspension)
+}
+
+fn may_fail_over(record: &AppRecord) -> bool {
+    record.current_specs().any(|spec| asked_failover(spec).is_some())
+}
+
+/// Keeps a [`Keeper`] for each app that fails over, or has done so.
+pub(super) async fn run(agent: &AgentContext) {
+    let (mut changes, mut keepers) = (agent.apps().records.subscribe(), JoinSet::new());
+    let path = lease_path(agent.services_folder(), agent.me(), "");
+    let files = path.parent().into_iter().flat_map(fs::read_dir).flatten().flatten();
+    let app_of =
+        |file: fs::DirEntry| Some(file.path().to_str()?.strip_prefix(path.to_str()?)?.to_owned());
+    let mut wanted: BTreeSet<String> = files.filter_map(app_of).collect();
+    wanted.extend(records(agent).keys().filter(|app| record_path(agent, app).exists()).cloned());
+    let mut running = BTreeSet::new();
+    loop {
+        let apps = records(agent);
+        wanted.extend(apps.iter().filter(|(_, it)| may_fail_over(it)).map(|(app, _)| app.clone()));
+        for app in std::mem::take(&mut wanted).into_iter().filter(|app| running.insert(app.clone()))
+        {
+            keepers.spawn(Keeper::new(agent, app).run());
+        }
+        tokio::select! {
+            Ok(()) = changes.changed() => {}
+            Some(Ok(app)) = keepers.join_next() => drop(running.remove(&app)),
+            else => return,
+        }
+    }
+}
+
+/// A grantor, the lease, when the request went out, and the answer if one came.
+type Answer = (NodeId, Lease, Moment, Option<LeaseState>);
+
+struct Keeper {
+    agent: AgentContext,
+    app: String,
+    path: PathBuf,
+    shared: Arc<SharedHolder>,
+    /// What the disk has, if it is known.
+    stored: Option<HolderRecord>,
+    store_error: Option<String>,
+    /// The last request, and when the next is due.
+    asked: (Option<(Lease, LeaseAction)>, Instant),
+    requests: JoinSet<Answer>,
+    /// Since when it asks for this lease, and when each grantor has granted it last.
+    since: Moment,
+    granted_at: BTreeMap<NodeId, Moment>,
+}
+
+impl Keeper {
+    fn new(agent: &AgentContext, app: String) -> Self {
+        Self {
+            agent: agent.clone(),
+            path: lease_path(agent.services_folder(), agent.me(), &app),
+            shared: shared_holder(agent, &app),
+            app,
+            stored: None,
+            store_error: None,
+            asked: (None, Instant::now()),
+            requests: JoinSet::new(),
+            since: uptime(),
+            granted_at: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the app when that fails over no more, and has neither a lease nor tasks that need one.
+    async fn run(mut self) -> String {
+        let (agent, shared) = (self.agent.clone(), Arc::clone(&self.shared));
+        let (mut changes, mut tasks) =
+            (agent.apps().records.subscribe(), agent.apps().own.subscribe());
+        loop {
+            let record = records(&agent).get(&self.app).cloned().unwrap_or_default();
+            let report = self.reconcile(&mut *shared.holder.lock().await, &record).await;
+            agent.apps().copies.send_if_modified(|all| match &report {
+                Some(report) => {
+                    all.leases.insert(self.app.clone(), report.clone()).as_ref() != Some(report)
+                }
+                None => all.leases.remove(&self.app).is_some(),
+            });
+            if report.is_none() && !may_fail_over(&record) {
+                return self.app;
+            }
+            tokio::select! {
+                Ok(()) = changes.changed() => {}
+                Ok(()) = tasks.changed() => {}
+                () = shared.changed.notified() => {}
+                () = sleep_until(self.asked.1), if report.is_some() => {}
+                Some(Ok((grantor, lease, asked_at, answer))) = self.requests.join_next() => {
+                    let mut holder = shared.holder.lock().await;
+                    if holder.lease() == Some(lease) && answer == Some(LeaseState::Granted) {
+                        self.granted_at.insert(grantor, uptime());
+                    }
+                    if let Some(answer) = answer {
+                        holder.take_answer(lease, asked_at, answer);
+                    }
+                }
+            }
+        }
+    }
+
+    /// None if this member needs no lease.
+    async fn reconcile(
+        &mut self,
+        holder: &mut LeaseHolder,
+        record: &AppRecord,
+    ) -> Option<LeaseReport> {
+        let (me, seen) = (self.agent.me(), self.agent.membership().await.unwrap_or_default());
+        self.stored.get_or_insert(holder.record());
+        let is_over = |terms: LeaseTerms| {
+            let is_removed =
+                |node| seen.members.contains_key(&me) && !seen.members.contains_key(&node);
+            terms.tenure != tenure(record, me) || terms.grantors.all().all(is_removed)
+        };
+        if holder.record().terms.is_some_and(is_over) {
+            holder.abandon();
+        }
+        let is_suspended = Arc::strong_count(&self.shared.suspensions) > 1;
+        let wanted = lease_terms((&self.app, record), me).filter(|_| !is_suspended);
+        let is_due = self.asked.1 <= Instant::now();
+        // No more often, so that a grantor that revokes each new lease causes no flood.
+        let next = wanted.filter(|terms| is_due && can_begin(terms, &seen));
+        let stored = self.store(holder, next).await;
+        if is_due || stored.is_err() {
+            self.store_error = stored.err().map(|error| format!("it cannot be stored: {error}"));
+        }
+        if holder.lease().is_none() && !self.is_needed(record) {
+            // Its fence ends then, and kills nothing.
+            let _ = fs::remove_file(&self.path);
+            return None;
+        }
+        let expiry = holder.renew(uptime());
+        let told =
+            if self.has_deposed_tasks(record) { Ok(()) } else { self.tell_fence(expiry).await };
+        // Without a fence nothing may fail over.
+        let request = holder.request(wanted.filter(|_| told.is_ok()));
+        if is_due || (request.is_some() && request != self.asked.0) {
+            self.ask(request);
+        }
+        let error = told.err().map(|it| format!("its fence does not work: {it}"));
+        let error = error.or_else(|| self.store_error.clone());
+        Some(LeaseReport { is_expired: expiry <= uptime(), error, ..self.report(holder.lease()) })
+    }
+
+    /// Begins a lease on the terms `wanted` if there is none, or notes the end of the last one.
+    async fn store(
+        &mut self,
+        holder: &mut LeaseHolder,
+        wanted: Option<LeaseTerms>,
+    ) -> Result<(), AgentError> {
+        let proposed = wanted.and_then(|terms| holder.propose(terms, wall_clock().as_millis()));
+        let (record, path) =
+            (proposed.unwrap_or(holder.record()), record_path(&self.agent, &self.app));
+        if self.stored == Some(record) {
+            return Ok(());
+        }
+        blocking(move || {
+            let json = serde_json::to_vec(&record)?;
+            let folder = path.parent().map_or(Ok(()), create_folder);
+            folder.and_then(|()| write_atomic(&path, &json)).map_err(io::Error::other)
+        })
+        .await?;
+        self.stored = Some(record);
+        if proposed.is_some() {
+            (self.since, self.granted_at) = (uptime(), BTreeMap::new());
+            holder.begin(record, self.since);
+        }
+        Ok(())
+    }
+
+    /// A new task knows of an unnamed volume before the document does. An agent that has just started does
+    /// not know its tasks.
+    fn is_needed(&self, record: &AppRecord) -> bool {
+        let own = self.agent.apps().own.borrow();
+        own.tasks.values().any(|task| task.id.app() == self.app && task.needs_lease)
+            || (may_fail_over(record)
+                && record.volumes.values().any(|node| *node == self.agent.me()))
+            || (own.version == 0 && self.path.exists())
+    }
+
+    /// True while tasks that a fence has killed are still here, though another member has their data. They
+    /// would start again with the file.
+    fn has_deposed_tasks(&self, record: &AppRecord) -> bool {
+        let lost = lost_volumes(&self.app, record, self.agent.me());
+        let lost: Vec<_> = lost.into_iter().map(|it| it.volume).collect();
+        let are_unknown = self.agent.apps().own.borrow().version == 0;
+        !self.path.exists()
+            && !lost.is_empty()
+            && (are_unknown || !tasks_with(&self.agent, &lost).is_empty())
+    }
+
+    async fn tell_fence(&self, expiry: Moment) -> io::Result<()> {
+        if uptime() < expiry {
+            in_memory_folder(self.agent.services_folder(), || {
+                lease_file::write(&self.path, expiry)
+            })?;
+        }
+        let lacks_fence =
+            || lease_file::open(&self.path).is_some_and(|it| !lease_file::is_enforced(&it));
+        if !lacks_fence() {
+            return Ok(());
+        }
+        fence::start(&self.path, &self.agent.services_folder().join("tasks"))?;
+        let started = async {
+            while lacks_fence() {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        timeout(FENCE_TIMEOUT, started)
+            .await
+            .map_err(|_| io::Error::other("its process does not start"))
+    }
+
+    /// Does not wait for earlier answers: a request that hangs says nothing about the next one.
+    fn ask(&mut self, request: Option<(Lease, LeaseAction)>) {
+        let interval = request.map_or(IDLE_INTERVAL, |(lease, _)| lease.terms.renewal_interval());
+        self.asked = (request, Instant::now() + interval);
+        let Some((lease, action)) = request else { return };
+        let store = StoreId { app: self.app.clone(), owner: self.agent.me() };
+        for grantor in lease.terms.grantors.all() {
+            let (agent, request) =
+                (self.agent.clone(), RequestLease { store: store.clone(), lease, action });
+            let asked_at = uptime();
+            self.requests.spawn(async move {
+                let answer = timeout(10 * interval, agent.call(grantor, &request)).await;
+                (grantor, lease, asked_at, answer.ok().and_then(Result::ok))
+            });
+        }
+    }
+
+    fn report(&self, lease: Option<Lease>) -> LeaseReport {
+        let Some(Lease { terms, .. }) = lease else { return LeaseReport::default() };
+        let (grantors, patience) = (terms.grantors, 6 * terms.renewal_interval());
+        let is_recent = |at: &Moment| uptime().since(*at) < patience;
+        let (granted_by, mut silent): (BTreeSet<_>, BTreeSet<_>) =
+            grantors.all().partition(|node| self.granted_at.get(node).is_some_and(is_recent));
+        silent.retain(|_| !is_recent(&self.since));
+        LeaseReport { grantors: Some(grantors), granted_by, silent, ..LeaseReport::default() }
+    }
+}
+
+/// A lease from members that do not answer would only stop the tasks.
+fn can_begin(terms: &LeaseTerms, seen: &Membership) -> bool {
+    terms.grantors.all().all(|node| seen.members.get(&node).is_some_and(ClusterMember::answers))
+}

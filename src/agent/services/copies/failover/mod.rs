@@ -1,0 +1,19 @@
+//! Automatic failover (decision 42). As an owner, a member renews its lease ([`holder`]), and a [`fence`] ends
+//! its tasks if that fails. As a [`grantor`], it renews the leases of others, or gives their data to the standby.
+
+mod fence;
+mod grantor;
+mod holder;
+
+pub use fence::serve_fence;
+pub(crate) use grantor::GrantedLeases;
+pub(in crate::services) use holder::lease_path;
+pub(super) use holder::{Holders, suspend};
+
+use crate::AgentContext;
+
+/// Runs as long as the agent.
+pub(super) async fn run(agent: &AgentContext) {
+    drop(agent.apps().records.subscribe().wait_for(Option::is_some).await);
+    tokio::join!(holder::run(agent), grantor::run(agent));
+}

@@ -1,0 +1,88 @@
+//! Which apps fail over, and when. The [lease](crate::services::lease) makes that safe.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raptor_model::lease::{Lease, LeaseTerms, Tenure};
+use raptor_model::service::Replicas;
+use raptor_model::snapshot::StoreReport;
+use raptor_model::{AppRecord, AppSpec, NodeId, ServiceSpec, Timestamp};
+
+use crate::services::copies::{VolumeGroup, latest_copy, volume_groups};
+
+/// `failover` of a file, in milliseconds.
+pub fn asked_failover(spec: &AppSpec) -> Option<u64> {
+    spec.copy_policies.values().filter_map(|policy| policy.failover_ms).min()
+}
+
+/// The same for an app; none while tasks of a revision without it may run, because no fence ends those.
+pub fn failover(record: &AppRecord) -> Option<u64> {
+    let good = asked_failover(record.spec(record.last_good.as_ref()?)?)?;
+    if record.failed.contains_key(&record.desired) {
+        return Some(good);
+    }
+    asked_failover(record.spec(record.desired.revision())?)
+}
+
+/// Whether a task of the service needs a lease, if it has a volume. Its image may bring one.
+pub fn needs_lease(spec: &AppSpec, service: &ServiceSpec) -> bool {
+    asked_failover(spec).is_some() && service.replicas != Replicas::Global
+}
+
+pub fn tenure(record: &AppRecord, owner: NodeId) -> Tenure {
+    let generations = record.generations.values().flat_map(BTreeMap::values);
+    Tenure {
+        app_created_at: record.created_at.unwrap_or_default(),
+        losses: generations.filter(|it| it.previous_owner == owner).count(),
+    }
+}
+
+/// The lease that `owner` should have.
+pub fn lease_terms((app, record): (&str, &AppRecord), owner: NodeId) -> Option<LeaseTerms> {
+    let (grantors, failover_ms) = (*record.grantors.get(&owner)?, failover(record)?);
+    let is_owner = volume_groups(app, record).iter().any(|group| group.owner == owner);
+    is_owner.then(|| LeaseTerms { grantors, failover_ms, tenure: tenure(record, owner) })
+}
+
+/// Whether `stores` had a whole and recent copy of each volume when the owner fell silent.
+pub fn is_fresh(
+    (record, group): (&AppRecord, &VolumeGroup),
+    stores: &[StoreReport],
+    silent_since: Timestamp,
+) -> bool {
+    let age_max = group.interval().saturating_mul(3).max(group.age_max());
+    group.volumes.iter().all(|volume| {
+        latest_copy(record, volume, stores)
+            .is_some_and(|(_, it)| !it.is_damaged && silent_since.since(it.current_at) <= age_max)
+    })
+}
+
+/// What the decider knows about an owner that does not answer.
+#[derive(Debug, Clone, Copy)]
+pub struct SilentOwner {
+    /// The one that the decider has granted last, unless that was released.
+    pub lease: Option<Lease>,
+    /// The time since then.
+    pub silence: Duration,
+    /// For how long its compute type has listed it as stopped.
+    pub stopped_for: Option<Duration>,
+    /// For how long the standby has answered without a break.
+    pub standby_answers_for: Option<Duration>,
+}
+
+/// The lease to revoke, or none if it is too early. `terms` are those in the document. The error says for
+/// people why there will be no failover as things are.
+pub fn plan_failover(terms: LeaseTerms, owner: SilentOwner) -> Result<Option<Lease>, &'static str> {
+    let lease = owner.lease.filter(|lease| lease.terms == terms);
+    let lease = lease.ok_or("its owner had no lease from these members yet")?;
+    let standby_answers_for = owner.standby_answers_for.ok_or("its standby does not answer")?;
+    // When a network comes back, the owner needs a moment, too.
+    if owner.silence < terms.failover() || standby_answers_for < terms.failover() / 4 {
+        return Ok(None);
+    }
+    let was_off = owner.stopped_for.is_some_and(|time| time < owner.silence);
+    if terms.grantors.witness.is_none() && !was_off {
+        return Err("there is no witness, and no compute type has listed its owner as stopped");
+    }
+    Ok(Some(lease))
+}

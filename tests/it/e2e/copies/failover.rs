@@ -1,0 +1,115 @@
+//! Automatic failover, with processes. A member is cut off by `SIGSTOP` to its agent, which leaves its tasks
+//! running. `hosts/failover.rs` cuts cables.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use super::{Counter, LIMIT, VOLUME, count, row};
+use crate::e2e::text;
+use crate::support::process::Process;
+use crate::support::wait::{stays, wait_until};
+
+const SETTINGS: &str = "pause: 30s, failover: 20s";
+
+/// Longer than the lease of [`SETTINGS`].
+const LEASE_PASSES: Duration = Duration::from_secs(17);
+
+impl Counter {
+    /// Returns the standby and the witness.
+    fn wait_until_it_can_fail_over(&self) -> [String; 2] {
+        wait_until(LIMIT, "the lease", || {
+            let copy = row(&self.shop.sandbox)["copy"].clone();
+            let names = || [text(&copy["standbys"][0]), text(&copy["failover"]["witness"])];
+            (copy["failover"]["is_ready"] == true).then(names).ok_or(copy.clone())
+        })
+    }
+
+    fn signal_agent(&self, node: &str, signal: Signal) {
+        for verb in ["supervise", "run"] {
+            self.shop.sandbox.agent(node, verb).unwrap().signal(signal);
+        }
+    }
+
+    fn wait_for_problem_at(&self, node: &str, part: &str) {
+        wait_until(LIMIT, part, || {
+            let status = self.shop.sandbox.raptor_at(node, ["status"]).run().stdout;
+            if status.contains(part) { Ok(()) } else { Err(status) }
+        });
+    }
+
+    fn writers(&self) -> Vec<Process> {
+        self.shop.sandbox.processes_with(&["perl counter.pl"])
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn tasks_of_a_hung_owner_end_before_the_standby_starts_them_also_after_a_move() {
+    let app = Counter::deploy(3, SETTINGS);
+    let (sandbox, owner) = (&app.shop.sandbox, &app.standby);
+    app.wait_until_it_can_fail_over();
+    app.move_to(owner).success();
+    app.wait_until_it_counts_on(owner);
+    let [standby, witness] = &app.wait_until_it_can_fail_over();
+    sandbox.raptor(["volume", "ls"]).success().stdout_contains(&format!("20s, witness {witness}"));
+    app.volume("snapshot", &[]).success();
+
+    let old = app.program();
+    app.signal_agent(owner, Signal::STOP);
+    app.wait_for_problem_at(witness, &format!("It fails over to {standby} at about"));
+    wait_until(LIMIT, "the standby's task", || {
+        let has_started = app.writers().iter().any(|it| it.pid != old.pid);
+        assert!(!(has_started && old.is_running()), "two writers");
+        has_started.then_some(()).ok_or("none")
+    });
+    let last = count(&app.folder(owner), "a");
+    let events = sandbox.raptor_at(witness, ["events", "--kind", "volume"]).success();
+    events.stdout_contains(&format!("failed shop over to {standby}, with the data of"));
+
+    app.signal_agent(owner, Signal::CONT);
+    app.wait_for_problem(&format!("{owner} had newer writes"));
+    app.volume("restore", &["--at", "fork", "--as", "lost"]).success();
+    let fork = app.folder(standby).with_file_name("lost");
+    assert_eq!([count(&fork, "a"), count(&app.folder(owner), "a")], [last; 2]);
+    assert_eq!(app.writers().len(), 1);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn owner_needs_one_grantor_and_goes_on_without_loss_when_a_person_says_so() {
+    let app = Counter::deploy(3, SETTINGS);
+    let (sandbox, owner) = (&app.shop.sandbox, &app.owner);
+    let [standby, witness] = &app.wait_until_it_can_fail_over();
+    let program = app.program();
+    app.signal_agent(standby, Signal::STOP);
+    // The fence outlives the agent, and the agent replaces a fence.
+    sandbox.processes_with(&["agent task fence"]).remove(0).kill();
+    sandbox.agent(owner, "run").unwrap().kill();
+    stays(LEASE_PASSES, "the task", || program.is_running().then_some(()).ok_or("killed"));
+    app.wait_for_problem_at(
+        owner,
+        &format!("cannot fail over: {owner} gets no lease from {standby}"),
+    );
+
+    app.signal_agent(witness, Signal::STOP);
+    app.wait_for_problem_at(owner, &format!("{owner} has stopped their tasks"));
+    wait_until(LIMIT, "the fence", || app.writers().is_empty().then_some(()).ok_or("it runs"));
+    stays(Duration::from_secs(2), "the task", || {
+        app.writers().is_empty().then_some(()).ok_or("it runs")
+    });
+    let recover = sandbox.raptor_at(owner, ["volume", "recover", VOLUME, "--yes"]);
+    recover.limit(2 * LIMIT).success().stdout_contains(&format!("{owner} keeps its data"));
+
+    [standby, witness].into_iter().for_each(|node| app.signal_agent(node, Signal::CONT));
+    sandbox.wait_for_alive(3);
+    app.wait_until_it_can_fail_over();
+    app.wait_until_it_counts_on(owner);
+    assert!(app.history().iter().all(|row| row["kind"] != "fork"));
+
+    sandbox.raptor(["service", "rm", "shop", "--yes"]).success();
+    wait_until(LIMIT, "the end of the fence", || {
+        let fences = sandbox.processes_with(&["agent task fence"]);
+        if fences.is_empty() { Ok(()) } else { Err(fences.len()) }
+    });
+}

@@ -1,0 +1,119 @@
+//! Automatic failover of a container, with cut cables and a boot.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use crate::e2e::hosts::images::{add, allow_containers, host, site};
+use crate::e2e::hosts::{WORK_LIMIT, text};
+use crate::support::container::Container;
+use crate::support::docker::small_image;
+use crate::support::wait::{stays, wait_until};
+
+/// All hosts have the clock of this computer's kernel.
+const WRITER: &str = "trap 'exit 0' TERM
+while :; do echo $HOSTNAME $(cut -d' ' -f1 /proc/uptime) >> /data/log; sleep 0.1; done
+";
+
+/// Each line's container and time.
+fn log(host: &Container) -> Vec<(String, f64)> {
+    let text = host.sh("cat /var/lib/docker/volumes/cut_data/_data/log 2>/dev/null || true");
+    let line = |line: &str| {
+        line.split_once(' ').and_then(|(id, at)| Some((id.to_owned(), at.parse().ok()?)))
+    };
+    text.lines().filter_map(line).collect()
+}
+
+fn wait_for_lines(host: &Container) {
+    let before = log(host).len();
+    wait_until(WORK_LIMIT, "new lines", || (log(host).len() > before).then_some(()).ok_or("none"));
+}
+
+fn wait_for_status(host: &Container, part: &str) {
+    wait_until(2 * WORK_LIMIT, part, || {
+        let status = host.sh("raptor status 2>&1 || true");
+        if status.contains(part) { Ok(()) } else { Err(status) }
+    });
+}
+
+/// Drops what `host` sends and gets, or mends that.
+fn cut(host: &Container, is_cut: bool) {
+    let chain = |hook, side| {
+        format!("chain {hook} {{ type filter hook {hook} priority 0; {side}name eth0 drop; }}")
+    };
+    let rules =
+        format!("table inet cut {{\n{}\n{}\n}}", chain("input", "iif"), chain("output", "oif"));
+    host.nft(if is_cut { &rules } else { "delete table inet cut" });
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn container_of_an_owner_that_is_cut_off_ends_first_and_stays_down_after_a_boot() {
+    let site = site();
+    let names = ["a", "b", "c"];
+    let hosts = names.map(|name| host(&site, name));
+    add(&site, &hosts.each_ref());
+    let (sandbox, folder) = (&site.sandbox, site.sandbox.path().join("cut"));
+    // `just snapshots` asks for 120.
+    let seconds = std::env::var("RAPTOR_TEST_FAILOVER").map_or(20, |it| it.parse().unwrap());
+    fs::create_dir_all(&folder).unwrap();
+    fs::write(folder.join("writer.sh"), WRITER).unwrap();
+    let file = format!(
+        "services:
+  db:
+    image: {}
+    command: sh /writer.sh
+    restart: always
+    volumes: ['data:/data', './writer.sh:/writer.sh:ro']
+volumes: {{data: {{x-raptor: {{pause: 30s, failover: {seconds}s}}}}}}
+",
+        small_image()
+    );
+    fs::write(folder.join("compose.yaml"), file).unwrap();
+    let deployed = sandbox.raptor(["deploy"]).current_dir(&folder).limit(3 * WORK_LIMIT).success();
+    deployed.stderr_contains("cut fails over to");
+    let copy = wait_until(WORK_LIMIT, "the lease", || {
+        let copy =
+            sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json()[0]["copy"]
+                .clone();
+        if copy["failover"]["is_ready"] == true { Ok(copy) } else { Err(copy) }
+    });
+    let find = |name: &Value| &hosts[names.iter().position(|it| *it == text(name)).unwrap()];
+    let (owner, standby) = (find(&copy["owner"]), find(&copy["standbys"][0]));
+    wait_until(WORK_LIMIT, "the image on the standby", || {
+        if standby.sh("docker images --quiet").is_empty() { Err("none") } else { Ok(()) }
+    });
+
+    // Neither its agent nor its engine can help, and the engine then wants to start the container again.
+    let (writer, cut_at) = (log(owner).remove(0).0, Instant::now());
+    cut(owner, true);
+    owner.sh("pkill -STOP -f 'agent (run|supervise)'; pkill -STOP -x dockerd");
+    let first = wait_until(WORK_LIMIT + Duration::from_secs(seconds), "the failover", || {
+        log(standby).into_iter().find(|line| line.0 != writer).ok_or("none")
+    });
+    println!("it wrote again {:?} after the cut", cut_at.elapsed());
+    owner.sh("pkill -CONT -f 'agent (run|supervise)'; pkill -CONT -x dockerd");
+    wait_for_status(owner, "has stopped their tasks");
+    let written = log(owner);
+    assert!(written.last().unwrap().1 < first.1, "{:?} and {first:?}", written.last());
+    let is_down = || if log(owner) == written { Ok(()) } else { Err("it writes") };
+    stays(Duration::from_secs(2), "its old task", is_down);
+
+    owner.kill();
+    owner.boot();
+    cut(owner, true);
+    allow_containers(owner);
+    owner.sh("rm -rf /run/docker /run/containerd; /usr/local/lib/raptor/boot >/dev/null 2>&1 &");
+    wait_for_status(owner, "has stopped their tasks");
+    wait_until(WORK_LIMIT, "its engine", || {
+        let tasks = owner.sh("docker ps --all --quiet 2>/dev/null || true");
+        if tasks.is_empty() { Err("no answer") } else { Ok(()) }
+    });
+    stays(Duration::from_secs(2), "its old task", is_down);
+
+    cut(owner, false);
+    wait_for_status(standby, "had newer writes");
+    wait_for_lines(standby);
+    assert_eq!(is_down(), Ok(()));
+}
