@@ -115,6 +115,8 @@ pub struct LeaseReport {
     pub silent: BTreeSet<NodeId>,
     /// True while its tasks must not run.
     pub is_expired: bool,
+    /// Why it asks for no lease, although its file does.
+    pub obstacle: Option<String>,
     /// What fails on the owner itself.
     pub error: Option<String>,
 }

@@ -153,6 +153,7 @@ impl TaskManager {
             records: Arc::clone(&apps.records),
             takeovers,
             gates: apps.gates.clone(),
+            copies: Arc::clone(&apps.copies),
             wake: Arc::new(Notify::new()),
         };
         let mut runtimes = BTreeMap::new();

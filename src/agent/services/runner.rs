@@ -15,6 +15,7 @@ use std::time::Duration;
 use raptor_model::gateway::DRAIN_TIMEOUT;
 use raptor_model::manifest::Manifest;
 use raptor_model::service::{LifecycleCommand, RestartCondition, Runtime, UpdateOrder};
+use raptor_model::snapshot::CopyReport;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, NodeId, ServiceSpec, TaskId, TaskPhase, TaskSpec,
 };
@@ -73,6 +74,7 @@ pub(super) struct RunnerContext {
     pub(super) records: Arc<watch::Sender<Option<Arc<AppRecords>>>>,
     pub(super) takeovers: Arc<Takeovers>,
     pub(super) gates: Gates,
+    pub(super) copies: Arc<watch::Sender<CopyReport>>,
     /// Makes the manager publish and report again.
     pub(super) wake: Arc<Notify>,
 }
@@ -160,6 +162,9 @@ impl TaskRunner {
             spec.lease =
                 Some(self.unless_stopped(self.await_lease()).await?.map_err(StepAbort::Failed)?);
         }
+        if spec.lease.is_none() && spec.service.has_own_volume() {
+            self.unless_stopped(self.await_release()).await?.map_err(StepAbort::Failed)?;
+        }
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
         self.unless_stopped(takeovers.fetch_images(&revision)).await?;
         takeovers.make_room(&revision, self.id.service()).await.map_err(StepAbort::Failed)?;
@@ -203,6 +208,17 @@ impl TaskRunner {
         };
         timeout(OWNER_TIMEOUT, held).await.map_err(|_| NO_LEASE.to_owned())?;
         Ok(path)
+    }
+
+    /// No fence would end a task without `failover`, so the lease of an earlier revision must be over first.
+    async fn await_release(&self) -> Result<(), String> {
+        let mut copies = self.context.copies.subscribe();
+        let is_over =
+            |it: &CopyReport| it.leases.get(self.id.app()).is_none_or(|it| it.grantors.is_none());
+        let waited = timeout(OWNER_TIMEOUT, copies.wait_for(is_over)).await;
+        waited.map(drop).map_err(|_| {
+            "its data may have failed over: its member cannot release its lease".to_owned()
+        })
     }
 
     /// Whether the task was probably started with a lease. The engine refuses one that lacks it.

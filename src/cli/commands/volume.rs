@@ -76,8 +76,8 @@ pub enum VolumeCommand {
     ///
     /// It needs one member that has a copy, and says how old that is before it asks. The app's other volumes
     /// on the dead member come along. If that member returns, its newer writes are kept as a fork. This also
-    /// brings back a volume that somebody has deleted, and starts the services of an owner that has stopped them
-    /// because it gets no lease for `failover`.
+    /// brings back a volume that somebody has deleted, and starts the services of an owner that has stopped
+    /// them because it gets no lease for `failover`.
     #[command(after_long_help = "Examples:
   raptor volume recover shop_db
   raptor volume recover shop_db --node web-2

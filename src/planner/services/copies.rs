@@ -20,7 +20,7 @@ use crate::workers::Grant;
 
 pub use failover::{
     SilentOwner, asked_failover, failover, is_fresh, lease_terms, needs_lease, plan_failover,
-    tenure,
+    shared_volume, tenure,
 };
 pub use recovery::{RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption};
 pub use retention::{Retention, retain};

@@ -23,7 +23,7 @@ use async_trait::async_trait;
 use raptor_model::{LogLine, LogQuery, TaskId, TaskSpec, TaskStatus};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::{create_folder, installed_program};
-use raptor_sys::process::ProcessStat;
+use raptor_sys::process::{ProcessStat, families};
 use raptor_sys::sync::lock;
 use raptor_sys::systemd::SystemdRun;
 use tokio::process::Command;
@@ -208,6 +208,20 @@ pub fn running_tasks(tasks: &Path) -> io::Result<Vec<(TaskSpec, i32)>> {
     };
     let all = if tasks.exists() { TaskFolder::all(tasks)? } else { [].into() };
     Ok(all.into_values().filter_map(running).collect())
+}
+
+/// All processes of the tasks that run under `lease`. On a full disk a task's state may name an earlier
+/// program, so the children of its supervisor count, too.
+pub fn leased_processes(tasks: &Path, lease: &Path) -> BTreeSet<i32> {
+    let is_leased = |spec: &TaskSpec| spec.lease.as_deref() == Some(lease);
+    let folders = TaskFolder::all(tasks).unwrap_or_default().into_values();
+    let folders = folders.filter(|folder| folder.spec().is_ok_and(|spec| is_leased(&spec)));
+    let supervisors: Vec<i32> =
+        folders.filter_map(|it| Some(it.supervisor()?.as_raw_nonzero().get())).collect();
+    let programs =
+        running_tasks(tasks).unwrap_or_default().into_iter().filter(|it| is_leased(&it.0));
+    let groups: Vec<i32> = programs.map(|(_, group)| group).chain(supervisors.clone()).collect();
+    families(&groups).into_iter().filter(|pid| !supervisors.contains(pid)).collect()
 }
 
 /// The program's file, which systemd and people can start.

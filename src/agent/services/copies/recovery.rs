@@ -13,11 +13,12 @@ use raptor_api::snapshots::{
     SnapshotList, VolumeRestore,
 };
 use raptor_api::{AgentError, DocumentChange, VolumeDriver, VolumeRequest, WriteRequest};
+use raptor_model::lease::Tenure;
 use raptor_model::snapshot::{Generation, Snapshot, StoreReport};
 use raptor_model::time::backoff;
-use raptor_model::{AppRecords, EventKind, MemberAttributes, NodeId, Status};
+use raptor_model::{AppRecord, AppRecords, EventKind, MemberAttributes, NodeId, Status};
 use raptor_planner::services::copies::{
-    RecoveryPlan, accept_later_owners, is_granted, plan_recovery, plan_resumption,
+    RecoveryPlan, accept_later_owners, is_granted, plan_recovery, plan_resumption, tenure,
 };
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use raptor_planner::workers::Grants;
@@ -74,6 +75,26 @@ pub(crate) async fn recover(
     agent: &AgentContext,
     request: &RecoverVolume,
 ) -> Result<Recovery, AgentError> {
+    let prepared = prepare(agent, request).await?;
+    if request.is_dry_run {
+        return Ok(Recovery { plan: prepared.plan, restored: Restored::default() });
+    }
+    let restored = unpack(agent, &prepared.plan, request.from.clone()).await?;
+    commit(agent, prepared, restored).await
+}
+
+/// A plan, and what it is based on.
+pub(super) struct PreparedRecovery {
+    pub(super) plan: RecoveryPlan,
+    /// That of the previous owner.
+    pub(super) tenure: Tenure,
+    seen: FleetObservation,
+}
+
+pub(super) async fn prepare(
+    agent: &AgentContext,
+    request: &RecoverVolume,
+) -> Result<PreparedRecovery, AgentError> {
     let mut list = list_all(agent).await?;
     let seen = agent.handle().ask(Command::Fleet).await?;
     if seen.members.get(&agent.me()).is_some_and(|me| me.role.is_worker()) {
@@ -96,15 +117,20 @@ pub(crate) async fn recover(
         })
         .collect();
     let plan = plan(agent, request, (&apps, &members), &list.stores).await?;
-    if request.is_dry_run {
-        return Ok(Recovery { plan, restored: Restored::default() });
-    }
-    let restored = unpack(agent, &plan, request.from.clone()).await?;
+    Ok(PreparedRecovery { tenure: tenure(&apps[&plan.app], plan.previous_owner), plan, seen })
+}
+
+/// Writes the new generations. Until then, nothing of a recovery counts.
+pub(super) async fn commit(
+    agent: &AgentContext,
+    PreparedRecovery { plan, tenure, seen }: PreparedRecovery,
+    restored: Restored,
+) -> Result<Recovery, AgentError> {
     let (app, owner) = (&plan.app, &plan.owner_name);
     let names: Vec<&str> = plan.volumes.iter().map(|volume| volume.name.as_str()).collect();
     let note = format!("recovered {} on {owner}", names.join(", "));
     let changes =
-        generations((&plan, &restored), &*agent.handle().ask(Command::Apps).await?, &seen)?;
+        generations((&plan, tenure, &restored), &*agent.handle().ask(Command::Apps).await?, &seen)?;
     if !changes.is_empty() {
         let request = WriteRequest { note: note.clone(), changes };
         agent.handle().ask(|reply| Command::Write(request, reply)).await?;
@@ -139,7 +165,7 @@ async fn plan(
     resumption.filter(|_| !is_missing).map_or_else(recovery, Ok).map_err(AgentError::Conflict)
 }
 
-async fn unpack(
+pub(super) async fn unpack(
     agent: &AgentContext,
     plan: &RecoveryPlan,
     from: Option<String>,
@@ -182,7 +208,7 @@ async fn unpack(
 
 /// The changes that make the new owner count.
 fn generations(
-    (plan, restored): (&RecoveryPlan, &Restored),
+    (plan, planned_in, restored): (&RecoveryPlan, Tenure, &Restored),
     apps: &AppRecords,
     seen: &FleetObservation,
 ) -> Result<Vec<DocumentChange>, AgentError> {
@@ -191,7 +217,9 @@ fn generations(
         apps.get(app).is_some_and(|it| it.volumes.get(*key) == Some(&plan.previous_owner))
     };
     let are_all_lost = plan.volumes.iter().flat_map(|it| &it.keys).all(|key| is_lost(&key));
-    let Some(record) = apps.get(app).filter(|_| are_all_lost) else {
+    // The owner may have come back, and a person may have let it go on.
+    let is_unchanged = |it: &&AppRecord| tenure(it, plan.previous_owner) == planned_in;
+    let Some(record) = apps.get(app).filter(|it| are_all_lost && is_unchanged(it)) else {
         let why = format!("somebody else has recovered or removed {app} meanwhile");
         return Err(AgentError::Conflict(why));
     };

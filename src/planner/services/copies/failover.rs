@@ -6,9 +6,10 @@ use std::time::Duration;
 use raptor_model::lease::{Lease, LeaseTerms, Tenure};
 use raptor_model::service::Replicas;
 use raptor_model::snapshot::StoreReport;
-use raptor_model::{AppRecord, AppSpec, NodeId, ServiceSpec, Timestamp};
+use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, ServiceSpec, Timestamp};
 
 use crate::services::copies::{VolumeGroup, latest_copy, volume_groups};
+use crate::services::volumes::app_volumes;
 
 /// `failover` of a file, in milliseconds.
 pub fn asked_failover(spec: &AppSpec) -> Option<u64> {
@@ -42,6 +43,16 @@ pub fn lease_terms((app, record): (&str, &AppRecord), owner: NodeId) -> Option<L
     let (grantors, failover_ms) = (*record.grantors.get(&owner)?, failover(record)?);
     let is_owner = volume_groups(app, record).iter().any(|group| group.owner == owner);
     is_owner.then(|| LeaseTerms { grantors, failover_ms, tenure: tenure(record, owner) })
+}
+
+/// Says for people which volume of `app` on `owner` another app uses, too. That one would go on writing.
+pub fn shared_volume(apps: &AppRecords, app: &str, owner: NodeId) -> Option<String> {
+    let mut all = app_volumes(apps);
+    all.retain(|volume| volume.node == Some(owner));
+    let is_used =
+        |name: &str| all.iter().any(|it| it.app == app && it.name == name && !it.is_external);
+    let shared = all.iter().find(|other| other.app != app && is_used(&other.name))?;
+    Some(format!("the app {} uses {}, too", shared.app, shared.name))
 }
 
 /// Whether `stores` had a whole and recent copy of each volume when the owner fell silent.
@@ -82,7 +93,9 @@ pub fn plan_failover(terms: LeaseTerms, owner: SilentOwner) -> Result<Option<Lea
     }
     let was_off = owner.stopped_for.is_some_and(|time| time < owner.silence);
     if terms.grantors.witness.is_none() && !was_off {
-        return Err("there is no witness, and no compute type has listed its owner as stopped");
+        return Err(
+            "there is no witness, and no compute type has listed its owner as stopped while the standby watched",
+        );
     }
     Ok(Some(lease))
 }

@@ -1,17 +1,17 @@
 //! How safe the volumes of an app are, from the reports of the members.
 
+mod failover;
+
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use raptor_model::display::{abridged_list, printable_prefix};
-use raptor_model::lease::{FailoverStatus, Grantors};
 use raptor_model::snapshot::{
-    CopyReport, CopyStatus, LeftOut, OwnerReport, Snapshot, SnapshotKind, StoreId, StoreReport,
+    CopyReport, CopyStatus, LeftOut, OwnerReport, Snapshot, SnapshotKind, StoreReport,
 };
 use raptor_model::time::millis;
 use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
 
-use crate::services::copies::{VolumeGroup, failover, latest_copy, volume_groups};
+use crate::services::copies::{VolumeGroup, latest_copy, volume_groups};
 use crate::services::volumes::{AppVolume, project_volume};
 
 const NAMES_MAX: usize = 3;
@@ -99,8 +99,6 @@ impl<'a> Assessment<'a> {
             };
             let forks = self.stores().flat_map(|store| &store.snapshots).filter(has_fork);
             let left_out = own.and_then(|own| own.left_out.get(&volume.name));
-            let is_late = is_late || left_out.is_some_and(|why| *why != LeftOut::NotCreated);
-            let copied_at = copy.filter(|(_, it)| !it.is_damaged).map(|(_, it)| it.current_at);
             CopyStatus {
                 volume: volume.name.clone(),
                 owner: owner.map(|owner| owner.name.clone()),
@@ -108,18 +106,15 @@ impl<'a> Assessment<'a> {
                     .iter()
                     .filter_map(|it| Some(self.members.get(it)?.name.clone()))
                     .collect(),
-                copied_at,
+                copied_at: copy.filter(|(_, it)| !it.is_damaged).map(|(_, it)| it.current_at),
                 holder: copy.and_then(|(it, _)| Some(self.members.get(&it.holder)?.name.clone())),
                 every_ms: millis(group.interval()),
-                is_late,
+                is_late: is_late || left_out.is_some_and(|why| *why != LeftOut::NotCreated),
                 pause_ms: own.map_or(0, |own| own.pause_ms),
                 sent_bytes_per_day: own.and_then(|own| own.sent_bytes_per_day),
                 forks: forks.map(|fork| fork.name.clone()).collect(),
                 backups: BTreeMap::new(),
-                failover: failover.clone().map(|it| FailoverStatus {
-                    is_ready: it.is_ready && !is_late && copied_at.is_some(),
-                    ..it
-                }),
+                failover: failover.clone(),
             }
         };
         group.volumes.iter().map(status).collect()
@@ -150,108 +145,6 @@ impl<'a> Assessment<'a> {
                 self.failover_outlook(group).map(|it| format!(". {it}")).unwrap_or_default();
             self.add(format!("{names}: {state}. {copy}{outlook}"), remedy, false);
         }
-    }
-
-    /// What a grantor has against a failover.
-    fn failover_error(&self, owner: NodeId, grantors: Grantors) -> Option<String> {
-        let id = StoreId { app: self.app.to_owned(), owner };
-        let error = |node| self.members.get(&node)?.report?.failover_errors.get(&id);
-        grantors.all().find_map(error).map(|it| printable_prefix(it, REASON_LENGTH_MAX))
-    }
-
-    /// What will become of the volumes of a silent owner; none if only a person recovers them.
-    fn failover_outlook(&self, group: &VolumeGroup) -> Option<String> {
-        let after = Duration::from_millis(failover(self.record)?);
-        let since = self.members.get(&group.owner)?.silent_since?;
-        let Some(grantors) = self.record.grantors.get(&group.owner).copied() else {
-            return Some("It does not fail over: no standby can run its services".to_owned());
-        };
-        let is_silent =
-            |node: &NodeId| self.members.get(node).is_none_or(|it| it.silent_since.is_some());
-        let silent =
-            grantors.all().find(is_silent).map(|it| format!("{} does not answer", self.name(it)));
-        if let Some(why) = silent.or_else(|| self.failover_error(group.owner, grantors)) {
-            return Some(format!("It does not fail over: {why}"));
-        }
-        let (standby, time) =
-            (self.name(grantors.standby), since.after(after).time_of_day(self.now));
-        let condition =
-            grantors.witness.map_or(", if its compute type lists it as stopped", |_| "");
-        Some(format!("It fails over to {standby} at about {time}{condition}"))
-    }
-
-    /// None if only a person recovers the volumes. Their copies are not looked at.
-    fn check_failover(&mut self, group: &VolumeGroup) -> Option<FailoverStatus> {
-        let member = self.members.get(&group.owner);
-        let own = member.and_then(|it| it.report?.leases.get(self.app));
-        let (owner, volumes) = (self.name(group.owner), names(&group.volumes));
-        let grantors = self.record.grantors.get(&group.owner).copied();
-        let list = |nodes: Vec<NodeId>, word| {
-            nodes.iter().map(|it| self.name(*it)).collect::<Vec<_>>().join(word)
-        };
-        let error = own
-            .and_then(|own| own.error.as_deref())
-            .map(|it| printable_prefix(it, REASON_LENGTH_MAX));
-        if let Some(own) = own.filter(|own| own.is_expired) {
-            let asked = list(own.grantors.into_iter().flat_map(Grantors::all).collect(), " or ");
-            let message = format!(
-                "{volumes}: {owner} has stopped their tasks: it gets no lease from {asked}"
-            );
-            let remedy = format!(
-                "bring one back; if they are gone, `raptor volume recover {}` goes on with the data on {owner}",
-                group.volumes.first()?.name
-            );
-            self.add(message, remedy, false);
-        } else if let Some(error) = &error {
-            self.add(
-                format!("{volumes}: the lease of {owner} fails: {error}"),
-                "raptor tries again",
-                false,
-            );
-        } else if let Some(own) = own.filter(|_| failover(self.record).is_some()) {
-            let is_silent = |node: &NodeId| {
-                own.silent.contains(node)
-                    || self.members.get(node).is_none_or(|it| it.silent_since.is_some())
-            };
-            let silent = list(
-                grantors.into_iter().flat_map(Grantors::all).filter(is_silent).collect(),
-                " and ",
-            );
-            let obstacle = match grantors {
-                None => Some((
-                    "no standby can run their services".to_owned(),
-                    "add a member that `x-machines` and the placement allow",
-                )),
-                Some(_) if !silent.is_empty() => Some((
-                    format!("{owner} gets no lease from {silent}"),
-                    "bring it back; the owner stops its tasks if neither standby nor witness answers",
-                )),
-                Some(Grantors { witness: None, .. }) => Some((
-                    format!(
-                        "there is no witness, so a compute type would have to list {owner} as stopped"
-                    ),
-                    "add a third full member",
-                )),
-                Some(grantors) => {
-                    self.failover_error(group.owner, grantors).map(|why| (why, "look at its disk"))
-                }
-            };
-            if let Some((why, remedy)) = obstacle {
-                self.add(format!("{volumes} cannot fail over: {why}"), remedy, true);
-            }
-        }
-        let is_granted = |it: Grantors| {
-            own.is_some_and(|own| {
-                own.grantors == grantors && it.all().all(|it| own.granted_by.contains(&it))
-            }) && self.failover_error(group.owner, it).is_none()
-        };
-        let witness =
-            grantors.and_then(|it| self.members.get(&it.witness?)).map(|it| it.name.clone());
-        Some(FailoverStatus {
-            after_ms: failover(self.record)?,
-            is_ready: witness.is_some() && error.is_none() && grantors.is_some_and(is_granted),
-            witness,
-        })
     }
 
     fn describe_copy(&self, volume: &AppVolume) -> Option<String> {

@@ -453,6 +453,11 @@ fn failover_needs_silence_a_fresh_copy_and_a_witness_or_a_machine_that_is_off() 
         (&volume_groups("shop", &record)[0], [store((1, 2), vec![snapshot(4, 0)])]);
     assert_eq!([19, 20].map(|it| is_fresh((&record, group), &stores, at(it))), [true, false]);
     assert!(!is_fresh((&record, group), &[], at(4)));
+    let mut apps = AppRecords::from([("shop".to_owned(), record.clone())]);
+    assert_eq!(shared_volume(&apps, "shop", node(1)), None);
+    // Its spec has the same names for its volumes.
+    apps.insert("other".to_owned(), shop());
+    assert!(shared_volume(&apps, "shop", node(1)).unwrap().contains("the app other uses shop_"));
 }
 
 #[test]

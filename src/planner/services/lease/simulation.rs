@@ -1,6 +1,6 @@
 //! Runs the rules of the lease among an owner and three possible grantors, with cuts, one-way links, delays,
-//! reboots, hung agents, changing terms, failovers that fail, and clocks that drift by 5 %. The old owner must
-//! never write after a failover. It does not learn of one, as if the cut lasted for ever.
+//! reboots, hung agents, changing terms, failovers that fail, and clocks that drift by 5 %. The old owner
+//! must never write after a failover. It does not learn of one, as if the cut lasted for ever.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! The fence kills the tasks of a lease when that expires, whatever has become of the agent and of Docker. It is
-//! the process `raptor agent task fence`.
+//! The fence kills the tasks of a lease when that expires, whatever has become of the agent and of Docker. It
+//! is the process `raptor agent task fence`.
 //!
 //! It removes the lease's file first. Without that, neither Docker nor a supervisor can start them again.
 
@@ -14,11 +14,11 @@ use std::time::Duration;
 use std::{fs, io};
 
 use raptor_runtime::LEASE_MARKER;
-use raptor_runtime::process::running_tasks;
+use raptor_runtime::process::leased_processes;
 use raptor_sys::clock::value_id;
 use raptor_sys::files::{OWN_PROGRAM, installed_program};
 use raptor_sys::lease_file::{self, uptime};
-use raptor_sys::process::{self, families};
+use raptor_sys::process;
 use raptor_sys::systemd::SystemdRun;
 use rustix::process::Signal;
 use tokio::process::Command;
@@ -82,14 +82,15 @@ pub fn serve_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
 
 /// The processes of containers that mount the lease's file, and those of process tasks that name it.
 fn fenced_processes(lease: &Path, tasks: &Path) -> BTreeSet<i32> {
-    let programs = running_tasks(tasks).unwrap_or_default().into_iter();
-    let groups: Vec<i32> =
-        programs.filter(|(spec, _)| spec.lease.as_deref() == Some(lease)).map(|it| it.1).collect();
     let is_contained = |pid: &i32| {
         let mounts = fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default();
         has_marker(&String::from_utf8_lossy(&mounts), lease.file_name().unwrap_or_default())
     };
-    process::all().map(|it| it.pid).filter(is_contained).chain(families(&groups)).collect()
+    process::all()
+        .map(|it| it.pid)
+        .filter(is_contained)
+        .chain(leased_processes(tasks, lease))
+        .collect()
 }
 
 /// The fourth and fifth field of a line are the mounted file and its place (`proc_pid_mountinfo(5)`).

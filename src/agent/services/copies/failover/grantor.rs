@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use raptor_api::AgentError;
@@ -10,26 +10,32 @@ use raptor_api::snapshots::{RecoverVolume, RequestLease, RevokeLease};
 use raptor_machines::config::Home;
 use raptor_model::lease::{Lease, LeaseState};
 use raptor_model::snapshot::StoreId;
-use raptor_model::time::backoff;
-use raptor_model::{AppRecord, EventKind, NodeId, Status};
+use raptor_model::time::{backoff, millis};
+use raptor_model::{AppRecord, EventKind, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{
-    SilentOwner, VolumeGroup, is_fresh, lease_terms, plan_failover, tenure, volume_groups,
+    RecoveryPlan, SilentOwner, VolumeGroup, is_fresh, lease_terms, plan_failover, shared_volume,
+    tenure, volume_groups,
 };
 use raptor_planner::services::lease::GrantorRecord;
+use raptor_planner::services::volumes::project_volume;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{create_folder, write_atomic};
 use tokio::sync::{Mutex, Notify};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
 use crate::controller::FleetObservation;
 use crate::handle::Command;
 use crate::http::peers::Caller;
-use crate::services::copies::{blocking, records, recover};
+use crate::services::copies::recovery::{commit, prepare, unpack};
+use crate::services::copies::{blocking, records};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a file gets the time of the last request. Each time is a write to the disk.
+const TOUCH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The pause after a first failover that has failed, and the longest.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -49,6 +55,14 @@ struct GrantedLease {
     record: Option<GrantorRecord>,
     /// When it was granted last, or when this agent has read it.
     granted_at: Instant,
+    /// About the same, but it outlives the agent as the time of the file. It only tells how fresh a copy is.
+    heard_at: Timestamp,
+}
+
+impl GrantedLease {
+    fn new(record: Option<GrantorRecord>, heard_at: Timestamp) -> Self {
+        Self { record, granted_at: Instant::now(), heard_at }
+    }
 }
 
 impl GrantedLeases {
@@ -60,10 +74,8 @@ impl GrantedLeases {
     fn read(&self) -> BTreeMap<StoreId, GrantedLease> {
         let read = |file: fs::DirEntry| {
             let record = serde_json::from_slice(&fs::read(file.path()).ok()?).ok();
-            Some((
-                file.file_name().to_str()?.parse().ok()?,
-                GrantedLease { record, granted_at: Instant::now() },
-            ))
+            let heard_at = file.metadata().and_then(|it| it.modified()).ok()?.into();
+            Some((file.file_name().to_str()?.parse().ok()?, GrantedLease::new(record, heard_at)))
         };
         fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(read).collect()
     }
@@ -123,8 +135,7 @@ impl GrantedLeases {
             apps.get(&id.app).ok_or_else(|| AgentError::NotFound(format!("no app {}", id.app)))?;
         let mut leases = self.leases.lock().await;
         let entry = leases.get_or_insert_with(|| self.read()).entry(id.clone());
-        let known =
-            entry.or_insert_with(|| GrantedLease { record: None, granted_at: Instant::now() });
+        let known = entry.or_insert_with(|| GrantedLease::new(None, wall_clock()));
         let record = GrantorRecord::after(known.record, lease, action);
         let Some(mut record) = record.filter(|_| lease.terms.tenure >= tenure(app, id.owner))
         else {
@@ -145,7 +156,13 @@ impl GrantedLeases {
             self.changed.notify_one();
         }
         if record.state == LeaseState::Granted {
-            known.granted_at = Instant::now();
+            let period = |at: Timestamp| at.as_millis() / millis(TOUCH_INTERVAL);
+            if period(known.heard_at) != period(wall_clock()) {
+                let path = self.folder.join(id.to_string());
+                // If this fails, a copy may seem fresher than it is after a restart.
+                spawn_blocking(move || fs::File::open(path)?.set_modified(SystemTime::now()));
+            }
+            (known.granted_at, known.heard_at) = (Instant::now(), wall_clock());
         }
         Ok(record.state)
     }
@@ -162,7 +179,7 @@ impl GrantedLeases {
         let (Some((record, group)), Some(known)) = (found, self.all().await.remove(&id)) else {
             return refuse("its owner had no lease from its standby yet");
         };
-        let silent_since = wall_clock().before(silence.min(known.granted_at.elapsed()));
+        let silent_since = wall_clock().before(silence).max(known.heard_at);
         if !is_fresh((record, &group), &stores, silent_since) {
             return refuse(
                 "its standby had no recent copy of each volume when its owner fell silent",
@@ -251,10 +268,7 @@ async fn watch_owner(agent: AgentContext, id: StoreId) -> StoreId {
             note_error(&agent, &id, None);
             return id;
         };
-        let is_silent = seen
-            .members
-            .get(&id.owner)
-            .is_some_and(|it| !matches!(it.status, Status::Alive | Status::Suspect));
+        let is_silent = is_silent(&seen, id.owner);
         if std::mem::replace(&mut was_silent, is_silent) && !is_silent {
             (failures, retry_at) = (0, Instant::now());
             note_error(&agent, &id, None);
@@ -269,15 +283,12 @@ async fn watch_owner(agent: AgentContext, id: StoreId) -> StoreId {
         };
         let owner = silent_owner(&seen, (id.owner, terms.grantors.standby), known);
         let done = match plan_failover(terms, owner) {
-            Ok(Some(lease)) => {
-                fail_over(&agent, (&id, app), lease, owner.silence).await.map_err(|error| {
-                    tracing::warn!(app = id.app, %error, "a failover has failed");
-                    retry_at =
-                        Instant::now() + backoff(RETRY_INTERVAL, RETRY_INTERVAL_MAX, failures);
-                    failures += 1;
-                    error.to_string()
-                })
-            }
+            Ok(Some(lease)) => fail_over(&agent, &id, lease).await.map_err(|error| {
+                tracing::warn!(app = id.app, %error, "a failover has failed");
+                retry_at = Instant::now() + backoff(RETRY_INTERVAL, RETRY_INTERVAL_MAX, failures);
+                failures += 1;
+                error.to_string()
+            }),
             planned => planned.map(drop).map_err(str::to_owned),
         };
         note_error(&agent, &id, done.err());
@@ -302,29 +313,54 @@ fn silent_owner(
     }
 }
 
-async fn fail_over(
-    agent: &AgentContext,
-    (id, app): (&StoreId, &AppRecord),
-    lease: Lease,
-    silence: Duration,
-) -> Result<(), AgentError> {
-    let (standby, request) =
-        (lease.terms.grantors.standby, RevokeLease { store: id.clone(), lease, silence });
-    let late = |_| Err(AgentError::Unavailable("its standby does not answer".to_owned()));
-    timeout(ANSWER_TIMEOUT, agent.call_member(standby, &request)).await.unwrap_or_else(late)?;
-    if !agent.copies().granted.change(id, |record, silence| record.revoked(lease, silence)).await? {
-        return Err(AgentError::Conflict("its owner has renewed the lease".to_owned()));
+fn is_silent(seen: &FleetObservation, node: NodeId) -> bool {
+    seen.members.get(&node).is_some_and(|it| !matches!(it.status, Status::Alive | Status::Suspect))
+}
+
+async fn fail_over(agent: &AgentContext, id: &StoreId, lease: Lease) -> Result<(), AgentError> {
+    let refuse = |why: &str| AgentError::Conflict(why.to_owned());
+    let (apps, granted) = (records(agent), &agent.copies().granted);
+    if let Some(why) = shared_volume(&apps, &id.app, id.owner) {
+        return Err(refuse(&why));
     }
-    let volume = group(id, app)
-        .and_then(|it| it.volumes.into_iter().next())
+    let heard_at = granted.all().await.get(id).map(|it| it.heard_at).unwrap_or_default();
+    let request = RevokeLease { store: id.clone(), lease, silence: wall_clock().since(heard_at) };
+    let (standby, late) =
+        (lease.terms.grantors.standby, |_| Err(refuse("its standby does not answer")));
+    timeout(ANSWER_TIMEOUT, agent.call_member(standby, &request)).await.unwrap_or_else(late)?;
+    if !granted.change(id, |record, silence| record.revoked(lease, silence)).await? {
+        return Err(refuse("its owner has renewed the lease"));
+    }
+    // Several members may have a part of the project folder.
+    let volumes =
+        apps.get(&id.app).and_then(|app| group(id, app)).into_iter().flat_map(|it| it.volumes);
+    let volume = volumes
         .map(|it| it.name)
+        .min_by_key(|it| *it == project_volume(&id.app))
         .unwrap_or_default();
     let request = RecoverVolume { volume, target: Some(standby), is_dry_run: false, from: None };
-    let plan = recover(agent, &request).await?.plan;
-    let copied_at =
-        plan.volumes.iter().filter_map(|it| it.copy.as_ref()).map(|it| it.2.current_at).min();
-    let time = copied_at.unwrap_or_default().date_and_time();
+    let prepared = prepare(agent, &request).await?;
+    let RecoveryPlan { app, previous_owner, owner, .. } = &prepared.plan;
+    if (app, *previous_owner, *owner, prepared.tenure)
+        != (&id.app, id.owner, standby, lease.terms.tenure)
+    {
+        return Err(refuse("another member that is silent has a volume of the same name"));
+    }
+    // The owner's own data is better than any copy.
+    let restored = tokio::select! {
+        restored = unpack(agent, &prepared.plan, None) => restored?,
+        () = return_of(agent, id.owner) => return Err(refuse("its owner is back")),
+    };
+    let plan = commit(agent, prepared, restored).await?.plan;
+    let copies = plan.volumes.iter().filter_map(|it| it.copy.as_ref());
+    let time = copies.map(|(.., it)| it.current_at).min().unwrap_or_default().date_and_time();
     let text = format!("failed {} over to {}, with the data of {time}", id.app, plan.owner_name);
     agent.journal().record(EventKind::Volume, &id.app, text, None);
     Ok(())
+}
+
+async fn return_of(agent: &AgentContext, owner: NodeId) {
+    while agent.handle().ask(Command::Fleet).await.is_ok_and(|seen| is_silent(&seen, owner)) {
+        sleep(POLL_INTERVAL).await;
+    }
 }

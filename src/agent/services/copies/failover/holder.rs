@@ -10,13 +10,17 @@ use raptor_api::AgentError;
 use raptor_api::snapshots::RequestLease;
 use raptor_model::lease::{Lease, LeaseAction, LeaseReport, LeaseState, LeaseTerms};
 use raptor_model::snapshot::StoreId;
-use raptor_model::{AppRecord, Moment, NodeId};
-use raptor_planner::services::copies::{asked_failover, lease_terms, lost_volumes, tenure};
+use raptor_model::{AppRecord, Moment, NodeId, TaskPhase};
+use raptor_planner::services::copies::{
+    asked_failover, lease_terms, lost_volumes, needs_lease, shared_volume, tenure,
+};
 use raptor_planner::services::lease::{HolderRecord, LeaseHolder};
+use raptor_runtime::RuntimeKind;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{create_folder, write_atomic};
 use raptor_sys::lease_file::{self, uptime};
 use raptor_sys::sync::lock;
+use rustix::process::geteuid;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -25,6 +29,7 @@ use crate::AgentContext;
 use crate::services::copies::failover::fence;
 use crate::services::copies::restore::tasks_with;
 use crate::services::copies::{blocking, records};
+use crate::services::known_task::KnownTask;
 use crate::services::member_link::{ClusterMember, MemberLink as _, Membership};
 use crate::services::task_spec::in_memory_folder;
 
@@ -223,7 +228,9 @@ impl Keeper {
             holder.abandon();
         }
         let is_suspended = Arc::strong_count(&self.shared.suspensions) > 1;
-        let wanted = lease_terms((&self.app, record), me).filter(|_| !is_suspended);
+        let wanted = lease_terms((&self.app, record), me);
+        let obstacle = wanted.and_then(|_| self.obstacle());
+        let wanted = wanted.filter(|_| !is_suspended && obstacle.is_none());
         let is_due = self.asked.1 <= Instant::now();
         // No more often, so that a grantor that revokes each new lease causes no flood.
         let next = wanted.filter(|terms| is_due && can_begin(terms, &seen));
@@ -246,7 +253,28 @@ impl Keeper {
         }
         let error = told.err().map(|it| format!("its fence does not work: {it}"));
         let error = error.or_else(|| self.store_error.clone());
-        Some(LeaseReport { is_expired: expiry <= uptime(), error, ..self.report(holder.lease()) })
+        let is_expired = expiry <= uptime();
+        Some(LeaseReport { is_expired, obstacle, error, ..self.report(holder.lease()) })
+    }
+
+    /// Says for people what a fence would leave running.
+    fn obstacle(&self) -> Option<String> {
+        let unfenced = |task: &KnownTask| {
+            let (app, service) =
+                task.app().zip(task.service()).filter(|it| it.1.has_own_volume())?;
+            if matches!(task.phase(), Some(TaskPhase::Exited { .. })) {
+                None
+            } else if !needs_lease(app, service) {
+                Some(format!("{} has run since before `failover`", task.id))
+            } else {
+                (task.runtime == RuntimeKind::Docker && !geteuid().is_root())
+                    .then(|| "its agent is not root, and cannot kill containers".to_owned())
+            }
+        };
+        let shared = shared_volume(&records(&self.agent), &self.app, self.agent.me());
+        let own = self.agent.apps().own.borrow();
+        shared
+            .or_else(|| own.tasks.values().filter(|it| it.id.app() == self.app).find_map(unfenced))
     }
 
     /// Begins a lease on the terms `wanted` if there is none, or notes the end of the last one.

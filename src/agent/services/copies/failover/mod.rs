@@ -1,5 +1,6 @@
-//! Automatic failover (decision 42). As an owner, a member renews its lease ([`holder`]), and a [`fence`] ends
-//! its tasks if that fails. As a [`grantor`], it renews the leases of others, or gives their data to the standby.
+//! Automatic failover (decision 42). As an owner, a member renews its lease ([`holder`]), and a [`fence`]
+//! ends its tasks if that fails. As a [`grantor`], it renews the leases of others, or gives their data to the
+//! standby.
 
 mod fence;
 mod grantor;

@@ -1,0 +1,124 @@
+//! Whether the volumes of an app would fail over, and what is in the way.
+
+use std::time::Duration;
+
+use raptor_model::NodeId;
+use raptor_model::display::printable_prefix;
+use raptor_model::lease::{FailoverStatus, Grantors, LeaseReport};
+use raptor_model::snapshot::StoreId;
+
+use super::{Assessment, REASON_LENGTH_MAX, names};
+use crate::services::copies::{VolumeGroup, failover, is_fresh};
+
+impl Assessment<'_> {
+    fn is_silent(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_none_or(|it| it.silent_since.is_some())
+    }
+
+    fn list(&self, nodes: impl Iterator<Item = NodeId>, separator: &str) -> String {
+        nodes.map(|node| self.name(node)).collect::<Vec<_>>().join(separator)
+    }
+
+    /// What a grantor has against a failover.
+    fn grantor_error(&self, owner: NodeId, grantors: Grantors) -> Option<String> {
+        let id = StoreId { app: self.app.to_owned(), owner };
+        let error = |node| self.members.get(&node)?.report?.failover_errors.get(&id);
+        grantors.all().find_map(error).map(|it| printable_prefix(it, REASON_LENGTH_MAX))
+    }
+
+    /// What will become of the volumes of a silent owner; none if only a person recovers them.
+    pub(super) fn failover_outlook(&self, group: &VolumeGroup) -> Option<String> {
+        let after = Duration::from_millis(failover(self.record)?);
+        let since = self.members.get(&group.owner)?.silent_since?;
+        let Some(grantors) = self.record.grantors.get(&group.owner).copied() else {
+            return Some("It does not fail over: no standby can run its services".to_owned());
+        };
+        let silent = grantors.all().find(|node| self.is_silent(*node));
+        let silent = silent.map(|node| format!("{} does not answer", self.name(node)));
+        if let Some(why) = silent.or_else(|| self.grantor_error(group.owner, grantors)) {
+            return Some(format!("It does not fail over: {why}"));
+        }
+        let (standby, time) =
+            (self.name(grantors.standby), since.after(after).time_of_day(self.now));
+        let condition =
+            grantors.witness.map_or(", if its compute type lists it as stopped", |_| "");
+        Some(format!("It fails over to {standby} at about {time}{condition}"))
+    }
+
+    /// Why a group whose owner answers could not fail over, and the remedy. What ends by itself in a moment is
+    /// left out.
+    fn obstacle(&self, group: &VolumeGroup, own: &LeaseReport) -> Option<(String, &'static str)> {
+        let owner = self.name(group.owner);
+        let Some(grantors) = self.record.grantors.get(&group.owner).copied() else {
+            let remedy = "add a member that `x-machines` and the placement allow";
+            return Some(("no standby can run their services".to_owned(), remedy));
+        };
+        let silent =
+            grantors.all().filter(|node| own.silent.contains(node) || self.is_silent(*node));
+        let (silent, report) =
+            (self.list(silent, " and "), self.members.get(&group.owner)?.report?);
+        let mut left_out = report.owned.get(self.app).into_iter().flat_map(|it| it.left_out.keys());
+        let left_out = left_out.find(|name| group.volumes.iter().any(|it| it.name == **name));
+        Some(if let Some(why) = &own.obstacle {
+            (printable_prefix(why, REASON_LENGTH_MAX), "end that, or write `failover: manual`")
+        } else if !silent.is_empty() {
+            let remedy =
+                "bring it back; the owner stops its tasks if neither standby nor witness answers";
+            (format!("{owner} gets no lease from {silent}"), remedy)
+        } else if let Some(name) = left_out {
+            (format!("{name} is not copied"), "`copies: 0` lets a failover go on without it")
+        } else if grantors.witness.is_none() {
+            let why = format!(
+                "there is no witness, so a compute type would have to list {owner} as stopped"
+            );
+            (why, "add a third full member")
+        } else {
+            (self.grantor_error(group.owner, grantors)?, "look at the disks of standby and witness")
+        })
+    }
+
+    /// None if only a person recovers the volumes.
+    pub(super) fn check_failover(&mut self, group: &VolumeGroup) -> Option<FailoverStatus> {
+        let own = self.members.get(&group.owner).and_then(|it| it.report?.leases.get(self.app));
+        let (owner, volumes, known) =
+            (self.name(group.owner), names(&group.volumes), self.problems.len());
+        if let Some(error) = own.and_then(|own| own.error.as_ref()) {
+            let error = printable_prefix(error, REASON_LENGTH_MAX);
+            self.add(
+                format!("{volumes}: the lease of {owner} fails: {error}"),
+                "raptor tries again",
+                false,
+            );
+        }
+        if let Some(own) = own.filter(|own| own.is_expired) {
+            let asked = self.list(own.grantors.into_iter().flat_map(Grantors::all), " or ");
+            let message = format!(
+                "{volumes}: {owner} has stopped their tasks: it gets no lease from {asked}"
+            );
+            let command = format!("raptor volume recover {}", group.volumes.first()?.name);
+            let remedy = format!(
+                "bring one back; if they are gone, `{command}` goes on with the data on {owner}"
+            );
+            self.add(message, remedy, false);
+        }
+        let after_ms = failover(self.record)?;
+        let obstacle = own.filter(|own| !own.is_expired).and_then(|own| self.obstacle(group, own));
+        if let Some((why, remedy)) = obstacle {
+            self.add(format!("{volumes} cannot fail over: {why}"), remedy, true);
+        }
+        let grantors = self.record.grantors.get(&group.owner).copied();
+        let is_armed = |(own, wanted): (&LeaseReport, Grantors)| {
+            let stores = self.stores().filter(|store| store.holder == wanted.standby);
+            own.grantors == Some(wanted)
+                && wanted.all().all(|node| own.granted_by.contains(&node))
+                && is_fresh((self.record, group), &stores.cloned().collect::<Vec<_>>(), self.now)
+        };
+        Some(FailoverStatus {
+            after_ms,
+            witness: grantors
+                .and_then(|it| self.members.get(&it.witness?))
+                .map(|it| it.name.clone()),
+            is_ready: self.problems.len() == known && own.zip(grantors).is_some_and(is_armed),
+        })
+    }
+}
