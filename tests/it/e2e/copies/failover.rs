@@ -101,7 +101,9 @@ fn owner_needs_one_grantor_and_goes_on_without_loss_when_a_person_says_so() {
     let recover = sandbox.raptor_at(owner, ["volume", "recover", VOLUME, "--yes"]);
     recover.limit(2 * LIMIT).success().stdout_contains(&format!("{owner} keeps its data"));
 
-    for node in [standby, witness] { app.signal_agent(node, Signal::CONT); }
+    for node in [standby, witness] {
+        app.signal_agent(node, Signal::CONT);
+    }
     sandbox.wait_for_alive(3);
     app.wait_until_it_can_fail_over();
     app.wait_until_it_counts_on(owner);

@@ -13,7 +13,7 @@ use crate::support::wait::{stays, wait_until};
 
 /// All hosts have the clock of this computer's kernel.
 const WRITER: &str = "trap 'exit 0' TERM
-while :; do echo $HOSTNAME $(cut -d' ' -f1 /proc/uptime) >> /data/log; sleep 0.1; done
+while :; do read now _ < /proc/uptime; echo $HOSTNAME $now >> /data/log; sleep 0.1; done
 ";
 
 /// Each line's container and time.
