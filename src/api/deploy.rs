@@ -5,7 +5,7 @@ use raptor_model::service::Replicas;
 use raptor_model::snapshot::Generation;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, MachineRecords, NodeId, RequestId,
-    Revision,
+    Revision, Timestamp,
 };
 use raptor_planner::services::survey::DataPlan;
 use raptor_store::document::{APPS, MACHINES};
@@ -90,22 +90,31 @@ pub fn set_owner(
     if record.volumes.get(key) == Some(&owner) {
         return Vec::new();
     }
-    add_generation((app, record), key, owner, (content, false))
+    add_generation((app, record), key, owner, Handover { content, ..Handover::default() })
 }
 
-/// The same with a generation even if `owner` has the data already. See [`Generation::is_move`].
+/// The fields of a [`Generation`] that say what its owner begins with.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Handover<'a> {
+    pub content: &'a str,
+    pub is_move: bool,
+    pub gap: Option<(Timestamp, Timestamp)>,
+}
+
+/// Like [`set_owner`], but with a generation even if `owner` has the data already.
 pub fn add_generation(
     (app, record): (&str, &AppRecord),
     key: &str,
     owner: NodeId,
-    (content, is_move): (&str, bool),
+    Handover { content, is_move, gap }: Handover<'_>,
 ) -> Vec<DocumentChange> {
     let mut changes = vec![set(app, &["volumes", key], json!(owner))];
     let generation = record.generation(key);
     if let Some(previous_owner) = record.volumes.get(key).copied().or(generation.map(|it| it.owner))
     {
         let epoch = generation.map_or(0, |it| it.epoch).saturating_add(1);
-        let new = Generation { epoch, owner, previous_owner, content: content.to_owned(), is_move };
+        let new =
+            Generation { epoch, owner, previous_owner, content: content.to_owned(), is_move, gap };
         changes.push(set(
             app,
             &["generations", key, &format!("{epoch}-{}", owner.short())],

@@ -379,6 +379,8 @@ pub(super) const SERVICE: &[&str] = &[
     "volumes_from",
 ];
 
+pub(super) const COPY_POLICY: &[&str] = &["copies", "every", "pause", "failover"];
+
 impl Notes {
     /// Refuses keys that nobody knows. Those that begin with `x-` are free.
     pub(super) fn check_keys(&mut self, map: &Map, known: &[&str]) {
@@ -386,9 +388,13 @@ impl Notes {
             if known.contains(&key.as_str()) || key.starts_with("x-") {
                 continue;
             }
-            let advice = similar(key, known)
-                .map(|known| format!("Did you mean `{known}`?"))
-                .unwrap_or_default();
+            let advice = match similar(key, known) {
+                Some(known) => format!("Did you mean `{known}`?"),
+                None if COPY_POLICY.contains(&key.as_str()) => {
+                    "It belongs into `x-raptor` of a volume, or `x-raptor.volumes` at the top of the file".to_owned()
+                }
+                None => String::new(),
+            };
             self.refuse(node.place, format!("unknown key `{key}`"), &advice);
         }
     }

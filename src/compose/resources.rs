@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 use crate::load::join;
 use crate::read::Reader;
 use crate::yaml::{Map, Node, Place};
-use crate::{NewSecret, SecretFile, mounts, project_paths};
+use crate::{NewSecret, SecretFile, fields, mounts, project_paths};
 
 /// Permissions of configs that name none.
 const CONFIG_MODE: u32 = 0o444;
@@ -79,9 +79,15 @@ fn is_foreign(volume: &VolumeSpec) -> bool {
 /// Stores `{copies: 1, every: 5m, pause: 1s}` for the volume `key`, or for all if that is empty.
 fn read_copy_policy(reader: &mut Reader<'_>, key: &str, node: &Node) -> CopyPolicy {
     let notes = &mut reader.notes;
-    let Some(map) = notes.section(node, &["copies", "every", "pause", "failover"]) else {
+    let Some(map) = notes.section(node, fields::COPY_POLICY) else {
         return CopyPolicy::default();
     };
+    let is_time =
+        |node: &Node| node.text().is_some_and(|it| it.starts_with(|c: char| c.is_ascii_digit()));
+    let is_manual = !map.get("failover").is_some_and(is_time);
+    if let Some(node) = map.get("failover").filter(|it| is_manual && it.text() != Some(MANUAL)) {
+        notes.refuse(node.place, "`failover` is `manual`, or a time such as `2m`", "");
+    }
     let mut duration = |name: &str, (least, most): (u64, u64), range: &str| {
         let (node, value) = map.get(name).and_then(|it| Some((it, notes.duration_ms(it)?)))?;
         if !(least..=most).contains(&value) {
@@ -89,7 +95,6 @@ fn read_copy_policy(reader: &mut Reader<'_>, key: &str, node: &Node) -> CopyPoli
         }
         Some(value)
     };
-    let is_manual = map.get("failover").is_none_or(|node| node.text() == Some(MANUAL));
     let failover = (millis(FAILOVER_MIN), 24 * 3_600_000);
     let policy = CopyPolicy {
         failover_ms: if is_manual { None } else { duration("failover", failover, "20s and 24h") },
@@ -115,6 +120,12 @@ pub(super) fn check_failover(reader: &mut Reader<'_>) {
             .filter_map(|(key, node)| Some((key, policy(key).failover_ms, node.get("failover")?)))
             .collect();
     let Some(&(key, time, node)) = named.iter().find(|(_, time, _)| time.is_some()) else { return };
+    // A volume that no service uses may be that of a profile which is not active.
+    let uses = |service: &ServiceSpec, key: &str| {
+        key.is_empty()
+            || !app.volumes.contains_key(key)
+            || service.mounts.iter().any(|mount| mount.volume() == Some(key))
+    };
     let is_copied = |key: &str| policy(key).or(policy("")).copies != Some(0);
     let services = app.services.iter().filter(|(_, it)| it.replicas != Replicas::Global);
     let mounts = services.flat_map(|(name, it)| it.mounts.iter().map(move |mount| (name, mount)));
@@ -133,6 +144,8 @@ pub(super) fn check_failover(reader: &mut Reader<'_>) {
         (reason.to_owned(), "Write it once, in `x-raptor.volumes` at the top of the file")
     } else if !is_copied(key) && (!key.is_empty() || !app.volumes.keys().any(|it| is_copied(it))) {
         ("`failover` needs a copy".to_owned(), "Remove `copies: 0`")
+    } else if !app.services.values().any(|it| it.replicas != Replicas::Global && uses(it, key)) {
+        ("`failover` has no effect: only global services have this data".to_owned(), "Remove it")
     } else if let Some((service, data)) = left_behind {
         let reason = format!("`failover` cannot take {data} along, which {service} writes");
         (reason, "Mount it with `:ro`, or use a volume that raptor copies")

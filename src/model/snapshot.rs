@@ -67,6 +67,10 @@ pub struct Generation {
     /// True if the previous owner has handed all its writes over.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_move: bool,
+    /// Set if the owner began with a copy: the moment of that, and the time of the recovery. The previous
+    /// owner may have writes from in between.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub gap: Option<(Timestamp, Timestamp)>,
 }
 
 impl Generation {

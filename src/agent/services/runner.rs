@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use raptor_model::gateway::DRAIN_TIMEOUT;
 use raptor_model::manifest::Manifest;
-use raptor_model::service::{LifecycleCommand, RestartCondition, Runtime, UpdateOrder};
+use raptor_model::service::{LifecycleCommand, Replicas, RestartCondition, Runtime, UpdateOrder};
 use raptor_model::snapshot::CopyReport;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, NodeId, ServiceSpec, TaskId, TaskPhase, TaskSpec,
@@ -176,7 +176,9 @@ impl TaskRunner {
     /// second writer, and one that is newer than this member's document waits for that.
     async fn pass_gate(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
         let (app, service) = (self.id.app(), owning_service(self.id.service()));
-        let names: Vec<String> = volumes(spec).into_iter().map(|(.., name)| name).collect();
+        let mut names: Vec<String> = volumes(spec).into_iter().map(|(.., name)| name).collect();
+        // Each member has its own, whoever had the only one before.
+        names.retain(|_| spec.service.replicas != Replicas::Global);
         let is_here = |apps: &Option<Arc<AppRecords>>| {
             let record = apps.as_ref().and_then(|apps| apps.get(app));
             !record.is_some_and(|it| is_given_away((app, it), (service, &names), self.context.me))

@@ -17,6 +17,8 @@ fn copy_settings_that_would_have_no_effect_are_refused() {
     };
     for (volume, expected) in [
         ("{x-raptor: {every: 9s}}", "between 10s and"),
+        ("{x-raptor: {failover: off}}", "is `manual`, or a time"),
+        ("{failover: 2m}", "belongs into `x-raptor` of a volume"),
         ("{x-raptor: {failover: 19s}}", "between 20s and"),
         ("{x-raptor: {failover: 2m, copies: 0}}", "needs a copy"),
         ("{x-raptor: {failover: manual}}}\nx-raptor: {volumes: {failover: 2m}", "the same at all"),
@@ -33,6 +35,8 @@ fn copy_settings_that_would_have_no_effect_are_refused() {
     assert_eq!(policies[""].pause_ms, Some(3000));
     let fails_over = file("{x-raptor: {failover: 2m}}");
     assert_eq!(read_text(&fails_over).app.copy_policies["db"].failover_ms, Some(120_000));
+    let global = fails_over.replace("image: x", "image: x, deploy: {mode: global}");
+    assert!(refusals(&global)[0].contains("only global services"));
     let with =
         |mount: &str| refusals(&fails_over.replace("'db:/db'", &format!("'db:/db', '{mount}'")));
     assert!(

@@ -225,7 +225,14 @@ pub fn lost_volumes(app: &str, record: &AppRecord, node: NodeId) -> Vec<LostVolu
     volumes.iter().filter_map(lost).collect()
 }
 
-/// The snapshot from which a volume is recovered. One of its present owner beats all of earlier ones, and a
+/// Whether a snapshot of the present owner is from after it has got the volume. It may have had it before.
+fn is_of_present_data(record: &AppRecord, volume: &AppVolume, snapshot: &Snapshot) -> bool {
+    let arrivals = generations(record, volume).filter(|it| it.owner != it.previous_owner);
+    let arrival = arrivals.filter(|it| Some(it.owner) == volume.node).map(|it| it.epoch).max();
+    snapshot.volumes.get(&volume.name).is_some_and(|it| it.epoch >= arrival.unwrap_or(0))
+}
+
+/// The snapshot from which a volume is recovered. One of its present data beats all of earlier owners, and a
 /// later epoch an earlier one, whatever the clocks say.
 pub fn latest_copy<'a>(
     record: &AppRecord,
@@ -248,7 +255,8 @@ pub fn latest_copy<'a>(
     });
     latest.max_by_key(|(store, snapshot)| {
         let epoch = snapshot.volumes.get(&volume.name).map(|it| it.epoch);
-        (!snapshot.is_damaged, is_owner(store), epoch, snapshot.current_at)
+        let is_present = is_owner(store) && is_of_present_data(record, volume, snapshot);
+        (!snapshot.is_damaged, is_present, epoch, snapshot.current_at)
     })
 }
 

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::deploy::{add_generation, running_spec};
+use raptor_api::deploy::{Handover, add_generation, running_spec};
 use raptor_api::snapshots::{Moved, PlanMoves, RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
 use raptor_model::service::Runtime;
@@ -322,7 +322,12 @@ impl Transfer<'_> {
             let content = sent.get(&name).map_or("", |it| &it.content);
             let is_shared = self.moved.restored.shared.contains(&name);
             let content = if is_shared { Generation::SAME_VOLUME } else { content };
-            add_generation((app, &record), key, *target, (content, true))
+            add_generation(
+                (app, &record),
+                key,
+                *target,
+                Handover { content, is_move: true, gap: None },
+            )
         });
         let note = format!("move data of {app} to {}", plan.target_name);
         let written = agent.write(WriteRequest { note, changes: changes.collect() }).await;

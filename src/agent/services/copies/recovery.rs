@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::deploy::{add_generation, leave_data, set_owner};
+use raptor_api::deploy::{Handover, add_generation, leave_data, set_owner};
 use raptor_api::request::{CreateVolume, ListOwnVolumes};
 use raptor_api::snapshots::{
     ListOwnSnapshots, RecoverVolume, Recovery, RestoreMode, RestoreSnapshots, Restored,
@@ -22,6 +22,7 @@ use raptor_planner::services::copies::{
 };
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use raptor_planner::workers::Grants;
+use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
@@ -227,7 +228,7 @@ fn generations(
         // A new generation ends the lease.
         let keys = plan.volumes.iter().flat_map(|it| &it.keys).filter(|_| plan.is_resumption);
         return Ok(keys
-            .flat_map(|key| add_generation((app, record), key, plan.owner, ("", false)))
+            .flat_map(|key| add_generation((app, record), key, plan.owner, Handover::default()))
             .collect());
     }
     for volume in &plan.volumes {
@@ -236,8 +237,14 @@ fn generations(
         let is_shared = restored.shared.contains(&volume.name);
         let content = volume.in_use.as_ref().or(taken.map(|it| &it.content));
         let content = if is_shared { Generation::SAME_VOLUME } else { content.map_or("", |it| it) };
+        let copy = volume.copy.as_ref().filter(|_| !is_shared);
+        let gap = copy.map(|(.., snapshot)| (snapshot.current_at, wall_clock()));
+        let handover = Handover { content, is_move: false, gap };
         changes.extend(
-            volume.keys.iter().flat_map(|key| set_owner((app, record), key, plan.owner, content)),
+            volume
+                .keys
+                .iter()
+                .flat_map(|key| add_generation((app, record), key, plan.owner, handover)),
         );
         let left = leave_data(&seen.machines, plan.previous_owner, &volume.name, app);
         changes.extend(left.filter(|_| !is_shared));

@@ -185,14 +185,15 @@ fn is_named(row: &HistoryRow, word: &str) -> bool {
     (!word.is_empty() && row.name == word) || (word.len() >= 8 && row.id.starts_with(word))
 }
 
-fn no_snapshot(volume: &str, word: &str) -> CliError {
+fn no_snapshot(volume: &str, word: &str, target: Option<&String>) -> CliError {
     let now = wall_clock();
     let what = parse_time(word, now).map_or_else(
         || format!("with the name or id {word:?}"),
         |time| format!("from {} or before", time.time_of_day(now)),
     );
+    let from = target.map(|target| format!(" --from {target}")).unwrap_or_default();
     CliError::user(format!("{volume} has no snapshot {what}"))
-        .with_hint(format!("`raptor volume history {volume}` lists them"))
+        .with_hint(format!("`raptor volume history {volume}{from}` lists them"))
 }
 
 #[derive(Debug, Serialize)]
@@ -295,7 +296,7 @@ pub(super) async fn forget(
 ) -> CommandResult<'_> {
     let mut rows = history(globals, &connection, &volume, None).await?;
     rows.retain(|row| is_named(row, &name));
-    let volumes = rows.first().ok_or_else(|| no_snapshot(&volume, &name))?.volumes.clone();
+    let volumes = rows.first().ok_or_else(|| no_snapshot(&volume, &name, None))?.volumes.clone();
     let what = format!("{name} of {}", volumes.join(", "));
     Ok(Outcome::change(
         VolumePlan { plan: "delete the snapshot", volume: what.clone() },
@@ -366,7 +367,7 @@ pub(super) async fn check(
 ) -> CommandResult<'_> {
     let rows = history(globals, &connection, &volume, None).await?;
     if rows.is_empty() {
-        return Err(no_snapshot(&volume, LATEST));
+        return Err(no_snapshot(&volume, LATEST, None));
     }
     let places: BTreeSet<_> =
         rows.into_iter().map(|it| (it.holder, it.owner, it.place.1, it.place.0)).collect();
@@ -484,8 +485,8 @@ impl RestoreOptions {
         let (rows, now) =
             (history(globals, &connection, &self.volume, self.from.as_ref()).await?, wall_clock());
         check_single_fork(&rows, &self.at)?;
-        let row =
-            choose(&rows, &self.at, now).ok_or_else(|| no_snapshot(&self.volume, &self.at))?;
+        let row = choose(&rows, &self.at, now)
+            .ok_or_else(|| no_snapshot(&self.volume, &self.at, self.from.as_ref()))?;
         let (apps, members) =
             (records(&connection.client.document().await?), connection.client.members().await?);
         let target = self.target(&members, &uses(&apps, &self.volume), row)?.clone();

@@ -49,6 +49,7 @@ pub(super) fn plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<Stri
     let was_automatic = running.and_then(asked_failover).is_some();
     let failover = match (running, asked_failover(spec).is_some()) {
         (Some(_), true) if !was_automatic => Some("failover begins, which restarts the services"),
+        (None, true) => Some("its data fails over"),
         (_, false) if was_automatic => Some("failover ends, which restarts the services"),
         _ => None,
     };
@@ -128,8 +129,10 @@ pub(super) async fn announce(
                 .to_owned(),
         );
     }
-    let Some(after_ms) = failover(&record).filter(|it| before.and_then(failover) != Some(*it))
-    else {
+    let is_new = |time: &u64| {
+        before.is_none_or(|old| failover(old) != Some(*time) || old.grantors != record.grantors)
+    };
+    let Some(after_ms) = failover(&record).filter(is_new) else {
         return Ok(lines);
     };
     let after = format_duration(Duration::from_millis(after_ms));

@@ -23,7 +23,8 @@ function Failover({ failover }) {
 
 function volumeRow(copy) {
   const { volume, owner, standbys, copied_at, pause_ms, sent_bytes_per_day, forks } = copy;
-  const others = standbys.filter((name) => name !== owner);
+  // After a change, the copy is on a former standby for a while.
+  const others = [...new Set([copy.holder, ...standbys])].filter((name) => name && name !== owner);
   const links = others.map((name) => html`<div><${MemberLink} name=${name} /></div>`);
   const backups = Object.entries(copy.backups ?? {}).map(([target, time]) =>
     html`<div>${target}: ${time ? html`<${Age} time=${time} />` : "none"}</div>`);

@@ -2,7 +2,7 @@
 
 mod failover;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::display::{abridged_list, printable_prefix};
 use raptor_model::snapshot::{
@@ -11,7 +11,9 @@ use raptor_model::snapshot::{
 use raptor_model::time::millis;
 use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
 
-use crate::services::copies::{VolumeGroup, latest_copy, volume_groups};
+use crate::services::copies::{
+    VolumeGroup, generations, is_of_present_data, latest_copy, volume_groups,
+};
 use crate::services::volumes::{AppVolume, project_volume};
 
 const NAMES_MAX: usize = 3;
@@ -88,6 +90,7 @@ impl<'a> Assessment<'a> {
                 self.add(message, "add a member or bring one back, or lower `copies`", true);
             }
         }
+        self.check_gaps(group);
         let failover = self.check_failover(group);
         let status = |volume: &AppVolume| {
             // A copy beside the data counts only where there can be no other.
@@ -141,9 +144,38 @@ impl<'a> Assessment<'a> {
                 )
             };
             let copy = copy.unwrap_or_else(|| "No member that answers has a copy".to_owned());
-            let outlook =
-                self.failover_outlook(group).map(|it| format!(". {it}")).unwrap_or_default();
+            let outlook = match self.failover_outlook(group) {
+                Some(Ok(when)) => format!(". It fails over to {when}"),
+                Some(Err(why)) => format!(". It does not fail over: {why}"),
+                None => String::new(),
+            };
             self.add(format!("{names}: {state}. {copy}{outlook}"), remedy, false);
+        }
+    }
+
+    /// Nobody may have seen a failover. When the old owner is back, a fork says the same.
+    fn check_gaps(&mut self, group: &VolumeGroup) {
+        let mut gaps = BTreeMap::<_, Vec<&AppVolume>>::new();
+        for volume in &group.volumes {
+            let open = generations(self.record, volume).filter_map(|it| {
+                let ((copied_at, recovered_at), old) =
+                    it.gap.zip(self.members.get(&it.previous_owner))?;
+                (old.silent_since? <= recovered_at).then_some((old.name, copied_at))
+            });
+            for gap in open.collect::<BTreeSet<_>>() {
+                gaps.entry(gap).or_default().push(volume);
+            }
+        }
+        for ((old, copied_at), volumes) in gaps {
+            let (names, time) = (names(volumes), copied_at.time_of_day(self.now));
+            let message = format!(
+                "{names}: recovered with the copy from {time}. Later writes are only on {old}"
+            );
+            self.add(
+                message,
+                format!("bring {old} back, and they become a fork; or destroy or evict it"),
+                true,
+            );
         }
     }
 
@@ -165,7 +197,8 @@ impl<'a> Assessment<'a> {
             if !has_reported {
                 return own.copied_at.get(&standby).copied();
             }
-            let copy = latest_copy(self.record, volume, there()).filter(|(_, it)| !it.is_damaged);
+            let copy = latest_copy(self.record, volume, there())
+                .filter(|(_, it)| !it.is_damaged && is_of_present_data(self.record, volume, it));
             copy.map(|(_, snapshot)| snapshot.current_at)
         };
         let Some(oldest) = volumes.iter().map(copied_at).min() else { return false };
@@ -255,7 +288,7 @@ impl<'a> Assessment<'a> {
                         format!("{all}: {owner} had newer writes. They are kept as {name}");
                     let remedy = format!(
                         "`raptor volume restore {volume} --at {name} --as NEW` unpacks them; with `--all` \
-                         for `--as NEW`, the app goes on with them. {forget} them"
+                         instead of `--as NEW`, the app goes on with them. {forget} them"
                     );
                     self.add(message, remedy, false);
                 }

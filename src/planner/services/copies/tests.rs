@@ -76,6 +76,7 @@ fn recovered(changes: &[(u64, u64, u64)]) -> AppRecord {
             previous_owner: node(from),
             content,
             is_move: false,
+            gap: Some((at(4), at(9))),
         };
         record
             .generations
@@ -174,6 +175,19 @@ fn recovery_never_goes_by_the_clock_of_a_member_that_has_lost() {
     ];
     assert_eq!(latest_copy(&record, volume, &stores).unwrap().1.id, "8");
     assert_eq!(latest_copy(&record, volume, [&stores[0], &stores[2]]).unwrap().1.id, "1440");
+}
+
+#[test]
+fn copy_of_an_owner_from_before_the_volume_came_back_is_older_than_that_of_the_owner_between() {
+    let stores = [store((1, 3), vec![snapshot(1, 0)]), store((2, 3), vec![snapshot(5, 1)])];
+    // The last one goes on after its lease has expired.
+    for (changes, expected) in
+        [(&[(1, 1, 2), (2, 2, 1)][..], "5"), (&[(1, 1, 2), (2, 2, 2)], "5"), (&[(1, 1, 1)], "1")]
+    {
+        let record = recovered(changes);
+        let volume = &volumes_of("shop", &record)[0];
+        assert_eq!(latest_copy(&record, volume, &stores).unwrap().1.id, expected);
+    }
 }
 
 #[test]
@@ -487,17 +501,31 @@ fn status_says_whether_a_volume_would_fail_over_and_why_not() {
     let held =
         LeaseReport { grantors, granted_by: [node(2), node(3)].into(), ..LeaseReport::default() };
     assert_eq!(look(Some(held.clone()), None), (true, String::new()));
+    let (is_ready, problems) = look(None, None);
+    assert!(is_ready && problems.contains("It fails over to b at about 14:08:55"), "{problems}");
     let half =
         LeaseReport { granted_by: [node(2)].into(), silent: [node(3)].into(), ..held.clone() };
     let expired = LeaseReport { granted_by: [].into(), is_expired: true, ..held.clone() };
     for (lease, error, expected) in [
         (Some(half), None, "cannot fail over: a gets no lease from c"),
-        (Some(expired), None, "a has stopped their tasks: it gets no lease from b or c"),
+        (Some(expired), None, "a has stopped its tasks with data: it gets no lease from b or c"),
         (Some(held), Some("its disk is full"), "cannot fail over: its disk is full"),
-        (None, None, "It fails over to b at about 14:09"),
         (None, Some("its copy is old"), "It does not fail over: its copy is old"),
     ] {
         let (is_ready, problems) = look(lease, error);
         assert!(!is_ready && problems.contains(expected), "{problems}");
     }
+}
+
+#[test]
+fn status_says_which_writes_a_recovery_lacks_until_the_old_owner_is_back() {
+    let (record, name) = (recovered(&[(1, 1, 2)]), "a".parse::<Name>().unwrap());
+    let warns = |minute: Option<u32>| {
+        let old = CopyMember { name: &name, report: None, silent_since: minute.map(at) };
+        let (_, problems) = assess(("shop", &record), &[(node(1), old)].into(), at(20));
+        problems
+            .iter()
+            .any(|it| it.to_string().contains("from 14:04:00 UTC. Later writes are only on a"))
+    };
+    assert_eq!([Some(7), None, Some(15)].map(warns), [true, false, false]);
 }

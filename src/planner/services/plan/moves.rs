@@ -174,7 +174,7 @@ impl<'a> MovePlanner<'a> {
         let Some(owner) = self.members.get(&source).filter(|member| member.is_alive) else {
             let first = volumes.first().map_or("VOLUME", |volume| &volume.name);
             return Err(format!(
-                "its member does not answer; `raptor volume recover {first}` starts from a copy"
+                "the member with its data does not answer; `raptor volume recover {first}` starts from a copy"
             ));
         };
         if owner.role.is_worker() {

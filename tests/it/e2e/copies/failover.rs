@@ -65,7 +65,10 @@ fn tasks_of_a_hung_owner_end_before_the_standby_starts_them_also_after_a_move() 
     });
     let last = count(&app.folder(owner), "a");
     let events = sandbox.raptor_at(witness, ["events", "--kind", "volume"]).success();
-    events.stdout_contains(&format!("failed shop over to {standby}, with the data of"));
+    events
+        .stdout_contains(&format!("failover of shop from {owner} to {standby}, with the data of"));
+
+    app.wait_for_problem_at(witness, &format!("Later writes are only on {owner}"));
 
     app.signal_agent(owner, Signal::CONT);
     app.wait_for_problem(&format!("{owner} had newer writes"));
@@ -93,7 +96,7 @@ fn owner_needs_one_grantor_and_goes_on_without_loss_when_a_person_says_so() {
     );
 
     app.signal_agent(witness, Signal::STOP);
-    app.wait_for_problem_at(owner, &format!("{owner} has stopped their tasks"));
+    app.wait_for_problem_at(owner, &format!("{owner} has stopped its tasks with data"));
     wait_until(LIMIT, "the fence", || app.writers().is_empty().then_some(()).ok_or("it runs"));
     stays(Duration::from_secs(2), "the task", || {
         app.writers().is_empty().then_some(()).ok_or("it runs")

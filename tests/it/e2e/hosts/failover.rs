@@ -94,7 +94,7 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: {seconds}s}}}}}}
     });
     println!("it wrote again {:?} after the cut", cut_at.elapsed());
     owner.sh("pkill -CONT -f 'agent (run|supervise)'; pkill -CONT -x dockerd");
-    wait_for_status(owner, "has stopped their tasks");
+    wait_for_status(owner, "has stopped its tasks with data");
     let written = log(owner);
     assert!(written.last().unwrap().1 < first.1, "{:?} and {first:?}", written.last());
     let is_down = || if log(owner) == written { Ok(()) } else { Err("it writes") };
@@ -105,7 +105,7 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: {seconds}s}}}}}}
     cut(owner, true);
     allow_containers(owner);
     owner.sh("rm -rf /run/docker /run/containerd; /usr/local/lib/raptor/boot >/dev/null 2>&1 &");
-    wait_for_status(owner, "has stopped their tasks");
+    wait_for_status(owner, "has stopped its tasks with data");
     wait_until(WORK_LIMIT, "its engine", || {
         let tasks = owner.sh("docker ps --all --quiet 2>/dev/null || true");
         if tasks.is_empty() { Err("no answer") } else { Ok(()) }

@@ -354,7 +354,12 @@ async fn fail_over(agent: &AgentContext, id: &StoreId, lease: Lease) -> Result<(
     let plan = commit(agent, prepared, restored).await?.plan;
     let copies = plan.volumes.iter().filter_map(|it| it.copy.as_ref());
     let time = copies.map(|(.., it)| it.current_at).min().unwrap_or_default().date_and_time();
-    let text = format!("failed {} over to {}, with the data of {time}", id.app, plan.owner_name);
+    let seen = agent.handle().ask(Command::Fleet).await?;
+    let old = seen.members.get(&id.owner).map(|it| it.name.to_string()).unwrap_or_default();
+    let text = format!(
+        "did a failover of {} from {old} to {}, with the data of {time} UTC",
+        id.app, plan.owner_name
+    );
     agent.journal().record(EventKind::Volume, &id.app, text, None);
     Ok(())
 }

@@ -10,6 +10,9 @@ use raptor_model::snapshot::StoreId;
 use super::{Assessment, REASON_LENGTH_MAX, names};
 use crate::services::copies::{VolumeGroup, failover, is_fresh};
 
+/// About how long a member has been silent when it counts as failed.
+const DETECTION_TIME: Duration = Duration::from_secs(5);
+
 impl Assessment<'_> {
     fn is_silent(&self, node: NodeId) -> bool {
         self.members.get(&node).is_none_or(|it| it.silent_since.is_some())
@@ -26,32 +29,33 @@ impl Assessment<'_> {
         grantors.all().find_map(error).map(|it| printable_prefix(it, REASON_LENGTH_MAX))
     }
 
-    /// What will become of the volumes of a silent owner; none if only a person recovers them.
-    pub(super) fn failover_outlook(&self, group: &VolumeGroup) -> Option<String> {
-        let after = Duration::from_millis(failover(self.record)?);
+    /// Where and when the volumes of a silent owner go, or why they stay. None if only a person recovers
+    /// them.
+    pub(super) fn failover_outlook(&self, group: &VolumeGroup) -> Option<Result<String, String>> {
+        let after = Duration::from_millis(failover(self.record)?).saturating_sub(DETECTION_TIME);
         let since = self.members.get(&group.owner)?.silent_since?;
         let Some(grantors) = self.record.grantors.get(&group.owner).copied() else {
-            return Some("It does not fail over: no standby can run its services".to_owned());
+            return Some(Err("no other member can run its services".to_owned()));
         };
         let silent = grantors.all().find(|node| self.is_silent(*node));
         let silent = silent.map(|node| format!("{} does not answer", self.name(node)));
         if let Some(why) = silent.or_else(|| self.grantor_error(group.owner, grantors)) {
-            return Some(format!("It does not fail over: {why}"));
+            return Some(Err(why));
         }
         let (standby, time) =
             (self.name(grantors.standby), since.after(after).time_of_day(self.now));
         let condition =
             grantors.witness.map_or(", if its compute type lists it as stopped", |_| "");
-        Some(format!("It fails over to {standby} at about {time}{condition}"))
+        Some(Ok(format!("{standby} at about {time}{condition}")))
     }
 
-    /// Why a group whose owner answers could not fail over, and the remedy. What ends by itself in a moment is
-    /// left out.
+    /// Why a group whose owner answers could not fail over, and the remedy. What ends by itself in a moment
+    /// is left out.
     fn obstacle(&self, group: &VolumeGroup, own: &LeaseReport) -> Option<(String, &'static str)> {
         let owner = self.name(group.owner);
         let Some(grantors) = self.record.grantors.get(&group.owner).copied() else {
             let remedy = "add a member that `x-machines` and the placement allow";
-            return Some(("no standby can run their services".to_owned(), remedy));
+            return Some(("no other member can run its services".to_owned(), remedy));
         };
         let silent =
             grantors.all().filter(|node| own.silent.contains(node) || self.is_silent(*node));
@@ -62,16 +66,13 @@ impl Assessment<'_> {
         Some(if let Some(why) = &own.obstacle {
             (printable_prefix(why, REASON_LENGTH_MAX), "end that, or write `failover: manual`")
         } else if !silent.is_empty() {
-            let remedy =
-                "bring it back; the owner stops its tasks if neither standby nor witness answers";
+            let remedy = "`raptor members` shows who answers; an owner with a lease stops if nobody renews it";
             (format!("{owner} gets no lease from {silent}"), remedy)
         } else if let Some(name) = left_out {
             (format!("{name} is not copied"), "`copies: 0` lets a failover go on without it")
         } else if grantors.witness.is_none() {
-            let why = format!(
-                "there is no witness, so a compute type would have to list {owner} as stopped"
-            );
-            (why, "add a third full member")
+            let remedy = "add a third full member, or bring one back";
+            ("there is no witness".to_owned(), remedy)
         } else {
             (self.grantor_error(group.owner, grantors)?, "look at the disks of standby and witness")
         })
@@ -93,7 +94,7 @@ impl Assessment<'_> {
         if let Some(own) = own.filter(|own| own.is_expired) {
             let asked = self.list(own.grantors.into_iter().flat_map(Grantors::all), " or ");
             let message = format!(
-                "{volumes}: {owner} has stopped their tasks: it gets no lease from {asked}"
+                "{volumes}: {owner} has stopped its tasks with data: it gets no lease from {asked}"
             );
             let command = format!("raptor volume recover {}", group.volumes.first()?.name);
             let remedy = format!(
@@ -118,7 +119,10 @@ impl Assessment<'_> {
             witness: grantors
                 .and_then(|it| self.members.get(&it.witness?))
                 .map(|it| it.name.clone()),
-            is_ready: self.problems.len() == known && own.zip(grantors).is_some_and(is_armed),
+            is_ready: self.failover_outlook(group).map_or_else(
+                || self.problems.len() == known && own.zip(grantors).is_some_and(is_armed),
+                |outlook| outlook.is_ok(),
+            ),
         })
     }
 }
