@@ -112,7 +112,9 @@ pub fn add_generation(
     let generation = record.generation(key);
     if let Some(previous_owner) = record.volumes.get(key).copied().or(generation.map(|it| it.owner))
     {
-        let epoch = generation.map_or(0, |it| it.epoch).saturating_add(1);
+        // A person's word that the owner goes on beats a failover of which this member has not heard.
+        let step = if record.volumes.get(key) == Some(&owner) { 2 } else { 1 };
+        let epoch = generation.map_or(0, |it| it.epoch).saturating_add(step);
         let new =
             Generation { epoch, owner, previous_owner, content: content.to_owned(), is_move, gap };
         changes.push(set(
@@ -312,6 +314,19 @@ mod tests {
         assert_eq!(chosen.services["web"].replicas, Replicas::Count(2));
         assert_eq!(chosen.services["db"].replicas, Replicas::Count(1));
         assert_eq!(choose_services(None, &app(2), &["wbe".to_owned()]).err(), Some("wbe"));
+    }
+
+    #[test]
+    fn owner_that_a_person_lets_go_on_beats_a_failover_at_the_same_time() {
+        let [owner, standby] = [1, 2].map(|number| key(number).node_id());
+        let record =
+            AppRecord { volumes: [("db".to_owned(), owner)].into(), ..AppRecord::default() };
+        let epoch =
+            |node| match add_generation(("shop", &record), "db", node, Handover::default()).pop() {
+                Some(DocumentChange::Set { value, .. }) => value["epoch"].as_u64(),
+                _ => None,
+            };
+        assert_eq!([owner, standby].map(epoch), [Some(2), Some(1)]);
     }
 
     #[test]

@@ -90,6 +90,8 @@ pub(super) struct PreparedRecovery {
     /// That of the previous owner.
     pub(super) tenure: Tenure,
     seen: FleetObservation,
+    /// The members that have not listed their copies.
+    silent: Vec<NodeId>,
 }
 
 pub(super) async fn prepare(
@@ -118,18 +120,34 @@ pub(super) async fn prepare(
         })
         .collect();
     let plan = plan(agent, request, (&apps, &members), &list.stores).await?;
-    Ok(PreparedRecovery { tenure: tenure(&apps[&plan.app], plan.previous_owner), plan, seen })
+    let silent = seen
+        .members
+        .keys()
+        .copied()
+        .filter(|node| members.iter().all(|it| it.id != *node))
+        .collect();
+    Ok(PreparedRecovery {
+        tenure: tenure(&apps[&plan.app], plan.previous_owner),
+        plan,
+        seen,
+        silent,
+    })
 }
 
 /// Writes the new generations. Until then, nothing of a recovery counts.
 pub(super) async fn commit(
     agent: &AgentContext,
-    PreparedRecovery { plan, tenure, seen }: PreparedRecovery,
+    PreparedRecovery { plan, tenure, seen, .. }: PreparedRecovery,
     restored: Restored,
 ) -> Result<Recovery, AgentError> {
     let (app, owner) = (&plan.app, &plan.owner_name);
     let names: Vec<&str> = plan.volumes.iter().map(|volume| volume.name.as_str()).collect();
-    let note = format!("recovered {} on {owner}", names.join(", "));
+    let copies = plan.volumes.iter().filter(|it| !restored.shared.contains(&it.name));
+    let oldest = copies.filter_map(|it| Some(it.copy.as_ref()?.2.current_at)).min();
+    let age = oldest
+        .map(|at| format!(", with the data of {} UTC", at.date_and_time()))
+        .unwrap_or_default();
+    let note = format!("recovered {} on {owner}{age}", names.join(", "));
     let changes =
         generations((&plan, tenure, &restored), &*agent.handle().ask(Command::Apps).await?, &seen)?;
     if !changes.is_empty() {
@@ -259,6 +277,20 @@ fn generations(
     Ok(changes)
 }
 
+/// A former standby's copy may be days old. Only a person may take that while the standby is silent.
+async fn recover_orphan(agent: &AgentContext, volume: String) -> Result<Recovery, AgentError> {
+    let prepared =
+        prepare(agent, &RecoverVolume { volume, target: None, is_dry_run: false, from: None })
+            .await?;
+    let (plan, apps) = (&prepared.plan, records(agent));
+    if apps.get(&plan.app).is_some_and(|record| plan.passes_over_standby(record, &prepared.silent))
+    {
+        return Err(AgentError::Unavailable("its standby does not answer".to_owned()));
+    }
+    let restored = unpack(agent, plan, None).await?;
+    commit(agent, prepared, restored).await
+}
+
 /// Recovers the volumes of members that a person has destroyed or evicted: there is nothing to wait for.
 /// Only the coordinator has reports.
 pub(super) async fn follow_evictions(agent: &AgentContext) {
@@ -276,12 +308,7 @@ pub(super) async fn follow_evictions(agent: &AgentContext) {
             let (at, tries) =
                 due.entry(volume.clone()).or_insert((Instant::now() + EVICTION_DELAY, 0));
             if *at <= Instant::now() {
-                if let Err(error) = recover(
-                    agent,
-                    &RecoverVolume { volume, target: None, is_dry_run: false, from: None },
-                )
-                .await
-                {
+                if let Err(error) = recover_orphan(agent, volume).await {
                     tracing::warn!(%error, "a volume of an evicted member is not recovered");
                 }
                 (*at, *tries) = (

@@ -608,7 +608,7 @@ pub(super) fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<Stri
     if plan.is_resumption {
         lines.push(format!("{owner_name} keeps its data, and gives up its lease"));
         lines.extend(previous.map(|_| {
-            "If the standby has taken over, both write until they meet; then the writes of one become a fork".to_owned()
+            "Standby and witness may fail over until they hear of this. Then both sides write until they meet, and the standby's writes become a fork".to_owned()
         }));
         return lines;
     }

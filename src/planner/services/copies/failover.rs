@@ -85,7 +85,8 @@ pub struct SilentOwner {
 /// people why there will be no failover as things are.
 pub fn plan_failover(terms: LeaseTerms, owner: SilentOwner) -> Result<Option<Lease>, &'static str> {
     let lease = owner.lease.filter(|lease| lease.terms == terms);
-    let lease = lease.ok_or("its owner had no lease from these members yet")?;
+    let lease =
+        lease.ok_or("its owner had no lease with the present grantors and `failover` yet")?;
     let standby_answers_for = owner.standby_answers_for.ok_or("its standby does not answer")?;
     // When a network comes back, the owner needs a moment, too.
     if owner.silence < terms.failover() || standby_answers_for < terms.failover() / 4 {

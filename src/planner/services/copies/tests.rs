@@ -214,6 +214,11 @@ fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
     assert!(plan(3, Some(4), &stores, false).unwrap_err().contains("worker"));
     assert!(plan(3, None, &[], false).unwrap_err().contains("no member that answers has a copy"));
     assert!(plan(4, None, &stores, false).unwrap_err().contains("on m1, which answers"));
+    let passes_over = |holder, silent: &[NodeId]| {
+        let found = plan(3, None, &[store((1, holder), vec![snapshot(4, 0)])], false);
+        found.unwrap().passes_over_standby(&shop(), silent)
+    };
+    assert!(passes_over(3, &[node(2)]) && !passes_over(3, &[]) && !passes_over(2, &[node(3)]));
     let in_place = plan(4, None, &stores, true).unwrap();
     assert_eq!((in_place.owner, in_place.volumes.len(), in_place.stranded.len()), (node(1), 1, 0));
 }

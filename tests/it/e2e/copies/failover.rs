@@ -66,7 +66,8 @@ fn tasks_of_a_hung_owner_end_before_the_standby_starts_them_also_after_a_move() 
     let last = count(&app.folder(owner), "a");
     let events = sandbox.raptor_at(witness, ["events", "--kind", "volume"]).success();
     events
-        .stdout_contains(&format!("failover of shop from {owner} to {standby}, with the data of"));
+        .stdout_contains(&format!("failover of shop from {owner} to {standby}"))
+        .stdout_contains("with the data of");
 
     app.wait_for_problem_at(witness, &format!("Later writes are only on {owner}"));
 

@@ -351,15 +351,9 @@ async fn fail_over(agent: &AgentContext, id: &StoreId, lease: Lease) -> Result<(
         restored = unpack(agent, &prepared.plan, None) => restored?,
         () = return_of(agent, id.owner) => return Err(refuse("its owner is back")),
     };
-    let plan = commit(agent, prepared, restored).await?.plan;
-    let copies = plan.volumes.iter().filter_map(|it| it.copy.as_ref());
-    let time = copies.map(|(.., it)| it.current_at).min().unwrap_or_default().date_and_time();
-    let seen = agent.handle().ask(Command::Fleet).await?;
-    let old = seen.members.get(&id.owner).map(|it| it.name.to_string()).unwrap_or_default();
-    let text = format!(
-        "did a failover of {} from {old} to {}, with the data of {time} UTC",
-        id.app, plan.owner_name
-    );
+    let old = agent.handle().ask(|reply| Command::Find(id.owner.to_string(), reply)).await?.name;
+    let new = commit(agent, prepared, restored).await?.plan.owner_name;
+    let text = format!("did a failover of {} from {old} to {new}", id.app);
     agent.journal().record(EventKind::Volume, &id.app, text, None);
     Ok(())
 }
