@@ -128,15 +128,15 @@ pub(super) fn check_failover(reader: &mut Reader<'_>) {
     };
     let is_copied = |key: &str| policy(key).or(policy("")).copies != Some(0);
     let services = app.services.iter().filter(|(_, it)| it.replicas != Replicas::Global);
-    let mounts = services.flat_map(|(name, it)| it.mounts.iter().map(move |mount| (name, mount)));
-    let left_behind = mounts.filter(|(_, it)| it.is_local_data()).find_map(|(service, mount)| {
-        match &mount.source {
-            MountSource::HostPath { path } => Some((service, path.as_str())),
-            _ => mount
-                .volume()
-                .filter(|key| app.volumes.get(*key).is_some_and(is_foreign))
-                .map(|key| (service, key)),
-        }
+    let mut mounts =
+        services.flat_map(|(name, it)| it.mounts.iter().map(move |mount| (name, mount)));
+    // A volume binds a service to its member even if that only reads it.
+    let left_behind = mounts.find_map(|(service, mount)| match &mount.source {
+        MountSource::HostPath { path } => mount.is_local_data().then_some((service, path.as_str())),
+        _ => Some((
+            service,
+            mount.volume().filter(|key| app.volumes.get(*key).is_some_and(is_foreign))?,
+        )),
     });
     let (reason, advice) = if named.iter().any(|(_, other, _)| *other != time) {
         let reason =
@@ -147,8 +147,8 @@ pub(super) fn check_failover(reader: &mut Reader<'_>) {
     } else if !app.services.values().any(|it| it.replicas != Replicas::Global && uses(it, key)) {
         ("`failover` has no effect: only global services have this data".to_owned(), "Remove it")
     } else if let Some((service, data)) = left_behind {
-        let reason = format!("`failover` cannot take {data} along, which {service} writes");
-        (reason, "Mount it with `:ro`, or use a volume that raptor copies")
+        let reason = format!("`failover` cannot take {data} along, which {service} uses");
+        (reason, "Use a volume that raptor copies; a path of the machine may be mounted with `:ro`")
     } else {
         return;
     };

@@ -219,7 +219,7 @@ impl TaskRunner {
             |it: &CopyReport| it.leases.get(self.id.app()).is_none_or(|it| it.grantors.is_none());
         let waited = timeout(OWNER_TIMEOUT, copies.wait_for(is_over)).await;
         waited.map(drop).map_err(|_| {
-            "its data may have failed over: its member cannot release its lease".to_owned()
+            "its member cannot end `failover` until its standby or witness answers; bring one back, or evict them".to_owned()
         })
     }
 

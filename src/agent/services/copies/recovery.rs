@@ -119,6 +119,14 @@ pub(super) async fn prepare(
             labels: it.labels.clone(),
         })
         .collect();
+    // A worker reads no other member's store, so its own copy beats a newer one.
+    let is_worker = |node: &NodeId| seen.members.get(node).is_some_and(|it| it.role.is_worker());
+    if let Some(worker) = request.target.filter(is_worker) {
+        let has_volume = |it: &Snapshot| it.volumes.contains_key(&request.volume);
+        if list.stores.iter().any(|it| it.holder == worker && it.snapshots.iter().any(has_volume)) {
+            list.stores.retain(|it| [it.holder, it.id.owner].contains(&worker));
+        }
+    }
     let plan = plan(agent, request, (&apps, &members), &list.stores).await?;
     let silent = seen
         .members
@@ -242,9 +250,19 @@ fn generations(
         let why = format!("somebody else has recovered or removed {app} meanwhile");
         return Err(AgentError::Conflict(why));
     };
+    // An exclusive service has a key of its own.
+    let is_exclusive = |name: &&String| {
+        record.current_specs().any(|spec| spec.services.get(*name).is_some_and(|it| it.exclusive))
+    };
+    let exclusive = plan.services.iter().filter(is_exclusive).filter(is_lost);
     if plan.owner == plan.previous_owner {
         // A new generation ends the lease.
-        let keys = plan.volumes.iter().flat_map(|it| &it.keys).filter(|_| plan.is_resumption);
+        let keys = plan
+            .volumes
+            .iter()
+            .flat_map(|it| &it.keys)
+            .chain(exclusive)
+            .filter(|_| plan.is_resumption);
         return Ok(keys
             .flat_map(|key| add_generation((app, record), key, plan.owner, Handover::default()))
             .collect());
@@ -267,11 +285,7 @@ fn generations(
         let left = leave_data(&seen.machines, plan.previous_owner, &volume.name, app);
         changes.extend(left.filter(|_| !is_shared));
     }
-    // An exclusive service has a key of its own.
-    let is_exclusive = |name: &&String| {
-        record.current_specs().any(|spec| spec.services.get(*name).is_some_and(|it| it.exclusive))
-    };
-    for service in plan.services.iter().filter(is_exclusive).filter(is_lost) {
+    for service in exclusive {
         changes.extend(set_owner((app, record), service, plan.owner, ""));
     }
     Ok(changes)

@@ -122,8 +122,8 @@ impl Review<'_> {
     }
 
     /// Whether the change at `path` gives a volume to another member as a recovery does. Its app has written
-    /// there since, so an undo would start it on stale data. An epoch that skips others is no recovery's: no
-    /// later one might beat it.
+    /// there since, so an undo would start it on stale data. A recovery skips one epoch at most. With a
+    /// higher one, no later one might beat it.
     fn is_recovery(&self, path: &[String]) -> bool {
         let [_, app, section, key, rest @ ..] = path else { return false };
         let record = &self.document[APPS][app];
@@ -131,7 +131,7 @@ impl Review<'_> {
         let is_added = |id: &String| {
             let path = FieldPath::root().join(APPS).join(app).join(GENERATIONS).join(key).join(id);
             let generation = all.get(id).and_then(|it| Generation::deserialize(it).ok());
-            generation.is_some_and(|it| it.epoch <= all.len() as u64)
+            generation.is_some_and(|it| it.epoch <= 2 * all.len() as u64)
                 && self.before(&path).is_none()
         };
         match rest.first() {
@@ -378,7 +378,7 @@ mod tests {
 
     #[test]
     fn recovery_by_a_stolen_member_stays_unless_its_epoch_is_forged() {
-        let [kept] = &findings(1)[..] else { panic!() };
+        let [kept] = &findings(2)[..] else { panic!() };
         assert!(matches!(kept.action, Undo::Nothing) && kept.undo.contains("shop_db"), "{kept:?}");
         let [forged] = &findings(u64::MAX)[..] else { panic!() };
         assert!(matches!(&forged.action, Undo::Write(undo) if undo.len() == 4), "{forged:?}");
