@@ -6,12 +6,12 @@ mod fence;
 mod grantor;
 mod holder;
 
+use crate::AgentContext;
+
 pub use fence::serve_fence;
 pub(crate) use grantor::GrantedLeases;
 pub(in crate::services) use holder::lease_path;
 pub(super) use holder::{Holders, suspend};
-
-use crate::AgentContext;
 
 /// Runs as long as the agent.
 pub(super) async fn run(agent: &AgentContext) {
