@@ -15,10 +15,11 @@ use raptor_machines::config::usable::of_document;
 use raptor_model::display::abridged_list;
 use raptor_store::document::CONFIG;
 use raptor_sys::clock::wall_clock;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
 use crate::controller::backup_scheduler::{LastBackup, backup_member, volumes_record};
+use crate::controller::observer::INITIAL_SYNC_MAX;
 use crate::handle::Command;
 
 pub(super) use download::BackedUpStore;
@@ -69,7 +70,15 @@ pub(crate) async fn back_up_now(
     agent: &AgentContext,
     request: &BackUpVolumes,
 ) -> Result<VolumesBackedUp, AgentError> {
-    match backup_member(&agent.handle().ask(Command::Fleet).await?) {
+    // A member that has just started does not know its cluster yet.
+    let deadline = Instant::now() + INITIAL_SYNC_MAX;
+    let member = loop {
+        match backup_member(&agent.handle().ask(Command::Fleet).await?) {
+            None if Instant::now() < deadline => sleep(POLL_INTERVAL / 20).await,
+            member => break member,
+        }
+    };
+    match member {
         Some(node) if node == agent.me() => back_up(agent, &request.target).await,
         Some(node) => agent.call_member(node, request).await,
         None => Err(AgentError::Unavailable("no member can write backups now".to_owned())),
