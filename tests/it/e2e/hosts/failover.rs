@@ -107,8 +107,8 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: {seconds}s}}}}}}
     owner.sh("rm -rf /run/docker /run/containerd; /usr/local/lib/raptor/boot >/dev/null 2>&1 &");
     wait_for_status(owner, "has stopped its tasks with data");
     wait_until(WORK_LIMIT, "its engine", || {
-        let tasks = owner.sh("docker ps --all --quiet 2>/dev/null || true");
-        if tasks.is_empty() { Err("no answer") } else { Ok(()) }
+        let answer = owner.sh("docker ps 2>/dev/null || true");
+        if answer.is_empty() { Err("no answer") } else { Ok(()) }
     });
     stays(Duration::from_secs(2), "its old task", is_down);
 
