@@ -225,15 +225,19 @@ prepare_advisories() {
     fi
 }
 
-# Puts a list and the close calls before the runner's closing lines, which end the output.
+# Puts a list, the close calls and the start of each panic before the runner's closing lines, which end the
+# output. A CI service may keep only that end.
 insert_list() {
     awk -v list="$1" '
         /^ *Summary \[/ || /^test result:/ { printf "%s", held; held = ""; holding = 1 }
         holding { held = held $0 "\n"; next }
+        / panicked at / { left = 8 }
+        left > 0 { left--; if (++count <= 80) panics = panics substr($0, 1, 300) "\n" }
         { print; fflush() }
         END {
             while ((getline line <ENVIRON["RAPTOR_TEST_CLOSE_CALLS"]) > 0) print line
             if (list != "") print list
+            if (held ~ /[1-9][0-9]* (failed|timed out)/) printf "%s", panics
             printf "%s", held
         }'
 }

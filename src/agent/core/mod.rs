@@ -60,6 +60,10 @@ const REFRESH_DELAY: Duration = Duration::from_millis(10);
 /// The delay is at least this many times the duration of the last rebuild, which limits its CPU time.
 const REFRESH_SHARE: u32 = 10;
 
+/// A rebuild seems to last as long as the process or its machine was suspended in the middle of it. All
+/// controllers have an outdated document until the next one.
+const REFRESH_DELAY_MAX: Duration = Duration::from_secs(2);
+
 pub struct CoreParts {
     pub home: Home,
     pub key: SecretKey,
@@ -316,8 +320,7 @@ impl Core {
             self.parts.controller.changed.notify_one();
             self.parts.controller.apps.changed.notify_one();
             self.wake_watchers();
-            let took = self.now().since(now);
-            self.refresh_delay = (took * REFRESH_SHARE).max(REFRESH_DELAY);
+            self.refresh_delay = refresh_delay(self.now().since(now));
         }
         if self.export_at.is_some_and(|due| due <= now) {
             self.export_at = None;
@@ -393,6 +396,10 @@ impl Core {
     }
 }
 
+fn refresh_delay(last_rebuild: Duration) -> Duration {
+    (last_rebuild * REFRESH_SHARE).clamp(REFRESH_DELAY, REFRESH_DELAY_MAX)
+}
+
 pub(crate) fn not_synced() -> AgentError {
     AgentError::Unavailable("this machine has not received the cluster's document yet".to_owned())
 }
@@ -406,4 +413,15 @@ pub(crate) fn send_if_changed<T: Clone + PartialEq>(sender: &watch::Sender<T>, v
         }
         is_new
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn agent_that_was_suspended_during_a_rebuild_follows_the_document_again_within_seconds() {
+        let delay = |millis| refresh_delay(Duration::from_millis(millis)).as_millis();
+        assert_eq!([0, 30, 25_000].map(delay), [10, 300, 2_000]);
+    }
 }

@@ -71,12 +71,13 @@ fn tasks_of_a_hung_owner_end_before_the_standby_starts_them_also_after_a_move() 
 
     app.wait_for_problem_at(witness, &format!("Later writes are only on {owner}"));
 
+    let new = app.program();
     app.signal_agent(owner, Signal::CONT);
     app.wait_for_problem(&format!("{owner} had newer writes"));
     app.volume("restore", &["--at", "fork", "--as", "lost"]).success();
     let fork = app.folder(standby).with_file_name("lost");
     assert_eq!([count(&fork, "a"), count(&app.folder(owner), "a")], [last; 2]);
-    assert_eq!(app.writers().len(), 1);
+    assert_eq!(app.writers().iter().map(|it| it.pid).collect::<Vec<_>>(), [new.pid]);
 }
 
 #[test]
