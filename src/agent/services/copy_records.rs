@@ -8,7 +8,7 @@ use raptor_api::deploy::{app_path, set};
 use raptor_model::snapshot::CopyStatus;
 use raptor_model::{AppRecord, NodeId, Problem, Status, Timestamp};
 use raptor_planner::services::AppView;
-use raptor_planner::services::copies::{self, CopyMember, asked_failover, volume_groups};
+use raptor_planner::services::copies::{self, CopyMember, may_fail_over, volume_groups};
 use raptor_planner::services::plan::{MemberViews, choose_grantors, choose_standbys};
 use serde_json::json;
 
@@ -46,7 +46,6 @@ pub(super) fn changed_standbys(
         changes
             .push(DocumentChange::Unset { path: app_path(app, &["standbys", &owner.to_string()]) });
     }
-    let fails_over = record.current_specs().any(|spec| asked_failover(spec).is_some());
     let mut grantors = BTreeMap::new();
     for group in &groups {
         let current = record.standbys.get(&group.owner).cloned().unwrap_or_default();
@@ -54,9 +53,11 @@ pub(super) fn changed_standbys(
         if chosen != current {
             changes.push(set(app, &["standbys", &group.owner.to_string()], json!(chosen)));
         }
-        let current = record.grantors.get(&group.owner).copied();
-        let chosen = choose_grantors((group, &chosen, current), view, members, &absent);
-        grantors.extend(chosen.filter(|_| fails_over).map(|chosen| (group.owner, chosen)));
+        if may_fail_over(record) {
+            let current = record.grantors.get(&group.owner).copied();
+            let chosen = choose_grantors((group, &chosen, current), view, members, &absent);
+            grantors.extend(chosen.map(|chosen| (group.owner, chosen)));
+        }
     }
     for owner in record.grantors.keys().filter(|owner| !grantors.contains_key(owner)) {
         changes

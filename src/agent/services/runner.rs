@@ -24,6 +24,7 @@ use raptor_planner::services::copies::{is_given_away, needs_lease};
 use raptor_planner::services::desired::owning_service;
 use raptor_runtime::{NO_LEASE, STOP_GRACE, TaskError};
 use raptor_sys::lease_file;
+use raptor_sys::retry::retry_until;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
@@ -203,12 +204,8 @@ impl TaskRunner {
     /// Returns the lease's file. The error is for people.
     async fn await_lease(&self) -> Result<PathBuf, String> {
         let path = lease_path(&self.context.preparer.folder, self.context.me, self.id.app());
-        let held = async {
-            while !lease_file::is_held(&path) {
-                sleep(LEASE_POLL_INTERVAL).await;
-            }
-        };
-        timeout(OWNER_TIMEOUT, held).await.map_err(|_| NO_LEASE.to_owned())?;
+        let is_held = || std::future::ready(lease_file::is_held(&path).then_some(()));
+        retry_until(OWNER_TIMEOUT, LEASE_POLL_INTERVAL, is_held).await.ok_or(NO_LEASE)?;
         Ok(path)
     }
 

@@ -19,8 +19,8 @@ use crate::services::volumes::{AppVolume, project_volume, volumes_of};
 use crate::workers::Grant;
 
 pub use failover::{
-    SilentOwner, asked_failover, failover, is_fresh, lease_terms, needs_lease, plan_failover,
-    shared_volume, tenure,
+    SilentOwner, asked_failover, failover, is_fresh, lease_terms, may_fail_over, needs_lease,
+    plan_failover, shared_volume, tenure,
 };
 pub use recovery::{RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption};
 pub use retention::{Retention, retain};
@@ -144,6 +144,10 @@ pub fn volume_groups(app: &str, record: &AppRecord) -> Vec<VolumeGroup> {
         group.volumes.push(volume);
     }
     groups.into_values().collect()
+}
+
+pub fn volume_group(app: &str, record: &AppRecord, owner: NodeId) -> Option<VolumeGroup> {
+    volume_groups(app, record).into_iter().find(|group| group.owner == owner)
 }
 
 /// The epoch in which a volume is with its present owner.

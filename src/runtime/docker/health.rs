@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use hyper::Method;
 use raptor_model::Health;
 use raptor_model::service::HealthTest;
+use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::{DockerError, Engine};
 use raptor_sys::process::are_sockets_outside;
 use raptor_sys::sockets::{self, Socket};
@@ -28,6 +29,11 @@ use crate::health::{HealthSchedule, accepts, answers_http, monitor, monitor_port
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A busy engine says for seconds that a container runs after its program has ended. After this time its word
+/// counts, because its processes may be in a PID namespace that the agent cannot see.
+const ENGINE_LAG_MAX: Duration = Duration::from_secs(10);
+const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Default)]
 pub(super) struct HealthMonitors {
@@ -120,10 +126,28 @@ async fn check(engine: &Engine, container: &Container, notify: impl Fn(Health)) 
     if !matches!(check.test, HealthTest::Default | HealthTest::Disabled) {
         monitor(HealthSchedule::new(&check), test, notify).await;
     } else if addresses.is_empty() {
-        notify(Health::Healthy);
+        monitor_start(container.age(wall_clock()), || container.has_process(), notify).await;
     } else {
         let is_listening = || listens(container.network_process(), addresses.clone());
         monitor_ports(test, is_listening, notify).await;
+    }
+}
+
+/// Reports a container without a check or a port as healthy, unless its program has ended just after its
+/// start. Otherwise a deploy would take a program that only crashes for one that works.
+async fn monitor_start(age: Duration, has_process: impl Fn() -> bool, notify: impl Fn(Health)) {
+    let deadline = tokio::time::Instant::now() + ENGINE_LAG_MAX.saturating_sub(age);
+    let mut last = Health::Starting;
+    loop {
+        let is_over = deadline <= tokio::time::Instant::now();
+        let health = if is_over || has_process() { Health::Healthy } else { Health::Starting };
+        if std::mem::replace(&mut last, health) != health {
+            notify(health);
+        }
+        if is_over {
+            return;
+        }
+        tokio::time::sleep(PROCESS_POLL_INTERVAL).await;
     }
 }
 
@@ -223,4 +247,28 @@ fn listening_sockets(pid: u32) -> impl Iterator<Item = Socket> {
     let open = move |table| File::open(format!("/proc/{pid}/net/{table}")).ok();
     let tables = ["tcp", "tcp6"].into_iter().filter_map(open);
     tables.flat_map(|table| sockets::listening(BufReader::new(table)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The reports, with their seconds, about a container of this age whose process ends after `lives`.
+    async fn reports(age: u64, lives: u64) -> Vec<(u64, Health)> {
+        let (began, found) = (tokio::time::Instant::now(), Mutex::new(Vec::new()));
+        let seconds = || began.elapsed().as_secs();
+        let notify = |health| lock(&found).push((seconds(), health));
+        monitor_start(Duration::from_secs(age), || seconds() < lives, notify).await;
+        found.into_inner().unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_container_without_a_process_is_not_healthy_although_its_engine_says_that_it_runs()
+    {
+        use Health::{Healthy, Starting};
+        assert_eq!(reports(0, 60).await, [(0, Healthy)]);
+        assert_eq!(reports(0, 1).await, [(0, Healthy), (1, Starting), (10, Healthy)]);
+        assert_eq!(reports(3, 0).await, [(7, Healthy)]);
+        assert_eq!(reports(60, 0).await, [(0, Healthy)]);
+    }
 }

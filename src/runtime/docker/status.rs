@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use raptor_model::gateway::EVERY_PORT;
 use raptor_model::service::Healthcheck;
 use raptor_model::{Health, TaskExit, TaskId, TaskPhase, TaskStatus, Timestamp};
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Deserializer};
 
 use crate::{BOOT_MARKER, LEASE_MARKER, NO_LEASE, SECRETS_PATH};
@@ -155,6 +158,17 @@ impl Container {
     /// When it was started last, as the engine writes it: another start has another text.
     pub(super) fn start(&self) -> &str {
         &self.state.started_at
+    }
+
+    /// The time since that start.
+    pub(super) fn age(&self, now: Timestamp) -> Duration {
+        time(self.start()).map_or(Duration::MAX, |start| now.since(start))
+    }
+
+    /// Asks the kernel, which knows of an end before the engine does.
+    pub(super) fn has_process(&self) -> bool {
+        let pid = i32::try_from(self.state.pid).ok().and_then(Pid::from_raw);
+        pid.is_none_or(|pid| test_kill_process(pid) != Err(Errno::SRCH))
     }
 
     pub(super) fn readiness(&self) -> Readiness {

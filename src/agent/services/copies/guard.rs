@@ -26,6 +26,13 @@ use crate::services::{DOCKER, data_guard};
 
 const HALT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// The freezer of control groups v1 never halts a process that is in `execve` and waits for the end of its
+/// other threads, which are frozen. Each `docker exec` and health check has such a moment. So a container
+/// that has not halted after this time runs for [`THAW_TIME`], as in runc. The time doubles, because the
+/// container may also be waiting for a slow disk.
+const FIRST_FREEZE_TIMEOUT: Duration = Duration::from_millis(100);
+const THAW_TIME: Duration = Duration::from_millis(20);
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WriterList {
     containers: Vec<String>,
@@ -215,6 +222,7 @@ impl Halt {
     fn pause(&self, left: impl Fn() -> Duration) -> io::Result<()> {
         // One process may start another before it stops.
         let mut stopped = BTreeSet::new();
+        let (mut attempt_began, mut freeze_timeout) = (Instant::now(), FIRST_FREEZE_TIMEOUT);
         loop {
             let all = self.processes();
             if all.is_subset(&stopped) && self.containers.iter().all(Freezer::is_frozen) {
@@ -224,6 +232,13 @@ impl Halt {
                 return Err(io::Error::other(
                     "they do not come to a halt in time; set a longer `pause` in the volume's `x-raptor`",
                 ));
+            }
+            if attempt_began.elapsed() >= freeze_timeout {
+                let mut stuck = self.containers.iter().filter(|it| !it.is_frozen());
+                stuck.try_for_each(|container| container.set_frozen(false))?;
+                std::thread::sleep(THAW_TIME);
+                (attempt_began, freeze_timeout) = (Instant::now(), 2 * freeze_timeout);
+                continue;
             }
             self.containers.iter().try_for_each(|container| container.set_frozen(true))?;
             signal(&all, Signal::STOP);
@@ -253,5 +268,27 @@ pub(super) fn signal(pids: &BTreeSet<i32>, signal: Signal) {
     for pid in pids.iter().filter_map(|pid| Pid::from_raw(*pid)) {
         // It may have ended.
         let _ = kill_process(pid, signal);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn container_that_cannot_halt_before_it_has_run_again_is_thawed_for_a_moment() {
+        let group = tempfile::tempdir().unwrap();
+        let halt = json!({"containers": [group.path()], "process_groups": []});
+        let halt: Halt = serde_json::from_value(halt).unwrap();
+        let asked = || fs::read_to_string(group.path().join("cgroup.freeze")).unwrap_or_default();
+        let started = Instant::now();
+        let left = || {
+            if asked() == "0" {
+                fs::write(group.path().join("cgroup.events"), "frozen 1").unwrap();
+            }
+            Duration::from_secs(30).saturating_sub(started.elapsed())
+        };
+        halt.pause(left).unwrap();
+        assert_eq!(asked(), "1");
     }
 }

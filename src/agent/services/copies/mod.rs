@@ -15,6 +15,7 @@ mod session;
 mod stores;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -22,7 +23,9 @@ use raptor_api::AgentError;
 use raptor_machines::config::Home;
 use raptor_model::AppRecords;
 use raptor_runtime::NamedLocks;
+use raptor_sys::files::{create_folder, write_atomic};
 use raptor_sys::sync::lock;
+use serde::Serialize;
 use tokio::sync::{OwnedMutexGuard, Semaphore, watch};
 use tokio::time::Instant;
 
@@ -90,7 +93,7 @@ impl Copies {
     }
 
     /// The folder for an app's shadow and cache.
-    fn scratch(&self, app: &str) -> std::path::PathBuf {
+    fn scratch(&self, app: &str) -> PathBuf {
         self.home.services_folder().join("copies").join(app)
     }
 }
@@ -112,6 +115,19 @@ fn records(agent: &AgentContext) -> Arc<AppRecords> {
 
 fn unavailable(error: &dyn std::error::Error) -> AgentError {
     AgentError::Unavailable(raptor_api::error::chain(error))
+}
+
+/// Creates the folder, too. A crash leaves the old content or the new.
+async fn write_json(
+    path: PathBuf,
+    value: impl Serialize + Send + 'static,
+) -> Result<(), AgentError> {
+    blocking(move || {
+        let json = serde_json::to_vec(&value)?;
+        let folder = path.parent().map_or(Ok(()), create_folder);
+        folder.and_then(|()| write_atomic(&path, &json)).map_err(std::io::Error::other)
+    })
+    .await
 }
 
 pub(crate) async fn blocking<T: Send + 'static>(

@@ -16,7 +16,7 @@ use raptor_model::snapshot::{
 use raptor_model::time::backoff;
 use raptor_model::{AppRecord, EventKind, NodeId};
 use raptor_planner::services::copies::{
-    LostVolume, VolumeGroup, epoch, lost_volumes, policy, volume_groups,
+    LostVolume, VolumeGroup, epoch, lost_volumes, policy, volume_group,
 };
 use raptor_planner::services::volumes::{AppVolume, restore_marker};
 use raptor_snapshots::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot};
@@ -217,10 +217,6 @@ pub(super) fn standbys(agent: &AgentContext, record: &AppRecord) -> Vec<NodeId> 
     record.standbys.get(&agent.me()).into_iter().flatten().copied().collect()
 }
 
-fn own_group(agent: &AgentContext, app: &str, record: &AppRecord) -> Option<VolumeGroup> {
-    volume_groups(app, record).into_iter().find(|group| group.owner == agent.me())
-}
-
 /// The file that says that a lost volume has no writes left to save.
 fn checked_note(
     agent: &AgentContext,
@@ -260,7 +256,8 @@ pub(crate) async fn take_now(
 ) -> Result<Vec<NodeId>, AgentError> {
     let _alone = agent.copies().work.lock(app).await;
     let apps = records(agent);
-    let found = apps.get(app).and_then(|record| Some((record, own_group(agent, app, record)?)));
+    let found =
+        apps.get(app).and_then(|record| Some((record, volume_group(app, record, agent.me())?)));
     let (record, group) = found.filter(|_| kind.is_of_live_data()).ok_or_else(|| {
         AgentError::Conflict(format!("this member has no volume of {app} that is copied"))
     })?;
@@ -364,7 +361,7 @@ impl Schedule {
         loop {
             changes.mark_unchanged();
             let record = records(&agent).get(&self.app).cloned().unwrap_or_default();
-            let group = own_group(&agent, &self.app, &record);
+            let group = volume_group(&self.app, &record, agent.me());
             self.plan(&record, group.as_ref());
             let has_fork = self.save_forks(&record).await;
             self.publish();

@@ -4,7 +4,6 @@
 //! folders are exchanged. If the agent dies at any point, a volume has its old data or the new.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,7 +19,6 @@ use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::volumes::{AppVolume, app_data};
 use raptor_snapshots::SourceVolume;
 use raptor_sys::clock::wall_clock;
-use raptor_sys::files::{create_folder, write_atomic};
 use raptor_sys::sync::lock;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -30,7 +28,7 @@ use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::offsite::BackedUpStore;
 use crate::services::copies::owner::{SnapshotPlan, computer, standbys};
 use crate::services::copies::session::Session;
-use crate::services::copies::{blocking, unavailable};
+use crate::services::copies::{unavailable, write_json};
 use crate::services::file_work::FileWork;
 use crate::services::known_task::OwnTasks;
 use crate::services::volumes::{Content, OwnVolumes, check_name};
@@ -76,13 +74,8 @@ fn staged_list(agent: &AgentContext, app: &str) -> PathBuf {
 }
 
 async fn note_staged(agent: &AgentContext, request: &RestoreSnapshots) -> Result<(), AgentError> {
-    let (folder, list) = (agent.copies().scratch(&request.app), staged_list(agent, &request.app));
     let volumes: Vec<_> = request.volumes.iter().map(|it| (driver(it), staged(it))).collect();
-    blocking(move || {
-        let json = serde_json::to_vec(&volumes)?;
-        create_folder(&folder).and_then(|()| write_atomic(&list, &json)).map_err(io::Error::other)
-    })
-    .await
+    write_json(staged_list(agent, &request.app), volumes).await
 }
 
 /// Needs the app's lock. Returns false if one stays; `volume ls` lists that.

@@ -8,7 +8,7 @@ use raptor_model::service::Replicas;
 use raptor_model::snapshot::StoreReport;
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, ServiceSpec, Timestamp};
 
-use crate::services::copies::{VolumeGroup, latest_copy, volume_groups};
+use crate::services::copies::{VolumeGroup, latest_copy, volume_group};
 use crate::services::volumes::app_volumes;
 
 /// `failover` of a file, in milliseconds.
@@ -23,6 +23,11 @@ pub fn failover(record: &AppRecord) -> Option<u64> {
         return Some(good);
     }
     asked_failover(record.spec(record.desired.revision())?)
+}
+
+/// Whether a revision that runs, or is to run, asks for it.
+pub fn may_fail_over(record: &AppRecord) -> bool {
+    record.current_specs().any(|spec| asked_failover(spec).is_some())
 }
 
 /// Whether a task of the service needs a lease, if it has a volume. Its image may bring one.
@@ -41,8 +46,8 @@ pub fn tenure(record: &AppRecord, owner: NodeId) -> Tenure {
 /// The lease that `owner` should have.
 pub fn lease_terms((app, record): (&str, &AppRecord), owner: NodeId) -> Option<LeaseTerms> {
     let (grantors, failover_ms) = (*record.grantors.get(&owner)?, failover(record)?);
-    let is_owner = volume_groups(app, record).iter().any(|group| group.owner == owner);
-    is_owner.then(|| LeaseTerms { grantors, failover_ms, tenure: tenure(record, owner) })
+    volume_group(app, record, owner)?;
+    Some(LeaseTerms { grantors, failover_ms, tenure: tenure(record, owner) })
 }
 
 /// Says for people which volume of `app` on `owner` another app uses, too. That one would go on writing.

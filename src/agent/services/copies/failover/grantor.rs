@@ -1,9 +1,9 @@
 //! Renews the leases of owners as their standby or witness, and carries out the failover of a silent one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
-use std::{fs, io};
 
 use raptor_api::AgentError;
 use raptor_api::snapshots::{RecoverVolume, RequestLease, RevokeLease};
@@ -13,13 +13,12 @@ use raptor_model::snapshot::StoreId;
 use raptor_model::time::{backoff, millis};
 use raptor_model::{AppRecord, EventKind, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{
-    RecoveryPlan, SilentOwner, VolumeGroup, is_fresh, lease_terms, plan_failover, shared_volume,
-    tenure, volume_groups,
+    RecoveryPlan, SilentOwner, is_fresh, lease_terms, plan_failover, shared_volume, tenure,
+    volume_group,
 };
 use raptor_planner::services::lease::GrantorRecord;
 use raptor_planner::services::volumes::project_volume;
 use raptor_sys::clock::wall_clock;
-use raptor_sys::files::{create_folder, write_atomic};
 use tokio::sync::{Mutex, Notify};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
@@ -29,7 +28,7 @@ use crate::controller::FleetObservation;
 use crate::handle::Command;
 use crate::http::peers::Caller;
 use crate::services::copies::recovery::{commit, prepare, unpack};
-use crate::services::copies::{blocking, records};
+use crate::services::copies::{records, write_json};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,14 +84,7 @@ impl GrantedLeases {
     }
 
     async fn write(&self, id: &StoreId, record: GrantorRecord) -> Result<(), AgentError> {
-        let (folder, name) = (self.folder.clone(), id.to_string());
-        blocking(move || {
-            let json = serde_json::to_vec(&record)?;
-            create_folder(&folder)
-                .and_then(|()| write_atomic(&folder.join(name), &json))
-                .map_err(io::Error::other)
-        })
-        .await
+        write_json(self.folder.join(id.to_string()), record).await
     }
 
     /// Stores what `change` makes of a record and the time without requests. False if that is nothing.
@@ -175,7 +167,9 @@ impl GrantedLeases {
     ) -> Result<(), AgentError> {
         let refuse = |why: &str| Err(AgentError::Conflict(why.to_owned()));
         let (apps, stores) = (records(agent), agent.copies().stores.list(agent.me()).await);
-        let found = apps.get(&id.app).and_then(|record| Some((record, group(&id, record)?)));
+        let found = apps
+            .get(&id.app)
+            .and_then(|record| Some((record, volume_group(&id.app, record, id.owner)?)));
         let (Some((record, group)), Some(known)) = (found, self.all().await.remove(&id)) else {
             return refuse("its owner had no lease from its standby yet");
         };
@@ -197,10 +191,6 @@ impl GrantedLeases {
         let _ = fs::remove_file(self.folder.join(id.to_string()));
         leases.get_or_insert_with(|| self.read()).remove(id);
     }
-}
-
-fn group(id: &StoreId, record: &AppRecord) -> Option<VolumeGroup> {
-    volume_groups(&id.app, record).into_iter().find(|group| group.owner == id.owner)
 }
 
 fn note_error(agent: &AgentContext, id: &StoreId, error: Option<String>) {
@@ -332,8 +322,8 @@ async fn fail_over(agent: &AgentContext, id: &StoreId, lease: Lease) -> Result<(
         return Err(refuse("its owner has renewed the lease"));
     }
     // Several members may have a part of the project folder.
-    let volumes =
-        apps.get(&id.app).and_then(|app| group(id, app)).into_iter().flat_map(|it| it.volumes);
+    let group = apps.get(&id.app).and_then(|app| volume_group(&id.app, app, id.owner));
+    let volumes = group.into_iter().flat_map(|it| it.volumes);
     let volume = volumes
         .map(|it| it.name)
         .min_by_key(|it| *it == project_volume(&id.app))

@@ -1,6 +1,7 @@
 //! Keeps the lease of each app whose data on this member fails over, and tells its expiry to the fence.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,23 +13,23 @@ use raptor_model::lease::{Lease, LeaseAction, LeaseReport, LeaseState, LeaseTerm
 use raptor_model::snapshot::StoreId;
 use raptor_model::{AppRecord, Moment, NodeId, TaskPhase};
 use raptor_planner::services::copies::{
-    asked_failover, lease_terms, lost_volumes, needs_lease, shared_volume, tenure,
+    lease_terms, lost_volumes, may_fail_over, needs_lease, shared_volume, tenure,
 };
 use raptor_planner::services::lease::{HolderRecord, LeaseHolder};
 use raptor_runtime::RuntimeKind;
 use raptor_sys::clock::wall_clock;
-use raptor_sys::files::{create_folder, write_atomic};
 use raptor_sys::lease_file::{self, uptime};
+use raptor_sys::retry::retry_until;
 use raptor_sys::sync::lock;
 use rustix::process::geteuid;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::AgentContext;
 use crate::services::copies::failover::fence;
 use crate::services::copies::restore::tasks_with;
-use crate::services::copies::{blocking, records};
+use crate::services::copies::{records, write_json};
 use crate::services::known_task::KnownTask;
 use crate::services::member_link::{ClusterMember, MemberLink as _, Membership};
 use crate::services::task_spec::in_memory_folder;
@@ -100,20 +101,11 @@ pub(in crate::services::copies) async fn suspend(
     let shared = shared_holder(agent, app);
     let suspension = Arc::clone(&shared.suspensions);
     shared.changed.notify_one();
-    let released = async {
-        while shared.holder.lock().await.lease().is_some() {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
+    let is_released = async || shared.holder.lock().await.lease().is_none().then_some(());
     let why = "neither its standby nor its witness releases its lease";
-    timeout(RELEASE_TIMEOUT, released)
-        .await
-        .map_err(|_| AgentError::Unavailable(why.to_owned()))?;
+    let released = retry_until(RELEASE_TIMEOUT, POLL_INTERVAL, is_released).await;
+    released.ok_or_else(|| AgentError::Unavailable(why.to_owned()))?;
     Ok(suspension)
-}
-
-fn may_fail_over(record: &AppRecord) -> bool {
-    record.current_specs().any(|spec| asked_failover(spec).is_some())
 }
 
 /// Keeps a [`Keeper`] for each app that fails over, or has done so.
@@ -152,8 +144,8 @@ struct Keeper {
     /// What the disk has, if it is known.
     stored: Option<HolderRecord>,
     store_error: Option<String>,
-    /// The last request, and when the next is due.
-    asked: (Option<(Lease, LeaseAction)>, Instant),
+    last_request: Option<(Lease, LeaseAction)>,
+    next_request_at: Instant,
     requests: JoinSet<Answer>,
     /// Since when it asks for this lease, and when each grantor has granted it last.
     since: Moment,
@@ -169,7 +161,8 @@ impl Keeper {
             app,
             stored: None,
             store_error: None,
-            asked: (None, Instant::now()),
+            last_request: None,
+            next_request_at: Instant::now(),
             requests: JoinSet::new(),
             since: uptime(),
             granted_at: BTreeMap::new(),
@@ -197,7 +190,7 @@ impl Keeper {
                 Ok(()) = changes.changed() => {}
                 Ok(()) = tasks.changed() => {}
                 () = shared.changed.notified() => {}
-                () = sleep_until(self.asked.1), if report.is_some() => {}
+                () = sleep_until(self.next_request_at), if report.is_some() => {}
                 Some(Ok((grantor, lease, asked_at, answer))) = self.requests.join_next() => {
                     let mut holder = shared.holder.lock().await;
                     if holder.lease() == Some(lease) && answer == Some(LeaseState::Granted) {
@@ -231,7 +224,7 @@ impl Keeper {
         let wanted = lease_terms((&self.app, record), me);
         let obstacle = wanted.and_then(|_| self.obstacle());
         let wanted = wanted.filter(|_| !is_suspended && obstacle.is_none());
-        let is_due = self.asked.1 <= Instant::now();
+        let is_due = self.next_request_at <= Instant::now();
         // No more often, so that a grantor that revokes each new lease causes no flood.
         let next = wanted.filter(|terms| is_due && can_begin(terms, &seen));
         let stored = self.store(holder, next).await;
@@ -248,7 +241,7 @@ impl Keeper {
             if self.has_deposed_tasks(record) { Ok(()) } else { self.tell_fence(expiry).await };
         // Without a fence nothing may fail over.
         let request = holder.request(wanted.filter(|_| told.is_ok()));
-        if is_due || (request.is_some() && request != self.asked.0) {
+        if is_due || (request.is_some() && request != self.last_request) {
             self.ask(request);
         }
         let error = told.err().map(|it| format!("its fence does not work: {it}"));
@@ -289,12 +282,7 @@ impl Keeper {
         if self.stored == Some(record) {
             return Ok(());
         }
-        blocking(move || {
-            let json = serde_json::to_vec(&record)?;
-            let folder = path.parent().map_or(Ok(()), create_folder);
-            folder.and_then(|()| write_atomic(&path, &json)).map_err(io::Error::other)
-        })
-        .await?;
+        write_json(path, record).await?;
         self.stored = Some(record);
         if proposed.is_some() {
             (self.since, self.granted_at) = (uptime(), BTreeMap::new());
@@ -336,20 +324,15 @@ impl Keeper {
             return Ok(());
         }
         fence::start(&self.path, &self.agent.services_folder().join("tasks"))?;
-        let started = async {
-            while lacks_fence() {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        timeout(FENCE_TIMEOUT, started)
+        retry_until(FENCE_TIMEOUT, POLL_INTERVAL, || ready((!lacks_fence()).then_some(())))
             .await
-            .map_err(|_| io::Error::other("its process does not start"))
+            .ok_or_else(|| io::Error::other("its process does not start"))
     }
 
     /// Does not wait for earlier answers: a request that hangs says nothing about the next one.
     fn ask(&mut self, request: Option<(Lease, LeaseAction)>) {
         let interval = request.map_or(IDLE_INTERVAL, |(lease, _)| lease.terms.renewal_interval());
-        self.asked = (request, Instant::now() + interval);
+        (self.last_request, self.next_request_at) = (request, Instant::now() + interval);
         let Some((lease, action)) = request else { return };
         let store = StoreId { app: self.app.clone(), owner: self.agent.me() };
         for grantor in lease.terms.grantors.all() {
