@@ -39,7 +39,7 @@ use crate::services::app::{
     KnownApp, KnownApps, KnownReport, KnownReports, apps_with_tasks, removed_app,
 };
 use crate::services::copies::check_stores;
-use crate::services::copy_records::{assess, awaits_news, changed_standbys};
+use crate::services::copy_records::{assess, awaits_news, changed_standbys, is_ahead};
 use crate::services::data_records::changed_data;
 use crate::services::handle::AppsHandle;
 use crate::services::hooks::AppHooks;
@@ -274,9 +274,14 @@ impl Coordinator {
         term.read_apps(records, &self.vault, &reports);
         let (views, members) = term.views(now, seen, &reports);
         let mut plans = plan_all(&views, &members);
-        for plan in plans.values_mut() {
-            // The round would wait for its answer.
-            plan.steps.retain(|step| step.node().is_none_or(|node| !seen.is_suspect(node)));
+        for (name, plan) in &mut plans {
+            let app = (name.as_str(), &term.known[name].record);
+            let takes_orders = |node| {
+                // The round would wait for the answer of a suspect.
+                !seen.is_suspect(node)
+                    && !reports.get(&node).is_some_and(|it| is_ahead(app, node, &it.report))
+            };
+            plan.steps.retain(|step| step.node().is_none_or(takes_orders));
         }
         if !awaited.is_empty() {
             self.start_spares(term, &views, plans).await;
@@ -350,7 +355,10 @@ impl Coordinator {
         report: &mut MemberReport,
     ) {
         let Some(member) = term.members.get_mut(&node) else { return };
-        let strays = member.tasks.check((self.cluster, node), grant, records, report);
+        let mut strays = member.tasks.check((self.cluster, node), grant, records, report);
+        strays.retain(|task| {
+            !records.get(task.app()).is_some_and(|it| is_ahead((task.app(), it), node, report))
+        });
         report.listeners.retain(|listener| {
             listener.name.split_once('/').is_some_and(|(app, _)| grant.apps.contains(app))
         });

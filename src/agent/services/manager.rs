@@ -13,10 +13,12 @@ use std::time::Duration;
 use raptor_api::TaskAction;
 use raptor_model::gateway::ContainerNames;
 use raptor_model::service::Mount;
+use raptor_model::snapshot::CopyReport;
 use raptor_model::{
     AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, NodeId, Revision, ServiceSpec,
     TaskId, TaskPhase, TaskStatus, Timestamp,
 };
+use raptor_planner::services::copies::owned_generations;
 use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::RuntimeKind;
 use raptor_sys::clock::wall_clock;
@@ -715,9 +717,18 @@ impl TaskManager {
                 tasks,
                 listeners: published.reports.clone().unwrap_or_default(),
                 network: self.apps.network.borrow().clone(),
-                copies: self.apps.copies.borrow().clone(),
+                copies: self.copy_report(),
             })
         });
+    }
+
+    fn copy_report(&self) -> CopyReport {
+        let mut report = self.apps.copies.borrow().clone();
+        for (name, app) in &self.known {
+            let count = owned_generations(&app.record, self.context.me);
+            report.owned_generations.extend((count > 0).then(|| (name.clone(), count)));
+        }
+        report
     }
 }
 

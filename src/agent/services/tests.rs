@@ -11,7 +11,8 @@ use raptor_model::service::{
     HealthTest, HttpRoute, Mount, MountSource, PORT_VARIABLE, PortProtocol, PublishedPort,
     Replicas, Runtime,
 };
-use raptor_model::{EventKind, HashKey, ServiceSpec};
+use raptor_model::{AppRecord, EventKind, HashKey, ServiceSpec};
+use serde_json::json;
 use tokio::sync::oneshot;
 
 use crate::services::LogEvent;
@@ -519,6 +520,30 @@ async fn next_coordinator_reports_the_last_app_until_its_tasks_have_ended() {
     second.docker.hang(&[]);
     pass(10).await;
     assert_eq!(reported(), Some(0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn coordinator_that_has_not_heard_of_a_recovery_leaves_the_new_owners_task_alone() {
+    let cluster = Cluster::start(2).await;
+    cluster.deploy("shop", db("one"));
+    pass(5).await;
+    let [old, new] = [0, 1].map(|index| cluster.members[index].id);
+    let key = cluster.record("shop").volumes.into_keys().next().unwrap();
+    cluster.edit(|apps| {
+        apps["shop"]["volumes"][&key] = json!(new);
+        apps["shop"]["generations"][&key]["1"] =
+            json!({"epoch": 1, "owner": new, "previous_owner": old, "content": ""});
+    });
+    pass(30).await;
+    let states = cluster.members[1].states();
+    assert!(matches!(&states[..], [only] if only.ends_with("ready")), "{states:?}");
+
+    let mut outdated = AppRecord { generations: [].into(), ..cluster.record("shop") };
+    outdated.volumes.insert(key, old);
+    let records = [("shop".to_owned(), outdated)].into();
+    cluster.members[0].apps().records.send_replace(Some(Arc::new(records)));
+    pass(30).await;
+    assert_eq!(cluster.members[1].states(), states);
 }
 
 #[tokio::test(start_paused = true)]

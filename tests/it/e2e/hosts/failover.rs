@@ -116,4 +116,5 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: {seconds}s}}}}}}
     wait_for_status(standby, "had newer writes");
     wait_for_lines(standby);
     assert_eq!(is_down(), Ok(()));
+    assert_eq!(log(standby).pop().unwrap().0, first.0, "its container was replaced");
 }
