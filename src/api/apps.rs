@@ -8,8 +8,8 @@ use raptor_model::gateway::{ListenerError, ListenerReport};
 use raptor_model::service::PortProtocol;
 use raptor_model::snapshot::{CopyReport, CopyStatus};
 use raptor_model::{
-    Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Problem, Revision, ServiceSpec,
-    Severity, TaskId, Timestamp, UnnamedVolume,
+    AppRecord, Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Problem, RecordVersion,
+    Revision, ServiceSpec, Severity, TaskId, Timestamp, UnnamedVolume,
 };
 use raptor_planner::services::plan::ProgramState;
 use raptor_planner::services::survey::DataPlan;
@@ -367,6 +367,16 @@ pub struct MemberReport {
     /// The addresses by which it has decided who reaches them.
     pub network: MemberNetwork,
     pub copies: CopyReport,
+    /// What its document has of each app of which it has tasks.
+    pub record_versions: BTreeMap<String, RecordVersion>,
+}
+
+impl MemberReport {
+    /// Whether its member `node` knows of a deploy, a move or a recovery that `record` lacks. A coordinator
+    /// that was away gets reports before its document is up to date, and would undo those.
+    pub fn is_ahead_of(&self, (app, record): (&str, &AppRecord), node: NodeId) -> bool {
+        self.record_versions.get(app).is_some_and(|it| it.is_ahead_of(record.version_for(node)))
+    }
 }
 
 /// Why an engine does not list its containers. In JSON it is a string: `hangs`, or the error.
@@ -392,6 +402,9 @@ pub struct MemberTask {
     pub fingerprint: Fingerprint,
     /// Its state.
     pub condition: TaskState,
+    /// While a new task is watched, for how long the answers of its runtime have shown it ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirmed_for: Option<Duration>,
     #[serde(default)]
     pub program: ProgramState,
     /// Time since it was ordered, or since the agent started.

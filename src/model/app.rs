@@ -138,6 +138,14 @@ impl AppRecord {
         latest(self.generations.get(key))
     }
 
+    pub fn version_for(&self, node: NodeId) -> RecordVersion {
+        let generations = self.generations.values().flat_map(BTreeMap::values);
+        RecordVersion {
+            deployed_at: self.deploys.values().map(|deploy| deploy.at).max().unwrap_or_default(),
+            owned_generations: generations.filter(|it| it.owner == node).count(),
+        }
+    }
+
     /// None if the document lacks the revision, or this version cannot read it.
     pub fn spec(&self, revision: &Revision) -> Option<&AppSpec> {
         self.revisions.get(revision)?.spec().ok()
@@ -166,6 +174,22 @@ impl AppRecord {
     /// Also those that are kept for a rollback.
     pub fn all_specs(&self) -> impl Iterator<Item = &AppSpec> {
         self.revisions.values().filter_map(|stored| stored.spec().ok())
+    }
+}
+
+/// How far an [`AppRecord`] has got in the changes that replace the tasks of one member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecordVersion {
+    /// The time of the latest deploy or rollback.
+    pub deployed_at: Timestamp,
+    /// How often a move or a recovery has given data to the member.
+    pub owned_generations: usize,
+}
+
+impl RecordVersion {
+    pub fn is_ahead_of(self, other: Self) -> bool {
+        self.deployed_at > other.deployed_at || self.owned_generations > other.owned_generations
     }
 }
 

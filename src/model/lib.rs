@@ -44,8 +44,8 @@ pub mod version;
 
 pub use action::{Plan, PlanAction};
 pub use app::{
-    AppRecord, AppRecords, Attempt, Deploy, Fingerprint, HostPathRecord, Revision, StoredSpec,
-    Takeover, UnnamedVolume,
+    AppRecord, AppRecords, Attempt, Deploy, Fingerprint, HostPathRecord, RecordVersion, Revision,
+    StoredSpec, Takeover, UnnamedVolume,
 };
 pub use certificate::{CertificateRecord, CertificateRecords};
 pub use cluster::{ClusterId, Genesis};

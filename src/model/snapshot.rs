@@ -220,8 +220,6 @@ pub struct CopyReport {
     pub leases: BTreeMap<String, LeaseReport>,
     /// By app and owner, why it does not fail over. Only a grantor knows.
     pub failover_errors: BTreeMap<StoreId, String>,
-    /// By app, the number of generations in its document that name it as the owner, if there are any.
-    pub owned_generations: BTreeMap<String, usize>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -58,6 +58,11 @@ impl Freezer {
         has("freezer.state", "FROZEN") || has("cgroup.events", "frozen 1")
     }
 
+    /// True while the freezer of v1 waits for a process. It may do so for ever; that of v2 does not.
+    pub fn may_be_stuck(&self) -> bool {
+        self.0.join("freezer.state").exists() && !self.is_frozen()
+    }
+
     /// True after its container has ended.
     pub fn is_gone(&self) -> bool {
         !self.0.exists()

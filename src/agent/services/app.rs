@@ -138,13 +138,18 @@ impl KnownApp {
         let TaskReport { id, revision, problem, .. } = &task.report;
         let revision = self.revision_of_task(revision);
         let target = self.targets.get(revision).and_then(|targets| targets.get(id.service()));
+        // A busy engine is silent for seconds, and the program may have crashed meanwhile.
+        let state = match (task.condition, task.confirmed_for) {
+            (TaskState::Ready { .. }, Some(lasted)) => TaskState::Ready { lasted },
+            (state, _) => aged(state, member.age),
+        };
         TaskView {
             id: id.to_string(),
             node,
             service: id.service().to_owned(),
             slot: id.slot(),
             fingerprint: task.fingerprint.clone(),
-            state: aged(task.condition, member.age),
+            state,
             traffic: task.traffic,
             restarts: task.failures,
             holds: target.map(|target| target.holds.clone()).unwrap_or_default(),

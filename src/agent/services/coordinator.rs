@@ -39,7 +39,7 @@ use crate::services::app::{
     KnownApp, KnownApps, KnownReport, KnownReports, apps_with_tasks, removed_app,
 };
 use crate::services::copies::check_stores;
-use crate::services::copy_records::{assess, awaits_news, changed_standbys, is_ahead};
+use crate::services::copy_records::{assess, awaits_news, changed_standbys};
 use crate::services::data_records::changed_data;
 use crate::services::handle::AppsHandle;
 use crate::services::hooks::AppHooks;
@@ -279,7 +279,7 @@ impl Coordinator {
             let takes_orders = |node| {
                 // The round would wait for the answer of a suspect.
                 !seen.is_suspect(node)
-                    && !reports.get(&node).is_some_and(|it| is_ahead(app, node, &it.report))
+                    && !reports.get(&node).is_some_and(|it| it.report.is_ahead_of(app, node))
             };
             plan.steps.retain(|step| step.node().is_none_or(takes_orders));
         }
@@ -357,7 +357,7 @@ impl Coordinator {
         let Some(member) = term.members.get_mut(&node) else { return };
         let mut strays = member.tasks.check((self.cluster, node), grant, records, report);
         strays.retain(|task| {
-            !records.get(task.app()).is_some_and(|it| is_ahead((task.app(), it), node, report))
+            !records.get(task.app()).is_some_and(|it| report.is_ahead_of((task.app(), it), node))
         });
         report.listeners.retain(|listener| {
             listener.name.split_once('/').is_some_and(|(app, _)| grant.apps.contains(app))

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raptor_api::DocumentChange;
 use raptor_api::deploy::{app_path, set};
-use raptor_api::{DocumentChange, MemberReport};
 use raptor_model::snapshot::CopyStatus;
 use raptor_model::{AppRecord, NodeId, Problem, Status, Timestamp};
 use raptor_planner::services::AppView;
@@ -102,17 +102,6 @@ pub(super) fn awaits_news(
         && seen.members.iter().all(|(node, member)| *node == me || !has_told(member))
 }
 
-/// Whether `node` has got data of the app by a move or a recovery that `record` lacks. A coordinator that was
-/// away gets reports before its document is up to date, and would stop the new owner's tasks.
-pub(super) fn is_ahead(
-    (app, record): (&str, &AppRecord),
-    node: NodeId,
-    report: &MemberReport,
-) -> bool {
-    let reported = report.copies.owned_generations.get(app);
-    reported.is_some_and(|count| *count > copies::owned_generations(record, node))
-}
-
 /// `silent_since` keeps its times from round to round, so that no message changes by a second.
 pub(super) fn assess(
     (app, record): (&str, &AppRecord),
@@ -136,6 +125,7 @@ pub(super) fn assess(
 
 #[cfg(test)]
 mod tests {
+    use raptor_api::MemberReport;
     use raptor_model::identity::testing::key;
     use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport};
     use raptor_model::{Name, Role};

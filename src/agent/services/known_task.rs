@@ -12,9 +12,10 @@ use raptor_model::gateway::ListenerReport;
 use raptor_model::service::{HealthTest, RestartCondition};
 use raptor_model::snapshot::CopyReport;
 use raptor_model::{
-    AppSpec, Fingerprint, Health, Moment, Revision, ServiceSpec, Severity, TaskExit, TaskId,
-    TaskPhase, TaskStatus,
+    AppSpec, Fingerprint, Health, Moment, RecordVersion, Revision, ServiceSpec, Severity, TaskExit,
+    TaskId, TaskPhase, TaskStatus,
 };
+use raptor_planner::services::desired::watch_time;
 use raptor_planner::services::plan::{EXIT_UNKNOWN, ProgramState};
 use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::RuntimeKind;
@@ -82,6 +83,8 @@ pub(super) struct KnownTask {
     // What its runtime has reported.
     pub(super) status: Option<TaskStatus>,
     is_ready: bool,
+    /// See [`MemberTask::confirmed_for`]. Whole seconds, like `unready_for`.
+    confirmed_for: Option<Duration>,
     was_ready: bool,
     last_exit: Option<TaskExit>,
     recent_restarts: Restarts,
@@ -126,6 +129,7 @@ impl KnownTask {
             failed_stops: (0, String::new()),
             status: None,
             is_ready: false,
+            confirmed_for: None,
             was_ready: false,
             last_exit: None,
             recent_restarts: Restarts::default(),
@@ -196,6 +200,10 @@ impl KnownTask {
             self.since = now;
         }
         self.is_ready = is_ready;
+        let watch_time = self.service().map(watch_time).unwrap_or_default().min(SETTLING_TIME);
+        let lasted = now.since(self.since);
+        self.confirmed_for =
+            (is_ready && lasted < watch_time).then(|| Duration::from_secs(lasted.as_secs()));
         self.was_ready |= is_ready;
         self.may_resume |= is_ready && now.since(self.since) >= RECOVERY_TIME;
         // What an earlier agent saw is forgotten.
@@ -228,7 +236,11 @@ impl KnownTask {
     pub(super) fn poll_interval(&self, now: Moment) -> Option<Duration> {
         match self.state(now) {
             TaskState::Unready { .. } => Some(POLL_INTERVAL),
-            TaskState::Ready { lasted } if lasted < SETTLING_TIME => Some(POLL_INTERVAL),
+            TaskState::Ready { lasted }
+                if lasted < SETTLING_TIME || self.confirmed_for.is_some() =>
+            {
+                Some(POLL_INTERVAL)
+            }
             _ => None,
         }
     }
@@ -361,6 +373,7 @@ impl KnownTask {
             },
             fingerprint: self.fingerprint.clone(),
             condition: state,
+            confirmed_for: self.confirmed_for,
             program: self.program(),
             is_listening: status.is_some_and(|status| status.is_listening),
             age: now.since(self.created),
@@ -433,6 +446,7 @@ pub(super) struct OwnTasks {
     pub(super) listeners: Vec<ListenerReport>,
     pub(super) network: MemberNetwork,
     pub(super) copies: CopyReport,
+    pub(super) record_versions: BTreeMap<String, RecordVersion>,
 }
 
 impl OwnTasks {
@@ -470,6 +484,7 @@ impl OwnTasks {
             listeners: self.listeners.clone(),
             network: self.network.clone(),
             copies: self.copies.clone(),
+            record_versions: self.record_versions.clone(),
         }
     }
 }

@@ -13,12 +13,10 @@ use std::time::Duration;
 use raptor_api::TaskAction;
 use raptor_model::gateway::ContainerNames;
 use raptor_model::service::Mount;
-use raptor_model::snapshot::CopyReport;
 use raptor_model::{
     AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, NodeId, Revision, ServiceSpec,
     TaskId, TaskPhase, TaskStatus, Timestamp,
 };
-use raptor_planner::services::copies::owned_generations;
 use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::RuntimeKind;
 use raptor_sys::clock::wall_clock;
@@ -705,6 +703,10 @@ impl TaskManager {
                 tasks.insert(id.clone(), known);
             }
             let docker_problem = self.runtimes[&RuntimeKind::Docker].watch.problem();
+            let here = self.known.iter().filter(|(name, _)| has_tasks(&self.tasks, name));
+            let record_versions = here
+                .map(|(name, app)| (name.clone(), app.record.version_for(self.context.me)))
+                .collect();
             own.replace(OwnTasks {
                 version: 0,
                 has_docker: docker_problem.is_none(),
@@ -717,18 +719,10 @@ impl TaskManager {
                 tasks,
                 listeners: published.reports.clone().unwrap_or_default(),
                 network: self.apps.network.borrow().clone(),
-                copies: self.copy_report(),
+                copies: self.apps.copies.borrow().clone(),
+                record_versions,
             })
         });
-    }
-
-    fn copy_report(&self) -> CopyReport {
-        let mut report = self.apps.copies.borrow().clone();
-        for (name, app) in &self.known {
-            let count = owned_generations(&app.record, self.context.me);
-            report.owned_generations.extend((count > 0).then(|| (name.clone(), count)));
-        }
-        report
     }
 }
 

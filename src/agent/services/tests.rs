@@ -12,6 +12,7 @@ use raptor_model::service::{
     Replicas, Runtime,
 };
 use raptor_model::{AppRecord, EventKind, HashKey, ServiceSpec};
+use raptor_sys::clock::wall_clock;
 use serde_json::json;
 use tokio::sync::oneshot;
 
@@ -544,6 +545,39 @@ async fn coordinator_that_has_not_heard_of_a_recovery_leaves_the_new_owners_task
     cluster.members[0].apps().records.send_replace(Some(Arc::new(records)));
     pass(30).await;
     assert_eq!(cluster.members[1].states(), states);
+}
+
+#[tokio::test(start_paused = true)]
+async fn coordinator_that_has_not_heard_of_a_deploy_does_not_undo_it() {
+    let cluster = Cluster::start(2).await;
+    cluster.edit(|apps| apps["shop"]["volumes"]["shop_data"] = json!(cluster.members[1].id));
+    cluster.deploy("shop", db("one"));
+    pass(5).await;
+    let outdated = cluster.record("shop");
+    cluster.deploy("shop", db("two"));
+    let deploy = json!({"by": "me", "at": wall_clock()});
+    cluster.edit(|apps| apps["shop"]["deploys"]["two"] = deploy);
+    pass(30).await;
+    assert_eq!(cluster.members[1].states(), ["shop.main.1.2 ready"]);
+
+    let records = [("shop".to_owned(), outdated)].into();
+    cluster.members[0].apps().records.send_replace(Some(Arc::new(records)));
+    pass(30).await;
+    assert_eq!(cluster.members[1].states(), ["shop.main.1.2 ready"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn update_is_accepted_only_when_the_engine_has_shown_that_its_task_stays_ready() {
+    let cluster = running(web("one")).await;
+    cluster.deploy("shop", web("two"));
+    pass(1).await;
+    cluster.members[0].docker.hang(&[Call::List]);
+    pass(20).await;
+    assert!(!cluster.is_deployed("shop"));
+    assert_eq!(cluster.members[0].states(), ["shop.main.1.1 ready", "shop.main.1.2 ready"]);
+    cluster.members[0].docker.hang(&[]);
+    pass(5).await;
+    assert!(cluster.is_deployed("shop"));
 }
 
 #[tokio::test(start_paused = true)]

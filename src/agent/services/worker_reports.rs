@@ -67,7 +67,7 @@ fn keep_own_volumes(cluster: ClusterId, record: &AppRecord, task: &mut MemberTas
 }
 
 /// The changes that give workers the slots of the tasks that `steps` start, and take back the empty ones.
-/// A silent worker keeps its slots, because its tasks may still run.
+/// A silent worker keeps its slots, because its tasks may still run. So does one with a newer document.
 pub(super) fn changed_slots(
     (app, record): (&str, &AppRecord),
     steps: &[Step],
@@ -75,7 +75,10 @@ pub(super) fn changed_slots(
     reports: &KnownReports,
 ) -> Vec<DocumentChange> {
     let mut wanted = record.worker_slots.clone();
-    wanted.retain(|node, _| grants.contains_key(node) && !reports.contains_key(node));
+    let is_known = |node: &NodeId| {
+        reports.get(node).is_some_and(|known| !known.report.is_ahead_of((app, record), *node))
+    };
+    wanted.retain(|node, _| grants.contains_key(node) && !is_known(node));
     let reported = reports.iter().flat_map(|(node, known)| {
         let ids = known.report.tasks.iter().map(|task| &task.report.id);
         ids.filter(|id| id.app() == app).map(|id| (*node, id.service(), id.slot()))

@@ -156,11 +156,6 @@ pub fn epoch(record: &AppRecord, volume: &AppVolume) -> u64 {
     generations.map(|generation| generation.epoch).max().unwrap_or(0)
 }
 
-/// How often a move or a recovery has given data of the app to `node`.
-pub fn owned_generations(record: &AppRecord, node: NodeId) -> usize {
-    record.generations.values().flat_map(BTreeMap::values).filter(|it| it.owner == node).count()
-}
-
 /// Whether a move or a recovery has given a volume of `service` to another member than `node`. `names` are
 /// the volumes of its task.
 pub fn is_given_away(

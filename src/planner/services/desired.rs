@@ -153,7 +153,7 @@ pub fn targets(
             beside: service.network_of.clone(),
             needs: needs(spec, service),
             ready_timeout: ready_timeout(&service.healthcheck),
-            monitor: service.update.monitor_ms.map_or(MONITOR, Duration::from_millis),
+            monitor: monitor_time(service),
             delay: Duration::from_millis(service.update.delay_ms).max(settling_time(service)),
             on_failure: failure_action(spec, name, service),
             has_data: service.has_local_data() || !unnamed.is_empty(),
@@ -366,6 +366,15 @@ fn settling_time(service: &ServiceSpec) -> Duration {
         _ => true,
     };
     if is_checked { Duration::ZERO } else { SETTLING_TIME }
+}
+
+/// For how long a new task must stay ready until it counts as working.
+pub fn watch_time(service: &ServiceSpec) -> Duration {
+    monitor_time(service).max(settling_time(service))
+}
+
+fn monitor_time(service: &ServiceSpec) -> Duration {
+    service.update.monitor_ms.map_or(MONITOR, Duration::from_millis)
 }
 
 /// When Docker would call a task unhealthy.

@@ -234,7 +234,7 @@ impl Halt {
                 ));
             }
             if attempt_began.elapsed() >= freeze_timeout {
-                let mut stuck = self.containers.iter().filter(|it| !it.is_frozen());
+                let mut stuck = self.containers.iter().filter(|it| it.may_be_stuck());
                 stuck.try_for_each(|container| container.set_frozen(false))?;
                 std::thread::sleep(THAW_TIME);
                 (attempt_began, freeze_timeout) = (Instant::now(), 2 * freeze_timeout);
@@ -276,19 +276,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn container_that_cannot_halt_before_it_has_run_again_is_thawed_for_a_moment() {
-        let group = tempfile::tempdir().unwrap();
-        let halt = json!({"containers": [group.path()], "process_groups": []});
+    fn container_that_is_stuck_in_the_freezer_of_v1_is_thawed_for_a_moment() {
+        let (v1, v2) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let halt = json!({"containers": [v1.path(), v2.path()], "process_groups": []});
         let halt: Halt = serde_json::from_value(halt).unwrap();
-        let asked = || fs::read_to_string(group.path().join("cgroup.freeze")).unwrap_or_default();
-        let started = Instant::now();
+        let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
+        let (state, started) = (v1.path().join("freezer.state"), Instant::now());
+        // This plays the kernel. The other container is slow, and halts only after that thaw.
         let left = || {
-            if asked() == "0" {
-                fs::write(group.path().join("cgroup.events"), "frozen 1").unwrap();
+            assert_ne!(read(&v2.path().join("cgroup.freeze")), "0");
+            if read(&state) == "THAWED" {
+                fs::write(v2.path().join("cgroup.events"), "frozen 1").unwrap();
             }
+            fs::write(&state, "FREEZING").unwrap();
             Duration::from_secs(30).saturating_sub(started.elapsed())
         };
         halt.pause(left).unwrap();
-        assert_eq!(asked(), "1");
+        assert_eq!(read(&state), "FROZEN");
     }
 }

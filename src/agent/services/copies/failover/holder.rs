@@ -101,7 +101,8 @@ pub(in crate::services::copies) async fn suspend(
     let shared = shared_holder(agent, app);
     let suspension = Arc::clone(&shared.suspensions);
     shared.changed.notify_one();
-    let is_released = async || shared.holder.lock().await.lease().is_none().then_some(());
+    let is_released =
+        || ready(shared.holder.try_lock().is_ok_and(|it| it.lease().is_none()).then_some(()));
     let why = "neither its standby nor its witness releases its lease";
     let released = retry_until(RELEASE_TIMEOUT, POLL_INTERVAL, is_released).await;
     released.ok_or_else(|| AgentError::Unavailable(why.to_owned()))?;
