@@ -35,6 +35,7 @@ NAMES=()
 FILTERS=()        # Options of the test binaries that narrow the selection.
 RUNNER_OPTIONS=() # Other options of the test binaries.
 SELECTED=         # The full names of the tests to run, one per line.
+IGNORED_TESTS=    # The full names of all tests that `cargo test` ignores, one per line.
 
 parse_arguments() {
     while [ $# -gt 0 ]; do
@@ -77,29 +78,37 @@ with_prefix() {
     grep -f <(printf '^%s\n' "$@") || true
 }
 
+# among LINES: prints the input lines that are among LINES.
+among() {
+    grep -xFf <(printf '%s\n' "$1") || true
+}
+
 # without LINES: prints the input lines that are not among LINES.
 without() {
     grep -vxFf <(printf '%s\n' "$1") || true
 }
 
 select_tests() {
-    local ignored promises prefix
+    local name promises prefix promised long_tier
     SELECTED=$(list_tests "${FILTERS[@]}" "${NAMES[@]}")
-    ignored=$(list_tests --ignored)
+    IGNORED_TESTS=$(list_tests --ignored)
 
     if [ "$TIER" = quick ]; then
-        SELECTED=$(without "$ignored" <<<"$SELECTED")
+        SELECTED=$(without "$IGNORED_TESTS" <<<"$SELECTED")
     elif [ "$TIER" = default ] && [ ${#NAMES[@]} = 0 ]; then
-        mapfile -t promises < <(grep '^[a-z]' tests/promises.txt)
+        mapfile -t promises < <(grep -v -e '^#' -e '^$' tests/promises.txt)
         # Renaming a test must not remove it from CI unnoticed.
         for prefix in "${promises[@]}"; do
-            grep -q "^$prefix" <<<"$ignored" || fail "tests/promises.txt: no ignored test starts with $prefix"
+            grep -q "^$prefix" <<<"$IGNORED_TESTS" || fail "tests/promises.txt: no ignored test starts with $prefix"
         done
-        local promised long_tier
-        promised=$(with_prefix "${promises[@]}" <<<"$ignored")
-        long_tier=$(without "$promised" <<<"$ignored")
+        promised=$(with_prefix "${promises[@]}" <<<"$IGNORED_TESTS")
+        long_tier=$(without "$promised" <<<"$IGNORED_TESTS")
         SELECTED=$(without "$long_tier" <<<"$SELECTED")
     fi
+
+    for name in "${NAMES[@]}"; do
+        grep -qF -- "$name" <<<"$SELECTED" || fail "No selected test has \"$name\" in its name."
+    done
     [ -n "$SELECTED" ] || fail "No test matches these arguments."
 }
 

@@ -37,15 +37,6 @@ choose_suite() {
     fi
 }
 
-install_builder() {
-    command -v mmdebstrap >/dev/null && return
-    [ "$(id -u)" = 0 ] || fail "mmdebstrap is missing and only root may install it: apt-get install mmdebstrap"
-    say "installing mmdebstrap"
-    export DEBIAN_FRONTEND=noninteractive
-    apt-get -qq update >&2 && apt-get -qq install -y --no-install-recommends mmdebstrap >&2 ||
-        fail "apt-get could not install mmdebstrap"
-}
-
 # Host keys are left out: each container makes its own when it first boots. The tests log in a thousand
 # times and copy gigabytes, so sshd offers only a key exchange and a cipher that cost little processor time.
 build() {
@@ -81,7 +72,9 @@ hash=$({ cat "$0"; echo "$suite"; } | sha256sum | cut -c 1-12)
 image=raptor-test-base:$hash
 if [ "${1:-}" = --force ] || ! docker image inspect "$image" >/dev/null 2>&1; then
     [ "${1:-}" != --find ] || exit 1
-    install_builder
+    command -v mmdebstrap >/dev/null || "$(dirname "$0")/packages.sh" mmdebstrap
+    # On a new host, apt knows its mirror only after that installation has fetched the package lists.
+    choose_suite
     build
 fi
 echo "$image"

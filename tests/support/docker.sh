@@ -44,15 +44,11 @@ ours_lives() {
 }
 
 install_engine() {
-    command -v dockerd >/dev/null && command -v docker >/dev/null && return
-    command -v apt-get >/dev/null || fail "no dockerd here and no apt-get to install it: install Docker"
-    say "installing docker.io"
-    export DEBIAN_FRONTEND=noninteractive
-    apt-get -qq update >&2 && apt-get -qq install -y --no-install-recommends docker.io iptables >&2 ||
-        fail "apt-get could not install docker.io: install Docker by hand"
-    # Newer suites carry the client in a package of its own.
-    command -v docker >/dev/null || apt-get -qq install -y --no-install-recommends docker-cli >&2 ||
-        fail "apt-get could not install docker-cli: install the docker client by hand"
+    command -v dockerd >/dev/null || "$(dirname "$0")/packages.sh" docker.io iptables ||
+        fail "cannot install docker.io: install Docker by hand"
+    # Newer Debian releases have a separate package for the client.
+    command -v docker >/dev/null || "$(dirname "$0")/packages.sh" docker-cli ||
+        fail "cannot install docker-cli: install the Docker client by hand"
 }
 
 start_by_hand() {
@@ -65,10 +61,9 @@ start_by_hand() {
         while read -r mount; do umount "$mount"; done
     rm -rf "$STATE_FOLDER/docker.pid" "$STATE_FOLDER/docker"
     # Its own session, no descriptor of ours: it outlives this shell and holds no lock of it.
-    # `--oom-score-adjust 0`: a machine that is itself a container may not lower its score.
     setsid dockerd --host unix:///var/run/docker.sock --data-root "$DATA_FOLDER/docker" \
         --exec-root "$STATE_FOLDER/docker" --pidfile "$STATE_FOLDER/docker.pid" \
-        --oom-score-adjust 0 </dev/null >"$LOG_FILE" 2>&1 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&- &
+        </dev/null >"$LOG_FILE" 2>&1 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&- &
     pid=$!
     tries=0
     until answers; do
@@ -97,7 +92,7 @@ start() {
     else
         install_engine
         if answers; then
-            write_state started=no # the package started it
+            write_state started=no # Only the client was missing.
         elif [ -d /run/systemd/system ]; then
             systemctl start docker >&2 || fail "systemctl could not start docker: see journalctl -u docker"
             write_state started=systemd

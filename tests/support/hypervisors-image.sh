@@ -46,7 +46,7 @@ bootstrap() {
 
 build() {
     [ "$(id -u)" = 0 ] || fail "only root may build it"
-    command -v mmdebstrap >/dev/null || fail "mmdebstrap is missing: base-image.sh installs it"
+    command -v mmdebstrap >/dev/null || "$(dirname "$0")/packages.sh" mmdebstrap
     mirror=$(mirror)
     [ -n "$mirror" ] || fail "builds where apt has a mirror of Debian"
     folder=$(mktemp -d)

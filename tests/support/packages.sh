@@ -38,6 +38,12 @@ clean_up() {
 
 install() { apt-get -qq install -y --no-install-recommends "$@" >/dev/null; }
 
+if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null; then
+    echo "packages.sh: installing $* needs root and apt-get" >&2
+    exit 1
+fi
+echo "packages.sh: installing $*" >&2
+
 # The trap also runs if the installation is interrupted.
 trap clean_up EXIT
 if [ ! -e "$POLICY" ]; then

@@ -78,8 +78,6 @@ declare -A SETUP_OF=(
 
 LEFT_OUT=
 STARTED_DOCKER=no
-# The other tests run under a plain `cargo test`, so they have no requirements.
-QUICK_TESTS=$(list_tests | without "$(list_tests --ignored)")
 
 is_root() { [ "$(id -u)" = 0 ]; }
 
@@ -94,10 +92,10 @@ as_root() {
     fi
 }
 
-# tests_needing REQUIREMENT: prints the selected tests that need it.
+# tests_needing REQUIREMENT: prints the selected tests that need it. Only ignored tests have requirements.
 tests_needing() {
     # shellcheck disable=SC2086 # The value is a list of words.
-    with_prefix ${NEEDED_BY[$1]} <<<"$SELECTED" | without "$QUICK_TESTS"
+    with_prefix ${NEEDED_BY[$1]} <<<"$SELECTED" | among "$IGNORED_TESTS"
 }
 
 is_needed() { [ -n "$(tests_needing "$1")" ]; }
@@ -137,15 +135,11 @@ find_fixture() {
 set_up() {
     case $1 in
     docker)
-        have dockerd || apt_install docker.io iptables
         STARTED_DOCKER=yes
         tests/support/docker.sh start
         ;;
     host-image) as_root tests/support/base-image.sh ;;
-    hypervisor-image)
-        have mmdebstrap || apt_install mmdebstrap
-        as_root tests/support/hypervisors-image.sh
-        ;;
+    hypervisor-image) as_root tests/support/hypervisors-image.sh ;;
     moto)
         python3 -c 'import ensurepip' 2>/dev/null || apt_install python3-venv
         as_root tests/support/moto.sh
@@ -214,7 +208,6 @@ install_missing() {
         return
     fi
 
-    say "Installing."
     [ ${#packages[@]} = 0 ] || apt_install "${packages[@]}" || say "Some packages could not be installed."
     for name in "${fixtures[@]}"; do
         if is_needed "$name" && ! set_up "$name"; then

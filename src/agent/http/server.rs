@@ -229,7 +229,7 @@ impl Routes {
     {
         self.raw(move |agent, request: R, _| async move {
             let answer = handler(agent, request).await?;
-            json_response(serde_json::to_vec(&answer))
+            response_from_json(serde_json::to_vec(&answer))
         })
     }
 
@@ -360,7 +360,7 @@ fn parse_fields<R: Request>(fields: &[u8]) -> Result<R, AgentError> {
 }
 
 /// Replaces axum's `Json`, whose own writer type would compile every serializer a second time.
-fn json_response(json: serde_json::Result<Vec<u8>>) -> Result<Response, AgentError> {
+fn response_from_json(json: serde_json::Result<Vec<u8>>) -> Result<Response, AgentError> {
     let json = json.map_err(|error| AgentError::Bug(error.to_string()))?;
     Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
 }

@@ -32,15 +32,14 @@ impl Arena {
     /// # Panics If the kernel does not allow it.
     pub fn new() -> Self {
         let sandbox = Sandbox::new();
-        let first = if is_root() { vec!["-n", "-m"] } else { vec!["-r", "-n", "-m"] };
         let home = sandbox.home().display().to_string();
         let hold = format!(
             "mount -t tmpfs -o size={DISK_SIZE},mode=700 tmpfs '{home}' && ip link set lo up && \
              echo ready && exec tail -f /dev/null"
         );
-        let mut holder = sandbox.program("unshare").args(first).args(["sh", "-c", &hold]).start();
+        let mut holder = sandbox.program("unshare").args(["-n", "-m", "sh", "-c", &hold]).start();
         wait_until(Duration::from_secs(10), "namespaces", || {
-            assert!(holder.is_running(), "unshare is refused: run as root or allow it");
+            assert!(holder.is_running(), "unshare failed: this test needs root");
             if holder.printed("ready\n") { Ok(()) } else { Err("not yet") }
         });
         Self { sandbox, holder }
@@ -48,10 +47,8 @@ impl Arena {
 
     /// Runs a program on it.
     pub fn program(&self, program: &str) -> Invocation {
-        let user = if is_root() { vec![] } else { vec!["-U"] };
-        let place = ["-t".to_owned(), self.holder.pid().to_string()];
-        let enter = self.sandbox.program("nsenter").args(place).args(user);
-        enter.args(["--preserve-credentials", "-n", "-m", "--", program])
+        let target = self.holder.pid().to_string();
+        self.sandbox.program("nsenter").args(["-t", &target, "-n", "-m", "--", program])
     }
 
     /// Runs `raptor` on it.
@@ -157,8 +154,4 @@ impl Arena {
 fn named(members: &[Value], status: &str) -> Option<BTreeSet<String>> {
     let such = members.iter().filter(|member| member["status"] == status);
     such.map(|member| Some(member["name"].as_str()?.to_owned())).collect()
-}
-
-fn is_root() -> bool {
-    rustix::process::geteuid().is_root()
 }

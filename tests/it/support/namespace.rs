@@ -1,5 +1,4 @@
-//! Separate networks for processes on one computer: network namespaces connected by cables. Needs root, or a
-//! kernel that allows users to create namespaces.
+//! Network namespaces that are connected by virtual cables. Creating them needs root.
 
 use std::os::fd::AsFd;
 use std::time::Duration;
@@ -22,9 +21,6 @@ pub struct Pair {
     pub right: Namespace,
 }
 
-/// Enters the user namespace too, if there is a separate one.
-const ENTER: [&str; 2] = ["--preserve-credentials", "-n"];
-
 /// The command that keeps a namespace.
 const HOLD: [&str; 3] = ["sh", "-c", "ip link set lo up && echo ready && exec tail -f /dev/null"];
 
@@ -39,9 +35,7 @@ impl Row {
     ///
     /// # Panics If the kernel does not allow it.
     pub fn new(sandbox: &Sandbox, count: usize) -> Self {
-        let first = Namespace::first(sandbox, "");
-        let rest = (1..count).map(|_| Namespace::beside(sandbox, &first, "")).collect::<Vec<_>>();
-        let places: Vec<Namespace> = std::iter::once(first).chain(rest).collect();
+        let places: Vec<_> = (0..count).map(|_| Namespace::new(sandbox, "")).collect();
         for (number, pair) in places.windows(2).enumerate() {
             let name = format!("cable{number}");
             let other = pair[1].pid();
@@ -67,8 +61,8 @@ impl Pair {
     ///
     /// # Panics If the kernel does not allow it.
     pub fn new(sandbox: &Sandbox) -> Self {
-        let left = Namespace::first(sandbox, "10.99.0.1");
-        let right = Namespace::beside(sandbox, &left, "10.99.0.2");
+        let left = Namespace::new(sandbox, "10.99.0.1");
+        let right = Namespace::new(sandbox, "10.99.0.2");
         let other = right.pid();
         left.ip(sandbox, &format!("link add cable type veth peer name cable netns {other}"));
         for end in [&left, &right] {
@@ -90,19 +84,11 @@ impl Pair {
 }
 
 impl Namespace {
-    /// Creates a namespace without a cable, in a separate user namespace if needed.
+    /// Creates a namespace without a cable.
     ///
     /// # Panics If the kernel does not allow it.
-    pub fn first(sandbox: &Sandbox, address: &'static str) -> Self {
-        let is_root = rustix::process::geteuid().is_root();
-        let first = if is_root { vec!["-n"] } else { vec!["-r", "-n"] };
-        let holder = sandbox.program("unshare").args(first).args(HOLD).start();
-        Self { holder: ready(holder), address }
-    }
-
-    /// Creates a namespace in the user namespace of `first`, so that one `ip` can configure both.
-    fn beside(sandbox: &Sandbox, first: &Self, address: &'static str) -> Self {
-        let holder = first.enter(sandbox, "unshare").arg("-n").args(HOLD).start();
+    pub fn new(sandbox: &Sandbox, address: &'static str) -> Self {
+        let holder = sandbox.program("unshare").arg("-n").args(HOLD).start();
         Self { holder: ready(holder), address }
     }
 
@@ -113,13 +99,7 @@ impl Namespace {
 
     /// Runs `program` inside.
     pub fn enter(&self, sandbox: &Sandbox, program: &str) -> Invocation {
-        let user = if rustix::process::geteuid().is_root() { vec![] } else { vec!["-U"] };
-        sandbox
-            .program("nsenter")
-            .args(["-t", &self.pid()])
-            .args(user)
-            .args(ENTER)
-            .args(["--", program])
+        sandbox.program("nsenter").args(["-t", &self.pid(), "-n", "--", program])
     }
 
     /// Runs `work` inside, in a separate thread.
@@ -152,11 +132,7 @@ impl Shape {
     ///
     /// # Panics If the kernel does not allow it.
     pub fn new(sandbox: &Sandbox, count: usize, pairs: &[(usize, usize)]) -> Self {
-        let mut spaces = vec![Namespace::first(sandbox, "")];
-        for _ in 1..count {
-            let space = Namespace::beside(sandbox, &spaces[0], "");
-            spaces.push(space);
-        }
+        let spaces: Vec<_> = (0..count).map(|_| Namespace::new(sandbox, "")).collect();
         for (number, (one, other)) in pairs.iter().enumerate() {
             let (left, right) = (&spaces[*one], &spaces[*other]);
             let peer = right.pid();
@@ -197,7 +173,7 @@ impl Shape {
 
 fn ready(mut holder: Running) -> Running {
     wait_until(Duration::from_secs(10), "a network namespace", || {
-        assert!(holder.is_running(), "unshare is refused: run as root or allow user namespaces");
+        assert!(holder.is_running(), "unshare failed: this test needs root");
         if holder.printed("ready\n") { Ok(()) } else { Err("not yet") }
     });
     holder

@@ -41,7 +41,7 @@ const CARRIER: &str = "100.64.1";
 impl Internet {
     /// Creates the central network without machines.
     pub fn new(sandbox: &Sandbox) -> Self {
-        let hub = Namespace::first(sandbox, "");
+        let hub = Namespace::new(sandbox, "");
         forwards(sandbox, &hub);
         Self { hub, cables: Cell::new(0) }
     }
@@ -59,14 +59,14 @@ impl Internet {
 
     /// A machine with a public address.
     pub fn public(&self, sandbox: &Sandbox) -> Namespace {
-        let space = Namespace::first(sandbox, "");
+        let space = Namespace::new(sandbox, "");
         self.plug(sandbox, &space);
         space
     }
 
     /// A home router with a public address.
     pub fn router(&self, sandbox: &Sandbox, kind: Kind) -> Router {
-        let space = Namespace::first(sandbox, "");
+        let space = Namespace::new(sandbox, "");
         let outer = self.plug(sandbox, &space);
         Router::new(sandbox, space, outer, HOME, kind)
     }
@@ -98,7 +98,7 @@ impl Router {
 
     /// A machine behind it.
     pub fn machine(&self, sandbox: &Sandbox) -> Namespace {
-        let space = Namespace::first(sandbox, "");
+        let space = Namespace::new(sandbox, "");
         self.plug(sandbox, &space);
         space
     }

@@ -44,7 +44,7 @@ impl Overlay {
     pub fn new(sandbox: &Sandbox, mtus: &[u16], unprivileged: Option<usize>) -> Self {
         let names = &NAMES[..=mtus.len()];
         let namespaces: Vec<Namespace> =
-            names.iter().map(|_| Namespace::first(sandbox, "")).collect();
+            names.iter().map(|_| Namespace::new(sandbox, "")).collect();
         for (index, mtu) in mtus.iter().enumerate() {
             let (left, right) = (&namespaces[index], &namespaces[index + 1]);
             let cable = format!("link add to{} mtu {mtu} type veth", index + 1);

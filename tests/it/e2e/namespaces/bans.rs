@@ -22,7 +22,7 @@ const VISITOR: &str = "203.0.113.7";
 const VISITOR_6: &str = "2001:db8::7";
 
 fn visitor_of(sandbox: &Sandbox, member: &Member) -> Namespace {
-    let visitor = Namespace::first(sandbox, "");
+    let visitor = Namespace::new(sandbox, "");
     let cable = format!("link add public type veth peer name public netns {}", visitor.pid());
     member.namespace.ip(sandbox, &cable);
     for (end, ipv4, ipv6) in [(&member.namespace, MEMBER, MEMBER_6), (&visitor, VISITOR, VISITOR_6)]
@@ -212,7 +212,7 @@ fn bans_outlive_reboots_and_end_without_the_agent() {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn local_machine_leaves_the_firewall_of_its_computer_alone() {
     let sandbox = Sandbox::new();
-    let computer = Namespace::first(&sandbox, "");
+    let computer = Namespace::new(&sandbox, "");
     computer
         .enter(&sandbox, env!("CARGO_BIN_EXE_raptor"))
         .args(["spawn", "--name", "one"])

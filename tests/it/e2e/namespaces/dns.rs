@@ -45,21 +45,19 @@ impl Place {
              echo ready && exec tail -f /dev/null",
             file.display()
         );
-        let user: &[&str] = if rustix::process::geteuid().is_root() { &[] } else { &["-r"] };
         let kinds = ["-n", "-m", "-p", "--fork", "--kill-child", "--mount-proc", "sh", "-c"];
-        let unshare = sandbox.program("unshare").args(user).args(kinds);
+        let unshare = sandbox.program("unshare").args(kinds);
         let mut holder = unshare.arg(script).start();
         assert_eq!(holder.lines(1), ["ready"]);
         Self { sandbox, holder }
     }
 
     fn enter(&self, program: &str) -> Invocation {
-        let user: &[&str] = if rustix::process::geteuid().is_root() { &[] } else { &["-U"] };
         let target = self.holder.pid().to_string();
-        let nsenter = self.sandbox.program("nsenter").args(["-t", &target]).args(user);
+        let nsenter = self.sandbox.program("nsenter").args(["-t", &target]);
         // The process that keeps the namespace is not in it.
         let processes = format!("--pid=/proc/{target}/ns/pid_for_children");
-        nsenter.args(["--preserve-credentials", &processes, "-n", "-m", "--", program])
+        nsenter.args([&processes, "-n", "-m", "--", program])
     }
 
     fn resolv_conf(&self) -> String {

@@ -32,7 +32,7 @@ fn shell(sandbox: &Sandbox, place: &Namespace, script: &str) -> String {
 
 /// A host that uses `member` as its router, on its interface `name` in `172.NET.0.0/24` and `fdNET::/64`.
 fn attach(sandbox: &Sandbox, member: &Member, name: &str, net: u8) -> Namespace {
-    let host = Namespace::first(sandbox, "");
+    let host = Namespace::new(sandbox, "");
     let cable = format!("link add {name} type veth peer name {name} netns {}", host.pid());
     member.namespace.ip(sandbox, &cable);
     for (place, last) in [(&member.namespace, 1), (&host, 2)] {
@@ -273,7 +273,7 @@ fn ipv4_avoids_own_networks_follows_its_range_and_works_without_ipv6() {
     assert!(!members.contains(&format!("{}:", b.addresses()[1])), "no endpoint: {members}");
 
     // Both addresses of the range are taken.
-    let third = Namespace::first(&sandbox, "");
+    let third = Namespace::new(&sandbox, "");
     a.namespace
         .ip(&sandbox, &format!("link add to2 type veth peer name to0 netns {}", third.pid()));
     shell(&sandbox, &a.namespace, "ip address add 10.77.1.1/24 dev to2; ip link set to2 up");

@@ -16,7 +16,7 @@ const NARROW: &str = "table inet tunnel {\n chain in {\n type filter hook prerou
 
 /// Two namespaces connected by a cable, with these addresses.
 fn cable(sandbox: &Sandbox, addresses: [&[&str]; 2]) -> [Namespace; 2] {
-    let ends = [Namespace::first(sandbox, ""), Namespace::first(sandbox, "")];
+    let ends = [Namespace::new(sandbox, ""), Namespace::new(sandbox, "")];
     ends[0]
         .ip(sandbox, &format!("link add cable type veth peer name cable netns {}", ends[1].pid()));
     for (end, addresses) in ends.iter().zip(addresses) {

@@ -33,7 +33,7 @@ struct Scene<'a> {
 impl<'a> Scene<'a> {
     fn new(sandbox: &'a Sandbox) -> Self {
         let row = Overlay::new(sandbox, &[1_500], None);
-        let (member, stranger) = (&row.members[0].namespace, Namespace::first(sandbox, ""));
+        let (member, stranger) = (&row.members[0].namespace, Namespace::new(sandbox, ""));
         let peer = stranger.pid();
         member.ip(sandbox, &format!("link add out type veth peer name out netns {peer}"));
         for (place, address) in [(member, MEMBER), (&stranger, STRANGER)] {
