@@ -205,6 +205,7 @@ impl AppController {
             program: DOCKER.to_owned(),
             node: self.me,
             home: self.home.root().to_owned(),
+            network_lock: self.home.gateway_folder().join("docker-networks.lock"),
         });
         Ok(Runtimes { process: Arc::new(process), docker: Arc::new(docker) })
     }

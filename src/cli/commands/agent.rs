@@ -25,6 +25,7 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
+use walkdir::WalkDir;
 
 use crate::cli::commands::agent_logs::AgentLogsArguments;
 use crate::cli::commands::ssh::join_stdio;
@@ -225,9 +226,11 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
             Ok(agent::open(globals).await?.client.call(&GetMetrics).await?.into())
         }
         AgentCommand::Stop(AgentStopArguments { leave }) => {
-            match globals.connect {
-                Some(_) => stop_named(globals, leave).await?,
-                None => stop(&home, leave).await?,
+            if globals.connect.is_some() {
+                stop_named(globals, leave).await?;
+            } else {
+                stop(&home, leave).await?;
+                note_local_members(globals, &home);
             }
             Ok(Stopped { stopped: place(globals) }.into())
         }
@@ -259,6 +262,25 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         AgentCommand::Logs(_) | AgentCommand::Start(_) | AgentCommand::Task(_) => {
             Err(CliError::bug("this command has its own entry in the table of commands"))
         }
+    }
+}
+
+/// Tells the user that `agent stop` does not reach `local` members, each of which has its own home.
+fn note_local_members(globals: &GlobalOptions, home: &Home) {
+    if home.identity_file().exists() {
+        return;
+    }
+
+    // The homes are `machines/CLUSTER_ID/NAME`.
+    let entries =
+        WalkDir::new(home.machines_folder()).min_depth(2).max_depth(2).sort_by_file_name();
+    let mut homes = entries.into_iter().flatten().map(|entry| Home::new(entry.path()));
+    if let Some(member) = homes.find(|member| member.identity_file().exists()) {
+        globals.note(&format!(
+            "nothing was stopped, because each local member has its own home. To stop a member, run for \
+             example `raptor --home {} agent stop`",
+            member.root().display()
+        ));
     }
 }
 

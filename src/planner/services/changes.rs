@@ -15,7 +15,7 @@ pub struct ServiceChange {
     pub change: ChangeKind,
     /// What differs, in a few words each.
     pub details: Vec<String>,
-    /// Its tasks after the update, as far as the file says.
+    /// The number of tasks after the update. Only [`changes_with_order`] takes `service scale` into account.
     pub replicas: u32,
 }
 
@@ -69,6 +69,17 @@ pub fn changes_with_order(
     let planned = |spec: &AppSpec| targets(record, spec, &|_| String::new());
     let (before, after) = (old.map(planned).unwrap_or_default(), planned(new));
     let mut found = changes(old, new);
+
+    // The number from `service scale` applies until the file names a number.
+    for change in &mut found {
+        if let Some(service) = new.services.get(&change.service)
+            && service.replicas == Replicas::Unset
+            && let Some(scaled) = record.scale.get(&change.service)
+        {
+            change.replicas = *scaled;
+        }
+    }
+
     for ServiceChange { service, details, .. } in
         found.iter_mut().filter(|it| it.change == ChangeKind::Update && !jobs.contains(&it.service))
     {
@@ -188,6 +199,19 @@ mod tests {
         assert_eq!(marks, "=~+-");
         let details = ["image a:1 -> a:2", "environment TZ", "replicas 2 -> 1", "new task first"];
         assert_eq!(found[1].details, details);
+    }
+
+    #[test]
+    fn scaled_service_keeps_its_number_of_tasks_unless_the_file_names_one() {
+        let old = app("a:1", &["api", "web"]);
+        let mut new = app("a:2", &["api", "web"]);
+        new.services.get_mut("api").unwrap().replicas = Replicas::Count(2);
+        let scale = [("api".to_owned(), 5), ("web".to_owned(), 3)].into();
+        let record = AppRecord { scale, ..AppRecord::default() };
+
+        let found = changes_with_order(&record, Some(&old), &new, &BTreeSet::new());
+        let replicas: Vec<u32> = found.iter().map(|change| change.replicas).collect();
+        assert_eq!(replicas, [2, 3]);
     }
 
     #[test]

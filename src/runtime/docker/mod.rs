@@ -58,6 +58,9 @@ pub struct DockerRuntimeSettings {
     pub node: NodeId,
     /// The home of its agent. Whoever removes it finds the containers by this path.
     pub home: PathBuf,
+    /// The file that is locked while networks are created. Members that share an engine must use the same
+    /// path. The file and its directory are created when they are needed.
+    pub network_lock: PathBuf,
 }
 
 /// The runtime `docker`. It looks for an engine when it is first used.
@@ -81,6 +84,8 @@ struct Shared {
     events: Arc<Events>,
     /// Locked while networks are created: the engine takes two of the same name at once.
     networks: Mutex<()>,
+    /// Extends the lock `networks` to the other members that use the engine.
+    network_lock: PathBuf,
 }
 
 impl DockerRuntime {
@@ -105,6 +110,7 @@ impl DockerRuntime {
             open_ports: Mutex::default(),
             has_adopted: AtomicBool::new(false),
             networks: Mutex::default(),
+            network_lock: settings.network_lock.clone(),
             containers: Mutex::default(),
             events: Arc::default(),
         };

@@ -1,15 +1,20 @@
 //! The networks of an app. Half of the addresses belongs to the gateway, which answers there for services.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use hyper::{Method, StatusCode};
 use raptor_model::ClusterId;
 use raptor_model::gateway::ContainerNetwork;
 use raptor_sys::docker::{DockerError, Engine, encode};
+use raptor_sys::error::SystemError;
+use raptor_sys::file_lock::FileLock;
+use raptor_sys::files::create_folder;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use crate::docker::DockerRuntime;
 use crate::docker::arguments::AppNetwork;
@@ -26,6 +31,9 @@ const LARGE_PREFIX_LENGTH: u32 = 20;
 
 /// The subnet that [`share`] frees for a moment is the one that the engine gives to the next network.
 const SHARE_ATTEMPTS: usize = 5;
+
+/// How long to wait while another member creates networks. That member may be suspended.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The needed parts of `GET /networks/NAME`.
 #[derive(Debug, Deserialize)]
@@ -129,12 +137,23 @@ impl DockerRuntime {
         networks: &[AppNetwork],
     ) -> Result<(), DockerError> {
         let engine = self.engine().await?;
-        let _created = self.shared.networks.lock().await;
+        // Only root can give the gateway addresses.
+        let should_share = rustix::process::geteuid().is_root();
+
         for AppNetwork { name, is_internal, labels, .. } in networks {
             let path = format!("/networks/{}", encode(name));
+            // The creator of a network that is not shared yet may be about to replace it.
+            let existing = engine.get::<Network>(&path).await?;
+            if existing.is_some_and(|network| !should_share || network.shared().is_some()) {
+                continue;
+            }
+
+            let _member_lock = self.shared.networks.lock().await;
+            let _host_lock = lock_networks(&self.shared.network_lock).await?;
             if engine.get::<IgnoredAny>(&path).await?.is_some() {
                 continue;
             }
+
             let mut labels = labels.clone();
             labels.insert("raptor.cluster".to_owned(), cluster.to_string());
             labels.insert("raptor.app".to_owned(), app.to_owned());
@@ -143,8 +162,7 @@ impl DockerRuntime {
                 "Labels": labels,
             });
             create(engine, name, &body).await?;
-            // Only root can give the gateway addresses.
-            if rustix::process::geteuid().is_root() {
+            if should_share {
                 for _ in 0..SHARE_ATTEMPTS {
                     if share(engine, name, &body).await? {
                         break;
@@ -153,6 +171,32 @@ impl DockerRuntime {
             }
         }
         Ok(())
+    }
+}
+
+/// Keeps other `local` members from creating networks. Docker 20.10 accepts concurrent requests for the same
+/// name, and then rejects every use of that name as ambiguous.
+///
+/// Returns `None` if the lock file is unusable. Most hosts have only one member, so a full disk must not keep
+/// tasks from starting. Fails if another member holds the lock for longer than [`LOCK_TIMEOUT`].
+async fn lock_networks(path: &Path) -> Result<Option<FileLock>, SystemError> {
+    let lock = async {
+        if let Some(directory) = path.parent() {
+            create_folder(directory)?;
+        }
+        FileLock::wait(path).await
+    };
+
+    match timeout(LOCK_TIMEOUT, lock).await {
+        Ok(Ok(lock)) => Ok(Some(lock)),
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "creating a Docker network without the lock");
+            Ok(None)
+        }
+        Err(_) => Err(SystemError::TimedOut {
+            what: format!("waiting for another member to release {}", path.display()),
+            after: LOCK_TIMEOUT,
+        }),
     }
 }
 
@@ -204,6 +248,16 @@ mod tests {
             ]},
         }))
         .unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn held_lock_is_an_error_but_an_unusable_lock_file_is_not() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("gateway/networks.lock");
+        let _held = lock_networks(&path).await.unwrap().unwrap();
+
+        assert!(matches!(lock_networks(&path).await, Err(SystemError::TimedOut { .. })));
+        assert!(matches!(lock_networks(&path.join("below-a-file")).await, Ok(None)));
     }
 
     #[test]

@@ -41,6 +41,16 @@ pub fn supervise(folder: &Path) -> io::Result<()> {
 async fn run(folder: TaskFolder) -> io::Result<()> {
     // Before the lock: whoever sees the lock may send the signal.
     let mut terminate = signal(SignalKind::terminate())?;
+    // The program would inherit ignored signals, for example from `nohup` or a shell's `&`, and miss its
+    // `stop_signal`. A signal that has a handler gets its default action back in execve(2).
+    let _handlers = [
+        signal(SignalKind::hangup())?,
+        signal(SignalKind::interrupt())?,
+        signal(SignalKind::quit())?,
+        signal(SignalKind::user_defined1())?,
+        signal(SignalKind::user_defined2())?,
+    ];
+
     let Some(_lock) = folder.lock()? else { return Ok(()) };
     let spec = folder.spec()?;
     let state = folder.state();

@@ -79,6 +79,17 @@ fn spawn_creates_a_cluster_of_three_members() {
 }
 
 #[test]
+fn agent_stop_says_that_local_members_keep_running() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(1);
+
+    let remedy = format!("`raptor --home {} agent stop`", sandbox.machine("local-1").display());
+    let run = sandbox.raptor(["agent", "stop"]).success();
+    run.stderr_contains("nothing was stopped").stderr_contains(&remedy);
+    sandbox.wait_for_alive(1);
+}
+
+#[test]
 fn exec_output_has_the_format_of_consul_exec() {
     let sandbox = Sandbox::new();
     let names = names(&sandbox.spawn(3));

@@ -10,6 +10,7 @@ use raptor_model::service::{
 };
 use raptor_model::{Health, LogQuery, TaskPhase, TaskSpec, TaskStatus};
 use raptor_runtime::{ProcessRuntime, ProcessSettings, TaskRuntime as _};
+use raptor_sys::testing::write_script;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -35,10 +36,15 @@ impl Site {
     }
 
     fn agent(&self) -> TaskAgent<ProcessRuntime> {
+        self.agent_with_binary(env!("CARGO_BIN_EXE_raptor").into())
+    }
+
+    /// Returns an agent that runs `program` as the supervisor of each task.
+    fn agent_with_binary(&self, program: PathBuf) -> TaskAgent<ProcessRuntime> {
         let settings = ProcessSettings {
             tasks: self.path().join("tasks"),
             volumes: self.path().join("volumes"),
-            program: PathBuf::from(env!("CARGO_BIN_EXE_raptor")),
+            program,
             through_systemd: false,
         };
         TaskAgent::start(|| ProcessRuntime::open(&settings).unwrap())
@@ -215,10 +221,9 @@ fn restart_policy_holds_and_exit_codes_are_kept() {
 fn stop_asks_first_and_then_kills_the_whole_group() {
     let site = Site::new();
     let agent = site.agent();
-    let polite = "trap 'echo bye; exit 5' USR1; echo started; while :; do sleep 0.05; done";
+    let polite = "trap 'echo bye; exit 5' INT; echo started; while :; do sleep 0.05; done";
     let mut spec = task("shop.polite.1.1", &["/bin/sh", "-c", polite]);
-    // SIGINT would be ignored if a shell has started the tests in the background.
-    spec.service.stop_signal = Some("SIGUSR1".to_owned());
+    spec.service.stop_signal = Some("SIGINT".to_owned());
     agent.start_task(&spec).unwrap();
     wait_for_line(&agent, &spec, "started");
     agent.stop(&spec.id, Duration::from_secs(20));
@@ -236,6 +241,32 @@ fn stop_asks_first_and_then_kills_the_whole_group() {
     assert!(started.elapsed() >= Duration::from_millis(300));
     assert_eq!(agent.wait_for_exit(&spec.id).code, Some(137));
     assert!(!child.is_running(), "{child} survived");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn stop_signal_arrives_even_if_the_agent_ignores_that_signal() {
+    let site = Site::new();
+    let wrapper = site.path().join("raptor");
+    let raptor = env!("CARGO_BIN_EXE_raptor");
+    write_script(
+        &wrapper,
+        &format!("#!/bin/sh\ntrap '' HUP INT QUIT USR1 USR2\nexec '{raptor}' \"$@\"\n"),
+    );
+    let agent = site.agent_with_binary(wrapper);
+
+    for signal in [Signal::HUP, Signal::INT, Signal::QUIT, Signal::USR1, Signal::USR2] {
+        let number = signal.as_raw();
+        // A shell cannot trap a signal that was ignored when the shell started.
+        let script = format!("trap 'exit 5' {number}; echo started; while :; do sleep 0.05; done");
+        let mut spec = task(&format!("shop.web.{number}.1"), &["/bin/sh", "-c", &script]);
+        spec.service.stop_signal = Some(number.to_string());
+        agent.start_task(&spec).unwrap();
+        wait_for_line(&agent, &spec, "started");
+
+        agent.stop(&spec.id, Duration::from_secs(20));
+        assert_eq!(agent.wait_for_exit(&spec.id).code, Some(5), "{signal:?}");
+    }
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! Tasks of the runtime `docker`, with a real engine.
 
-use std::fs;
 use std::net::TcpStream;
+use std::sync::Barrier;
 use std::time::Duration;
+use std::{fs, thread};
 
 use raptor_model::service::{
     HealthTest, Mount, MountSource, PortProtocol, PublishedPort, PullPolicy, RestartCondition,
@@ -26,13 +27,11 @@ const SERVER: &str = "use IO::Socket::INET; $| = 1; \
 struct App {
     name: String,
     agent: Option<TaskAgent<DockerRuntime>>,
+    /// The directory that all members on one host share.
+    shared_directory: tempfile::TempDir,
 }
 
 /// The id of a member. Not every seed gives a key with an address in the mesh.
-fn settings(node: NodeId) -> DockerRuntimeSettings {
-    DockerRuntimeSettings { program: "docker".to_owned(), node, home: "/no/home".into() }
-}
-
 fn member(name: &str) -> NodeId {
     let mut tries = 0u64;
     let key = SecretKey::generate(|seed| {
@@ -45,7 +44,11 @@ fn member(name: &str) -> NodeId {
 
 impl App {
     fn new(name: &str) -> Self {
-        let mut app = Self { name: format!("{name}{}", std::process::id()), agent: None };
+        let mut app = Self {
+            name: format!("{name}{}", std::process::id()),
+            agent: None,
+            shared_directory: tempfile::tempdir().unwrap(),
+        };
         app.restart_agent();
         app
     }
@@ -61,8 +64,17 @@ impl App {
 
     fn restart_agent(&mut self) {
         self.agent = None;
-        let settings = settings(self.node());
-        self.agent = Some(TaskAgent::start(|| DockerRuntime::new(&settings)));
+        self.agent = Some(self.start_agent(self.node()));
+    }
+
+    fn start_agent(&self, node: NodeId) -> TaskAgent<DockerRuntime> {
+        let settings = DockerRuntimeSettings {
+            program: "docker".to_owned(),
+            node,
+            home: "/no/home".into(),
+            network_lock: self.shared_directory.path().join("gateway/networks.lock"),
+        };
+        TaskAgent::start(|| DockerRuntime::new(&settings))
     }
 
     fn spec(&self, service: &str, command: &[&str]) -> TaskSpec {
@@ -130,9 +142,7 @@ fn container_is_started_once_and_adopted_by_the_next_agent() {
     app.agent().start_task(&spec).unwrap();
     assert_eq!(app.agent().list(), found);
     // Other members on this computer see only their own.
-    let other = member("other");
-    let settings = settings(other);
-    assert_eq!(TaskAgent::start(|| DockerRuntime::new(&settings)).list(), []);
+    assert_eq!(app.start_agent(member("other")).list(), []);
     app.agent().remove(&spec.id);
     assert_eq!(app.agent().list(), []);
     app.agent().run(app.agent().runtime.remove_networks(spec.cluster, &app.name)).unwrap();
@@ -324,4 +334,29 @@ fn image_that_nobody_has_is_reported_with_the_registry_s_words() {
     assert!(cause.starts_with("cannot get the image localhost:1/no/such:image: "), "{cause}");
     assert!(cause.contains("connection refused"), "{cause}");
     assert!(error.hint().contains("localhost:1/no/such:image"), "{}", error.hint());
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn members_that_share_an_engine_create_an_apps_network_once() {
+    const MEMBERS: usize = 4;
+    let app = App::new("race");
+    let spec = app.spec("web", &["sleep", "1000"]);
+    let barrier = Barrier::new(MEMBERS);
+
+    thread::scope(|scope| {
+        for number in 0..MEMBERS {
+            let agent = app.start_agent(member(&format!("{}-{number}", app.name)));
+            let spec = &spec;
+            let barrier = &barrier;
+            scope.spawn(move || {
+                barrier.wait();
+                agent.start_task(spec).unwrap();
+            });
+        }
+    });
+
+    let filter = format!("label=raptor.app={}", app.name);
+    let networks = docker(&["network", "ls", "--quiet", "--filter", &filter]);
+    assert_eq!(networks.lines().count(), 1, "{networks}");
 }
