@@ -457,6 +457,11 @@ pub enum TaskAction {
         /// The task.
         task: TaskId,
     },
+    /// Like [`Self::Stop`], but does nothing if the task's program may have begun.
+    Cancel {
+        /// The task.
+        task: TaskId,
+    },
 }
 
 /// `GET /v1/apps/{app}/logs`: which lines.

@@ -425,7 +425,8 @@ impl Coordinator {
                 Step::Start { .. }
                 | Step::Resume { .. }
                 | Step::Drain { .. }
-                | Step::Stop { .. } => {}
+                | Step::Stop { .. }
+                | Step::Cancel { .. } => {}
             }
         }
         if term.failures.get(app).is_some_and(|failure| failure.lines.is_some())
@@ -716,6 +717,9 @@ impl Term {
             }
             Step::Stop { task, node } => {
                 Some((*node, TaskAction::Stop { task: task.parse().ok()? }))
+            }
+            Step::Cancel { task, node } => {
+                Some((*node, TaskAction::Cancel { task: task.parse().ok()? }))
             }
             Step::Accept { .. } | Step::Fail { .. } => None,
         }

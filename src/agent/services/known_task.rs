@@ -70,6 +70,8 @@ pub(super) struct KnownTask {
 
     // How far its runner is.
     pub(super) is_starting: bool,
+    /// Set before the runtime is told to start the program. The runtime confirms the start only later.
+    pub(super) may_have_begun: bool,
     /// Only known of a task that this agent has started.
     pub(super) needs_lease: bool,
     /// What its start does now, such as pulling the image.
@@ -121,6 +123,7 @@ impl KnownTask {
             must_resume: false,
             may_resume: false,
             is_starting: true,
+            may_have_begun: false,
             needs_lease: false,
             stage: String::new(),
             start_error: None,
@@ -146,6 +149,7 @@ impl KnownTask {
         let mut task = Self::new(now, status.id.clone(), runtime, revision, fingerprint);
         task.is_starting = status.phase == TaskPhase::Starting;
         task.hosts = Some(BTreeMap::new());
+        task.may_have_begun = true;
         task.may_resume = true;
         task.observe(now, status);
         task
@@ -188,6 +192,12 @@ impl KnownTask {
 
     pub(super) fn stop(&mut self) {
         self.is_stopping = true;
+    }
+
+    pub(super) fn cancel(&mut self) {
+        if !self.may_have_begun {
+            self.stop();
+        }
     }
 
     pub(super) fn observe(&mut self, now: Moment, status: TaskStatus) {

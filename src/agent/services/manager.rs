@@ -425,6 +425,7 @@ impl TaskManager {
                 TaskAction::Resume { task } => self.change(&task, KnownTask::resume),
                 TaskAction::Drain { task } => self.change(&task, KnownTask::drain),
                 TaskAction::Stop { task } => self.change(&task, KnownTask::stop),
+                TaskAction::Cancel { task } => self.change(&task, KnownTask::cancel),
             }
         }
         self.reconcile();

@@ -259,6 +259,12 @@ impl TaskRunner {
     async fn start(&self, spec: &TaskSpec) -> Result<(), StepAbort> {
         self.create_with_data(spec).await?;
         self.pass_gate(spec).await?;
+
+        // The flag is set first, so a concurrent cancellation is either ignored or seen here.
+        self.update(|task| task.may_have_begun = true);
+        if self.task.borrow().is_stopping {
+            return Err(StepAbort::Stopped);
+        }
         Ok(self.watch.runtime.start(spec).await?)
     }
 

@@ -11,7 +11,7 @@ use raptor_model::service::{
     HealthTest, HttpRoute, Mount, MountSource, PORT_VARIABLE, PortProtocol, PublishedPort,
     Replicas, Runtime,
 };
-use raptor_model::{AppRecord, EventKind, HashKey, ServiceSpec};
+use raptor_model::{AppRecord, EventKind, HashKey, JobState, JobTrigger, ServiceSpec, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde_json::json;
 use tokio::sync::oneshot;
@@ -85,6 +85,47 @@ async fn task_that_is_replaced_during_its_start_never_runs_beside_its_successor(
         assert_eq!(member.docker.started(), started, "{slow:?}");
         assert_eq!((member.docker.most_running(), member.docker.tasks().len()), (1, 1), "{slow:?}");
         assert!(cluster.is_deployed("shop"), "{slow:?}");
+    }
+}
+
+/// Deploys the app `shop` with one job, and triggers a run of that job.
+fn deploy_job(cluster: &Cluster, word: &str, triggered_at_ms: u64) {
+    cluster.deploy("shop", ServiceSpec { ports: Vec::new(), ..web(word) });
+
+    let trigger = JobTrigger {
+        at: Timestamp::from_millis(triggered_at_ms),
+        revision: cluster.record("shop").desired.revision().clone(),
+        is_scheduled: false,
+    };
+    cluster.edit(|apps| {
+        apps["shop"]["observed_jobs"]["main"] = json!(true);
+        apps["shop"]["job_triggers"]["main"] = json!(trigger);
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn later_deploy_cancels_a_job_only_if_its_program_cannot_have_begun() {
+    for (slow, running) in [
+        (Call::Fetch, "second"),
+        (Call::Create, "second"),
+        // The member still reports that the job is starting, but the program may already run.
+        (Call::Start, "first"),
+        (Call::List, "first"),
+    ] {
+        let cluster = Cluster::start(1).await;
+        let docker = &cluster.members[0].docker;
+        pass(1).await;
+
+        docker.hang(&[slow]);
+        deploy_job(&cluster, "first", 1);
+        pass(1).await;
+        deploy_job(&cluster, "second", 2);
+        pass(1).await;
+        docker.hang(&[]);
+        pass(5).await;
+
+        assert_eq!(docker.started(), [running], "{slow:?}");
+        assert_eq!(cluster.record("shop").job_runs["main"]["1"].state, JobState::Running);
     }
 }
 

@@ -233,6 +233,7 @@ fn describe(step: &Step) -> String {
         Step::Resume { task, .. } => format!("start {task} again"),
         Step::Drain { task, .. } => format!("send no new requests to {task}"),
         Step::Stop { task, .. } => format!("stop {task}"),
+        Step::Cancel { task, .. } => format!("cancel {task} unless it has begun"),
         Step::Accept { revision } => format!("accept {revision}"),
         Step::Fail { attempt, reason, .. } => format!("{attempt} fails: {reason}"),
     }

@@ -54,6 +54,8 @@ pub enum Step {
     Drain { task: String, node: NodeId },
     /// Ends a task and removes it.
     Stop { task: String, node: NodeId },
+    /// Stops a task only if its member has not yet told the runtime to start the program.
+    Cancel { task: String, node: NodeId },
     /// Records that a revision is ready.
     Accept { revision: Revision },
     /// Records that an attempt did not become ready.
@@ -74,7 +76,8 @@ impl Step {
             Self::Start { node, .. }
             | Self::Resume { node, .. }
             | Self::Drain { node, .. }
-            | Self::Stop { node, .. } => Some(*node),
+            | Self::Stop { node, .. }
+            | Self::Cancel { node, .. } => Some(*node),
             Self::Accept { .. } | Self::Fail { .. } => None,
         }
     }
@@ -126,6 +129,7 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
         ..ServicePlan::default()
     };
     jobs::discover(view, &mut plan);
+    jobs::cancel_withdrawn(view, &mut plan);
     if view.takeover.is_some() && view.failed.contains(&view.desired) {
         // Compose's containers get their data back.
         plan_removed(view, &BTreeMap::new(), &mut plan);

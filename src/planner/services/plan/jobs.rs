@@ -98,7 +98,8 @@ fn next_state(
         Some(task) => (task.state, task.program),
         None if !is_seen => return run.state,
         None if run.state == JobState::Running => return JobState::Unknown,
-        None => (TaskState::Starting, ProgramState::NotBegun),
+        None if is_withdrawn(view, service, run) => return JobState::Stopped,
+        None => return run.state,
     };
     match (state, program) {
         (TaskState::Ended { exit_code: 0 }, _) => JobState::Succeeded,
@@ -106,16 +107,28 @@ fn next_state(
         (TaskState::Ended { .. }, _)
         | (TaskState::Unready { has_failed: true, .. }, ProgramState::NotBegun) => JobState::Failed,
         (_, ProgramState::Running | ProgramState::Exited) => JobState::Running,
-        // A rollback or a later deploy has taken it back before it began.
-        _ if run.state == JobState::Pending && !is_wanted(view, service, run) => JobState::Stopped,
+        (TaskState::Stopping, _) if is_withdrawn(view, service, run) => JobState::Stopped,
         _ => run.state,
     }
 }
 
-/// The trigger of a schedule is gone after a minute, and its run may still be fetching the image.
-fn is_wanted(view: &AppView, service: &str, run: &JobRun) -> bool {
+/// Whether a rollback or a later deploy has taken a run back before it was seen to begin.
+fn is_withdrawn(view: &AppView, service: &str, run: &JobRun) -> bool {
+    // The trigger of a schedule is gone after a minute, and its run may still be fetching the image.
     let is_scheduled = view.service(service).is_some_and(|it| it.job == Some(JobKind::Scheduled));
-    is_scheduled || run.trigger == trigger(view, service)
+    run.state == JobState::Pending && !is_scheduled && run.trigger != trigger(view, service)
+}
+
+/// Asks members to cancel the tasks of withdrawn runs. The program may have begun since the last report, and a
+/// migration must not be interrupted, so the member decides. The run stays active until its task stops.
+pub(super) fn cancel_withdrawn(view: &AppView, plan: &mut ServicePlan) {
+    for ((service, slot), run) in &view.job_runs {
+        if is_withdrawn(view, service, run)
+            && let Some(task) = task_of(view, service, *slot, run)
+        {
+            plan.steps.push(Step::Cancel { task: task.id.clone(), node: task.node });
+        }
+    }
 }
 
 /// Finds the services whose tasks have all ended with status 0, although nothing said that they are jobs.

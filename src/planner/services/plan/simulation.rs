@@ -174,7 +174,7 @@ impl World {
                 Step::Start { service, slot, revision, node } => {
                     self.start(&service, slot, &revision, node);
                 }
-                Step::Resume { .. } => {}
+                Step::Resume { .. } | Step::Cancel { .. } => {}
                 Step::Drain { task, .. } => self.task(&task).view.traffic = Traffic::Draining,
                 Step::Stop { task, .. } => {
                     let ends_in = self.rng.random_range(1..10);
@@ -247,7 +247,9 @@ impl World {
                 }
                 Err(format!("{} went, {left} of {} are left", task.id, target.replicas))
             }
-            Step::Resume { .. } | Step::Accept { .. } | Step::Fail { .. } => Ok(()),
+            Step::Resume { .. } | Step::Cancel { .. } | Step::Accept { .. } | Step::Fail { .. } => {
+                Ok(())
+            }
         }
     }
 

@@ -86,7 +86,7 @@ impl World {
                     self.view.failed.insert(attempt);
                     self.failures.push(reason);
                 }
-                Step::Resume { .. } => {}
+                Step::Resume { .. } | Step::Cancel { .. } => {}
             }
         }
     }
