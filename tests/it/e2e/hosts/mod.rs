@@ -133,7 +133,8 @@ fn traces(host: &Container) -> String {
              if [ -e \"$place\" ] || [ -L \"$place\" ]; then echo \"$place\"; fi
          done
          for process in /proc/[0-9]*; do
-             line=$(tr '\\0' ' ' <\"$process/cmdline\" 2>/dev/null)
+             # The process may have exited since the directory was listed.
+             line=$(tr '\\0' ' ' 2>/dev/null <\"$process/cmdline\") || continue
              case $line in
                  *raptor*agent*) echo \"$process: $line\" ;;
              esac
