@@ -457,7 +457,8 @@ pub enum TaskAction {
         /// The task.
         task: TaskId,
     },
-    /// Like [`Self::Stop`], but does nothing if the task's program may have begun.
+    /// Keeps the task's program from beginning, or does nothing if it may have begun. A cancelled task is
+    /// reported until [`Self::Stop`] arrives, so that the coordinator cannot miss the outcome.
     Cancel {
         /// The task.
         task: TaskId,

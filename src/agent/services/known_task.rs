@@ -70,8 +70,9 @@ pub(super) struct KnownTask {
 
     // How far its runner is.
     pub(super) is_starting: bool,
-    /// Set before the runtime is told to start the program. The runtime confirms the start only later.
-    pub(super) may_have_begun: bool,
+    /// The state of the program until the runtime confirms its start. It leaves `NotBegun` only once, so
+    /// either the start or a cancellation wins.
+    unconfirmed_program: ProgramState,
     /// Only known of a task that this agent has started.
     pub(super) needs_lease: bool,
     /// What its start does now, such as pulling the image.
@@ -123,7 +124,7 @@ impl KnownTask {
             must_resume: false,
             may_resume: false,
             is_starting: true,
-            may_have_begun: false,
+            unconfirmed_program: ProgramState::NotBegun,
             needs_lease: false,
             stage: String::new(),
             start_error: None,
@@ -149,7 +150,7 @@ impl KnownTask {
         let mut task = Self::new(now, status.id.clone(), runtime, revision, fingerprint);
         task.is_starting = status.phase == TaskPhase::Starting;
         task.hosts = Some(BTreeMap::new());
-        task.may_have_begun = true;
+        task.begin_unless_cancelled();
         task.may_resume = true;
         task.observe(now, status);
         task
@@ -195,9 +196,19 @@ impl KnownTask {
     }
 
     pub(super) fn cancel(&mut self) {
-        if !self.may_have_begun {
-            self.stop();
+        if self.unconfirmed_program == ProgramState::NotBegun {
+            self.unconfirmed_program = ProgramState::Cancelled;
         }
+    }
+
+    pub(super) fn begin_unless_cancelled(&mut self) {
+        if !self.is_cancelled() {
+            self.unconfirmed_program = ProgramState::Starting;
+        }
+    }
+
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.unconfirmed_program == ProgramState::Cancelled
     }
 
     pub(super) fn observe(&mut self, now: Moment, status: TaskStatus) {
@@ -356,7 +367,7 @@ impl KnownTask {
         match &self.status {
             Some(TaskStatus { phase: TaskPhase::Running, .. }) => ProgramState::Running,
             Some(TaskStatus { started_at: Some(_), .. }) => ProgramState::Exited,
-            _ => ProgramState::NotBegun,
+            _ => self.unconfirmed_program,
         }
     }
 

@@ -260,10 +260,10 @@ impl TaskRunner {
         self.create_with_data(spec).await?;
         self.pass_gate(spec).await?;
 
-        // The flag is set first, so a concurrent cancellation is either ignored or seen here.
-        self.update(|task| task.may_have_begun = true);
-        if self.task.borrow().is_stopping {
-            return Err(StepAbort::Stopped);
+        self.update(KnownTask::begin_unless_cancelled);
+        if self.task.borrow().is_cancelled() {
+            // The coordinator stops the task when it has seen the cancellation.
+            return self.unless_stopped(pending()).await;
         }
         Ok(self.watch.runtime.start(spec).await?)
     }

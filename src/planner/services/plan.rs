@@ -54,7 +54,7 @@ pub enum Step {
     Drain { task: String, node: NodeId },
     /// Ends a task and removes it.
     Stop { task: String, node: NodeId },
-    /// Stops a task only if its member has not yet told the runtime to start the program.
+    /// Keeps the program of a task from beginning, unless its member has already told the runtime to start it.
     Cancel { task: String, node: NodeId },
     /// Records that a revision is ready.
     Accept { revision: Revision },

@@ -62,7 +62,10 @@ fn perform(view: &mut AppView, step: &Step) {
         Step::Drain { task, node } => {
             find(view, task, *node, |task| task.traffic = Traffic::Draining);
         }
-        Step::Stop { task, node } | Step::Cancel { task, node } => {
+        Step::Cancel { task, node } => {
+            find(view, task, *node, |task| task.program = ProgramState::Cancelled);
+        }
+        Step::Stop { task, node } => {
             find(view, task, *node, |task| task.state = TaskState::Stopping);
         }
         Step::Accept { revision } => view.last_good = Some(revision.clone()),

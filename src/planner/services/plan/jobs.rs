@@ -102,10 +102,14 @@ fn next_state(
         None => return run.state,
     };
     match (state, program) {
+        (_, ProgramState::Cancelled) => JobState::Stopped,
         (TaskState::Ended { exit_code: 0 }, _) => JobState::Succeeded,
         (TaskState::Ended { exit_code: EXIT_UNKNOWN }, _) => JobState::Unknown,
         (TaskState::Ended { .. }, _)
-        | (TaskState::Unready { has_failed: true, .. }, ProgramState::NotBegun) => JobState::Failed,
+        | (
+            TaskState::Unready { has_failed: true, .. },
+            ProgramState::NotBegun | ProgramState::Starting,
+        ) => JobState::Failed,
         (_, ProgramState::Running | ProgramState::Exited) => JobState::Running,
         (TaskState::Stopping, _) if is_withdrawn(view, service, run) => JobState::Stopped,
         _ => run.state,
@@ -120,13 +124,22 @@ fn is_withdrawn(view: &AppView, service: &str, run: &JobRun) -> bool {
 }
 
 /// Asks members to cancel the tasks of withdrawn runs. The program may have begun since the last report, and a
-/// migration must not be interrupted, so the member decides. The run stays active until its task stops.
+/// migration must not be interrupted, so the member decides. The run stays active until the member reports
+/// [`ProgramState::Cancelled`]. Its task is then stopped like that of any run that has ended.
 pub(super) fn cancel_withdrawn(view: &AppView, plan: &mut ServicePlan) {
     for ((service, slot), run) in &view.job_runs {
         if is_withdrawn(view, service, run)
             && let Some(task) = task_of(view, service, *slot, run)
+            && task.program == ProgramState::NotBegun
         {
             plan.steps.push(Step::Cancel { task: task.id.clone(), node: task.node });
+        }
+    }
+
+    // A job that has become a server keeps its task, and would wait forever for a cancelled one.
+    for task in view.tasks.iter().filter(|task| task.program == ProgramState::Cancelled) {
+        if view.service(&task.service).is_some_and(|target| target.job.is_none()) {
+            plan.steps.extend(retire(task));
         }
     }
 }
@@ -242,7 +255,8 @@ pub(super) fn plan<'a>(
             }
         } else if let Some(run) = run {
             let task = task_of(view, name, place.slot, run);
-            if run.state == JobState::Pending && task.is_none() && answers(job.members, run) {
+            let must_start = run.state == JobState::Pending && !is_withdrawn(view, name, run);
+            if must_start && task.is_none() && answers(job.members, run) {
                 // The order has not arrived. It is repeated only to the same member.
                 let (service, revision) = (name.to_owned(), job.revision.clone());
                 plan.steps.push(Step::Start {

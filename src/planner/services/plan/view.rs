@@ -286,6 +286,10 @@ pub struct TaskView {
 pub enum ProgramState {
     #[default]
     NotBegun,
+    /// The member has accepted a cancellation, so the program will never begin.
+    Cancelled,
+    /// The runtime may have started the program, but has not confirmed that yet.
+    Starting,
     Running,
     /// It has run. It may be started again.
     Exited,

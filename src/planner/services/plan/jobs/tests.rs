@@ -43,6 +43,30 @@ impl World {
         world
     }
 
+    /// The job of a second deploy is starting when its member loses Docker.
+    fn starting_without_docker(program: ProgramState) -> Self {
+        let mut world = Self::accepted();
+        world.deploy();
+        // The first round removes the task of the previous run.
+        world.round(true);
+        world.round(true);
+        assert_eq!(world.state(), JobState::Pending);
+
+        let job = world.job().unwrap();
+        job.state = TaskState::Starting;
+        job.program = program;
+        let node = job.node;
+        world.members.get_mut(&node).unwrap().has_docker = false;
+        for services in world.view.revisions.values_mut() {
+            services.get_mut("job").unwrap().needs_docker = true;
+        }
+        world
+    }
+
+    fn roll_back(&mut self) {
+        self.view.failed.insert(self.view.desired.clone());
+    }
+
     fn deploy(&mut self) {
         self.clock += 1;
         let revision = Revision::from(format!("r{}", self.clock));
@@ -86,7 +110,12 @@ impl World {
                     self.view.failed.insert(attempt);
                     self.failures.push(reason);
                 }
-                Step::Resume { .. } | Step::Cancel { .. } => {}
+                Step::Cancel { task, .. } => {
+                    let task = self.tasks.iter_mut().find(|it| it.id == task).unwrap();
+                    assert_eq!(task.program, ProgramState::NotBegun, "the order has no effect");
+                    task.program = ProgramState::Cancelled;
+                }
+                Step::Resume { .. } => {}
             }
         }
     }
@@ -199,6 +228,49 @@ fn later_deploy_and_drain_wait_for_a_running_job() {
     world.end_job(0);
     assert_eq!((world.began.len(), world.web()), (2, vec![]));
     assert_ne!(world.job().unwrap().node, node);
+}
+
+#[test]
+fn rollback_ends_a_job_that_has_not_begun_even_without_docker() {
+    let mut world = World::starting_without_docker(ProgramState::NotBegun);
+    world.roll_back();
+    world.settle();
+
+    assert_eq!(world.state(), JobState::Stopped);
+    assert!(world.job().is_none());
+}
+
+#[test]
+fn rollback_sends_no_orders_to_a_job_that_may_have_begun() {
+    let mut world = World::starting_without_docker(ProgramState::Starting);
+    world.roll_back();
+    world.settle();
+
+    assert_eq!(world.state(), JobState::Pending);
+    assert!(world.job().is_some());
+}
+
+#[test]
+fn lost_start_order_is_not_repeated_after_a_rollback() {
+    let mut world = World::starting_without_docker(ProgramState::NotBegun);
+    world.tasks.retain(|task| task.service != "job");
+    world.roll_back();
+    world.settle();
+
+    assert!(world.job().is_none());
+}
+
+#[test]
+fn cancelled_task_is_stopped_if_its_service_has_become_a_server() {
+    let mut world = World::starting_without_docker(ProgramState::Cancelled);
+    // With Docker back, nothing else makes the planner replace the task.
+    world.members = members(3);
+    for services in world.view.revisions.values_mut() {
+        services.get_mut("job").unwrap().job = None;
+    }
+    world.round(true);
+
+    assert!(world.job().is_none());
 }
 
 #[test]
