@@ -20,6 +20,7 @@ use raptor_store::backup::{
 };
 use raptor_store::document::{
     ANCESTORS, BACKUPS, CONFIG, MACHINES, MEMBERS, RETIRED, SECRETS, THROWAWAY, TICKETS, UPGRADES,
+    VOLUMES,
 };
 use raptor_store::secrets::{
     AgeIdentity, AgeRecipient, BackupMacKey, Decryptor, SealError, seal_key,
@@ -167,8 +168,24 @@ pub fn restored(
             Err(SecretRestoreError::Seal(_)) => lost.push(name.clone()),
         }
     }
+    // Before the apps, which would otherwise start on new volumes.
+    for (app, data) in section(VOLUMES) {
+        let path = FieldPath::root().join(VOLUMES).join(app);
+        if place.ancestors.is_some() {
+            set(path.to_string(), data.clone());
+            continue;
+        }
+
+        // A running cluster keeps its later generations. Its services must not return to a former owner.
+        for (key, history) in data["histories"].as_object().into_iter().flatten() {
+            let generations = path.join("histories").join(key).join("generations");
+            for (id, generation) in history["generations"].as_object().into_iter().flatten() {
+                set(generations.join(id).to_string(), generation.clone());
+            }
+        }
+    }
     for (key, value) in document.as_object().into_iter().flatten() {
-        if !OWN.contains(&key.as_str()) {
+        if !OWN.contains(&key.as_str()) && key != VOLUMES {
             set(FieldPath::root().join(key).to_string(), value.clone());
         }
     }
@@ -298,6 +315,18 @@ mod tests {
         ];
         assert_eq!(all, expected);
         assert_eq!(restored.lost, Vec::<String>::new());
+    }
+
+    #[test]
+    fn restore_into_a_running_cluster_only_adds_to_the_history_of_a_volume() {
+        let history = json!({"generations": {"first": {"epoch": 0}}});
+        let document = json!({"apps": {}, "volumes": {"shop": {"histories": {"db": history}}}});
+        let running = RestoreTarget { ancestors: None, ..founded(1) };
+        let key = AgeIdentity::from_seed(&[1; 32]);
+
+        let restored = restored(&document, &key, &running, Timestamp::from_millis(1)).unwrap();
+        let paths: Vec<&str> = restored.batches.iter().flatten().map(path).collect();
+        assert_eq!(paths, ["volumes.shop.histories.db.generations.first", "apps", "config"]);
     }
 
     fn founded(writer: u64) -> RestoreTarget {

@@ -55,6 +55,8 @@ pub enum Command {
     Fleet(ReplySender<FleetObservation>),
     Journal(ReplySender<JournalView>),
     Apps(ReplySender<Arc<AppRecords>>),
+    /// The deployed apps, and the removed apps with the histories of their data.
+    AppsWithRemoved(ReplySender<AppRecords>),
     SetFact(Fact, ReplySender<()>),
     BanView(ReplySender<BanView>),
     /// The document's latest changes, newest first.

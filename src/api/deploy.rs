@@ -1,27 +1,40 @@
 //! What a deploy writes into the document, and how the state of an app says that it has ended. No I/O.
 
+use std::collections::BTreeSet;
+
 use raptor_model::gateway::ListenerError;
 use raptor_model::service::Replicas;
-use raptor_model::snapshot::Generation;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, MachineRecords, NodeId, RequestId,
     Revision, Timestamp,
 };
 use raptor_planner::services::survey::DataPlan;
-use raptor_store::document::{APPS, MACHINES};
+use raptor_planner::services::volumes::{data_name, outlives_app};
+use raptor_store::document::{APPS, MACHINES, VOLUMES};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::{AppState, AppStatus, DocumentChange, UnpublishedPort};
+use crate::volume_history::HistoryWriter;
+use crate::{AppState, AppStatus, DocumentChange, UnpublishedPort, VolumeReport};
 
-/// The apps in `document`. Leaves out those that cannot be read.
+/// The number of revisions that are kept for a rollback.
+const REVISIONS_MAX: usize = 5;
+
+/// The deployed apps in `document`.
 pub fn records(document: &Value) -> AppRecords {
-    let apps = document.get(APPS).and_then(Value::as_object);
-    let record = |(name, value): (&String, &Value)| {
-        let record = AppRecord::read(&value.to_string());
-        (value.is_object() && !record.desired.is_empty()).then(|| (name.clone(), record))
+    let mut apps = records_with_removed(document);
+    apps.retain(|_, record| !record.is_removed());
+    apps
+}
+
+/// The deployed apps, and the [removed](AppRecord::is_removed) apps with the histories of their data.
+pub fn records_with_removed(document: &Value) -> AppRecords {
+    let objects_in = |section: &str| {
+        let entries = document.get(section).and_then(Value::as_object).into_iter().flatten();
+        let objects = entries.filter(|(_, value)| value.is_object());
+        objects.map(|(name, value)| (name.clone(), value.to_string()))
     };
-    apps.into_iter().flatten().filter_map(record).collect()
+    AppRecord::read_all(objects_in(APPS), objects_in(VOLUMES))
 }
 
 /// The path of a part of an app's record.
@@ -37,12 +50,17 @@ pub fn attempt_name(record: Option<&AppRecord>, revision: &Revision) -> Attempt 
     names.find(|name| !has_failed(name)).unwrap_or_else(|| Attempt::new(revision, 1))
 }
 
-/// The changes that make `attempt` the desired one. Its revision is in the document already.
-pub fn desire(app: &str, attempt: &Attempt, deploy: &Deploy) -> [DocumentChange; 2] {
-    // Objects are merged, so a revision that runs already keeps the one that it has replaced.
+/// The changes that make `attempt` the desired one. `json` is its revision, which is written even if the
+/// document has it: another member may have pruned it.
+pub fn desire(app: &str, attempt: &Attempt, json: &str, deploy: &Deploy) -> Vec<DocumentChange> {
     let replaces = deploy.replaces.clone().filter(|old| old != attempt.revision());
     let deploy = Deploy { replaces, ..deploy.clone() };
-    [set(app, &["deploys", attempt], json!(deploy)), set(app, &["desired"], json!(attempt))]
+    vec![
+        set(app, &["revisions", attempt.revision()], json!(json)),
+        set(app, &["deploys", attempt], json!(deploy)),
+        unset(app, &["failed", attempt]),
+        set(app, &["desired"], json!(attempt)),
+    ]
 }
 
 /// The changes that make `spec` the desired revision, and the name of the attempt. `node` runs a new app.
@@ -54,8 +72,7 @@ pub fn deploy_changes(
 ) -> (Attempt, Vec<DocumentChange>) {
     let (app, revision) = (spec.name.as_str(), spec.revision());
     let attempt = attempt_name(record, &revision);
-    let mut changes = vec![set(app, &["revisions", &revision], json!(spec.to_canonical_json()))];
-    changes.extend(desire(app, &attempt, deploy));
+    let mut changes = desire(app, &attempt, &spec.to_canonical_json(), deploy);
     if record.is_none_or(|record| record.node != Some(node)) {
         changes.push(set(app, &["node"], json!(node)));
     }
@@ -65,13 +82,82 @@ pub fn deploy_changes(
     if record.is_some_and(|record| !record.moved.is_empty() && record.desired != attempt) {
         changes.push(DocumentChange::Unset { path: app_path(app, &["moved"]) });
     }
-    // A number in the file counts more than one that was set by hand before.
-    for name in record.into_iter().flat_map(|record| record.scale.keys()) {
-        if spec.services.get(name).is_none_or(|service| service.replicas != Replicas::Unset) {
-            changes.push(DocumentChange::Unset { path: app_path(app, &["scale", name]) });
+    changes.extend(scale_changes(record, spec));
+    (attempt, changes)
+}
+
+/// The changes for a deploy of the revision that is already desired. They change nothing here, but beat
+/// an earlier deploy on the other side of a network partition.
+pub fn repeated_deploy_changes(record: &AppRecord, spec: &AppSpec) -> Vec<DocumentChange> {
+    let Some(deploy) = record.deploys.get(&record.desired) else { return Vec::new() };
+    if *record.desired.revision() != spec.revision() {
+        return Vec::new();
+    }
+
+    let mut changes = desire(&spec.name, &record.desired, &spec.to_canonical_json(), deploy);
+    changes.extend(scale_changes(Some(record), spec));
+    changes
+}
+
+/// Whether a deploy of `spec` discards the number of replicas that a user has set for `service`.
+pub fn resets_scale(spec: &AppSpec, service: &str) -> bool {
+    spec.services.get(service).is_none_or(|service| service.replicas != Replicas::Unset)
+}
+
+fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<DocumentChange> {
+    let mut services: BTreeSet<&String> = spec.services.keys().collect();
+    services.extend(record.into_iter().flat_map(|record| record.scale.keys()));
+    services.retain(|service| resets_scale(spec, service));
+    services.into_iter().map(|service| unset(&spec.name, &["scale", service])).collect()
+}
+
+/// The changes that delete the oldest revisions to make room for `new`.
+///
+/// Write them just before the deploy. The command that wins a merge is then later than every deletion, so
+/// its revision exists. They need a write of their own: the document keeps a write for as long as one of
+/// its deletions counts, which is forever.
+pub fn prune_revisions(app: &str, record: &AppRecord, new: &Revision) -> Vec<DocumentChange> {
+    let mut kept: BTreeSet<&Revision> = record.current_revisions().collect();
+    kept.extend(record.previous_good.iter().chain([new]));
+
+    let mut deploys = Vec::from_iter(&record.deploys);
+    deploys.sort_by_key(|(_, deploy)| deploy.at);
+    for (attempt, _) in deploys.iter().rev() {
+        if kept.len() < REVISIONS_MAX {
+            kept.insert(attempt.revision());
         }
     }
-    (attempt, changes)
+
+    let mut changes = Vec::new();
+    for revision in record.revisions.keys().filter(|revision| !kept.contains(revision)) {
+        changes.push(unset(app, &["revisions", revision]));
+    }
+    for attempt in record.deploys.keys().filter(|attempt| !kept.contains(attempt.revision())) {
+        changes.push(unset(app, &["deploys", attempt]));
+        changes.push(unset(app, &["failed", attempt]));
+    }
+    changes
+}
+
+/// The changes that remove an app. The histories of its volumes stay. `volumes` is what the members have.
+pub fn removal_changes(
+    app: &str,
+    apps: &AppRecords,
+    volumes: &[VolumeReport],
+    now: Timestamp,
+) -> Vec<DocumentChange> {
+    let Some(record) = apps.get(app) else { return Vec::new() };
+    let history = HistoryWriter { app, record };
+    let mut changes = vec![unset(app, &[]), history.set_removed_at(now)];
+
+    for key in record.volumes.keys() {
+        let mut reports = volumes.iter().filter(|report| report.name == data_name(app, key));
+        let is_empty = reports.all(|report| report.is_missing || report.size_bytes == Some(0));
+        if !outlives_app(apps, app, key, is_empty) {
+            changes.extend(history.end(key));
+        }
+    }
+    changes
 }
 
 /// The change that sets a part of an app's record.
@@ -79,51 +165,9 @@ pub fn set(app: &str, keys: &[&str], value: Value) -> DocumentChange {
     DocumentChange::Set { path: app_path(app, keys), value }
 }
 
-/// The changes that give the data `key` to `owner`, which begins with [`Generation::content`]. A change of
-/// owner is a new generation.
-pub fn set_owner(
-    (app, record): (&str, &AppRecord),
-    key: &str,
-    owner: NodeId,
-    content: &str,
-) -> Vec<DocumentChange> {
-    if record.volumes.get(key) == Some(&owner) {
-        return Vec::new();
-    }
-    add_generation((app, record), key, owner, Handover { content, ..Handover::default() })
-}
-
-/// The fields of a [`Generation`] that say what its owner begins with.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Handover<'a> {
-    pub content: &'a str,
-    pub is_move: bool,
-    pub gap: Option<(Timestamp, Timestamp)>,
-}
-
-/// Like [`set_owner`], but with a generation even if `owner` has the data already.
-pub fn add_generation(
-    (app, record): (&str, &AppRecord),
-    key: &str,
-    owner: NodeId,
-    Handover { content, is_move, gap }: Handover<'_>,
-) -> Vec<DocumentChange> {
-    let mut changes = vec![set(app, &["volumes", key], json!(owner))];
-    let generation = record.generation(key);
-    if let Some(previous_owner) = record.volumes.get(key).copied().or(generation.map(|it| it.owner))
-    {
-        // A person's word that the owner goes on beats a failover of which this member has not heard.
-        let step = if record.volumes.get(key) == Some(&owner) { 2 } else { 1 };
-        let epoch = generation.map_or(0, |it| it.epoch).saturating_add(step);
-        let new =
-            Generation { epoch, owner, previous_owner, content: content.to_owned(), is_move, gap };
-        changes.push(set(
-            app,
-            &["generations", key, &format!("{epoch}-{}", owner.short())],
-            json!(new),
-        ));
-    }
-    changes
+/// The change that deletes a part of an app's record.
+pub fn unset(app: &str, keys: &[&str]) -> DocumentChange {
+    DocumentChange::Unset { path: app_path(app, keys) }
 }
 
 /// The change that keeps rules from removing a machine with data that no app uses. None for a member without
@@ -172,11 +216,11 @@ pub fn choose_services<'n>(
 }
 
 /// The changes that bring what the survey has found into the app's record.
-pub fn data_changes(app: &str, record: Option<&AppRecord>, plan: &DataPlan) -> Vec<DocumentChange> {
-    let new = AppRecord::default();
-    let (record, mut changes) = (record.unwrap_or(&new), Vec::new());
+pub fn data_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> Vec<DocumentChange> {
+    let history = HistoryWriter { app, record };
+    let mut changes = Vec::new();
     for (key, node) in &plan.volumes {
-        changes.extend(set_owner((app, record), key, *node, ""));
+        changes.extend(history.set_owner(key, *node));
     }
     for (path, state) in &plan.host_paths {
         if record.host_paths.get(path).cloned().unwrap_or_default() != *state {
@@ -190,9 +234,8 @@ pub fn data_changes(app: &str, record: Option<&AppRecord>, plan: &DataPlan) -> V
         for (old, _) in
             record.unnamed_volumes.iter().filter(|(old, it)| *old != name && *it == volume)
         {
-            for section in ["unnamed_volumes", "volumes"] {
-                changes.push(DocumentChange::Unset { path: app_path(app, &[section, old]) });
-            }
+            changes.push(unset(app, &["unnamed_volumes", old]));
+            changes.extend(history.end(old));
         }
         changes.push(set(app, &["unnamed_volumes", name], json!(volume)));
     }
@@ -295,6 +338,9 @@ impl DeployOutcome {
 }
 
 #[cfg(test)]
+mod merge_tests;
+
+#[cfg(test)]
 mod tests {
     use raptor_model::identity::testing::key;
 
@@ -317,19 +363,6 @@ mod tests {
     }
 
     #[test]
-    fn owner_that_a_person_lets_go_on_beats_a_failover_at_the_same_time() {
-        let [owner, standby] = [1, 2].map(|number| key(number).node_id());
-        let record =
-            AppRecord { volumes: [("db".to_owned(), owner)].into(), ..AppRecord::default() };
-        let epoch =
-            |node| match add_generation(("shop", &record), "db", node, Handover::default()).pop() {
-                Some(DocumentChange::Set { value, .. }) => value["epoch"].as_u64(),
-                _ => None,
-            };
-        assert_eq!([owner, standby].map(epoch), [Some(2), Some(1)]);
-    }
-
-    #[test]
     fn only_what_differs_from_the_record_is_written() {
         let path = |is_new| {
             let state = raptor_model::HostPathRecord { is_new, ..Default::default() };
@@ -337,10 +370,10 @@ mod tests {
         };
         let record = AppRecord { host_paths: path(true), ..AppRecord::default() };
         let plan = |is_new| DataPlan { host_paths: path(is_new), ..DataPlan::default() };
-        assert_eq!(data_changes("shop", Some(&record), &plan(true)), []);
+        assert_eq!(data_changes("shop", &record, &plan(true)), []);
         let cleared =
             set("shop", &["host_paths", "/srv/a.b"], json!({"lacking": [], "is_new": false}));
-        assert_eq!(data_changes("shop", Some(&record), &plan(false)), [cleared]);
+        assert_eq!(data_changes("shop", &record, &plan(false)), [cleared]);
     }
 
     #[test]
@@ -407,7 +440,7 @@ mod tests {
                 replaces: None,
             };
             let (_, changes) = deploy_changes(Some(&record), spec, node, &deploy);
-            changes.iter().any(|change| matches!(change, DocumentChange::Unset { .. }))
+            changes.contains(&unset("shop", &["scale", "web"]))
         };
         assert!(!unset(&spec));
         spec.services.get_mut("web").unwrap().replicas = Replicas::Count(2);

@@ -22,6 +22,7 @@ pub mod snapshots;
 pub mod terminal_frame;
 pub mod transport;
 pub mod types;
+pub mod volume_history;
 pub mod watch;
 
 use tokio::io::{AsyncRead, AsyncWrite};

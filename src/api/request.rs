@@ -176,6 +176,7 @@ routes! {
     POST   "/v1/apps/{app}/logs"              GetOwnLogs => JsonLines<Option<LogRecord>>, UNLIMITED;
     POST   "/v1/presence"                     RenewPresence => Vec<Presence>, QUICK;
     GET    "/v1/volumes/own"                  ListOwnVolumes => Vec<VolumeReport>, QUICK;
+    DELETE "/v1/volumes/own"                  RemoveOwnVolume => (), SLOW;
     GET    "/v1/snapshots/own"                ListOwnSnapshots => Vec<StoreReport>, QUICK;
     POST   "/v1/leases"                       RequestLease => LeaseState, SLOW;
     DELETE "/v1/leases"                       RevokeLease => (), SLOW;
@@ -424,7 +425,7 @@ pub struct ListVolumes;
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CreateVolume(pub VolumeRequest);
 
-/// Removes a volume with its data.
+/// Removes a volume with its data, takes it out of the document, and records that in the journal.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RemoveVolume(pub VolumeRequest);
 
@@ -493,3 +494,7 @@ pub struct RenewPresence {
 /// The volumes of the member that is asked.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListOwnVolumes;
+
+/// Removes a volume of the member that is asked. The caller updates the document.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RemoveOwnVolume(pub VolumeRequest);

@@ -13,9 +13,9 @@ use crate::exposure::PortConsent;
 use crate::identity::NodeId;
 use crate::job::{JobRun, JobTrigger};
 use crate::lease::Grantors;
-use crate::service::AppSpec;
-use crate::snapshot::Generation;
+use crate::service::{AppSpec, is_default};
 use crate::time::Timestamp;
+use crate::volume_history::{DataRecord, Generation};
 
 /// An app. Each revision is one string, so that two deploys at the same time never mix.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -49,11 +49,12 @@ pub struct AppRecord {
     pub created_at: Option<Timestamp>,
     /// The member that has each piece of data. The key is the name of a volume on that member, an absolute
     /// path, a path of the project folder (`./data`), or the name of an exclusive service.
+    /// The document does not store this field: [`Self::with_data`] derives it from the histories.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<String, NodeId>,
-    /// By key of [`Self::volumes`] and id, the changes of its member. [`Self::read`] applies the latest.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub generations: BTreeMap<String, BTreeMap<String, Generation>>,
+    /// The histories of the app's data, which the document stores at `volumes.<app>`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub data: DataRecord,
     /// By owner, the members that keep the snapshots of its volumes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub standbys: BTreeMap<NodeId, BTreeSet<NodeId>>,
@@ -116,7 +117,7 @@ pub struct AppRecord {
 impl AppRecord {
     /// Reads all fields that it can. An app that is left out would count as removed, and lose its tasks.
     pub fn read(json: &str) -> Self {
-        let mut record = serde_json::from_str(json).unwrap_or_else(|error| {
+        let mut record: Self = serde_json::from_str(json).unwrap_or_else(|error| {
             let mut fields: Map<String, Value> = serde_json::from_str(json).unwrap_or_default();
             fields.retain(|key, value| {
                 key != "revisions" && Self::deserialize(serde_json::json!({key: value})).is_ok()
@@ -127,19 +128,73 @@ impl AppRecord {
             }
             Self { unreadable: Some(error.to_string()), ..record }
         });
-        for (key, owner) in &mut record.volumes {
-            *owner = latest(record.generations.get(key)).map_or(*owner, |it| it.owner);
+
+        // A concurrent deploy may have pruned the revision that the other side has rolled back to.
+        if record.last_good.as_ref().is_some_and(|good| !record.revisions.contains_key(good))
+            && let Some(Deploy { replaces: Some(replaced), .. }) =
+                record.deploys.get(&record.desired)
+            && record.revisions.contains_key(replaced)
+        {
+            record.last_good = Some(replaced.clone());
         }
         record
     }
 
-    /// The one that counts for a key of [`Self::volumes`]; none while its first member has it.
+    /// Reads all apps, including removed apps, from the sections `apps` and `volumes` of the document.
+    /// Each item is the name of an app with its JSON in that section.
+    pub fn read_all(
+        apps: impl Iterator<Item = (String, String)>,
+        volumes: impl Iterator<Item = (String, String)>,
+    ) -> AppRecords {
+        let mut records: AppRecords = apps.map(|(name, json)| (name, Self::read(&json))).collect();
+        records.retain(|_, record| !record.is_removed());
+        for record in records.values_mut().filter(|record| !record.volumes.is_empty()) {
+            record.revisions.clear();
+            record.unreadable = Some(
+                "a development version has recorded its volumes: remove the app, which keeps the \
+                 volumes, and deploy it again"
+                    .to_owned(),
+            );
+        }
+
+        for (name, json) in volumes {
+            let record = records.remove(&name).unwrap_or_default();
+            let record = match serde_json::from_str(&json) {
+                Ok(data) => record.with_data(data),
+                // Without its histories, the app would start on new volumes.
+                Err(error) => Self {
+                    unreadable: Some(error.to_string()),
+                    revisions: BTreeMap::new(),
+                    ..record
+                },
+            };
+            records.insert(name, record);
+        }
+        records
+    }
+
+    /// Adds the histories of the app's data, and the owners that follow from them.
+    pub fn with_data(mut self, data: DataRecord) -> Self {
+        for (key, history) in &data.histories {
+            if let Some(owner) = history.owner() {
+                self.volumes.insert(key.clone(), owner);
+            }
+        }
+        Self { data, ..self }
+    }
+
+    /// Whether only the data of the app is left.
+    pub fn is_removed(&self) -> bool {
+        self.desired.is_empty()
+    }
+
+    /// The current generation for a key of [`Self::volumes`].
     pub fn generation(&self, key: &str) -> Option<&Generation> {
-        latest(self.generations.get(key))
+        self.data.histories.get(key)?.current()
     }
 
     pub fn version_for(&self, node: NodeId) -> RecordVersion {
-        let generations = self.generations.values().flat_map(BTreeMap::values);
+        let generations = self.data.generations();
         RecordVersion {
             deployed_at: self.deploys.values().map(|deploy| deploy.at).max().unwrap_or_default(),
             owned_generations: generations.filter(|it| it.owner == node).count(),
@@ -183,7 +238,7 @@ impl AppRecord {
 pub struct RecordVersion {
     /// The time of the latest deploy or rollback.
     pub deployed_at: Timestamp,
-    /// How often a move or a recovery has given data to the member.
+    /// How often the member has become the owner of some data.
     pub owned_generations: usize,
 }
 
@@ -191,11 +246,6 @@ impl RecordVersion {
     pub fn is_ahead_of(self, other: Self) -> bool {
         self.deployed_at > other.deployed_at || self.owned_generations > other.owned_generations
     }
-}
-
-/// Of equal epochs, the one with the highest id.
-fn latest(generations: Option<&BTreeMap<String, Generation>>) -> Option<&Generation> {
-    generations?.values().max_by_key(|generation| generation.epoch)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -41,6 +41,7 @@ pub mod task;
 pub mod text_decoding;
 pub mod time;
 pub mod version;
+pub mod volume_history;
 
 pub use action::{Plan, PlanAction};
 pub use app::{

@@ -1,4 +1,4 @@
-//! Snapshots of volumes: what a file asks for, who owns the data, and what the members report.
+//! Snapshots of volumes: what a file asks for, and what the members report.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,6 +13,7 @@ use crate::name::Name;
 use crate::service::is_default;
 use crate::task::TaskId;
 use crate::time::Timestamp;
+use crate::volume_history::ForkCheck;
 
 /// The shortest `every` that a file may ask for.
 pub const INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -51,31 +52,6 @@ impl CopyPolicy {
             failover_ms: self.failover_ms.or(other.failover_ms),
         }
     }
-}
-
-/// One change of the member that has a piece of data. It is never changed, and the highest epoch counts: the
-/// clock of a member that was cut off must not give it the data back.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Generation {
-    /// From 1. The first owner has epoch 0, and no record.
-    pub epoch: u64,
-    pub owner: NodeId,
-    pub previous_owner: NodeId,
-    /// The [`SnapshotVolume::content`] with which the owner began; empty if that was no snapshot.
-    #[serde(default)]
-    pub content: String,
-    /// True if the previous owner has handed all its writes over.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub is_move: bool,
-    /// Set if the owner began with a copy: the moment of that, and the time of the recovery. The previous
-    /// owner may have writes from in between.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub gap: Option<(Timestamp, Timestamp)>,
-}
-
-impl Generation {
-    /// The content if both members use one Docker engine, so that the new owner has the very same volume.
-    pub const SAME_VOLUME: &str = "same";
 }
 
 /// `APP.OWNER`: names the store in which a member keeps the snapshots that one owner takes of one app.
@@ -128,7 +104,7 @@ pub enum SnapshotKind {
     BeforeDeploy,
     /// What a restore has replaced.
     BeforeRestore,
-    /// The writes of an owner that has lost its volume to another member.
+    /// Writes that the current data of the volume lacks.
     Fork,
     /// A person asked for it. So is a kind of a newer version: it never expires.
     #[serde(other)]
@@ -158,8 +134,8 @@ pub struct Snapshot {
     pub at: Timestamp,
     /// When its owner found last that nothing had changed since.
     pub current_at: Timestamp,
-    /// Tells apps of the same name apart.
-    pub app_created_at: Timestamp,
+    /// When it was taken, by the owner's clock. This orders snapshots that different members keep.
+    pub taken_at: Timestamp,
     /// By name.
     pub volumes: BTreeMap<String, SnapshotVolume>,
     /// A hash of the names, sizes and times of all files; none if a later write may not show in these.
@@ -186,7 +162,7 @@ pub struct SnapshotVolume {
     pub size_bytes: u64,
     /// A hash of its names, owners, modes and bytes, but not of its times. It is the same in all stores.
     pub content: String,
-    /// That of the [`Generation`] in which it was taken.
+    /// That of the [`crate::volume_history::Generation`] in which it was taken.
     pub epoch: u64,
     /// Whether the Docker engine keeps it.
     pub is_container: bool,
@@ -235,6 +211,9 @@ pub struct OwnerReport {
     pub left_out: BTreeMap<String, LeftOut>,
     /// Why it cannot save the writes that it has made to a volume which another member owns now.
     pub fork_error: Option<String>,
+    /// The volumes that it used to own and has checked for missing writes, by their keys in
+    /// [`crate::AppRecord::volumes`]. The coordinator records the checks, because a worker cannot.
+    pub fork_checks: BTreeMap<String, ForkCheck>,
     pub pause_ms: u64,
     /// Projected from the snapshots of the last day but the first.
     pub sent_bytes_per_day: Option<u64>,

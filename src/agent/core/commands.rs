@@ -64,6 +64,10 @@ impl Core {
             Command::Fleet(reply) => answer(reply, Ok(self.fleet_inputs())),
             Command::Journal(reply) => answer(reply, Ok(self.journal_view())),
             Command::Apps(reply) => answer(reply, Ok(Arc::clone(&self.fleet_records().apps))),
+            Command::AppsWithRemoved(reply) => {
+                let apps = self.fleet_records().apps_with_removed();
+                answer(reply, Ok(apps.map(|(name, app)| (name.clone(), app.clone())).collect()));
+            }
             Command::BanView(reply) => answer(reply, self.ban_view()),
             Command::SetFact(fact, reply) => {
                 match fact {

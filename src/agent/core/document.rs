@@ -13,8 +13,8 @@ use raptor_machines::config::load::strip;
 use raptor_machines::config::usable::of_document;
 use raptor_model::secret::mark_stolen;
 use raptor_model::{
-    AppRecords, FieldChange, FieldPath, MachineRecords, NodeId, SecretRecords, Timestamp,
-    Tombstones,
+    AppRecord, AppRecords, FieldChange, FieldPath, MachineRecords, NodeId, SecretRecords,
+    Timestamp, Tombstones,
 };
 use raptor_planner::services::volumes::data_by_member;
 use raptor_planner::upgrade::Upgrade;
@@ -96,6 +96,8 @@ pub(super) struct FleetRecords {
     /// The artefacts. `None` if their format is newer than this version.
     pub(super) artefacts: RequiredArtefacts,
     pub(super) apps: Arc<AppRecords>,
+    /// The apps of which only the data is left.
+    pub(super) removed_apps: AppRecords,
     /// The members whose tasks must go to others.
     pub(super) drained: BTreeSet<NodeId>,
     /// The members that have data of services, and the name of some of it.
@@ -108,6 +110,10 @@ pub(super) struct FleetRecords {
 }
 
 impl FleetRecords {
+    pub(super) fn apps_with_removed(&self) -> impl Iterator<Item = (&String, &AppRecord)> {
+        self.apps.iter().chain(&self.removed_apps)
+    }
+
     fn read(document: &Document) -> Self {
         let config = Arc::new(document.config_layer());
         let records = document.get(&FieldPath::root().join(BACKUPS));
@@ -127,13 +133,15 @@ impl FleetRecords {
             Some(artefacts) => serde_json::from_value(strip(artefacts)).ok(),
             None => Some(BTreeMap::new()),
         };
-        let apps = Arc::new(document.apps());
+        let all_apps = document.apps_with_removed();
         let certificates = CertificateState {
             settings: config.get("certificates").cloned().unwrap_or_else(|| json!({})),
             records: document.certificates(),
         };
         let (machines, tombstones) = (document.machines(), document.retired());
-        let (drained, data) = (document.drained(), data_by_member(&apps, &machines));
+        let drained = document.drained();
+        let data = data_by_member(&all_apps, &machines);
+        let (removed_apps, apps) = all_apps.into_iter().partition(|(_, app)| app.is_removed());
         let gateway = of_document(&config, &["gateway"]).gateway;
         // A lacking field is what stays of a record that one member changed while another removed it.
         let unreadable =
@@ -147,7 +155,8 @@ impl FleetRecords {
             config,
             backups,
             artefacts,
-            apps,
+            apps: Arc::new(apps),
+            removed_apps,
             drained,
             data,
             certificates,

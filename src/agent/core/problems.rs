@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use raptor_api::member_overview;
 use raptor_model::{Facts, Name, Problem, ProblemKind};
+use raptor_planner::services::forks::{FormerOwner, leftover_problems};
+use raptor_sys::clock::wall_clock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -44,6 +46,8 @@ pub enum Subsystem {
     Https,
     Fleet,
     Takeover,
+    /// The member keeps forks of a removed app. The coordinator reports those of deployed apps.
+    Forks,
     /// The document has a record that this version cannot read.
     Unreadable,
 }
@@ -83,6 +87,7 @@ impl Subsystem {
             }
             Self::Https => error(ProblemKind::Certificate),
             Self::Fleet => error(ProblemKind::Fleet),
+            Self::Forks => error(ProblemKind::Volume),
             Self::Takeover => error(ProblemKind::Deploy),
             Self::Unreadable => {
                 let message =
@@ -176,6 +181,20 @@ impl Core {
         problems.collect()
     }
 
+    /// The writes on former owners of volumes. They follow from the document, so they are known without
+    /// a coordinator.
+    fn leftover_problems(&self) -> Vec<Problem> {
+        let find_member = |node| {
+            let name = self.document_members().members.get(&node)?.name.clone();
+            Some(FormerOwner {
+                name,
+                is_reachable: node == self.me() || self.living().contains(&node),
+            })
+        };
+        let apps = self.fleet_records().apps_with_removed().collect();
+        leftover_problems(&apps, find_member, wall_clock())
+    }
+
     /// All but those of the apps, of the modules and of the plan for the machines.
     pub(super) fn known_problems(&self) -> Vec<Problem> {
         use ProblemKind::{Clock, Document, Journal, Member, Network};
@@ -207,6 +226,7 @@ impl Core {
             own.extend(error.map(|error| Problem::from_error(kind, &error, remedy)));
         }
         own.extend(self.parts.repairs.iter().map(|repair| Problem::new(Document, repair, wait)));
+        own.extend(self.leftover_problems());
         let journal = controller.journal.problems();
         own.extend(journal.iter().map(|it| Problem::from_error(Journal, it, "check that disk")));
         for notice in self.recent_notices() {

@@ -6,7 +6,7 @@ use raptor_api::bans::{CheckBans, CompareBans, PushBans};
 use raptor_api::one_off::{PlaceRun, StartRun};
 use raptor_api::request::{
     CreateVolume, GetAppReports, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs,
-    ListOwnVolumes, PerformActions, RemoveVolume, RenewPresence, SurveyMember,
+    ListOwnVolumes, PerformActions, RemoveOwnVolume, RenewPresence, SurveyMember,
 };
 use raptor_api::ring::{NextLap, OfferToken, PassToken};
 use raptor_api::snapshots::{
@@ -87,7 +87,7 @@ static FOR_TASKS: RouteList = routes_of![
     GetOwnCommand,
     StartRun,
     CreateVolume,
-    RemoveVolume,
+    RemoveOwnVolume,
     TakeSnapshot,
     RestoreSnapshots,
     MoveData,

@@ -5,10 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::request::{CreateVolume, ListOwnVolumes, ListVolumes, RemoveVolume};
-use raptor_api::{AgentError, VolumeDriver, VolumeReport, VolumeRequest};
-use raptor_model::{Member, NodeId, Status};
+use raptor_api::request::{
+    CreateVolume, ListOwnVolumes, ListVolumes, RemoveOwnVolume, RemoveVolume,
+};
+use raptor_api::volume_history::DeletedVolume;
+use raptor_api::{AgentError, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
+use raptor_model::{EventKind, Member, NodeId, Status};
 use raptor_planner::services::volumes::app_volumes;
+use raptor_sys::task::spawn;
 use tokio::time::timeout;
 
 use crate::AgentContext;
@@ -20,7 +24,7 @@ use crate::services::volumes::OwnVolumes;
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes.json(list_own).json(list).json(create).json(remove)
+    routes.json(list_own).json(list).json(create).json(remove).json(remove_own)
 }
 
 async fn list_own(agent: AgentContext, _: ListOwnVolumes) -> Result<Vec<VolumeReport>, AgentError> {
@@ -45,7 +49,7 @@ async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, 
         let member = members.iter().find(|member| member.id == node);
         member.map(|member| member.name.clone())
     };
-    let apps = agent.handle().ask(Command::Apps).await?;
+    let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
     let silent = |node: NodeId, volume: VolumeReport| {
         let error =
             if name(node).is_some() { "its member does not answer" } else { "its member is gone" };
@@ -79,13 +83,22 @@ async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, 
         let node = name(node);
         all.extend(reports.into_iter().map(|report| VolumeReport { node: node.clone(), ..report }));
     }
-    Ok(distinct(all))
+    let is_owner = |report: &VolumeReport| {
+        let mut owners = apps.values().filter_map(|app| app.volumes.get(&report.name));
+        owners.any(|owner| name(*owner) == report.node)
+    };
+    Ok(distinct(all, is_owner))
 }
 
-/// Sorts the volumes. One of a shared engine stays once: with a member whose apps use it, if any.
-fn distinct(mut all: Vec<VolumeReport>) -> Vec<VolumeReport> {
-    all.sort_by_cached_key(|it| {
-        (it.name.clone(), it.engine.clone(), it.apps.is_empty(), it.node.clone())
+/// Sorts the volumes. One of a shared engine stays once: with a member whose apps use it, or else
+/// with the member that owned it last.
+fn distinct(
+    mut all: Vec<VolumeReport>,
+    is_owner: impl Fn(&VolumeReport) -> bool,
+) -> Vec<VolumeReport> {
+    all.sort_by_cached_key(|report| {
+        let preference = (report.apps.is_empty(), !is_owner(report), report.node.clone());
+        (report.name.clone(), report.engine.clone(), preference)
     });
     all.dedup_by(|one, kept| {
         one.engine.is_some() && one.engine == kept.engine && one.name == kept.name
@@ -103,11 +116,35 @@ async fn create(agent: AgentContext, request: CreateVolume) -> Result<(), AgentE
 }
 
 async fn remove(agent: AgentContext, request: RemoveVolume) -> Result<(), AgentError> {
-    let RemoveVolume(volume) = &request;
-    match other_member(&agent, volume).await? {
-        Some(node) => agent.call(node, &request).await,
-        None => OwnVolumes::of(&agent).await?.remove(volume.driver, &volume.name).await,
+    // The record must follow the deletion, even if the client disconnects.
+    let removal = spawn(async move {
+        let RemoveVolume(volume) = request;
+        let node = other_member(&agent, &volume).await?.unwrap_or(agent.me());
+        let name = volume.name.clone();
+        agent.call(node, &RemoveOwnVolume(volume)).await?;
+        record_removal(&agent, &name, node).await
+    });
+    removal.await.map_err(|error| AgentError::Bug(error.to_string()))?
+}
+
+async fn remove_own(agent: AgentContext, request: RemoveOwnVolume) -> Result<(), AgentError> {
+    let RemoveOwnVolume(volume) = request;
+    OwnVolumes::of(&agent).await?.remove(volume.driver, &volume.name).await
+}
+
+async fn record_removal(agent: &AgentContext, name: &str, node: NodeId) -> Result<(), AgentError> {
+    let fleet = agent.handle().ask(Command::Fleet).await?;
+    let member =
+        fleet.members.get(&node).map_or_else(|| node.short(), |member| member.name.to_string());
+    let note = format!("deleted the volume {name} on {member}");
+    agent.journal().record(EventKind::Volume, name, note.clone(), None);
+
+    let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
+    let changes = DeletedVolume { name, node, had_files: true }.changes(&apps, &fleet.machines);
+    if changes.is_empty() {
+        return Ok(());
     }
+    agent.handle().ask(|reply| Command::Write(WriteRequest { note, changes }, reply)).await
 }
 
 /// The member that the request names, unless it is this one.
@@ -135,7 +172,10 @@ mod tests {
             ..VolumeReport::named("shop_db", VolumeDriver::Docker)
         };
         let (used, fork) = (copy("b", "one", &["shop"]), copy("c", "other", &[]));
-        assert_eq!(distinct(vec![copy("a", "one", &[]), fork.clone(), used.clone()]), [used, fork]);
+        assert_eq!(
+            distinct(vec![copy("a", "one", &[]), fork.clone(), used.clone()], |_| false),
+            [used, fork]
+        );
     }
 
     #[test]

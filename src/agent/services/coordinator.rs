@@ -14,8 +14,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use raptor_api::deploy::{app_path, set, set_owner};
+use raptor_api::deploy::{app_path, set, unset};
 use raptor_api::problems::unknown;
+use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{
     AppReport, DockerProblem, DocumentChange, MemberReport, TaskAction, WriteRequest,
 };
@@ -40,7 +41,7 @@ use crate::services::app::{
     KnownApp, KnownApps, KnownReport, KnownReports, apps_with_tasks, removed_app,
 };
 use crate::services::copies::check_stores;
-use crate::services::copy_records::{assess, awaits_news, changed_standbys};
+use crate::services::copy_records::{assess, awaits_news, changed_standbys, checked_leftovers};
 use crate::services::data_records::changed_data;
 use crate::services::handle::AppsHandle;
 use crate::services::hooks::AppHooks;
@@ -300,6 +301,8 @@ impl Coordinator {
             }
             let standbys = changed_standbys((record, view), &members, seen, &reports);
             decisions.add(format!("choose the standbys of {name}"), standbys);
+            let checks = checked_leftovers(name, record, &reports);
+            decisions.add(format!("former owners have checked their volumes of {name}"), checks);
             if !plan.steps.is_empty() {
                 term.busy_at.insert(name.clone(), now);
             }
@@ -830,9 +833,6 @@ fn interval(view: &AppView, plan: &ServicePlan) -> Duration {
     if is_changing { BUSY_INTERVAL } else { IDLE_INTERVAL }
 }
 
-/// Revisions that are kept for a rollback.
-const REVISIONS_MAX: usize = 5;
-
 /// The changes for data that is created, and for services whose members differ from those in the
 /// document.
 pub(super) fn placed(
@@ -843,7 +843,7 @@ pub(super) fn placed(
 ) -> Vec<DocumentChange> {
     let mut changes = Vec::new();
     for (key, node) in volumes {
-        changes.extend(set_owner((app, record), key, *node, ""));
+        changes.extend(HistoryWriter { app, record }.set_owner(key, *node));
     }
     // The last known members stay while a service has no task: its requests wait there.
     for (service, nodes) in
@@ -899,40 +899,25 @@ fn changed_slots(app: &KnownApp, view: &AppView) -> Vec<DocumentChange> {
 }
 
 pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Vec<DocumentChange> {
-    let unset = |keys: &[&str]| DocumentChange::Unset { path: app_path(app, keys) };
     let mut changes = vec![set(app, &["last_good"], json!(revision))];
     let previous = record.last_good.as_ref().filter(|last| *last != revision);
     changes.extend(previous.map(|previous| set(app, &["previous_good"], json!(previous))));
-    let mut kept: BTreeSet<&Revision> = [revision, record.desired.revision()].into();
-    kept.extend(previous);
-    let mut deploys: Vec<_> =
-        record.deploys.iter().map(|(attempt, deploy)| (deploy.at, attempt)).collect();
-    deploys.sort_unstable();
-    for (_, attempt) in deploys.iter().rev() {
-        if kept.len() < REVISIONS_MAX {
-            kept.insert(attempt.revision());
-        }
-    }
-    for old in record.revisions.keys().filter(|old| !kept.contains(old)) {
-        changes.push(unset(&["revisions", old]));
-    }
-    for attempt in record.deploys.keys().filter(|attempt| !kept.contains(attempt.revision())) {
-        changes.push(unset(&["deploys", attempt]));
-    }
     let has_service = |name: &&String| {
         let service = owning_service(name);
-        kept.iter().filter_map(|it| record.spec(it)).any(|spec| spec.services.contains_key(service))
+        record.all_specs().any(|spec| spec.services.contains_key(service))
     };
     for (job, runs) in record.job_runs.iter().filter(|(job, _)| !has_service(job)) {
         if !runs.values().any(|run| run.state.is_active()) {
-            changes
-                .extend(["job_runs", "job_triggers", "observed_jobs"].map(|it| unset(&[it, job])));
+            changes.extend(
+                ["job_runs", "job_triggers", "observed_jobs"]
+                    .map(|field| unset(app, &[field, job])),
+            );
         }
     }
     for attempt in record.failed.keys() {
         // Earlier failures of this revision are over.
-        if !kept.contains(attempt.revision()) || attempt.revision() == revision {
-            changes.push(unset(&["failed", attempt]));
+        if !record.revisions.contains_key(attempt.revision()) || attempt.revision() == revision {
+            changes.push(unset(app, &["failed", attempt]));
         }
     }
     changes

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use raptor_api::DocumentChange;
 use raptor_api::deploy::{app_path, set};
+use raptor_api::volume_history::HistoryWriter;
 use raptor_model::snapshot::CopyStatus;
 use raptor_model::{AppRecord, NodeId, Problem, Status, Timestamp};
 use raptor_planner::services::AppView;
 use raptor_planner::services::copies::{self, CopyMember, may_fail_over, volume_groups};
+use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::plan::{MemberViews, choose_grantors, choose_standbys};
 use serde_json::json;
 
@@ -88,6 +90,25 @@ fn changed_holders(
     };
     let holders: BTreeSet<NodeId> = seen.members.iter().filter(is_holder).map(|it| *it.0).collect();
     (holders != record.snapshot_holders).then(|| set(app, &["snapshot_holders"], json!(holders)))
+}
+
+/// Records the leftovers that their members have checked. Each member speaks only for its own files.
+pub(super) fn checked_leftovers(
+    app: &str,
+    record: &AppRecord,
+    reports: &KnownReports,
+) -> Vec<DocumentChange> {
+    let mut changes = Vec::new();
+    for leftover in leftovers(app, record) {
+        let Some(member) = reports.get(&leftover.generation.owner) else { continue };
+        let Some(report) = member.report.copies.owned.get(app) else { continue };
+        if let Some(check) = report.fork_checks.get(leftover.key)
+            && check.compared_with == leftover.current.id()
+        {
+            changes.push(HistoryWriter { app, record }.close(&leftover, check.had_files));
+        }
+    }
+    changes
 }
 
 /// See [`NEWS_TIMEOUT`]. `uptime` is that of the coordinator `me`.

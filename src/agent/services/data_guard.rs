@@ -61,9 +61,13 @@ impl DataGuard {
             if driver == VolumeDriver::Docker && spec.volumes.get(&key).is_some_and(leads_on) {
                 continue;
             }
-            // The document learns of an unnamed volume only when it exists.
-            let is_recorded =
-                record.unnamed_volumes.contains_key(&name) && record.volumes.contains_key(&name);
+            // The document learns of an unnamed volume only when it exists. The notes do not cover a
+            // volume that an earlier app of this name has left.
+            let is_inherited =
+                record.data.is_inherited(&name) && spec.service.replicas != Replicas::Global;
+            let is_recorded = is_inherited
+                || (record.unnamed_volumes.contains_key(&name)
+                    && record.volumes.contains_key(&name));
             let found = self.identity(runtime, driver, &name).await?;
             let key = self.key(driver, &name);
             if (is_recorded && found.is_none())

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::deploy::{app_path, set};
+use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{DocumentChange, MemberTask};
 use raptor_model::service::Replicas;
 use raptor_model::{NodeId, UnnamedVolume};
@@ -68,8 +69,9 @@ fn unnamed_changes(
             if !recorded.contains(&volume) {
                 recorded.push(volume);
                 changes.push(set(app, &["unnamed_volumes", name], json!(volume)));
-                changes
-                    .extend((volume.slot != 0).then(|| set(app, &["volumes", name], json!(node))));
+                if volume.slot != 0 && !record.volumes.contains_key(name) {
+                    changes.extend(HistoryWriter { app, record }.set_owner(name, *node));
+                }
             }
         }
     }
@@ -85,7 +87,7 @@ fn unnamed_changes(
                 && matches!(task.condition, TaskState::Ready { .. })
                 && task.fingerprint == known.fingerprint(accepted, id.service())
         });
-        // Its entry in `volumes` stays until `volume rm`, so that no rule removes the machine.
+        // Its history stays until `volume rm`, so that no rule removes the machine.
         if is_settled && !tasks.iter().any(|(_, task)| task.unnamed_volumes.contains_key(name)) {
             changes.push(DocumentChange::Unset { path: app_path(app, &["unnamed_volumes", name]) });
         }

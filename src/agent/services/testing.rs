@@ -7,6 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use raptor_api::deploy::records;
+use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{
     AgentError, DocumentChange, MemberReport, ReportedState, TaskAction, WriteRequest,
 };
@@ -484,16 +486,28 @@ impl Cluster {
 
     /// Changes `apps` in the document of all members.
     pub(super) fn edit(&self, change: impl FnOnce(&mut Value)) {
+        self.edit_document(|document| change(&mut document["apps"]));
+    }
+
+    fn edit_document(&self, change: impl FnOnce(&mut Value)) {
         let mut document = lock(&self.document);
-        change(&mut document["apps"]);
+        change(&mut document);
         for apps in self.members.iter().filter_map(|member| member.link().ok()) {
-            let records = serde_json::from_value(document["apps"].clone()).unwrap();
+            let records = records(&document);
             let all = (0..self.members.len()).map(|index| self.attributes(index));
             let workers = all.filter(|member| member.role.is_worker());
             let grants = workers.map(|worker| (worker.id, Grant::of(&worker, &records)));
             apps.grants.send_replace(Arc::new(grants.collect()));
             apps.records.send_replace(Some(Arc::new(records)));
         }
+    }
+
+    /// Makes a member the owner of the volume `shop_data`.
+    pub(super) async fn give_volume_to(&self, index: usize) {
+        let record = records(&lock(&self.document)).remove("shop").unwrap_or_default();
+        let history = HistoryWriter { app: "shop", record: &record };
+        let changes = Vec::from_iter(history.set_owner("shop_data", self.members[index].id));
+        self.write(WriteRequest { note: String::new(), changes }).await.unwrap();
     }
 
     pub(super) fn make_worker(&self, index: usize) {
@@ -529,7 +543,7 @@ impl Cluster {
     }
 
     pub(super) fn record(&self, app: &str) -> AppRecord {
-        serde_json::from_value(lock(&self.document)["apps"][app].clone()).unwrap()
+        records(&lock(&self.document))[app].clone()
     }
 
     pub(super) fn is_deployed(&self, app: &str) -> bool {
@@ -578,16 +592,16 @@ impl MemberLink for Cluster {
     }
 
     async fn write(&self, request: WriteRequest) -> Result<(), AgentError> {
-        self.edit(|apps| {
+        self.edit_document(|document| {
             for change in request.changes {
                 let (path, value) = match change {
                     DocumentChange::Set { path, value } => (path, Some(value)),
                     DocumentChange::Unset { path } => (path, None),
                     DocumentChange::SetExact { .. } => unreachable!(),
                 };
-                let mut keys: Vec<&str> = path.split('.').skip(1).collect();
+                let mut keys: Vec<&str> = path.split('.').collect();
                 let last = keys.pop().unwrap();
-                let parent = keys.into_iter().fold(&mut *apps, |parent, key| &mut parent[key]);
+                let parent = keys.into_iter().fold(&mut *document, |parent, key| &mut parent[key]);
                 match value {
                     Some(value) => parent[last] = value,
                     None => drop(parent.as_object_mut().unwrap().remove(last)),

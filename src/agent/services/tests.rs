@@ -11,7 +11,7 @@ use raptor_model::service::{
     HealthTest, HttpRoute, Mount, MountSource, PORT_VARIABLE, PortProtocol, PublishedPort,
     Replicas, Runtime,
 };
-use raptor_model::{AppRecord, EventKind, HashKey, JobState, JobTrigger, ServiceSpec, Timestamp};
+use raptor_model::{EventKind, HashKey, JobState, JobTrigger, ServiceSpec, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde_json::json;
 use tokio::sync::oneshot;
@@ -569,19 +569,12 @@ async fn coordinator_that_has_not_heard_of_a_recovery_leaves_the_new_owners_task
     let cluster = Cluster::start(2).await;
     cluster.deploy("shop", db("one"));
     pass(5).await;
-    let [old, new] = [0, 1].map(|index| cluster.members[index].id);
-    let key = cluster.record("shop").volumes.into_keys().next().unwrap();
-    cluster.edit(|apps| {
-        apps["shop"]["volumes"][&key] = json!(new);
-        apps["shop"]["generations"][&key]["1"] =
-            json!({"epoch": 1, "owner": new, "previous_owner": old, "content": ""});
-    });
+    let outdated = cluster.record("shop");
+    cluster.give_volume_to(1).await;
     pass(30).await;
     let states = cluster.members[1].states();
     assert!(matches!(&states[..], [only] if only.ends_with("ready")), "{states:?}");
 
-    let mut outdated = AppRecord { generations: [].into(), ..cluster.record("shop") };
-    outdated.volumes.insert(key, old);
     let records = [("shop".to_owned(), outdated)].into();
     cluster.members[0].apps().records.send_replace(Some(Arc::new(records)));
     pass(30).await;
@@ -591,7 +584,7 @@ async fn coordinator_that_has_not_heard_of_a_recovery_leaves_the_new_owners_task
 #[tokio::test(start_paused = true)]
 async fn coordinator_that_has_not_heard_of_a_deploy_does_not_undo_it() {
     let cluster = Cluster::start(2).await;
-    cluster.edit(|apps| apps["shop"]["volumes"]["shop_data"] = json!(cluster.members[1].id));
+    cluster.give_volume_to(1).await;
     cluster.deploy("shop", db("one"));
     pass(5).await;
     let outdated = cluster.record("shop");

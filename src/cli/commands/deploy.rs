@@ -98,7 +98,7 @@ pub(super) async fn run_reading<'a>(
     warn(globals, &deployment.warnings);
     if let Some(deployed) = deployment.already_deployed().await? {
         if !globals.dry_run {
-            deployment.record_data().await?;
+            deployment.repeat().await?;
         }
         return Ok(deployed.into());
     }

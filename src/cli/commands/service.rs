@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
 use raptor_agent::certificates::ROOT_SECRET;
-use raptor_api::deploy::app_path;
+use raptor_api::deploy::{app_path, records, removal_changes};
 use raptor_api::request::{GetSshInfo, ListCertificates, ListVolumes};
 use raptor_api::snapshots::PlanMoves;
 use raptor_api::{
@@ -486,7 +486,8 @@ impl Changer {
     ) -> CommandResult<'_> {
         let Self { client, interrupt } = self;
         let document = client.document().await?;
-        let own = own_volumes(&document, &app, &client.call(&ListVolumes).await?);
+        let listed = client.call(&ListVolumes).await?;
+        let own = own_volumes(&document, &app, &listed, &client.members().await?);
         let (deleted, volumes) = if with_volumes {
             (own.clone(), OwnVolumes::Deleted(own))
         } else {
@@ -495,7 +496,7 @@ impl Changer {
         let statuses =
             client.apps().await?.into_iter().filter(|it| it.app == app).flat_map(|it| it.volumes);
         let copied = statuses.filter(|it| it.copied_at.is_some()).map(|it| it.volume).min();
-        let mut changes = vec![DocumentChange::Unset { path: app_path(&app, &[]) }];
+        let mut changes = removal_changes(&app, &records(&document), &listed, wall_clock());
         changes.extend(leave_app_data(&document, &app));
         for sentence in kept_folders(&document, &app, &client.members().await?) {
             globals.note(&sentence);

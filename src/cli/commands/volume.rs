@@ -7,13 +7,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use raptor_api::deploy::{records, set_owner};
+use raptor_api::deploy::{records, records_with_removed};
 use raptor_api::request::{CreateVolume, ListVolumes};
+use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_machines::executor::machine_records::machines;
-use raptor_model::Name;
 use raptor_model::lease::FailoverStatus;
 use raptor_model::snapshot::CopyStatus;
+use raptor_model::volume_history::Origin;
+use raptor_model::{Name, Status};
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -24,7 +26,9 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::check_readable;
 use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::volumes::{describe, forget_path, leave, remove_volume, uses};
+use crate::cli::operations::volumes::{
+    KeptVolume, describe, forget_absent, forget_path, leave, remove_volume, uses, write_forgetting,
+};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, bytes, format_duration};
 
@@ -311,18 +315,7 @@ pub async fn run(
             let path: PathBuf = Path::new(&name).components().collect();
             forget(globals, connection, path.display().to_string(), node).await
         }
-        VolumeCommand::Rm { name, node } => {
-            let volume =
-                find(&connection.client.call(&ListVolumes).await?, &name, node.as_ref())?.clone();
-            Ok(Outcome::change(VolumePlan { plan: "delete volume", volume: name }, async move {
-                let what = describe(std::slice::from_ref(&volume));
-                let place = node.map(|node| format!(" on {node}")).unwrap_or_default();
-                confirm(globals, &format!("delete the volume {what}{place} with its data")).await?;
-                remove_volume(&connection.client, &volume).await?;
-                let VolumeReport { name, driver, node, .. } = volume;
-                Ok(VolumeChanged { change: VolumeChange::Deleted(name), driver, node }.into())
-            }))
-        }
+        VolumeCommand::Rm { name, node } => remove(globals, connection, name, node).await,
         VolumeCommand::Backup { name, target } => {
             offsite::back_up_volume(globals, connection, name, target).await
         }
@@ -344,6 +337,50 @@ async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CliError> {
         VolumeRow { volume, copy }
     };
     Ok(volumes.into_iter().map(row).collect())
+}
+
+async fn remove(
+    globals: &GlobalOptions,
+    connection: Connection,
+    name: String,
+    node: Option<Name>,
+) -> CommandResult<'_> {
+    let client = &connection.client;
+    let volumes = client.call(&ListVolumes).await?;
+    let place = node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+    let is_meant = |holder: Option<&Name>| node.is_none() || holder == node.as_ref();
+
+    // The document may remember a volume that was deleted by hand, or whose member has left.
+    if !volumes.iter().any(|volume| volume.name == name && is_meant(volume.node.as_ref())) {
+        // A row without a name stands for a member whose volumes are unknown.
+        let is_absent = |holder: Option<&Name>| {
+            is_meant(holder)
+                && !volumes.iter().any(|row| row.name.is_empty() && row.node.as_ref() == holder)
+        };
+        let members = client.members().await?;
+        let changes = forget_absent(&client.document().await?, &members, &name, is_absent);
+        if !changes.is_empty() {
+            let plan = VolumePlan { plan: "forget missing volume", volume: name.clone() };
+            return Ok(Outcome::change(plan, async move {
+                let question = format!(
+                    "forget the missing volume {name}{place}, and let its snapshots expire"
+                );
+                confirm(globals, &question).await?;
+                write_forgetting(&connection.client, &name, changes).await?;
+                let change = VolumeChange::Forgotten(name);
+                Ok(VolumeChanged { change, driver: VolumeDriver::Folder, node }.into())
+            }));
+        }
+    }
+
+    let volume = find(&volumes, &name, node.as_ref())?.clone();
+    Ok(Outcome::change(VolumePlan { plan: "delete volume", volume: name }, async move {
+        let what = describe(std::slice::from_ref(&volume));
+        confirm(globals, &format!("delete the volume {what}{place} with its data")).await?;
+        remove_volume(&connection.client, &volume).await?;
+        let VolumeReport { name, driver, node, .. } = volume;
+        Ok(VolumeChanged { change: VolumeChange::Deleted(name), driver, node }.into())
+    }))
 }
 
 /// Changes only the document: the files of an absolute path are the person's.
@@ -506,7 +543,7 @@ async fn create(
     copies
         .retain(|copy| is_here(copy) || copy.node.as_ref().is_none_or(|it| !staying.contains(it)));
     let is_pinned = uses.iter().any(|volume| !volume.placed_by.is_empty());
-    let question =
+    let mut question =
         match copies.iter().find(|copy| is_pinned && !copy.apps.is_empty() && !is_here(copy)) {
             Some(VolumeReport { node: Some(owner), error: None, .. }) => {
                 return Err(CliError::user(format!(
@@ -522,6 +559,25 @@ async fn create(
             }
             _ => None,
         };
+
+    let members = connection.client.members().await?;
+    let new_owner = snapshots::find_member(&members, &node)?.id;
+    let apps = records_with_removed(&document);
+    let mut kept = KeptVolume::find(&apps, &name);
+    // If several members have data under this name, only the data of lost members is replaced.
+    if kept.windows(2).any(|pair| pair[0].owner != pair[1].owner) {
+        let alive = members.iter().filter(|member| member.status == Status::Alive);
+        kept.retain(|kept| alive.clone().all(|member| kept.owner != Some(member.id)));
+    }
+    let gives_up_data = kept.iter().any(|kept| kept.owner.is_some_and(|owner| owner != new_owner));
+    let changes =
+        Vec::from_iter(kept.iter().filter_map(|kept| kept.give_to(new_owner, Origin::Unrelated)));
+    if gives_up_data {
+        question = Some(format!(
+            "let the next deploy use {name} on {node}, without the data on its last owner"
+        ));
+    }
+
     Ok(Outcome::change(VolumePlan { plan: "create volume", volume: name.clone() }, async move {
         if let Some(question) = question {
             confirm(globals, &question).await?;
@@ -529,6 +585,10 @@ async fn create(
         let request = VolumeRequest { name: name.clone(), driver, node: Some(node.clone()) };
         connection.client.call(&CreateVolume(request)).await?;
         record_member(globals, &connection, &node, &uses, &staying).await?;
+        if !changes.is_empty() {
+            let note = format!("the volume {name} is on {node}");
+            connection.client.write(&WriteRequest { note, changes }).await?;
+        }
         Ok(VolumeChanged { change: VolumeChange::Created(name), driver, node: Some(node) }.into())
     }))
 }
@@ -553,7 +613,10 @@ async fn record_member(
         let AppVolume { app, name, .. } = volume;
         let Some(record) = apps.get(app) else { continue };
         changes.extend(
-            volume.placed_by.iter().flat_map(|key| set_owner((app, record), key, new.id, "")),
+            volume
+                .placed_by
+                .iter()
+                .filter_map(|key| HistoryWriter { app, record }.set_owner(key, new.id)),
         );
         changes.extend(volume.node.and_then(|old| leave(&document, old, name, app)));
         summary = format!("the volume {name} is on {node}");

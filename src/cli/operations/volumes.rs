@@ -1,31 +1,41 @@
 //! Removes volumes, and tells the document which machines have data.
 
-use raptor_api::deploy::{app_path, leave_data, left_data_path, records, set};
+use std::collections::BTreeSet;
+
+use raptor_api::deploy::{leave_data, left_data_path, records, records_with_removed};
 use raptor_api::request::RemoveVolume;
+use raptor_api::volume_history::{DeletedVolume, HistoryWriter};
 use raptor_api::{ApiClient, DocumentChange, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_machines::executor::machine_records::machines;
-use raptor_model::{AppRecords, MachineRecords, Member, Name, NodeId};
+use raptor_model::volume_history::Origin;
+use raptor_model::{AppRecords, EventKind, MachineRecords, Member, Name, NodeId};
 use raptor_planner::services::volumes::{
     AppVolume, app_data, app_volumes, data_name, project_volume,
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::cli::error::CliError;
+use crate::cli::operations::journal::{self, AuditEvent};
 use crate::cli::output::bytes;
 
 /// The volumes that only `app` has, and that `docker compose down --volumes` would delete. Those whose member
 /// does not answer come last.
-pub fn own_volumes(document: &Value, app: &str, known: &[VolumeReport]) -> Vec<VolumeReport> {
-    let used = app_volumes(&records(document));
+pub fn own_volumes(
+    document: &Value,
+    app: &str,
+    known: &[VolumeReport],
+    members: &[Member],
+) -> Vec<VolumeReport> {
+    let apps = records(document);
+    let used = app_volumes(&apps);
     let is_own = |report: &&VolumeReport| {
         let mut users = used.iter().filter(|volume| volume.name == report.name).peekable();
         users.peek().is_some() && users.all(|volume| volume.app == app && !volume.is_external)
     };
-    // What an old owner has kept would be used by the next deploy.
-    let machines = machines(document);
     let is_left = |report: &VolumeReport| {
-        let machine = machines.values().find(|it| Some(&it.name) == report.node.as_ref());
-        machine.and_then(|it| it.lifecycle.left_data.get(&report.name)).is_some_and(|it| it == app)
+        let member = members.iter().find(|member| Some(&member.name) == report.node.as_ref());
+        let history = apps.get(app).and_then(|record| record.data.histories.get(&report.name));
+        member.zip(history).is_some_and(|(member, history)| history.has_been_on(member.id))
     };
     let of_app = known.iter().filter(|it| it.apps.iter().any(|user| user == app) || is_left(it));
     let mut own: Vec<VolumeReport> = of_app.filter(is_own).cloned().collect();
@@ -103,51 +113,86 @@ pub fn forget_path(
 /// Deletes a volume with its data, and what the document says about it.
 pub async fn remove_volume(client: &ApiClient, volume: &VolumeReport) -> Result<(), CliError> {
     let VolumeReport { name, driver, node, .. } = volume;
-    let members = client.members().await?;
-    let Some(member) = members.iter().find(|member| Some(&member.name) == node.as_ref()) else {
-        // It went with its member.
-        return Ok(());
-    };
-    if !volume.is_missing {
+    if node.is_some() && !volume.is_missing {
         let request = VolumeRequest { name: name.clone(), driver: *driver, node: node.clone() };
-        client.call(&RemoveVolume(request)).await?;
+        return Ok(client.call(&RemoveVolume(request)).await?);
     }
-    let changes = forget(&client.document().await?, member.id, name);
-    if !changes.is_empty() {
-        client.write(&WriteRequest { note: format!("delete the volume {name}"), changes }).await?;
-    }
-    Ok(())
+
+    let members = client.members().await?;
+    let changes =
+        forget_absent(&client.document().await?, &members, name, |holder| holder == node.as_ref());
+    write_forgetting(client, name, changes).await
 }
 
-fn forget(document: &Value, node: NodeId, name: &str) -> Vec<DocumentChange> {
-    let (apps, mut changes) = (records(document), Vec::new());
-    // The other driver has a volume of the same name.
-    if uses(&apps, name).iter().any(|volume| volume.node == Some(node)) {
-        return changes;
-    }
-    for (request_id, machine) in machines(document) {
-        if machine.node == Some(node) && machine.lifecycle.left_data.contains_key(name) {
-            changes.push(DocumentChange::Unset { path: left_data_path(request_id, name) });
-        }
-    }
-    for (app, record) in &apps {
-        for (key, owner) in &record.volumes {
-            if *owner == node && data_name(app, key) == name {
-                let unset =
-                    |field: &str| DocumentChange::Unset { path: app_path(app, &[field, key]) };
-                changes.push(unset("volumes"));
-                changes.extend(record.generations.get(key).map(|_| unset("generations")));
-                changes.extend(record.unnamed_volumes.get(key).map(|_| unset("unnamed_volumes")));
-            }
-        }
-        for (key, owners) in &record.global_volumes {
-            if owners.contains(&node) && data_name(app, key) == name {
-                let others: Vec<&NodeId> = owners.iter().filter(|owner| **owner != node).collect();
-                changes.push(set(app, &["global_volumes", key], json!(others)));
-            }
+/// The changes that forget the volume `name` wherever it no longer exists. `is_absent` gets the name of
+/// each member, and `None` for the members that have left.
+pub fn forget_absent(
+    document: &Value,
+    members: &[Member],
+    name: &str,
+    is_absent: impl Fn(Option<&Name>) -> bool,
+) -> Vec<DocumentChange> {
+    let apps = records_with_removed(document);
+    let machines = machines(document);
+    let owners = apps.values().flat_map(|app| app.volumes.values().copied());
+    let nodes: BTreeSet<NodeId> = owners.chain(members.iter().map(|member| member.id)).collect();
+
+    let mut changes = Vec::new();
+    for node in nodes {
+        let member = members.iter().find(|member| member.id == node);
+        if is_absent(member.map(|member| &member.name)) {
+            changes
+                .extend(DeletedVolume { name, node, had_files: false }.changes(&apps, &machines));
         }
     }
     changes
+}
+
+/// Writes the result of [`forget_absent`], and records it in the journal.
+pub async fn write_forgetting(
+    client: &ApiClient,
+    name: &str,
+    changes: Vec<DocumentChange>,
+) -> Result<(), CliError> {
+    let note = format!("forgot the missing volume {name}");
+    let event = AuditEvent::new(EventKind::Volume, name, &note);
+    Ok(journal::write_document(client, &WriteRequest { note, changes }, Some(event)).await?)
+}
+
+/// A volume with a history that no deployed app uses, as after `service rm`.
+pub struct KeptVolume<'a> {
+    pub history: HistoryWriter<'a>,
+    /// The key in [`raptor_model::AppRecord::volumes`].
+    pub key: &'a str,
+    /// `None` if the volume was deleted.
+    pub owner: Option<NodeId>,
+}
+
+impl<'a> KeptVolume<'a> {
+    /// Finds those that are called `name`. `apps` includes the removed apps.
+    pub fn find(apps: &'a AppRecords, name: &str) -> Vec<Self> {
+        let mut found = Vec::new();
+        if !uses(apps, name).is_empty() {
+            return found;
+        }
+        for (app, record) in apps {
+            for key in record.data.histories.keys().filter(|key| data_name(app, key) == name) {
+                let owner = record.volumes.get(key).copied();
+                found.push(Self { history: HistoryWriter { app, record }, key, owner });
+            }
+        }
+
+        // An app whose volume another app has adopted has no more say.
+        if found.iter().any(|kept| kept.owner.is_some()) {
+            found.retain(|kept| kept.owner.is_some());
+        }
+        found
+    }
+
+    /// The change that lets the next deploy use the volume on `node`. `None` if `node` is the owner.
+    pub fn give_to(&self, node: NodeId, origin: Origin) -> Option<DocumentChange> {
+        (self.owner != Some(node)).then(|| self.history.add_generation(self.key, node, origin))
+    }
 }
 
 /// Adds the data that a removal of machines takes from the cluster to its plan or question.
@@ -183,6 +228,7 @@ pub fn uses(apps: &AppRecords, name: &str) -> Vec<AppVolume> {
 #[cfg(test)]
 mod tests {
     use raptor_model::RequestId;
+    use serde_json::json;
 
     use super::*;
 

@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::service::{MountSource, Replicas};
-use raptor_model::snapshot::{CopyPolicy, Generation, Snapshot, StoreReport};
+use raptor_model::snapshot::{CopyPolicy, Snapshot, StoreReport};
+use raptor_model::volume_history::{Generation, VolumeHistory};
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 
 use crate::services::desired::volume_name;
@@ -22,7 +23,9 @@ pub use failover::{
     SilentOwner, asked_failover, failover, is_fresh, lease_terms, may_fail_over, needs_lease,
     plan_failover, shared_volume, tenure,
 };
-pub use recovery::{RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption};
+pub use recovery::{
+    RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption, snapshot_origin,
+};
 pub use retention::{Retention, retain};
 pub use status::{CopyMember, assess};
 
@@ -163,12 +166,12 @@ pub fn is_given_away(
     (service, names): (&str, &[String]),
     node: NodeId,
 ) -> bool {
-    !record.generations.is_empty()
+    record.data.histories.values().any(|history| history.generations.len() > 1)
         && volumes_of(app, record).iter().any(|volume| {
             names.contains(&volume.name)
                 && volume.services.iter().any(|name| name == service)
                 && volume.node.is_some_and(|owner| owner != node)
-                && epoch(record, volume) > 0
+                && generations(record, volume).count() > volume.placed_by.len()
         })
 }
 
@@ -176,62 +179,32 @@ fn generations<'a>(
     record: &'a AppRecord,
     volume: &'a AppVolume,
 ) -> impl Iterator<Item = &'a Generation> {
-    volume.placed_by.iter().filter_map(|key| record.generations.get(key)).flat_map(BTreeMap::values)
+    let histories = volume.placed_by.iter().filter_map(|key| record.data.histories.get(key));
+    histories.flat_map(|history| history.generations.values())
 }
 
-/// What owners of an app's volumes have begun with, if the present data descends from it. A recovery may have
-/// gone back behind the moves before it.
+/// The volumes of an app that `node` has owned, and that another member owns now.
+pub fn lost_volumes(app: &str, record: &AppRecord, node: NodeId) -> Vec<AppVolume> {
+    let volumes = volumes_of(app, record);
+    let is_lost = |volume: &&AppVolume| {
+        volume.node.is_some()
+            && generations(record, volume).any(|generation| generation.owner == node)
+            && !volumes.iter().any(|used| used.name == volume.name && used.node == Some(node))
+    };
+    volumes.iter().filter(is_lost).cloned().collect()
+}
+
+/// The hashes of earlier states of an app's volumes from which the current data descends.
 pub fn superseded_contents(record: &AppRecord) -> BTreeSet<String> {
-    let of_key = |all: &BTreeMap<String, Generation>| -> Vec<String> {
-        let recovery = all.values().filter(|it| !it.is_move).map(|it| it.epoch).max();
-        let is_ancestor = |it: &&Generation| {
-            Some(it.epoch) > recovery || (Some(it.epoch) == recovery && !it.is_move)
-        };
-        all.values().filter(is_ancestor).map(|it| it.content.clone()).collect()
-    };
-    record.generations.values().flat_map(of_key).collect()
-}
-
-/// The last epoch in which `node` has got or lost the volume; none if it never has.
-fn last_change(record: &AppRecord, volume: &AppVolume, node: NodeId) -> Option<u64> {
-    let own =
-        generations(record, volume).filter(|it| it.owner == node || it.previous_owner == node);
-    own.map(|generation| generation.epoch).max()
-}
-
-/// A volume that a member has owned, and whose files there no app uses now.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LostVolume {
-    pub volume: AppVolume,
-    /// The last epoch that concerned that member.
-    pub epoch: u64,
-    /// What the later owners began with. Files with another content are a fork.
-    pub known_contents: BTreeSet<String>,
-}
-
-pub fn lost_volumes(app: &str, record: &AppRecord, node: NodeId) -> Vec<LostVolume> {
-    let volumes = if record.generations.is_empty() { Vec::new() } else { volumes_of(app, record) };
-    let lost = |volume: &AppVolume| {
-        let is_used = volumes.iter().any(|it| it.name == volume.name && it.node == Some(node));
-        let epoch = last_change(record, volume, node)?;
-        let all = || generations(record, volume);
-        // Then its files are those of the next owner.
-        let is_handed_over = all().any(|it| {
-            (it.epoch, it.previous_owner, &*it.content) == (epoch, node, Generation::SAME_VOLUME)
-        });
-        let known_contents = all().map(|it| it.content.clone()).collect();
-        (!is_used && !is_handed_over && is_copied(record, volume)).then(|| LostVolume {
-            volume: volume.clone(),
-            epoch,
-            known_contents,
-        })
-    };
-    volumes.iter().filter_map(lost).collect()
+    record.data.histories.values().flat_map(VolumeHistory::earlier_contents).cloned().collect()
 }
 
 /// Whether a snapshot of the present owner is from after it has got the volume. It may have had it before.
 fn is_of_present_data(record: &AppRecord, volume: &AppVolume, snapshot: &Snapshot) -> bool {
-    let arrivals = generations(record, volume).filter(|it| it.owner != it.previous_owner);
+    let arrivals = generations(record, volume).filter(|generation| {
+        let is_resumption = generation.previous_owner == Some(generation.owner);
+        !is_resumption
+    });
     let arrival = arrivals.filter(|it| Some(it.owner) == volume.node).map(|it| it.epoch).max();
     snapshot.volumes.get(&volume.name).is_some_and(|it| it.epoch >= arrival.unwrap_or(0))
 }
@@ -246,12 +219,14 @@ pub fn latest_copy<'a>(
     let is_owner = |store: &StoreReport| Some(store.id.owner) == volume.node;
     let stores = stores.into_iter().filter(|store| {
         store.id.app == volume.app
-            && (is_owner(store) || last_change(record, volume, store.id.owner).is_some())
+            && (is_owner(store)
+                || generations(record, volume).any(|former| former.owner == store.id.owner))
     });
+    let histories = volume.placed_by.iter().filter_map(|key| record.data.histories.get(key));
+    let first_epoch = histories.map(VolumeHistory::first_epoch).min().unwrap_or(0);
     let is_usable = |snapshot: &&Snapshot| {
         snapshot.kind.is_of_live_data()
-            && snapshot.app_created_at == record.created_at.unwrap_or_default()
-            && snapshot.volumes.contains_key(&volume.name)
+            && snapshot.volumes.get(&volume.name).is_some_and(|taken| taken.epoch >= first_epoch)
     };
     // Of equals, the last one wins.
     let latest = stores.filter_map(|store| {

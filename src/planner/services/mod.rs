@@ -5,6 +5,7 @@ pub mod changes;
 pub mod copies;
 pub mod desired;
 pub mod exposure;
+pub mod forks;
 pub mod lease;
 pub mod plan;
 pub mod survey;

@@ -207,8 +207,9 @@ impl MemberInventory {
 /// What a deploy knows.
 pub struct Situation<'a> {
     pub spec: &'a AppSpec,
-    /// The default for a new app.
+    /// For a new app, only the data that an earlier app of the same name has left.
     pub record: &'a AppRecord,
+    /// All apps, including removed apps.
     pub apps: &'a AppRecords,
     /// The result of [`crate::services::volumes::other_data`].
     pub other_data: &'a BTreeSet<(NodeId, String)>,

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use data_encoding::HEXLOWER;
 use raptor_model::manifest::project_paths;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec, paths_overlap};
+use raptor_model::volume_history::VolumeHistory;
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, ClusterId, MachineRecords, NodeId, ServiceSpec, TaskSpec,
-    UnnamedVolume,
+    AppRecord, AppRecords, AppSpec, Attempt, ClusterId, MachineRecords, NodeId, Revision,
+    ServiceSpec, TaskSpec, UnnamedVolume,
 };
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -117,16 +118,76 @@ fn service_volumes(app: &str, record: &AppRecord, spec: &AppSpec, name: &str) ->
     found
 }
 
+/// The histories of the volume `name`. A project directory has a history for each written path.
+pub fn histories_of<'a>(
+    app: &'a str,
+    record: &'a AppRecord,
+    name: &'a str,
+) -> impl Iterator<Item = &'a VolumeHistory> {
+    let histories = record.data.histories.iter();
+    histories.filter(move |(key, _)| data_name(app, key) == name).map(|(_, history)| history)
+}
+
+/// The declarations of the volume `name` in all revisions.
+fn declarations<'a>(record: &'a AppRecord, name: &'a str) -> impl Iterator<Item = &'a VolumeSpec> {
+    record.all_specs().flat_map(move |spec| {
+        let named = spec.volumes.iter().filter(move |(key, _)| volume_name(spec, key) == name);
+        named.map(|(_, volume)| volume)
+    })
+}
+
+/// Whether a key of [`AppRecord::volumes`] only pins an exclusive service, and stands for no data.
+pub fn is_exclusive(record: &AppRecord, key: &str) -> bool {
+    record.all_specs().any(|spec| spec.services.get(key).is_some_and(|service| service.exclusive))
+        && declarations(record, key).next().is_none()
+}
+
+/// Whether the history of `key` stays when the app is removed, and binds the next app of that name.
+/// `is_empty` says that the owner has reported the volume as empty or missing.
+pub fn outlives_app(apps: &AppRecords, app: &str, key: &str, is_empty: bool) -> bool {
+    let Some(record) = apps.get(app) else { return false };
+    let Some(current) = record.generation(key) else { return false };
+    if key.starts_with('/') || is_exclusive(record, key) {
+        return false;
+    }
+
+    // The history of a shared volume continues with the app that stays.
+    let is_shared = |other: &AppVolume| {
+        let history = apps[&other.app].data.histories.get(key);
+        other.app != app
+            && other.name == key
+            && history.is_some_and(|history| history.has_been_on(current.owner))
+    };
+    if app_volumes(apps).iter().any(is_shared) {
+        return false;
+    }
+    if current.previous_owner.is_some() || record.data.is_inherited(key) {
+        return true;
+    }
+
+    // Users move such volumes themselves, so the next deploy looks for them again.
+    let is_unmanaged = |volume: &VolumeSpec| {
+        volume.external || volume.driver.is_some() || !volume.driver_options.is_empty()
+    };
+    if declarations(record, key).any(is_unmanaged) {
+        return false;
+    }
+
+    // A deploy that never became ready may not even have created the volume.
+    let mounts_key = |revision: &Revision| {
+        record.spec(revision).is_some_and(|spec| {
+            let mut keys = spec.services.values().flat_map(|service| data_keys(spec, service));
+            keys.any(|mounted| mounted == key)
+        })
+    };
+    let mut tried = record.failed.keys().chain([&record.desired]).map(Attempt::revision);
+    let was_ready = record.last_good.iter().chain(&record.previous_good).any(mounts_key);
+    !is_empty || was_ready || !tried.any(mounts_key)
+}
+
 /// Each volume and written path that an app has or has had, with its member.
 pub fn app_data(app: &str, record: &AppRecord) -> BTreeSet<(NodeId, String)> {
-    // The key of an exclusive service stands for no data, unless a volume has the same name.
-    let is_exclusive = |key: &String| {
-        record.all_specs().any(|spec| spec.services.get(key).is_some_and(|it| it.exclusive))
-            && !record
-                .all_specs()
-                .any(|spec| spec.volumes.keys().any(|it| volume_name(spec, it) == *key))
-    };
-    let pinned = record.volumes.iter().filter(|(key, _)| !is_exclusive(key));
+    let pinned = record.volumes.iter().filter(|(key, _)| !is_exclusive(record, key));
     let global = record.global_volumes.iter();
     let global = global.flat_map(|(key, nodes)| nodes.iter().map(move |node| (key, node)));
     pinned.chain(global).map(|(key, node)| (*node, data_name(app, key))).collect()
@@ -221,7 +282,7 @@ pub fn unnamed_volume_name(
 ) -> String {
     let recorded = record.unnamed_volumes.iter().find(|(_, known)| *known == volume);
     recorded.map_or_else(
-        || new_name(app, volume, &json!([cluster, record.created_at]).to_string()),
+        || new_name(app, volume, &json!([cluster, record.data.app_removed_at]).to_string()),
         |(known, _)| known.clone(),
     )
 }
@@ -316,7 +377,7 @@ mod tests {
         let global = ServiceSpec { replicas: Replicas::Global, ..service.clone() };
         assert_eq!(names("shop.db.1.1", &global, &record), names("shop.db.2.1", &global, &record));
 
-        record.created_at = Some(Timestamp::from_millis(1));
+        record.data.app_removed_at = Some(Timestamp::from_millis(1));
         let taken =
             UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/var/db".to_owned() };
         record.unnamed_volumes.insert("98b7c7".to_owned(), taken);

@@ -12,7 +12,8 @@ use serde_json::Value;
 use crate::document::{Document, HistoryEntry, Hlc, MEMBERS, RecordedValue};
 
 /// What members write by themselves, and what opens no way in. `*` is any key; all below a path counts too.
-const ROUTINE: [&str; 8] = [
+const ROUTINE: [&str; 9] = [
+    "volumes * histories * checks",
     "apps * nodes|slots|worker_slots|servers|unready|global_volumes|host_paths",
     "apps * standbys|grantors|snapshot_holders",
     "apps * job_triggers|job_runs|observed_jobs|last_good|previous_good|failed|moved|moves|restarts",
@@ -25,7 +26,7 @@ const ROUTINE: [&str; 8] = [
 
 /// The same for a value that replaces none. To move data, a change must replace one.
 const ROUTINE_ADDITIONS: [&str; 2] =
-    ["apps * volumes|unnamed_volumes", "machines * machine|node|left_data|module_data"];
+    ["apps * unnamed_volumes", "machines * machine|node|left_data|module_data"];
 
 /// The same for removals.
 const ROUTINE_REMOVALS: [&str; 3] =

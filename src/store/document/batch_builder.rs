@@ -1,5 +1,5 @@
 //! Turns changes into a batch: only what differs from what is visible is written, so that what others write
-//! into the same object at the same time is kept.
+//! into the same object at the same time is kept. [`is_always_written`] names the exceptions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use raptor_model::{FieldChange, FieldChangeError, FieldPath, Json, NodeId};
 use crate::document::batch::{EMPTY_OBJECT, UnsignedChange};
 use crate::document::clock::Hlc;
 use crate::document::merged_tree::{MergedTree, TreeNode};
-use crate::document::typed_records::{self, MEMBERS};
+use crate::document::typed_records::{self, APPS, DRAINED, MEMBERS, VOLUMES};
 
 /// The part of the document that a write can see and change.
 #[derive(Debug, Clone, Default)]
@@ -133,6 +133,8 @@ impl BatchBuilder {
             working_copy.take(merged, keys.get(..extent(keys)).unwrap_or(keys));
         }
         let mut plan = Self { time, working_copy, changes: BTreeMap::new() };
+        let changes: Vec<&FieldChange> =
+            changes.iter().filter(|change| !plan.is_for_removed_app(change, changes)).collect();
         for change in changes {
             let keys = change.path().keys();
             let birth = plan.birth_for(keys);
@@ -141,7 +143,7 @@ impl BatchBuilder {
                     plan.prepare_parents(keys, birth)?;
                     plan.put(keys.to_vec(), &json, birth);
                 }
-                None if plan.shown(keys) != VisibleValue::Nothing => {
+                None if is_always_written(keys) || plan.shown(keys) != VisibleValue::Nothing => {
                     plan.emit(keys.to_vec(), None, birth);
                 }
                 None => {}
@@ -150,8 +152,28 @@ impl BatchBuilder {
         Ok(plan)
     }
 
+    /// Whether `change` was planned before its app was removed. The removal beats the change, as it
+    /// would on another member. Only a write that sets `created_at` brings the app back.
+    fn is_for_removed_app(&self, change: &FieldChange, write: &[FieldChange]) -> bool {
+        let Some(app) = enclosing_app(change.path().keys()) else { return false };
+        let creates_app = |other: &FieldChange| {
+            let field = other.path().keys().strip_prefix(app);
+            field.is_some_and(|field| field.is_empty() || field == ["created_at"])
+        };
+        self.working_copy.find(app).is_some_and(|record| record.shown() == VisibleValue::Nothing)
+            && !write.iter().any(creates_app)
+    }
+
     /// A change inside a record has the record's birth; all others have that of the batch.
     fn birth_for(&self, keys: &[String]) -> Hlc {
+        if let Some(app) = enclosing_app(keys) {
+            // The birth of an app is the time of its last removal, or zero. Two members that create the
+            // same app therefore agree on its birth, and the next removal beats all their changes.
+            let section = self.working_copy.below.get(APPS).map(|section| section.birth);
+            let record = self.working_copy.find(app).map(WorkingCopy::youngest);
+            return section.max(record).unwrap_or_default();
+        }
+
         let Some(path) = typed_records::record_depth(keys).and_then(|depth| keys.get(..depth))
         else {
             return self.time;
@@ -190,7 +212,7 @@ impl BatchBuilder {
     fn put(&mut self, path: Vec<String>, json: &Json, birth: Hlc) {
         let shown = self.shown(&path);
         let Some(members) = json.members().filter(|members| !members.is_empty()) else {
-            if shown != VisibleValue::Leaf(json.clone()) {
+            if is_always_written(&path) || shown != VisibleValue::Leaf(json.clone()) {
                 self.emit(path, Some(json.clone()), birth);
             }
             return;
@@ -255,9 +277,24 @@ impl BatchBuilder {
     }
 }
 
+/// The path of the app that contains `keys`.
+fn enclosing_app(keys: &[String]) -> Option<&[String]> {
+    match keys {
+        [section, _app, _field, ..] if section == APPS => keys.get(..2),
+        _ => None,
+    }
+}
+
+/// Whether a change is written even if it makes no difference on this member. `service start` must beat
+/// an earlier `service stop` that has not arrived yet, and an object that is written in part would be
+/// left incomplete by a concurrent deletion.
+fn is_always_written(keys: &[String]) -> bool {
+    matches!(keys, [section, _, ..] if [APPS, VOLUMES, DRAINED].contains(&section.as_str()))
+}
+
 /// How many keys of a path lead to what a write must know: a whole record for a change inside one.
 fn extent(keys: &[String]) -> usize {
-    let is_member = keys.first().is_some_and(|key| key == MEMBERS);
-    let depth = if is_member { Some(2) } else { typed_records::record_depth(keys) };
+    let is_member_or_app = keys.first().is_some_and(|key| key == MEMBERS || key == APPS);
+    let depth = if is_member_or_app { Some(2) } else { typed_records::record_depth(keys) };
     depth.map_or(keys.len(), |depth| depth.min(keys.len()))
 }

@@ -52,6 +52,9 @@ pub const CONFIG: &str = "config";
 /// Top-level key of the apps, by name.
 pub const APPS: &str = "apps";
 
+/// Top-level key of the histories of volumes, by the name of their app. They outlive the app.
+pub const VOLUMES: &str = "volumes";
+
 /// Top-level key of the members whose tasks must go to others, by id. Each value says since when.
 pub const DRAINED: &str = "drained";
 
@@ -246,14 +249,16 @@ impl Document {
         self.records(CERTIFICATES, &mut Vec::new())
     }
 
-    /// The apps. One without a desired revision was removed while somebody changed it.
-    pub fn apps(&self) -> AppRecords {
-        let section = self.merged.find(FieldPath::root().join(APPS).keys());
-        let texts = section.into_iter().flat_map(|node| self.merged.children(node));
-        let apps = texts.filter_map(|(name, child)| {
-            let text = self.merged.json(child).filter(|text| text.starts_with('{'))?;
-            Some((name.to_owned(), AppRecord::read(&text)))
-        });
-        apps.filter(|(_, app)| !app.desired.is_empty()).collect()
+    /// The deployed apps, and the [removed](AppRecord::is_removed) apps with the histories of their data.
+    pub fn apps_with_removed(&self) -> AppRecords {
+        let objects_in = |section: &str| {
+            let section = self.merged.find(&[section]);
+            let children = section.into_iter().flat_map(|node| self.merged.children(node));
+            children.filter_map(|(name, child)| {
+                let json = self.merged.json(child).filter(|json| json.starts_with('{'))?;
+                Some((name.to_owned(), json))
+            })
+        };
+        AppRecord::read_all(objects_in(APPS), objects_in(VOLUMES))
     }
 }

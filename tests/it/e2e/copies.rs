@@ -1,6 +1,7 @@
 //! Snapshots of volumes, their history and their recovery, with processes. The real restic is the oracle.
 
 mod failover;
+mod history;
 mod moves;
 mod offsite;
 

@@ -108,7 +108,8 @@ volumes: {store: {}}
         let store = shop.service("store");
         let note = text(&store["note"]);
         // The machine, the volume, and what a person can do.
-        let parts = [&format!("{home} does not answer"), "(shop_store)", "raptor volume recover"];
+        let parts =
+            [&format!("{home} does not answer"), "(shop_store)", "whether it can be recovered"];
         let is_told = parts.iter().all(|part| note.contains(*part));
         if is_told { Ok(store) } else { Err(store.to_string()) }
     });

@@ -5,8 +5,9 @@ use std::time::Duration;
 use futures_util::Stream;
 use futures_util::stream::unfold;
 use raptor_api::one_off::{PlaceRun, RunPlace, RunRequest, RunUpdate, StartRun};
-use raptor_api::{AgentError, WriteRequest, deploy};
-use serde_json::json;
+use raptor_api::volume_history::HistoryWriter;
+use raptor_api::{AgentError, WriteRequest};
+use raptor_planner::services::volumes::is_exclusive;
 use tokio::time::timeout;
 
 use crate::AgentContext;
@@ -36,9 +37,14 @@ pub(super) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunP
             return within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await;
         }
         let (app, place) = (&request.app, agent.apps().place_run(&request)?);
-        if !place.volumes.is_empty() {
-            let set = |key: &String| deploy::set(app, &["volumes", key], json!(place.node));
-            let changes = place.volumes.iter().map(set).collect();
+        let apps = agent.handle().ask(Command::Apps).await?;
+        if let Some(record) = apps.get(app).filter(|_| !place.volumes.is_empty()) {
+            // A volume that has found an owner meanwhile must keep it.
+            let is_free =
+                |key: &&String| !record.volumes.contains_key(*key) || is_exclusive(record, key);
+            let history = HistoryWriter { app, record };
+            let free = place.volumes.iter().filter(is_free);
+            let changes = free.filter_map(|key| history.set_owner(key, place.node)).collect();
             let write = WriteRequest { note: format!("place {app}"), changes };
             agent.handle().ask(|reply| Command::Write(write, reply)).await?;
         }

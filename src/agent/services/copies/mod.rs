@@ -4,6 +4,7 @@
 
 mod copier;
 mod failover;
+mod forks;
 mod gate;
 mod guard;
 mod moves;

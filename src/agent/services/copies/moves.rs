@@ -8,12 +8,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::deploy::{Handover, add_generation, running_spec};
+use raptor_api::deploy::running_spec;
 use raptor_api::snapshots::{Moved, PlanMoves, RestoreMode, RestoreSnapshots, VolumeRestore};
+use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
 use raptor_model::service::Runtime;
-use raptor_model::snapshot::{Generation, LeftOut, Snapshot, StoreId};
+use raptor_model::snapshot::{LeftOut, Snapshot, StoreId};
 use raptor_model::time::millis;
+use raptor_model::volume_history::Origin;
 use raptor_model::{AppRecord, AppRecords, EventKind, TaskPhase};
 use raptor_planner::services::copies::volume_groups;
 use raptor_planner::services::plan::{DataMove, MovePlan, MovePlanner, with_load};
@@ -30,9 +32,7 @@ use crate::services::AppsHandle;
 use crate::services::copies::copier::Job;
 use crate::services::copies::failover::suspend;
 use crate::services::copies::guard::check_unwritten;
-use crate::services::copies::owner::{
-    SnapshotPlan, computer, note_checked, standbys, unchecked_volumes,
-};
+use crate::services::copies::owner::{SnapshotPlan, computer, standbys};
 use crate::services::copies::restore::{is_needed_here, stop_tasks, tasks_with};
 use crate::services::copies::session::Session;
 use crate::services::known_task::{KnownTask, OwnTasks};
@@ -294,13 +294,9 @@ impl Transfer<'_> {
             sent = timeout(limit, rest) => sent.unwrap_or(Err(AgentError::Unavailable(late)))?,
             error = failure_of_target(agent, plan) => return Err(error),
         }
-        let record = self.give_away().await?;
+        self.give_away().await?;
         drop(gate);
         self.moved.handover_ms = millis(started.elapsed());
-        let mut lost = unchecked_volumes(agent, &plan.app, &record);
-        lost.retain(|it| plan.volumes.contains(&it.volume.name));
-        // Without the note, a snapshot shows that there is no fork.
-        let _ = note_checked(agent, (&plan.app, &record), &lost);
         if let Err(error) = self.keep_copy(stopped_at).await {
             let (source, target) = (&plan.source_name, &plan.target_name);
             self.moved.restored.warnings.push(format!(
@@ -310,23 +306,23 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    /// Writes the new generations. Returns the record with them, once no task can start here any more.
-    async fn give_away(&self) -> Result<AppRecord, AgentError> {
+    /// Writes the new generations. Returns once no task can start here any more.
+    async fn give_away(&self) -> Result<(), AgentError> {
         let (agent, plan @ DataMove { app, target, .. }) = (self.agent, self.plan);
         let _no_failover = suspend(agent, app).await?;
         let (record, _) = current(agent, plan).await?;
         let sent = self.parent.as_ref().map(|it| it.volumes.clone()).unwrap_or_default();
-        let changes = plan.keys.iter().flat_map(|key| {
+        let history = HistoryWriter { app, record: &record };
+        let changes = plan.keys.iter().map(|key| {
             let name = data_name(app, key);
-            let content = sent.get(&name).map_or("", |it| &it.content);
-            let is_shared = self.moved.restored.shared.contains(&name);
-            let content = if is_shared { Generation::SAME_VOLUME } else { content };
-            add_generation(
-                (app, &record),
-                key,
-                *target,
-                Handover { content, is_move: true, gap: None },
-            )
+            let parent = history.current_id(key);
+            let origin = if self.moved.restored.shared.contains(&name) {
+                Origin::SameVolume { parent }
+            } else {
+                let content = sent.get(&name).map_or("", |volume| &volume.content).to_owned();
+                Origin::Move { parent, content }
+            };
+            history.add_generation(key, *target, origin)
         });
         let note = format!("move data of {app} to {}", plan.target_name);
         let written = agent.write(WriteRequest { note, changes: changes.collect() }).await;
@@ -342,8 +338,7 @@ impl Transfer<'_> {
         }
         let mut records = agent.apps().records.subscribe();
         let arrived = records.wait_for(|apps| apps.as_deref().is_some_and(is_given));
-        let apps = arrived.await.map_err(|_| AgentError::stopping())?.clone().unwrap_or_default();
-        Ok(apps.get(app).cloned().unwrap_or_default())
+        arrived.await.map(drop).map_err(|_| AgentError::stopping())
     }
 
     /// The target may die before its first snapshot, so another member keeps the state that it began with.

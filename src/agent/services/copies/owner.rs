@@ -1,10 +1,8 @@
-//! Takes the snapshots of this member's volumes: on their schedule, on request, and as a fork when another
-//! member has taken a volume over.
+//! Takes the snapshots of this member's volumes: on their schedule, and on request.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -15,24 +13,22 @@ use raptor_model::snapshot::{
     LeftOut, OwnerReport, Snapshot, SnapshotKind, StoreId, UNASKED_SIZE_MAX,
 };
 use raptor_model::time::backoff;
-use raptor_model::{AppRecord, EventKind, NodeId};
-use raptor_planner::services::copies::{
-    LostVolume, VolumeGroup, epoch, lost_volumes, policy, volume_group,
-};
+use raptor_model::{AppRecord, NodeId};
+use raptor_planner::services::copies::{VolumeGroup, epoch, policy, volume_group};
 use raptor_planner::services::volumes::{AppVolume, restore_marker};
 use raptor_snapshots::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot};
 use raptor_sys::clock::wall_clock;
-use raptor_sys::files::{create_folder, file_id, write_atomic};
+use raptor_sys::files::file_id;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::AgentContext;
 use crate::handle::Command;
 use crate::services::copies::copier::Job;
 use crate::services::copies::guard::check_unwritten;
-use crate::services::copies::restore::{clean_up, tasks_with};
+use crate::services::copies::restore::clean_up;
 use crate::services::copies::session::{Session, resume_writers};
-use crate::services::copies::{blocking, records, unavailable};
+use crate::services::copies::{blocking, forks, records};
 use crate::services::volumes::{Content, OwnVolumes};
 
 /// The first snapshot after a deploy, a restore or the agent's start waits so long, for the tasks to settle.
@@ -161,7 +157,8 @@ impl<'a> SnapshotPlan<'a> {
                 SessionOutcome::Nothing
             }
             (Some(new), _) => {
-                let new = Snapshot { kind: self.kind, name: self.name.to_owned(), ..new };
+                let taken_at = wall_clock().before(age);
+                let new = Snapshot { kind: self.kind, name: self.name.to_owned(), taken_at, ..new };
                 SessionOutcome::Added { snapshot: Box::new(self.describe(new)), age }
             }
             (None, Some(latest)) if too_large.len() < count => {
@@ -179,7 +176,6 @@ impl<'a> SnapshotPlan<'a> {
     /// Adds what the document says about the volumes.
     fn describe(&self, mut snapshot: Snapshot) -> Snapshot {
         snapshot.computer = computer();
-        snapshot.app_created_at = self.record.created_at.unwrap_or_default();
         for volume in self.volumes {
             if let Some(taken) = snapshot.volumes.get_mut(&volume.name) {
                 (taken.epoch, taken.is_container) =
@@ -216,38 +212,6 @@ fn is_unreadable(folder: &std::path::Path) -> bool {
 
 pub(super) fn standbys(agent: &AgentContext, record: &AppRecord) -> Vec<NodeId> {
     record.standbys.get(&agent.me()).into_iter().flatten().copied().collect()
-}
-
-/// The file that says that a lost volume has no writes left to save.
-fn checked_note(
-    agent: &AgentContext,
-    (app, record): (&str, &AppRecord),
-    lost: &LostVolume,
-) -> PathBuf {
-    let (name, created) = (&lost.volume.name, record.created_at.unwrap_or_default().as_millis());
-    agent.copies().scratch(app).join(format!("lost.{name}.{created}.{}", lost.epoch))
-}
-
-/// The volumes that this member has lost, and that may have a fork.
-pub(super) fn unchecked_volumes(
-    agent: &AgentContext,
-    app: &str,
-    record: &AppRecord,
-) -> Vec<LostVolume> {
-    let mut lost = lost_volumes(app, record, agent.me());
-    lost.retain(|lost| !checked_note(agent, (app, record), lost).exists());
-    lost
-}
-
-pub(super) fn note_checked(
-    agent: &AgentContext,
-    (app, record): (&str, &AppRecord),
-    lost: &[LostVolume],
-) -> Result<(), AgentError> {
-    let write = |lost| write_atomic(&checked_note(agent, (app, record), lost), b"");
-    let written =
-        create_folder(&agent.copies().scratch(app)).and_then(|()| lost.iter().try_for_each(write));
-    written.map_err(|error| unavailable(&error))
 }
 
 /// Takes a snapshot that a person or a deploy asks for, on each standby.
@@ -304,7 +268,7 @@ pub(super) async fn run(agent: &AgentContext) {
         let is_concerned = |app: &String| {
             apps.get(app).is_some_and(|record| {
                 record.volumes.values().any(|node| *node == me)
-                    || !lost_volumes(app, record, me).is_empty()
+                    || !forks::own_leftovers(app, record, me).is_empty()
             })
         };
         while futures.try_join_next().is_some() {}
@@ -468,18 +432,17 @@ impl Schedule {
 
     /// Returns true if one is still to be saved.
     async fn save_forks(&mut self, record: &AppRecord) -> bool {
-        let lost = unchecked_volumes(&self.agent, &self.app, record);
-        if lost.is_empty() {
+        let has_leftovers = !forks::own_leftovers(&self.app, record, self.agent.me()).is_empty();
+        if !has_leftovers {
             self.report.fork_error = None;
         }
-        if lost.is_empty() || Instant::now() < self.fork_due.0 {
-            return !lost.is_empty();
+        if !has_leftovers || Instant::now() < self.fork_due.0 {
+            return has_leftovers;
         }
-        let saved = async {
-            self.save_fork(record, &lost).await?;
-            note_checked(&self.agent, (&self.app, record), &lost)
-        };
-        let (error, failures) = (saved.await.err(), self.fork_due.1);
+
+        let checked = forks::check_leftovers(&self.agent, &self.app, record).await;
+        let error = checked.map(|checks| self.report.fork_checks = checks).err();
+        let failures = self.fork_due.1;
         self.fork_due = match &error {
             Some(_) => (
                 Instant::now() + backoff(RETRY_INTERVAL, 60 * RETRY_INTERVAL, failures),
@@ -489,37 +452,5 @@ impl Schedule {
         };
         self.report.fork_error = error.as_ref().map(ToString::to_string);
         error.is_some()
-    }
-
-    /// The volumes stay as they are, so a fork has two copies.
-    async fn save_fork(&self, record: &AppRecord, lost: &[LostVolume]) -> Result<(), AgentError> {
-        let (agent, app) = (&self.agent, self.app.as_str());
-        let me = agent.handle().ask(Command::Status).await?.name;
-        let known_contents = &lost.iter().flat_map(|it| it.known_contents.clone()).collect();
-        let volumes: &Vec<AppVolume> = &lost.iter().map(|lost| lost.volume.clone()).collect();
-        let (name, kind) = (&format!("fork-{me}-{}", wall_clock().compact()), SnapshotKind::Fork);
-        let plan =
-            SnapshotPlan { kind, name, known_contents, ..SnapshotPlan::new(app, record, volumes) };
-        // The coordinator stops their tasks, which may write until they are gone, or even start.
-        let (sources, deadline) =
-            (plan.sources(agent).await?.0, Instant::now() + 6 * RETRY_INTERVAL);
-        while Instant::now() < deadline
-            && (!tasks_with(agent, volumes).is_empty()
-                || check_unwritten(agent, &sources).await.is_err())
-        {
-            sleep(RETRY_INTERVAL / 10).await;
-        }
-        let _alone = agent.copies().work.lock(app).await;
-        // A move has had the lock, and has handed all over.
-        if unchecked_volumes(agent, app, record).is_empty() {
-            return Ok(());
-        }
-        // The new owner usually has most of the data in its store.
-        let owners: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| volume.node).collect();
-        if plan.take_anywhere(agent, owners).await?.1.is_added {
-            let text = format!("kept the newer writes of {app} on {me} as {name}");
-            agent.journal().record(EventKind::Volume, app, text, None);
-        }
-        Ok(())
     }
 }

@@ -6,23 +6,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::deploy::{Handover, add_generation, leave_data, set_owner};
+use raptor_api::deploy::leave_data;
 use raptor_api::request::{CreateVolume, ListOwnVolumes};
 use raptor_api::snapshots::{
     ListOwnSnapshots, RecoverVolume, Recovery, RestoreMode, RestoreSnapshots, Restored,
     SnapshotList, VolumeRestore,
 };
+use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{AgentError, DocumentChange, VolumeDriver, VolumeRequest, WriteRequest};
 use raptor_model::lease::Tenure;
-use raptor_model::snapshot::{Generation, Snapshot, StoreReport};
+use raptor_model::snapshot::{Snapshot, StoreReport};
 use raptor_model::time::backoff;
+use raptor_model::volume_history::Origin;
 use raptor_model::{AppRecord, AppRecords, EventKind, MemberAttributes, NodeId, Status};
 use raptor_planner::services::copies::{
     RecoveryPlan, accept_later_owners, is_granted, plan_recovery, plan_resumption, tenure,
 };
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use raptor_planner::workers::Grants;
-use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
@@ -255,38 +256,25 @@ fn generations(
         record.current_specs().any(|spec| spec.services.get(*name).is_some_and(|it| it.exclusive))
     };
     let exclusive = plan.services.iter().filter(is_exclusive).filter(is_lost);
-    if plan.owner == plan.previous_owner {
-        // A new generation ends the lease.
-        let keys = plan
-            .volumes
-            .iter()
-            .flat_map(|it| &it.keys)
-            .chain(exclusive)
-            .filter(|_| plan.is_resumption);
-        return Ok(keys
-            .flat_map(|key| add_generation((app, record), key, plan.owner, Handover::default()))
-            .collect());
-    }
+
+    let history = HistoryWriter { app, record };
+    let same_volume = |key: &str| Origin::SameVolume { parent: history.current_id(key) };
+    let changes_owner = plan.owner != plan.previous_owner;
     for volume in &plan.volumes {
-        let taken =
-            volume.copy.as_ref().and_then(|(.., snapshot)| snapshot.volumes.get(&volume.name));
-        let is_shared = restored.shared.contains(&volume.name);
-        let content = volume.in_use.as_ref().or(taken.map(|it| &it.content));
-        let content = if is_shared { Generation::SAME_VOLUME } else { content.map_or("", |it| it) };
-        let copy = volume.copy.as_ref().filter(|_| !is_shared);
-        let gap = copy.map(|(.., snapshot)| (snapshot.current_at, wall_clock()));
-        let handover = Handover { content, is_move: false, gap };
-        changes.extend(
-            volume
-                .keys
-                .iter()
-                .flat_map(|key| add_generation((app, record), key, plan.owner, handover)),
-        );
-        let left = leave_data(&seen.machines, plan.previous_owner, &volume.name, app);
-        changes.extend(left.filter(|_| !is_shared));
+        let keeps_files = plan.is_resumption || restored.shared.contains(&volume.name);
+        for key in &volume.keys {
+            let origin =
+                if keeps_files { same_volume(key) } else { volume.origin(app, record, key) };
+            changes.push(history.add_generation(key, plan.owner, origin));
+        }
+        if changes_owner && !keeps_files {
+            changes.extend(leave_data(&seen.machines, plan.previous_owner, &volume.name, app));
+        }
     }
-    for service in exclusive {
-        changes.extend(set_owner((app, record), service, plan.owner, ""));
+    if changes_owner || plan.is_resumption {
+        for service in exclusive {
+            changes.push(history.add_generation(service, plan.owner, same_volume(service)));
+        }
     }
     Ok(changes)
 }

@@ -16,8 +16,10 @@ use raptor_api::AgentError;
 use raptor_api::snapshots::{OpenStore, SessionOutcome, StoreCheck, StoreSession};
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport, is_plain_name};
 use raptor_model::time::millis;
-use raptor_model::{EventKind, NodeId, Status, Timestamp};
-use raptor_planner::services::copies::{Retention, is_granted, retain, volume_groups};
+use raptor_model::{AppRecords, EventKind, NodeId, Status, Timestamp};
+use raptor_planner::services::copies::{Retention, is_granted, retain, volume_group};
+use raptor_planner::services::forks::{ForkedUntil, StoreReview};
+use raptor_planner::services::volumes::data_name;
 use raptor_runtime::NamedLocks;
 use raptor_snapshots::{StoreFolder, is_short_of_room};
 use raptor_sys::clock::{random, wall_clock};
@@ -29,9 +31,11 @@ use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
-use crate::handle::Command;
+use crate::core::problems::Subsystem;
+use crate::handle::{Command, Fact};
 use crate::http::peers::Caller;
 use crate::services::copies::copier::Job;
+use crate::services::copies::forks::fork_of_removed_app;
 use crate::services::copies::{blocking, records, unavailable};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -59,6 +63,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 #[serde(default)]
 struct Catalog {
     snapshots: Vec<Snapshot>,
+    forked_until: ForkedUntil,
     /// How many have left it since the last prune.
     expired: usize,
     pruned_at: Timestamp,
@@ -157,6 +162,10 @@ impl Stores {
     async fn publish(&self, agent: &AgentContext) {
         let _in_order = self.catalog_locks.lock("").await;
         let mut stores = self.list(agent.me()).await;
+        let fork = fork_of_removed_app(&stores, &records(agent));
+        // This fails only while the agent stops.
+        let _ = agent.handle().set_fact(Fact::Problem(Subsystem::Forks, fork)).await;
+
         for StoreReport { snapshots, .. } in &mut stores {
             let (mut covered, mut told, mut has_kept) = (BTreeSet::new(), Vec::new(), false);
             for snapshot in snapshots.drain(..).rev() {
@@ -393,11 +402,45 @@ impl Stores {
         .await
     }
 
+    /// Turns the snapshots whose writes the current data lacks into forks. Returns [`Retention::needed`].
+    /// Both follow from one reading of the document, so that no fork expires before it is recognised.
+    async fn review(
+        &self,
+        agent: &AgentContext,
+        store: &StoreId,
+    ) -> Result<BTreeSet<String>, AgentError> {
+        let members = agent.handle().ask(Command::Members).await?;
+        let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
+        let Some(record) = apps.get(&store.app) else { return Ok(BTreeSet::new()) };
+
+        let alive = members.iter().filter(|member| member.status == Status::Alive);
+        let reachable: BTreeSet<NodeId> = alive.map(|member| member.id).collect();
+        let owner = members.iter().find(|member| member.id == store.owner);
+        let owner_name = owner.map_or_else(|| store.owner.short(), |owner| owner.name.to_string());
+        let review = StoreReview { store, owner_name: &owner_name, record, reachable: &reachable };
+        let mark = |catalog: &mut Catalog| {
+            Ok(review.mark_forks(&mut catalog.snapshots, &mut catalog.forked_until))
+        };
+        let mut needed = self.change(store, mark).await?;
+
+        // While an owner is unreachable, nobody knows whether its standby has a later copy.
+        let stranded = record.volumes.iter().filter(|(_, owner)| !reachable.contains(owner));
+        needed.extend(stranded.map(|(key, _)| data_name(&store.app, key)));
+
+        if record.standbys.get(&store.owner).is_some_and(|standbys| standbys.contains(&agent.me()))
+            && let Some(group) = volume_group(&store.app, record, store.owner)
+        {
+            needed.extend(group.volumes.into_iter().map(|volume| volume.name));
+        }
+        Ok(needed)
+    }
+
     /// Lets snapshots expire, and prunes or checks the store if that is due.
     async fn keep_up(&self, agent: &AgentContext, store: &StoreId) -> Result<(), AgentError> {
+        let needed = self.review(agent, store).await?;
         let Some(_alone) = self.exclusive(store).await else { return Ok(()) };
         let (now, folder) = (wall_clock(), self.path(store, "repository"));
-        let (needed, is_short_of_room) = (needed(agent, store).await?, is_short_of_room(&folder));
+        let is_short_of_room = is_short_of_room(&folder);
         let retention = Retention { now, needed, is_short_of_room };
         let catalog = self.change(store, |catalog| Ok(catalog.expire(&retention).clone())).await?;
         let since_check = now.since(catalog.checked_at);
@@ -514,17 +557,14 @@ fn random_text() -> Result<String, AgentError> {
     Ok(HEXLOWER.encode(&random::<32>().map_err(|error| unavailable(&error))?))
 }
 
-/// See [`Retention::needed`]. While an owner is silent, nobody knows that its standby has a later copy.
-async fn needed(agent: &AgentContext, store: &StoreId) -> Result<BTreeSet<String>, AgentError> {
-    let (seen, apps) = (agent.handle().ask(Command::Fleet).await?, records(agent));
-    let Some(record) = apps.get(&store.app) else { return Ok(BTreeSet::new()) };
-    let is_standby = record.standbys.get(&store.owner).is_some_and(|it| it.contains(&agent.me()));
-    let mut groups = volume_groups(&store.app, record);
-    groups.retain(|group| {
-        (is_standby && group.owner == store.owner)
-            || seen.members.get(&group.owner).is_none_or(|owner| owner.status != Status::Alive)
-    });
-    Ok(groups.into_iter().flat_map(|group| group.volumes).map(|volume| volume.name).collect())
+/// Returns when an app was deployed or removed, or the history of a volume differs from that in `known`.
+async fn histories_changed(agent: &AgentContext, known: &AppRecords) {
+    let is_known = |apps: &AppRecords| {
+        let known = known.iter().map(|(name, app)| (name, &app.data));
+        apps.iter().map(|(name, app)| (name, &app.data)).eq(known)
+    };
+    let mut records = agent.apps().records.subscribe();
+    drop(records.wait_for(|apps| !apps.as_deref().is_none_or(is_known)).await);
 }
 
 /// Keeps up all stores, as long as the agent runs.
@@ -533,6 +573,7 @@ pub(super) async fn run(agent: &AgentContext) {
     // Without the document, no snapshot would seem to be needed.
     drop(agent.apps().records.subscribe().wait_for(Option::is_some).await);
     loop {
+        let known = records(agent);
         stores.publish(agent).await;
         for store in stores.ids() {
             // A record that this version cannot read may need any snapshot.
@@ -548,6 +589,9 @@ pub(super) async fn run(agent: &AgentContext) {
             }
         }
         stores.publish(agent).await;
-        let _ = timeout(UPKEEP_INTERVAL, stores.changed.notified()).await;
+        tokio::select! {
+            _ = timeout(UPKEEP_INTERVAL, stores.changed.notified()) => {}
+            () = histories_changed(agent, &known) => {}
+        }
     }
 }

@@ -86,7 +86,7 @@ async fn task_goes_to_the_data_and_new_data_is_recorded_first() {
     let cluster = deployed(2, service(0)).await;
     assert_eq!(place(&cluster).unwrap().volumes, ["shop_data"]);
     let owner = cluster.members[1].id;
-    cluster.edit(|apps| apps["shop"]["volumes"]["shop_data"] = owner.to_string().into());
+    cluster.give_volume_to(1).await;
     let found = place(&cluster).unwrap();
     assert_eq!((found.node, found.volumes.len()), (owner, 0));
     cluster.kill_agent(1);

@@ -4,15 +4,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_api::AppImage;
-use raptor_api::deploy::records;
+use raptor_api::deploy::{records, records_with_removed};
 use raptor_api::request::ListImages;
 use raptor_api::snapshots::{
     CheckStore, FetchAppFiles, ForgetSnapshot, ListBackedUpSnapshots, ListSnapshots, RecoverVolume,
     Recovery, RestoreMode, RestoreSnapshots, Restored, StoreCheck, TakeSnapshot, VolumeRestore,
 };
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{CopyStatus, Snapshot, SnapshotKind, StoreId, is_plain_name};
-use raptor_model::{EventKind, Member, Name, NodeId, Status, Timestamp};
+use raptor_model::volume_history::Origin;
+use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
+use raptor_planner::services::copies::snapshot_origin;
 use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup};
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use raptor_sys::clock::wall_clock;
@@ -30,7 +33,7 @@ use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::readiness::unready_services;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::journal::{self, AuditEvent};
-use crate::cli::operations::volumes::uses;
+use crate::cli::operations::volumes::{KeptVolume, uses};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, bytes, parse_duration};
 
@@ -161,12 +164,13 @@ fn choose<'a>(rows: &'a [HistoryRow], word: &str, now: Timestamp) -> Option<&'a 
     let until =
         if word == LATEST { Some(Timestamp::from_millis(u64::MAX)) } else { parse_time(word, now) };
     last(&|row| is_named(row, word))
+        .or_else(|| last(&|row| word == FORK && row.kind == SnapshotKind::Fork))
         .or_else(|| last(&|row| OWN_NAMES.contains(&word) && row.name.starts_with(word)))
         .or_else(|| {
             let earlier = rows.iter().filter(|row| Some(row.at) <= until && !row.is_damaged);
             // An owner that was cut off and given up has gone on taking snapshots.
             let live = earlier.filter(|row| row.kind.is_of_live_data());
-            live.max_by_key(|row| (row.place.2.app_created_at, row.epoch))
+            live.max_by_key(|row| row.epoch)
         })
 }
 
@@ -441,21 +445,24 @@ pub(super) fn find_member<'a>(members: &'a [Member], name: &Name) -> Result<&'a 
 }
 
 impl RestoreOptions {
-    /// The owner, if apps use the volume; else the member that is named, took the snapshot, or keeps it.
+    /// The owner, if apps use the volume; else the member that is named, owned the volume last, took the
+    /// snapshot, or keeps it.
     fn target<'a>(
         &self,
         members: &'a [Member],
-        uses: &[AppVolume],
+        apps: &AppRecords,
         row: &HistoryRow,
     ) -> Result<&'a Member, CliError> {
+        let uses = uses(apps, &self.volume);
         let named = self.node.as_ref().map(|name| find_member(members, name)).transpose()?;
         let owners: BTreeSet<NodeId> = uses.iter().filter_map(|volume| volume.node).collect();
         let answering =
             |node: NodeId| members.iter().find(|it| it.id == node && it.status == Status::Alive);
         let (store, holder, _) = &row.place;
         if owners.is_empty() || self.new_name.is_some() {
-            let mut likely =
-                owners.iter().chain([&store.owner, holder]).filter_map(|it| answering(*it));
+            let kept = KeptVolume::find(apps, &self.volume);
+            let owners = owners.iter().copied().chain(kept.iter().filter_map(|kept| kept.owner));
+            let mut likely = owners.chain([store.owner, *holder]).filter_map(answering);
             return named
                 .or_else(|| likely.next())
                 .or_else(|| {
@@ -487,9 +494,9 @@ impl RestoreOptions {
         check_single_fork(&rows, &self.at)?;
         let row = choose(&rows, &self.at, now)
             .ok_or_else(|| no_snapshot(&self.volume, &self.at, self.from.as_ref()))?;
-        let (apps, members) =
-            (records(&connection.client.document().await?), connection.client.members().await?);
-        let target = self.target(&members, &uses(&apps, &self.volume), row)?.clone();
+        let apps = records_with_removed(&connection.client.document().await?);
+        let members = connection.client.members().await?;
+        let target = self.target(&members, &apps, row)?.clone();
         let (volumes, snapshot) = (self.volumes(row), row.place.2.clone());
         let users: Vec<AppVolume> = volumes.iter().flat_map(|it| uses(&apps, &it.name)).collect();
         if let Some(user) = users.first().filter(|_| self.new_name.is_some()) {
@@ -576,12 +583,41 @@ impl PlannedRestore {
         let Restored { saved_as, warnings, .. } =
             until_interrupted("the snapshot to be unpacked", unpacking, interrupt).await?;
         warn(globals, &warnings);
+        if replaces {
+            record_kept_volumes(&connection.client, &request, &snapshot).await?;
+        }
         let event = AuditEvent::new(EventKind::Volume, &name, &format!("restored {what}"));
         journal::record(&connection.client, vec![event]).await;
         warn(globals, &unready_services(&connection.client, (&services, &node), interrupt).await?);
         let (snapshot, at) = (snapshot.label().to_owned(), snapshot.at);
         Ok(SnapshotRestored { restored: name, others, node, snapshot, at, saved_as })
     }
+}
+
+/// Lets the next deploy use the restored volumes that no app uses now.
+async fn record_kept_volumes(
+    client: &ApiClient,
+    request: &RestoreSnapshots,
+    snapshot: &Snapshot,
+) -> Result<(), CliError> {
+    let apps = records_with_removed(&client.document().await?);
+    let mut changes = Vec::new();
+    for volume in &request.volumes {
+        for kept in KeptVolume::find(&apps, &volume.name) {
+            let KeptVolume { history, key, .. } = kept;
+            let origin = snapshot_origin(history.app, history.record, key, &volume.store, snapshot);
+            // The snapshot lacks the paths of a project directory that other members have.
+            if origin != Origin::Unrelated {
+                changes.extend(kept.give_to(request.node, origin));
+            }
+        }
+    }
+
+    if !changes.is_empty() {
+        let note = format!("restore the volumes of {} on another member", request.app);
+        client.write(&WriteRequest { note, changes }).await?;
+    }
+    Ok(())
 }
 
 pub(super) async fn until_interrupted<T>(

@@ -244,10 +244,12 @@ impl Rollback {
         }
         let attempt = deploy::attempt_name(Some(record), &revision);
         let by = Deploy { by: operator(), at: wall_clock(), replaces: record.last_good.clone() };
-        let mut changes: Vec<DocumentChange> = deploy::desire(&app, &attempt, &by).into();
-        if !record.job_triggers.is_empty() {
-            changes.push(DocumentChange::Unset { path: app_path(&app, &["job_triggers"]) });
-        }
+        let Some(json) = record.revisions.get(&revision) else {
+            return Err(CliError::user(format!("{app} no longer has the revision {revision}"))
+                .with_hint(format!("`raptor service history {app}` lists its revisions")));
+        };
+        let mut changes = deploy::desire(&app, &attempt, json, &by);
+        changes.push(deploy::unset(&app, &["job_triggers"]));
         let request = WriteRequest { note: format!("roll {app} back to {revision}"), changes };
         Ok(Self { app, revision, attempt, request })
     }

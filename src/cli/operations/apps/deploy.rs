@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use raptor_api::deploy::{self, DeployOutcome, DeployResult};
 use raptor_api::jobs::{Selection, due_jobs, trigger};
+use raptor_api::volume_history::adoption_changes;
 use raptor_api::{
     ApiClient, AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest,
 };
@@ -16,7 +17,7 @@ use raptor_machines::executor::machine_records::machines;
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
 use raptor_model::{
     AppRecord, AppSpec, Attempt, Deploy, EventKind, Member, Name, NodeId, Progress, Revision,
-    Timestamp,
+    Status, Timestamp,
 };
 use raptor_planner::services::exposure::ExposurePlan;
 use raptor_planner::services::survey::DataPlan;
@@ -50,6 +51,10 @@ pub struct Deployment {
     attempt: Attempt,
     node: NodeId,
     writes: Vec<DocumentChange>,
+    /// The changes that record where the app's data is.
+    data_writes: Vec<DocumentChange>,
+    /// The deletions of old revisions and their secrets. See [`deploy::prune_revisions`].
+    pruning: Vec<DocumentChange>,
     pub files: ProjectFolder,
     images: Vec<LocalImage>,
     /// The jobs that it runs, and when they were asked for.
@@ -144,8 +149,8 @@ impl Deployment {
         let started = Instant::now();
         let client = &connection.client;
         let document = client.document().await?;
-        let apps = deploy::records(&document);
-        let record = apps.get(&reading.app.name).cloned();
+        let apps = deploy::records_with_removed(&document);
+        let record = apps.get(&reading.app.name).filter(|record| !record.is_removed()).cloned();
         let old = record.as_ref().and_then(deploy::running_spec);
         let mut secrets =
             AppSecrets::ask(globals, &connection, &document, &reading.app.name).await?;
@@ -158,7 +163,9 @@ impl Deployment {
         let machines = machines(&document);
         let mut data = find_data(&connection, &apps, &machines, &reading, &mut spec).await?;
         let mut warnings = std::mem::take(&mut data.warnings);
-        let mut surveyed = record.clone().unwrap_or_default();
+        let mut surveyed = apps.get(&spec.name).cloned().unwrap_or_default();
+        let mut data_writes = deploy::data_changes(&spec.name, &surveyed, &data);
+        data_writes.extend(adoption_changes(&spec.name, &apps, &data));
         data.add_to(&mut surveyed);
         let files = ProjectFolder::prepare(
             client,
@@ -186,12 +193,17 @@ impl Deployment {
             jobs.iter().flat_map(|job| trigger(&spec.name, job, attempt.revision(), by.at)),
         );
         warnings.extend(unknown_outcomes(record.as_ref(), &jobs));
-        // A removal is a change: a number that was set by hand ends with a file that names one.
         let is_same = writes.is_empty()
             && files.upload.is_empty()
-            && own.iter().all(|change| matches!(change, DocumentChange::Set { .. }));
+            && !surveyed.scale.keys().any(|service| deploy::resets_scale(&spec, service));
         writes.extend(own);
-        writes.extend(secrets.unused(&spec));
+
+        let mut pruning = deploy::prune_revisions(&spec.name, &surveyed, attempt.revision());
+        // A user on the other side of a network partition may deploy a revision that needs them.
+        if members.iter().all(|member| member.role.is_worker() || member.status == Status::Alive) {
+            pruning.extend(secrets.unused(&spec));
+        }
+
         Ok(Self {
             connection,
             started,
@@ -201,6 +213,8 @@ impl Deployment {
             attempt,
             node,
             writes,
+            data_writes,
+            pruning,
             files,
             images,
             jobs: (jobs, by.at),
@@ -300,15 +314,14 @@ impl Deployment {
         Ok(DeployPlan { steps, ..self.summary() })
     }
 
-    fn data_changes(&self) -> Vec<DocumentChange> {
-        deploy::data_changes(&self.spec.name, self.record.as_ref(), &self.data)
-    }
-
-    /// Records which members have the app's paths now, for a revision that is deployed already.
-    pub async fn record_data(&self) -> Result<(), CliError> {
-        let changes = self.data_changes();
+    /// Records the deploy of a revision that is deployed already, and which members have its paths now.
+    pub async fn repeat(&self) -> Result<(), CliError> {
+        let mut changes = self.data_writes.clone();
+        if let Some(record) = &self.record {
+            changes.extend(deploy::repeated_deploy_changes(record, &self.spec));
+        }
         if !changes.is_empty() {
-            let note = format!("record where the data of {} is", self.spec.name);
+            let note = format!("deploy {} {}", self.spec.name, self.attempt.revision());
             self.connection.client.write(&WriteRequest { note, changes }).await?;
         }
         Ok(())
@@ -335,9 +348,15 @@ impl Deployment {
             saved = copies::save_data(client, (self.record.as_ref(), &self.spec), progress) => saved,
             () = stop.raised() => return Err(CliError::interrupted()),
         };
+        if !self.pruning.is_empty() {
+            let note = format!("delete old revisions of {app}");
+            client.write(&WriteRequest { note, changes: self.pruning.clone() }).await?;
+        }
         let note = format!("deploy {app} {}", self.attempt.revision());
-        let request =
-            WriteRequest { note, changes: [self.writes.clone(), self.data_changes()].concat() };
+        let request = WriteRequest {
+            note,
+            changes: [self.writes.clone(), self.data_writes.clone()].concat(),
+        };
         let revision = self.attempt.revision();
         let event =
             |verb| AuditEvent::new(EventKind::Deploy, app, &format!("{verb} {app} {revision}"));

@@ -34,6 +34,12 @@ pub async fn find_data(
 ) -> Result<DataPlan, CliError> {
     let record = apps.get(&spec.name).cloned().unwrap_or_default();
     let folder = Path::new(&reading.folder);
+    if let Some(error) = &record.unreadable {
+        return Err(refusal(
+            spec,
+            &[format!("the history of its volumes cannot be read: {error}")],
+        ));
+    }
     let (mut members, mut takeover) = (Vec::new(), record.takeover.clone());
     let is_first = record.last_good.is_none();
     if is_first {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_api::DocumentChange;
 use raptor_api::deploy::records;
 use raptor_model::secret::{APP_NOTE, MANAGED_NOTE, OWN_KEYS};
-use raptor_model::snapshot::Generation;
+use raptor_model::volume_history::Generation;
 use raptor_model::{FieldChange, FieldPath, NodeId, Timestamp};
 use raptor_planner::services::volumes::data_name;
 use raptor_store::document::{

@@ -1,6 +1,5 @@
 //! Which apps fail over, and when. The [lease](crate::services::lease) makes that safe.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_model::lease::{Lease, LeaseTerms, Tenure};
@@ -36,10 +35,10 @@ pub fn needs_lease(spec: &AppSpec, service: &ServiceSpec) -> bool {
 }
 
 pub fn tenure(record: &AppRecord, owner: NodeId) -> Tenure {
-    let generations = record.generations.values().flat_map(BTreeMap::values);
+    let generations = record.data.generations();
     Tenure {
         app_created_at: record.created_at.unwrap_or_default(),
-        losses: generations.filter(|it| it.previous_owner == owner).count(),
+        losses: generations.filter(|generation| generation.previous_owner == Some(owner)).count(),
     }
 }
 

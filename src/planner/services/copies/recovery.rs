@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use raptor_model::snapshot::{Snapshot, StoreId, StoreReport};
+use raptor_model::volume_history::{Generation, Origin};
 use raptor_model::{AppRecord, AppRecords, MemberAttributes, Name, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::services::copies::{SWITCHED_OFF, declaring_spec, exclusion, latest_copy};
-use crate::services::volumes::{AppVolume, app_data, app_volumes, volumes_of};
+use crate::services::volumes::{AppVolume, app_data, app_volumes, data_name, volumes_of};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryPlan {
@@ -45,8 +46,55 @@ pub struct RecoveredVolume {
     pub keys: BTreeSet<String>,
     /// The store, its member, and the snapshot. None for a cache, which begins empty.
     pub copy: Option<(StoreId, NodeId, Snapshot)>,
-    /// Set in place of that if another app has recovered it: the content with which it began there.
-    pub in_use: Option<String>,
+    /// Set in place of that if another app has recovered it: what it started from there.
+    pub in_use: Option<Origin>,
+}
+
+impl RecoveredVolume {
+    /// What the new generation of `key`, one of [`Self::keys`], starts from.
+    pub fn origin(&self, app: &str, record: &AppRecord, key: &str) -> Origin {
+        if let Some((store, _, snapshot)) = &self.copy {
+            return snapshot_origin(app, record, key, store, snapshot);
+        }
+
+        // The other app numbers its generations differently.
+        let parent = record.generation(key).map(Generation::id).unwrap_or_default();
+        match self.in_use.clone() {
+            Some(Origin::Snapshot { content, taken_at, current_at, .. }) => {
+                Origin::Snapshot { parent, content, taken_at, current_at }
+            }
+            _ => Origin::Unrelated,
+        }
+    }
+}
+
+/// The origin of a generation of `key` that starts from `snapshot`.
+pub fn snapshot_origin(
+    app: &str,
+    record: &AppRecord,
+    key: &str,
+    store: &StoreId,
+    snapshot: &Snapshot,
+) -> Origin {
+    let Some(taken) = snapshot.volumes.get(&data_name(app, key)) else { return Origin::Unrelated };
+    let Some(history) = record.data.histories.get(key) else { return Origin::Unrelated };
+
+    // If the volume is shared, another app may have taken the snapshot, with epochs of its own.
+    let candidates = history.generations.values().filter(|generation| {
+        generation.owner == store.owner && (generation.epoch <= taken.epoch || store.app != app)
+    });
+    let Some(parent) = candidates.max_by_key(|generation| generation.epoch) else {
+        return Origin::Unrelated;
+    };
+
+    // What is left of a damaged snapshot no longer has the content that was recorded for it.
+    let content = if snapshot.is_damaged { String::new() } else { taken.content.clone() };
+    Origin::Snapshot {
+        parent: parent.id(),
+        content,
+        taken_at: snapshot.taken_at,
+        current_at: snapshot.current_at,
+    }
 }
 
 /// Plans the recovery of the volume `name`, and of all that its app has on the same member. `members` are
@@ -143,7 +191,7 @@ pub fn plan_resumption(
         is_container: volume.is_container,
         keys: volume.placed_by.clone(),
         copy: None,
-        in_use: Some(String::new()),
+        in_use: None,
     };
     RecoveryPlan {
         app: app.to_owned(),
@@ -164,17 +212,18 @@ fn is_awaited(record: &AppRecord, app: &str, data: &str) -> bool {
         || volumes_of(app, record).iter().any(|it| it.name == data && !it.placed_by.is_empty())
 }
 
-/// The member that answers and to which another app has taken the volume, and the content it began with.
+/// The member that answers and to which another app has taken the volume, and what it started from.
 fn recovered_by_another(
     apps: &AppRecords,
     volume: &AppVolume,
     members: &[MemberAttributes],
-) -> Option<(NodeId, String)> {
+) -> Option<(NodeId, Origin)> {
     app_volumes(apps).iter().filter(|it| it.name == volume.name).find_map(|other| {
         let last = other.placed_by.iter().find_map(|key| apps[&other.app].generation(key))?;
         let answers = members.iter().any(|member| member.id == last.owner);
-        (other.app != volume.app && other.node != volume.node && answers)
-            .then(|| (last.owner, last.content.clone()))
+        let was_taken = last.previous_owner.is_some();
+        (other.app != volume.app && other.node != volume.node && was_taken && answers)
+            .then(|| (last.owner, last.origin.clone()))
     })
 }
 
@@ -183,7 +232,7 @@ fn recovered(
     apps: &AppRecords,
     volume: &AppVolume,
     stores: &[StoreReport],
-    moved: Option<(NodeId, String)>,
+    moved: Option<(NodeId, Origin)>,
 ) -> Option<RecoveredVolume> {
     // Each app that uses it takes snapshots on its own schedule.
     let mut uses = app_volumes(apps);
@@ -201,6 +250,6 @@ fn recovered(
         is_container: volume.is_container,
         keys: volume.placed_by.clone(),
         copy: copy.map(|(store, snapshot)| (store.id.clone(), store.holder, snapshot.clone())),
-        in_use: moved.map(|(_, content)| content),
+        in_use: moved.map(|(_, origin)| origin),
     })
 }

@@ -2,7 +2,7 @@
 
 mod failover;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use raptor_model::display::{abridged_list, printable_prefix};
 use raptor_model::snapshot::{
@@ -11,9 +11,7 @@ use raptor_model::snapshot::{
 use raptor_model::time::millis;
 use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
 
-use crate::services::copies::{
-    VolumeGroup, generations, is_of_present_data, latest_copy, volume_groups,
-};
+use crate::services::copies::{VolumeGroup, is_of_present_data, latest_copy, volume_groups};
 use crate::services::volumes::{AppVolume, project_volume};
 
 const NAMES_MAX: usize = 3;
@@ -90,7 +88,6 @@ impl<'a> Assessment<'a> {
                 self.add(message, "add a member or bring one back, or lower `copies`", true);
             }
         }
-        self.check_gaps(group);
         let failover = self.check_failover(group);
         let status = |volume: &AppVolume| {
             // A copy beside the data counts only where there can be no other.
@@ -150,32 +147,6 @@ impl<'a> Assessment<'a> {
                 None => String::new(),
             };
             self.add(format!("{names}: {state}. {copy}{outlook}"), remedy, false);
-        }
-    }
-
-    /// Nobody may have seen a failover. When the old owner is back, a fork says the same.
-    fn check_gaps(&mut self, group: &VolumeGroup) {
-        let mut gaps = BTreeMap::<_, Vec<&AppVolume>>::new();
-        for volume in &group.volumes {
-            let open = generations(self.record, volume).filter_map(|it| {
-                let ((copied_at, recovered_at), old) =
-                    it.gap.zip(self.members.get(&it.previous_owner))?;
-                (old.silent_since? <= recovered_at).then_some((old.name, copied_at))
-            });
-            for gap in open.collect::<BTreeSet<_>>() {
-                gaps.entry(gap).or_default().push(volume);
-            }
-        }
-        for ((old, copied_at), volumes) in gaps {
-            let (names, time) = (names(volumes), copied_at.time_of_day(self.now));
-            let message = format!(
-                "{names}: recovered with the copy from {time}. Later writes are only on {old}"
-            );
-            self.add(
-                message,
-                format!("bring {old} back, and they become a fork; or destroy or evict it"),
-                true,
-            );
         }
     }
 

@@ -4,6 +4,7 @@ use raptor_model::service::Mount;
 use raptor_model::snapshot::{
     CopyReport, LeftOut, OwnerReport, SnapshotKind, SnapshotVolume, StoreId,
 };
+use raptor_model::volume_history::{DataRecord, Origin};
 use raptor_model::{MemberAttributes, Name, Role, ServiceSpec, Timestamp};
 use serde_json::json;
 
@@ -67,24 +68,23 @@ fn member(number: u64, role: Role) -> MemberAttributes {
 
 /// The record after these changes of the owner of `shop_db`: epoch, from, to.
 fn recovered(changes: &[(u64, u64, u64)]) -> AppRecord {
-    let mut record = shop();
+    let first = Generation {
+        epoch: 0,
+        owner: node(1),
+        previous_owner: None,
+        origin: Origin::Unrelated,
+        app_removed_at: None,
+    };
+    let mut history = VolumeHistory::default();
     for &(epoch, from, to) in changes {
-        let content = format!("content {epoch}");
-        let generation = Generation {
-            epoch,
-            owner: node(to),
-            previous_owner: node(from),
-            content,
-            is_move: false,
-            gap: Some((at(4), at(9))),
-        };
-        record
-            .generations
-            .entry("shop_db".to_owned())
-            .or_default()
-            .insert(format!("{epoch}-{to}"), generation);
+        let previous_owner = Some(node(from));
+        let generation = Generation { epoch, owner: node(to), previous_owner, ..first.clone() };
+        history.generations.insert(generation.id(), generation);
     }
-    AppRecord::read(&json!(record).to_string())
+    history.generations.insert(first.id(), first);
+
+    let histories = [("shop_db".to_owned(), history)].into();
+    shop().with_data(DataRecord { histories, ..DataRecord::default() })
 }
 
 #[test]
@@ -101,11 +101,16 @@ fn only_own_volumes_are_copied_and_the_rest_is_named() {
 }
 
 #[test]
-fn highest_epoch_owns_a_volume_and_every_other_owner_may_have_a_fork() {
-    let record = recovered(&[(1, 1, 2), (1, 1, 3), (2, 2, 4)]);
-    assert_eq!(record.volumes["shop_db"], node(4));
-    let has_lost = [1, 2, 3, 4, 5].map(|it| !lost_volumes("shop", &record, node(it)).is_empty());
-    assert_eq!(has_lost, [true, true, true, false, false]);
+fn snapshot_of_a_deleted_volume_is_no_copy_of_its_namesake() {
+    let mut record = recovered(&[(1, 1, 1), (2, 1, 1)]);
+    let generations = &mut record.data.histories.get_mut("shop_db").unwrap().generations;
+    let id = |epoch| Generation::id_of(epoch, node(1));
+    generations.get_mut(&id(1)).unwrap().origin = Origin::Ended { parent: id(0) };
+    generations.get_mut(&id(2)).unwrap().origin = Origin::SameVolume { parent: id(1) };
+    let volume = &volumes_of("shop", &record)[0];
+    let is_copy =
+        |epoch| latest_copy(&record, volume, &[store((1, 2), vec![snapshot(5, epoch)])]).is_some();
+    assert_eq!([0, 2].map(is_copy), [false, true]);
 }
 
 #[test]
@@ -119,15 +124,6 @@ fn only_the_latest_owner_starts_a_task_with_a_volume_that_has_changed_hands() {
 }
 
 #[test]
-fn old_files_are_superseded_only_if_no_recovery_has_gone_back_since() {
-    let mut record = recovered(&[(1, 1, 2), (2, 2, 3), (3, 3, 4)]);
-    for generation in record.generations.get_mut("shop_db").unwrap().values_mut() {
-        generation.is_move = generation.epoch != 2;
-    }
-    assert_eq!(superseded_contents(&record), ["content 2", "content 3"].map(String::from).into());
-}
-
-#[test]
 fn later_owner_counts_for_a_document_that_is_older_than_its_snapshots() {
     let (record, apps) = (shop(), [("shop".to_owned(), shop())].into());
     let volume = &volume_groups("shop", &record)[0].volumes[0];
@@ -137,15 +133,6 @@ fn later_owner_counts_for_a_document_that_is_older_than_its_snapshots() {
         accept_later_owners(&apps, &mut stores);
         assert_eq!(latest_copy(&record, volume, &stores).unwrap().1.id, expected);
     }
-}
-
-#[test]
-fn recovery_on_a_shared_engine_spares_only_that_owner_its_fork() {
-    let mut record = recovered(&[(1, 1, 2), (2, 2, 3)]);
-    let first = record.generations.get_mut("shop_db").unwrap().values_mut().next().unwrap();
-    first.content = Generation::SAME_VOLUME.to_owned();
-    let has_lost = [1, 2, 3].map(|it| !lost_volumes("shop", &record, node(it)).is_empty());
-    assert_eq!(has_lost, [false, true, false]);
 }
 
 #[test]
@@ -165,12 +152,11 @@ fn recovery_never_goes_by_the_clock_of_a_member_that_has_lost() {
     let record = recovered(&[(1, 1, 2)]);
     let volume = &volumes_of("shop", &record)[0];
     let fork = Snapshot { kind: SnapshotKind::Fork, ..snapshot(50, 1) };
-    let namesake = Snapshot { app_created_at: at(0), ..snapshot(51, 1) };
     let damaged = Snapshot { is_damaged: true, ..snapshot(52, 1) };
     let stores = [
         store((1, 3), vec![snapshot(1440, 0)]),
         // Its holder's clock was set back between the two.
-        store((2, 3), vec![snapshot(9, 1), snapshot(8, 1), fork, namesake, damaged]),
+        store((2, 3), vec![snapshot(9, 1), snapshot(8, 1), fork, damaged]),
         store((5, 3), vec![snapshot(60, 9)]),
     ];
     assert_eq!(latest_copy(&record, volume, &stores).unwrap().1.id, "8");
@@ -403,7 +389,7 @@ fn shared_volume_is_recovered_once_and_from_its_newest_copy() {
         (plan.owner, plan.volumes[0].copy.clone().map(|it| it.2.id), plan.volumes[0].in_use.clone())
     };
     assert_eq!(plan(shop()), (node(3), Some("9".to_owned()), None));
-    assert_eq!(plan(recovered(&[(1, 1, 2)])), (node(2), None, Some("content 1".to_owned())));
+    assert_eq!(plan(recovered(&[(1, 1, 2)])), (node(2), None, Some(Origin::Unrelated)));
 }
 
 #[test]
@@ -520,17 +506,4 @@ fn status_says_whether_a_volume_would_fail_over_and_why_not() {
         let (is_ready, problems) = look(lease, error);
         assert!(!is_ready && problems.contains(expected), "{problems}");
     }
-}
-
-#[test]
-fn status_says_which_writes_a_recovery_lacks_until_the_old_owner_is_back() {
-    let (record, name) = (recovered(&[(1, 1, 2)]), "a".parse::<Name>().unwrap());
-    let warns = |minute: Option<u32>| {
-        let old = CopyMember { name: &name, report: None, silent_since: minute.map(at) };
-        let (_, problems) = assess(("shop", &record), &[(node(1), old)].into(), at(20));
-        problems
-            .iter()
-            .any(|it| it.to_string().contains("from 14:04:00 UTC. Later writes are only on a"))
-    };
-    assert_eq!([Some(7), None, Some(15)].map(warns), [true, false, false]);
 }

@@ -333,7 +333,7 @@ impl<'a> Placer<'a> {
                     }
                     HostResource::Volume(_) => format!(
                         "{name} does not answer, and has its data ({key}); \
-                         `raptor volume recover {key}` starts from a copy"
+                         `raptor status` says whether it can be recovered"
                     ),
                     _ => format!("{name} does not answer, and has its data ({key})"),
                 });

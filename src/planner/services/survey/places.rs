@@ -36,6 +36,12 @@ pub(super) fn plan(
     let place = Place::new(situation, key, claim, plan);
     if claim.is_new && !claim.pinned.is_empty() {
         place.pin(plan);
+        if claim.kind != DataKind::HostPath && situation.pending_takeover().is_none() {
+            place.check_inherited(plan);
+        }
+        if claim.kind != DataKind::HostPath {
+            place.check_outdated(plan);
+        }
     }
     if claim.kind == DataKind::HostPath {
         place.record_path(plan);
@@ -159,6 +165,88 @@ impl<'a> Place<'a> {
         } else {
             plan.findings.push(format!("uses {key} on {}", holder.name));
         }
+    }
+
+    /// Rejects a deploy that cannot continue with the data which `service rm` has kept.
+    fn check_inherited(&self, plan: &mut DataPlan) {
+        let Self { situation, key, claim, .. } = *self;
+        if !situation.record.data.is_inherited(key) {
+            return;
+        }
+
+        let name = data_name(&situation.spec.name, key);
+        let choices = |node: &str| {
+            format!(
+                "`raptor volume restore {name} --at latest --node {node}` starts from its last \
+                 snapshot, and {} starts without its data",
+                self.create_command(node)
+            )
+        };
+        let Some(owner) = self.possible.first() else {
+            return plan.refusals.push(format!(
+                "{name} is on a member that has left, or on a worker that the file excludes: {}",
+                choices("NAME")
+            ));
+        };
+
+        let node = owner.name.as_str();
+        if owner.is_silent(claim.kind) {
+            plan.refusals.push(format!(
+                "{name} is on {node}, which does not answer: bring it back. Otherwise {}",
+                choices("NAME")
+            ));
+        } else if !claim.pinned.iter().all(|service| owner.may_run(service)) {
+            plan.refusals.push(format!(
+                "{name} is on {node}, where its services may not run: allow {node} in the file, deploy, \
+                 and use `raptor service move`. `raptor volume rm {name} --node {node}` deletes the data"
+            ));
+        } else if self.best.is_none() && claim.kind == DataKind::ProjectPath {
+            // No command creates a single path, and the app itself may have deleted this one.
+            plan.warnings.push(format!("{key} is missing on {node}, and starts from your files"));
+            plan.question.get_or_insert_with(|| format!("start {key} without its data"));
+        } else if self.best.is_none() {
+            plan.refusals.push(format!("{name} is missing on {node}: {}", choices(node)));
+        }
+    }
+
+    /// Rejects the volume that a former owner has kept since the data was moved or recovered.
+    fn check_outdated(&self, plan: &mut DataPlan) {
+        let Self { situation, key, claim, .. } = *self;
+        let member = |node: NodeId| situation.members.iter().find(|member| member.node == node);
+        let Some(chosen) = plan.volumes.get(key).copied().and_then(member) else { return };
+        let is_chosen = |node: NodeId| {
+            let shares_engine = member(node).is_some_and(|other| other.shares_computer(chosen));
+            node == chosen.node || (claim.kind == DataKind::DockerVolume && shares_engine)
+        };
+
+        // Apps can share a named volume, but not the paths of their project directories.
+        let apps = situation.apps.values().filter(|_| claim.kind != DataKind::ProjectPath);
+        let histories =
+            apps.chain([situation.record]).filter_map(|app| app.data.histories.get(key));
+        let histories =
+            Vec::from_iter(histories.filter(|history| history.has_been_on(chosen.node)));
+        if histories.iter().any(|history| history.owner().is_some_and(is_chosen)) {
+            return;
+        }
+
+        let mut last_owners = histories.iter().filter_map(|history| Some(history.current()?.owner));
+        if let Some(last_owner) = last_owners.find(|owner| !is_chosen(*owner)) {
+            let name = data_name(&situation.spec.name, key);
+            plan.refusals.push(format!(
+                "{name} on {old} is outdated, because the data has since been on {new}: `raptor volume rm \
+                 {name} --node {old}` deletes the old volume, and {} accepts it",
+                self.create_command(chosen.name.as_str()),
+                old = chosen.name,
+                new = member(last_owner).map_or("a former member", |owner| owner.name.as_str()),
+            ));
+        }
+    }
+
+    fn create_command(&self, node: &str) -> String {
+        let name = data_name(&self.situation.spec.name, self.key);
+        let driver =
+            if self.claim.kind == DataKind::DockerVolume { "" } else { " --driver folder" };
+        format!("`raptor volume create {name} --node {node}{driver}`")
     }
 
     fn record_path(&self, plan: &mut DataPlan) {

@@ -1,6 +1,7 @@
 use raptor_model::Attempt;
 use raptor_model::identity::testing::key;
 use raptor_model::service::{PullPolicy, VolumeSpec};
+use raptor_model::volume_history::{DataRecord, Generation, Origin};
 
 use super::*;
 use crate::services::desired::targets;
@@ -480,4 +481,63 @@ fn reader_finds_what_a_removed_writer_has_left() {
     case.members[1].inventory = None;
     case.other_data.insert((node(2), "shop.project".to_owned()));
     case.assert_refused("shop.project is on m2");
+}
+
+/// A removed app whose volume `shop_db` went from `m1` to `m2`.
+fn removed_after_recovery() -> AppRecord {
+    let app_removed_at = Some(raptor_model::Timestamp::from_millis(1));
+    let mut data = DataRecord { app_removed_at, ..DataRecord::default() };
+    for epoch in 0..2 {
+        let generation = Generation {
+            epoch,
+            owner: node(epoch + 1),
+            previous_owner: None,
+            origin: Origin::Unrelated,
+            app_removed_at: None,
+        };
+        let history = data.histories.entry("shop_db".to_owned()).or_default();
+        history.generations.insert(generation.id(), generation);
+    }
+    AppRecord::default().with_data(data)
+}
+
+#[test]
+fn app_that_was_removed_continues_only_with_its_current_data() {
+    let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA);
+    case.record = removed_after_recovery();
+    case.assert_refused("shop_db is missing on m2");
+
+    let mut case = case.has(2, "shop_db", DATA);
+    assert_eq!(case.plan().volumes["shop_db"], node(2));
+
+    case.db().placement.members = ["m1".to_owned()].into();
+    case.assert_refused("shop_db is on m2, where its services may not run");
+    case.members[1].inventory = None;
+    case.assert_refused("shop_db is on m2, which does not answer");
+    case.members.remove(1);
+    case.assert_refused("shop_db is on a member that has left");
+}
+
+#[test]
+fn renamed_app_does_not_start_on_the_volume_of_a_former_owner() {
+    let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA).has(2, "shop_db", DATA);
+    case.apps.insert("store".to_owned(), removed_after_recovery());
+    assert_eq!(case.plan().volumes["shop_db"], node(2));
+
+    case.db().placement.members = ["m1".to_owned()].into();
+    case.assert_refused("shop_db on m1 is outdated");
+}
+
+#[test]
+fn deleting_the_current_volume_does_not_revive_an_older_volume() {
+    let mut data = removed_after_recovery().data;
+    let history = data.histories.get_mut("shop_db").unwrap();
+    let last = history.current().unwrap().clone();
+    let end = Generation { epoch: 2, origin: Origin::Ended { parent: last.id() }, ..last };
+    history.generations.insert(end.id(), end);
+
+    let mut case = Case::new(&["db:/db"]);
+    case.record = AppRecord::default().with_data(data);
+    assert!(case.plan().volumes.is_empty());
+    case.has(1, "shop_db", DATA).assert_refused("shop_db on m1 is outdated");
 }

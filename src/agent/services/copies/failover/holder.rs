@@ -307,7 +307,6 @@ impl Keeper {
     /// would start again with the file.
     fn has_deposed_tasks(&self, record: &AppRecord) -> bool {
         let lost = lost_volumes(&self.app, record, self.agent.me());
-        let lost: Vec<_> = lost.into_iter().map(|it| it.volume).collect();
         let are_unknown = self.agent.apps().own.borrow().version == 0;
         !self.path.exists()
             && !lost.is_empty()

@@ -1,0 +1,137 @@
+//! Saves the writes that this member made to a volume which another member owns now.
+//! [`raptor_planner::services::forks`] has the rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_api::AgentError;
+use raptor_model::snapshot::{LeftOut, SnapshotKind, StoreReport};
+use raptor_model::volume_history::ForkCheck;
+use raptor_model::{AppRecord, AppRecords, EventKind, NodeId};
+use raptor_planner::services::forks::{Leftover, leftovers};
+use raptor_planner::services::volumes::AppVolume;
+use raptor_sys::clock::wall_clock;
+use tokio::time::{Instant, sleep};
+
+use crate::AgentContext;
+use crate::handle::Command;
+use crate::services::copies::guard::check_unwritten;
+use crate::services::copies::owner::SnapshotPlan;
+use crate::services::copies::restore::tasks_with;
+use crate::services::copies::write_json;
+
+/// How long one attempt waits for the coordinator to stop the old tasks.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The leftovers that the member `me` must check.
+pub(super) fn own_leftovers<'a>(
+    app: &'a str,
+    record: &'a AppRecord,
+    me: NodeId,
+) -> Vec<Leftover<'a>> {
+    let mut own = leftovers(app, record);
+    own.retain(|leftover| leftover.generation.owner == me && leftover.copied_volume().is_some());
+    own
+}
+
+/// Compares this member's leftovers with the current data, and saves a fork if they differ. Returns the
+/// checks for the coordinator. They are also kept on disk, so that a restart saves no second fork.
+pub(super) async fn check_leftovers(
+    agent: &AgentContext,
+    app: &str,
+    record: &AppRecord,
+) -> Result<BTreeMap<String, ForkCheck>, AgentError> {
+    // If the file is missing or damaged, the leftovers are merely checked again.
+    let path = agent.copies().scratch(app).join("fork-checks.json");
+    let json = tokio::fs::read(&path).await.unwrap_or_default();
+    let mut checks: BTreeMap<String, ForkCheck> = serde_json::from_slice(&json).unwrap_or_default();
+
+    let mut unchecked = own_leftovers(app, record, agent.me());
+    unchecked.retain(|leftover| {
+        checks.get(leftover.key).is_none_or(|check| check.compared_with != leftover.current.id())
+    });
+    if unchecked.is_empty() {
+        return Ok(checks);
+    }
+
+    let absent = save_fork(agent, app, record, &unchecked).await?;
+    for leftover in unchecked {
+        let had_files = !absent.contains(&leftover.name);
+        let check = ForkCheck { compared_with: leftover.current.id(), had_files };
+        checks.insert(leftover.key.clone(), check);
+    }
+    write_json(path, checks.clone()).await?;
+    Ok(checks)
+}
+
+/// Returns the names of the volumes that do not exist here. The others stay, so a fork has two copies.
+async fn save_fork(
+    agent: &AgentContext,
+    app: &str,
+    record: &AppRecord,
+    leftovers: &[Leftover<'_>],
+) -> Result<BTreeSet<String>, AgentError> {
+    let mut volumes = Vec::<AppVolume>::new();
+    let mut known_contents = BTreeSet::new();
+    for leftover in leftovers {
+        known_contents.extend(leftover.history.earlier_contents().cloned());
+        if volumes.iter().all(|volume| volume.name != leftover.name) {
+            volumes.extend(leftover.copied_volume());
+        }
+    }
+
+    let me = agent.handle().ask(Command::Status).await?.name;
+    let name = format!("fork-{me}-{}", wall_clock().compact());
+    let plan = SnapshotPlan {
+        kind: SnapshotKind::Fork,
+        name: &name,
+        known_contents: &known_contents,
+        ..SnapshotPlan::new(app, record, &volumes)
+    };
+
+    // The old tasks may write until they are gone, and may even start again.
+    let (sources, _) = plan.sources(agent).await?;
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while Instant::now() < deadline
+        && (!tasks_with(agent, &volumes).is_empty()
+            || check_unwritten(agent, &sources).await.is_err())
+    {
+        sleep(STOP_POLL_INTERVAL).await;
+    }
+
+    // The new owner usually has most of the data in its store.
+    let _alone = agent.copies().work.lock(app).await;
+    let owners: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| volume.node).collect();
+    check_complete(&plan.sources(agent).await?.1)?;
+    let (_, round) = plan.take_anywhere(agent, owners).await?;
+    if round.is_added {
+        let text = format!("kept the newer writes of {app} on {me} as {name}");
+        agent.journal().record(EventKind::Volume, app, text, None);
+    }
+
+    check_complete(&round.left_out)?;
+    Ok(round.left_out.into_keys().collect())
+}
+
+/// Fails if a volume that exists cannot be part of the fork.
+fn check_complete(left_out: &BTreeMap<String, LeftOut>) -> Result<(), AgentError> {
+    match left_out.iter().find(|(_, reason)| **reason != LeftOut::NotCreated) {
+        Some((name, _)) => Err(AgentError::Unavailable(format!("the agent cannot copy {name}"))),
+        None => Ok(()),
+    }
+}
+
+/// Describes the first fork in `stores` whose app is not among `deployed`, with a remedy after a semicolon.
+pub(super) fn fork_of_removed_app(stores: &[StoreReport], deployed: &AppRecords) -> Option<String> {
+    let stores = stores.iter().filter(|store| !deployed.contains_key(&store.id.app));
+    let mut snapshots = stores.flat_map(|store| &store.snapshots);
+    let fork = snapshots.find(|snapshot| snapshot.kind == SnapshotKind::Fork)?;
+    let volume = fork.volumes.keys().next_back()?;
+
+    let name = &fork.name;
+    Some(format!(
+        "{volume} lacks the writes that are kept as {name}; `raptor volume restore {volume} --at {name} \
+         --as NEW` unpacks them, and `raptor volume forget {volume} {name}` deletes them"
+    ))
+}

@@ -1,0 +1,300 @@
+//! Runs commands on two copies of a real document, as on both sides of a network partition, and merges.
+
+use raptor_model::volume_history::Origin;
+use raptor_model::{FieldChange, SecretKey};
+use raptor_planner::services::forks::leftovers;
+use raptor_store::document::Document;
+use raptor_store::document::testing::{self, at, key};
+
+use super::*;
+
+const APP: &str = "shop";
+const VOLUME: &str = "shop_db";
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Command {
+    Deploy(u8),
+    /// Rolls back to the oldest revision, which the other side is most likely to prune.
+    Rollback,
+    Stop,
+    Start,
+    Scale(u8),
+    Remove,
+    Recover,
+    /// Moves the volume to a third member.
+    Move,
+    /// The coordinator places the volume, and accepts the desired revision.
+    Accept,
+    /// The coordinator gives the desired revision up.
+    Fail,
+}
+
+use Command::{Accept, Fail, Move, Recover, Remove, Rollback, Scale, Start, Stop};
+
+fn spec(version: u8) -> AppSpec {
+    let mount = json!({"target": "/db", "source": {"type": "volume", "name": "db"}});
+    let service = json!({"command": [version.to_string()], "mounts": [mount]});
+    serde_json::from_value(json!({"name": APP, "services": {"db": service}, "volumes": {"db": {}}}))
+        .unwrap()
+}
+
+/// The writes of a command on the member `me`, in order. There are none if the command is rejected.
+fn writes(
+    command: Command,
+    record: &AppRecord,
+    me: NodeId,
+    now: Timestamp,
+) -> Vec<Vec<DocumentChange>> {
+    let deploy = Deploy { by: "test".to_owned(), at: now, replaces: record.last_good.clone() };
+    let history = HistoryWriter { app: APP, record };
+    let parent = history.current_id(VOLUME);
+    let content = now.to_string();
+    let owner = record.volumes.get(VOLUME);
+
+    let changes = match command {
+        Command::Deploy(version) => {
+            let spec = spec(version);
+            let deployed = Some(record).filter(|record| !record.is_removed());
+            let pruning = prune_revisions(APP, record, &spec.revision());
+            return vec![pruning, deploy_changes(deployed, &spec, me, &deploy).1];
+        }
+        _ if record.is_removed() => return Vec::new(),
+        Rollback => {
+            let kept = record
+                .deploys
+                .iter()
+                .filter(|(attempt, _)| record.revisions.contains_key(attempt.revision()));
+            let (oldest, _) = kept.min_by_key(|(_, deploy)| deploy.at).unwrap();
+            let attempt = attempt_name(Some(record), oldest.revision());
+            desire(APP, &attempt, &record.revisions[oldest.revision()], &deploy)
+        }
+        Stop => vec![set(APP, &["stopped", "db"], json!(true))],
+        Start => vec![unset(APP, &["stopped", "db"])],
+        Scale(count) => vec![set(APP, &["scale", "db"], json!(count))],
+        Remove => {
+            let volume = VolumeReport::named(VOLUME, crate::VolumeDriver::Docker);
+            removal_changes(APP, &[(APP.to_owned(), record.clone())].into(), &[volume], now)
+        }
+        Recover if owner.is_some_and(|owner| *owner != me) => {
+            let origin = Origin::Snapshot { parent, content, taken_at: now, current_at: now };
+            vec![history.add_generation(VOLUME, me, origin)]
+        }
+        Move if owner == Some(&me) => {
+            vec![history.add_generation(VOLUME, key(3).node_id(), Origin::Move { parent, content })]
+        }
+        Recover | Move => return Vec::new(),
+        Accept => {
+            let mut changes = vec![set(APP, &["last_good"], json!(record.desired.revision()))];
+            changes.extend(history.set_owner(VOLUME, *owner.unwrap_or(&me)));
+            changes
+        }
+        Fail => vec![set(APP, &["failed", &record.desired], json!("it exits"))],
+    };
+    vec![changes]
+}
+
+/// A command that has run, with the app as its side saw it afterwards.
+struct Executed {
+    side: usize,
+    command: Command,
+    after: AppRecord,
+}
+
+struct Partition {
+    sides: Vec<(SecretKey, Document)>,
+    seconds: u64,
+    log: Vec<Executed>,
+}
+
+impl Partition {
+    /// Both sides know the effect of `commands`.
+    fn after(commands: &[Command]) -> Self {
+        let mut partition = Self { sides: testing::cluster(2), seconds: 1, log: Vec::new() };
+        for command in commands {
+            partition.run(0, *command);
+        }
+        partition.heal();
+        partition
+    }
+
+    fn record(&self, side: usize) -> AppRecord {
+        self.sides[side].1.apps_with_removed().remove(APP).unwrap_or_default()
+    }
+
+    fn write(&mut self, side: usize, changes: Vec<DocumentChange>) {
+        let convert = |change| match change {
+            DocumentChange::Set { path, value } => testing::set(&path, value),
+            DocumentChange::Unset { path } => testing::unset(&path),
+            DocumentChange::SetExact { .. } => unreachable!(),
+        };
+        let changes: Vec<FieldChange> = changes.into_iter().map(convert).collect();
+        let (key, document) = &mut self.sides[side];
+        self.seconds += 1;
+        testing::write_at(document, key, self.seconds, &changes);
+    }
+
+    fn run(&mut self, side: usize, command: Command) {
+        let me = self.sides[side].0.node_id();
+        let writes = writes(command, &self.record(side), me, at(self.seconds));
+        if writes.is_empty() {
+            return;
+        }
+        for changes in writes {
+            self.write(side, changes);
+        }
+        self.log.push(Executed { side, command, after: self.record(side) });
+    }
+
+    /// Merges both documents, checks the rules of a merge, and returns the app.
+    fn heal(&mut self) -> AppRecord {
+        let before = [self.record(0), self.record(1)];
+        let [(_, left), (_, right)] = &mut self.sides[..] else { unreachable!() };
+        testing::meet(left, right);
+        assert_eq!(records_with_removed(&left.value()), left.apps_with_removed());
+        let stored = left.value()[APPS][APP].clone();
+        let merged = self.record(0);
+
+        assert_eq!(merged.unreadable, None);
+        if merged.is_removed() {
+            assert_eq!(stored, Value::Null, "nothing of a removed app stays");
+        } else {
+            assert!(merged.spec(merged.desired.revision()).is_some(), "the revision exists");
+            assert!(merged.deploys.contains_key(&merged.desired));
+            assert!(merged.created_at.is_some() && merged.node.is_some());
+        }
+        self.check_winner(&before, &merged);
+        check_data(&before, &merged);
+
+        self.log.clear();
+        merged
+    }
+
+    fn check_winner(&self, before: &[AppRecord; 2], merged: &AppRecord) {
+        let last =
+            |is_meant: fn(Command) -> bool| self.log.iter().rfind(|run| is_meant(run.command));
+
+        if let Some(removal) = last(|command| command == Remove) {
+            let expected = AppRecord {
+                data: merged.data.clone(),
+                volumes: merged.volumes.clone(),
+                ..before[removal.side].clone()
+            };
+            assert_eq!(*merged, expected, "a removal beats all changes of the other side");
+            return;
+        }
+
+        if let Some(run) = last(|command| matches!(command, Command::Deploy(_) | Rollback)) {
+            assert_eq!(merged.desired, run.after.desired);
+        }
+        if let Some(run) = last(|command| matches!(command, Stop | Start)) {
+            assert_eq!(merged.stopped, run.after.stopped);
+        }
+        if let Some(run) = last(|command| matches!(command, Scale(_))) {
+            assert_eq!(merged.scale, run.after.scale);
+        }
+    }
+}
+
+/// The writes of each side's owner are in the current data, or raptor looks for them on a member.
+fn check_data(before: &[AppRecord; 2], merged: &AppRecord) {
+    let leftovers = leftovers(APP, merged);
+    let mut watched: BTreeSet<NodeId> = merged.volumes.values().copied().collect();
+    watched.extend(leftovers.iter().map(|leftover| leftover.generation.owner));
+
+    for known in before.iter().filter_map(|record| record.generation(VOLUME)) {
+        let history = &merged.data.histories[VOLUME];
+        assert!(history.generations.contains_key(&known.id()), "no generation is lost");
+        let of_owner = history.generations.values().filter(|other| other.owner == known.owner);
+        let last = of_owner.max_by_key(|generation| generation.epoch).unwrap();
+        assert!(history.includes(last) || watched.contains(&known.owner));
+    }
+}
+
+const FIVE_REVISIONS: [Command; 6] = [
+    Command::Deploy(0),
+    Command::Deploy(1),
+    Command::Deploy(2),
+    Command::Deploy(3),
+    Command::Deploy(4),
+    Accept,
+];
+
+#[test]
+fn any_commands_on_both_sides_merge_into_a_whole_app_or_none() {
+    bolero::check!().with_type::<(bool, [(bool, u8); 14])>().with_iterations(300).for_each(
+        |(is_deployed, steps)| {
+            let mut partition = Partition::after(if *is_deployed { &FIVE_REVISIONS } else { &[] });
+            for (side, number) in steps {
+                let argument = number / 16;
+                let command = match number % 16 {
+                    0 => {
+                        partition.heal();
+                        continue;
+                    }
+                    1 => Rollback,
+                    2 => Stop,
+                    3 => Start,
+                    4 => Scale(argument % 2),
+                    5 => Remove,
+                    6 | 7 => Recover,
+                    8 => Move,
+                    9 | 10 => Accept,
+                    11 => Fail,
+                    _ => Command::Deploy(argument),
+                };
+                partition.run(usize::from(*side), command);
+            }
+            partition.heal();
+        },
+    );
+}
+
+#[test]
+fn every_pair_of_commands_merges_and_keeps_the_owner_of_the_volume() {
+    let commands =
+        [Command::Deploy(4), Command::Deploy(5), Rollback, Stop, Start, Remove, Recover, Move];
+    for earlier in commands {
+        for later in commands {
+            let mut partition = Partition::after(&FIVE_REVISIONS);
+            partition.run(1, earlier);
+            partition.run(0, later);
+
+            let merged = partition.heal();
+            assert_eq!(merged.is_removed(), [earlier, later].contains(&Remove));
+            assert!(merged.volumes.contains_key(VOLUME));
+        }
+    }
+}
+
+#[test]
+fn failed_deploy_has_a_revision_to_return_to_after_a_concurrent_rollback() {
+    let mut partition = Partition::after(&FIVE_REVISIONS);
+    for (side, command) in [(0, Rollback), (0, Accept), (1, Command::Deploy(5)), (1, Fail)] {
+        partition.run(side, command);
+    }
+    assert_eq!(partition.heal().last_good, Some(spec(4).revision()));
+}
+
+#[test]
+fn write_that_was_planned_before_a_removal_does_not_reach_the_next_app() {
+    let mut partition = Partition::after(&[Command::Deploy(0), Accept, Remove]);
+    partition.write(0, vec![set(APP, &["stopped", "db"], json!(true))]);
+    partition.run(0, Command::Deploy(0));
+
+    let record = partition.heal();
+    assert!(record.stopped.is_empty());
+    assert!(record.data.is_inherited(VOLUME));
+}
+
+#[test]
+fn owner_that_a_user_lets_continue_beats_a_concurrent_failover() {
+    let mut partition = Partition::after(&FIVE_REVISIONS);
+    let owner = key(1).node_id();
+    let history = HistoryWriter { app: APP, record: &partition.record(0) };
+    let origin = Origin::SameVolume { parent: history.current_id(VOLUME) };
+    partition.write(0, vec![history.add_generation(VOLUME, owner, origin)]);
+    partition.run(1, Recover);
+
+    let current = partition.heal().generation(VOLUME).unwrap().clone();
+    assert_eq!((current.owner, current.epoch), (owner, 2));
+}

@@ -1,0 +1,185 @@
+//! The changes of the document that record who owns a volume. No I/O.
+
+use raptor_model::volume_history::{ForkCheck, Generation, Origin, VolumeHistory};
+use raptor_model::{AppRecord, AppRecords, FieldPath, MachineRecords, NodeId, Timestamp};
+use raptor_planner::services::forks::{Leftover, leftovers};
+use raptor_planner::services::survey::DataPlan;
+use raptor_planner::services::volumes::{app_volumes, data_name, histories_of, is_exclusive};
+use raptor_store::document::VOLUMES;
+use serde_json::{Value, json};
+
+use crate::DocumentChange;
+use crate::deploy::{self, left_data_path};
+
+/// Builds the changes of the volume histories of one app, which may have been removed. Every `key` is a
+/// key of [`AppRecord::volumes`].
+#[derive(Debug, Clone, Copy)]
+pub struct HistoryWriter<'a> {
+    pub app: &'a str,
+    pub record: &'a AppRecord,
+}
+
+impl HistoryWriter<'_> {
+    /// Gives the data to `owner`, which starts with whatever it has. Returns `None` if it is the owner.
+    pub fn set_owner(self, key: &str, owner: NodeId) -> Option<DocumentChange> {
+        if self.record.volumes.get(key) == Some(&owner) {
+            return None;
+        }
+        Some(self.add_generation(key, owner, Origin::Unrelated))
+    }
+
+    /// Starts a generation, even if `owner` has the data already.
+    pub fn add_generation(self, key: &str, owner: NodeId, mut origin: Origin) -> DocumentChange {
+        // A new volume of the same name is not missing the writes of the volume that has ended.
+        if self.record.generation(key).is_some_and(Generation::is_end) {
+            origin = Origin::SameVolume { parent: self.current_id(key) };
+        }
+
+        let mut epoch = self.next_epoch(key, owner);
+        let mut previous_owner = self.record.volumes.get(key).copied();
+
+        if previous_owner == Some(owner) {
+            if matches!(origin, Origin::SameVolume { .. }) {
+                // A concurrent failover may already have used the next epoch. Skip that epoch, so that
+                // the operator's decision to continue without a lease wins the merge.
+                epoch = epoch.saturating_add(1);
+            } else {
+                // Only the files are replaced. The owner keeps its lease.
+                previous_owner = None;
+            }
+        }
+
+        let app_removed_at = self.record.data.app_removed_at;
+        let generation = Generation { epoch, owner, previous_owner, origin, app_removed_at };
+        self.set(&["histories", key, "generations", &generation.id()], json!(generation))
+    }
+
+    /// The id of the current generation, as the parent for an [`Origin`].
+    pub fn current_id(self, key: &str) -> String {
+        self.record.generation(key).map(Generation::id).unwrap_or_default()
+    }
+
+    /// Records that a leftover needs no more attention.
+    pub fn close(self, leftover: &Leftover<'_>, had_files: bool) -> DocumentChange {
+        let check = ForkCheck { compared_with: leftover.current.id(), had_files };
+        self.set(&["histories", leftover.key, "checks", &leftover.generation.id()], json!(check))
+    }
+
+    pub(crate) fn set_removed_at(self, now: Timestamp) -> DocumentChange {
+        self.set(&["app_removed_at"], json!(now))
+    }
+
+    /// Records that the data has no owner any more.
+    pub(crate) fn end(self, key: &str) -> Vec<DocumentChange> {
+        let Some(history) = self.record.data.histories.get(key) else { return Vec::new() };
+        let Some(owner) = history.owner() else { return Vec::new() };
+        let origin = Origin::Ended { parent: self.current_id(key) };
+        let mut changes = vec![self.add_generation(key, owner, origin)];
+
+        // An app that is deployed and removed again and again must not fill the document.
+        if history.generations.values().all(|generation| generation.owner == owner) {
+            for id in history.generations.keys().filter(|id| **id != self.current_id(key)) {
+                let path = self.path(&["histories", key, "generations", id]);
+                changes.push(DocumentChange::Unset { path });
+            }
+        }
+        changes
+    }
+
+    /// The paths of a project directory share their snapshots, so they count epochs together.
+    fn next_epoch(self, key: &str, owner: NodeId) -> u64 {
+        let name = data_name(self.app, key);
+        let histories = histories_of(self.app, self.record, &name);
+        let latest: Vec<&Generation> = histories.filter_map(VolumeHistory::current).collect();
+
+        // A new path joins the paths that its owner has already.
+        let own_epoch = self.record.generation(key).map(|generation| generation.epoch);
+        let beside = latest.iter().filter(|other| other.owner == owner && !other.is_end());
+        if let Some(epoch) = beside.map(|other| other.epoch).max()
+            && !self.record.volumes.contains_key(key)
+            && Some(epoch) > own_epoch
+        {
+            return epoch;
+        }
+
+        latest.iter().map(|generation| generation.epoch.saturating_add(1)).max().unwrap_or(0)
+    }
+
+    fn path(self, keys: &[&str]) -> String {
+        let root = FieldPath::root().join(VOLUMES).join(self.app);
+        keys.iter().fold(root, |path, key| path.join(*key)).to_string()
+    }
+
+    fn set(self, keys: &[&str], value: Value) -> DocumentChange {
+        DocumentChange::Set { path: self.path(keys), value }
+    }
+}
+
+/// Ends the histories of the unused volumes that a deploy of `app` adopts from other apps. They would
+/// otherwise point to an outdated volume once `app` moves. `apps` includes the removed apps.
+pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<DocumentChange> {
+    let used = app_volumes(apps);
+    let mut changes = Vec::new();
+    for (key, node) in plan.volumes.iter().filter(|(key, _)| !key.starts_with(['.', '/'])) {
+        for (other, record) in apps.iter().filter(|(other, _)| *other != app) {
+            let is_used = is_exclusive(record, key)
+                || used.iter().any(|volume| volume.app == *other && volume.name == *key);
+            if record.volumes.get(key) == Some(node) && !is_used {
+                changes.extend(HistoryWriter { app: other, record }.end(key));
+            }
+        }
+    }
+    changes
+}
+
+/// A volume that no longer exists on a member.
+#[derive(Debug, Clone, Copy)]
+pub struct DeletedVolume<'a> {
+    pub name: &'a str,
+    pub node: NodeId,
+    /// False if the volume was already missing when the user asked to delete it.
+    pub had_files: bool,
+}
+
+impl DeletedVolume<'_> {
+    /// The changes that take the volume out of the document. `apps` includes the removed apps.
+    pub fn changes(self, apps: &AppRecords, machines: &MachineRecords) -> Vec<DocumentChange> {
+        let Self { name, node, had_files } = self;
+        let mut changes = Vec::new();
+
+        // A Docker volume and a directory can have the same name.
+        if app_volumes(apps).iter().any(|used| used.name == name && used.node == Some(node)) {
+            return changes;
+        }
+
+        for (id, machine) in machines {
+            if machine.node == Some(node) && machine.lifecycle.left_data.contains_key(name) {
+                changes.push(DocumentChange::Unset { path: left_data_path(*id, name) });
+            }
+        }
+
+        for (app, record) in apps {
+            let writer = HistoryWriter { app, record };
+            for leftover in leftovers(app, record) {
+                if leftover.name == name && leftover.generation.owner == node {
+                    changes.push(writer.close(&leftover, had_files));
+                }
+            }
+
+            for (key, owner) in &record.volumes {
+                if *owner == node && data_name(app, key) == name {
+                    changes.extend(writer.end(key));
+                    changes.push(deploy::unset(app, &["unnamed_volumes", key]));
+                }
+            }
+
+            for (key, owners) in &record.global_volumes {
+                if owners.contains(&node) && data_name(app, key) == name {
+                    let others = Vec::from_iter(owners.iter().filter(|owner| **owner != node));
+                    changes.push(deploy::set(app, &["global_volumes", key], json!(others)));
+                }
+            }
+        }
+        changes
+    }
+}

@@ -1,0 +1,182 @@
+//! `volumes.<app>` in the document: which members have owned each volume, and what they started from.
+//!
+//! The histories are stored apart from the app's record, so they outlive `service rm`. A change of
+//! owner only adds an entry. If both sides of a network partition change the owner, the merged history
+//! is a tree, and every member picks the same branch.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::identity::NodeId;
+use crate::time::Timestamp;
+
+/// The histories of all data that has been deployed under one app name.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DataRecord {
+    /// The keys are those of [`crate::AppRecord::volumes`].
+    pub histories: BTreeMap<String, VolumeHistory>,
+    /// When the app was last removed. This tells successive apps of the same name apart.
+    pub app_removed_at: Option<Timestamp>,
+}
+
+impl DataRecord {
+    /// The generations of all volumes.
+    pub fn generations(&self) -> impl Iterator<Item = &Generation> {
+        self.histories.values().flat_map(|history| history.generations.values())
+    }
+
+    /// Whether the volume `key` already existed when the app was last removed.
+    pub fn is_inherited(&self, key: &str) -> bool {
+        let Some(history) = self.histories.get(key) else { return false };
+        let first_epoch = history.first_epoch();
+        history.owner().is_some()
+            && history.generations.values().any(|generation| {
+                generation.epoch >= first_epoch && generation.app_removed_at != self.app_removed_at
+            })
+    }
+}
+
+/// The owners of one volume. The keys of both maps are [`Generation::id`]s.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeHistory {
+    pub generations: BTreeMap<String, Generation>,
+    pub checks: BTreeMap<String, ForkCheck>,
+}
+
+impl VolumeHistory {
+    /// The generation that services use: the highest epoch, and then the highest id. Clocks play no
+    /// part, so a member that was cut off cannot win the volume back with a later write.
+    pub fn current(&self) -> Option<&Generation> {
+        self.generations.values().max_by_key(|generation| generation.epoch)
+    }
+
+    /// The member that has the current data. `None` if the volume has [ended](Origin::Ended).
+    pub fn owner(&self) -> Option<NodeId> {
+        self.current().filter(|current| !current.is_end()).map(|current| current.owner)
+    }
+
+    /// The first epoch of the present volume. Earlier epochs belong to a deleted volume of the same name.
+    pub fn first_epoch(&self) -> u64 {
+        let follows_end = |generation: &&Generation| {
+            let parent = generation.origin.parent().and_then(|id| self.generations.get(id));
+            parent.is_some_and(Generation::is_end)
+        };
+        self.generations.values().filter(follows_end).map(|first| first.epoch).max().unwrap_or(0)
+    }
+
+    /// Whether `node` owns the volume or has ever owned it.
+    pub fn has_been_on(&self, node: NodeId) -> bool {
+        self.generations.values().any(|generation| generation.owner == node)
+    }
+
+    /// The current generation and the generations that its data descends from, newest first.
+    pub fn lineage(&self) -> impl Iterator<Item = &Generation> {
+        std::iter::successors(self.current(), |child| {
+            let parent = self.generations.get(child.origin.parent()?)?;
+            // A malformed history must not form a cycle.
+            (parent.epoch < child.epoch).then_some(parent)
+        })
+    }
+
+    /// The hashes of earlier states of the current data. Files with such a hash hold no other writes.
+    pub fn earlier_contents(&self) -> impl Iterator<Item = &String> {
+        self.lineage().filter_map(|generation| match &generation.origin {
+            Origin::Move { content, .. } | Origin::Snapshot { content, .. } => Some(content),
+            Origin::Unrelated | Origin::SameVolume { .. } | Origin::Ended { .. } => None,
+        })
+    }
+
+    /// Whether the current data includes every write that was made during `generation`.
+    pub fn includes(&self, generation: &Generation) -> bool {
+        self.current() == Some(generation)
+            || self.lineage().any(|later| later.continues(generation))
+    }
+
+    /// The check of the files of `generation`, unless a later recovery has gone back behind the data
+    /// that they were compared with.
+    pub fn check(&self, generation: &Generation) -> Option<&ForkCheck> {
+        let check = self.checks.get(&generation.id())?;
+        self.lineage().any(|later| later.id() == check.compared_with).then_some(check)
+    }
+}
+
+/// A period during which one member owns a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Generation {
+    /// Greater than the epoch of every generation that its writer knew.
+    pub epoch: u64,
+    pub owner: NodeId,
+    /// The member whose failover lease this generation ends, if any.
+    pub previous_owner: Option<NodeId>,
+    pub origin: Origin,
+    /// [`DataRecord::app_removed_at`] when the generation began.
+    pub app_removed_at: Option<Timestamp>,
+}
+
+impl Generation {
+    pub fn id(&self) -> String {
+        Self::id_of(self.epoch, self.owner)
+    }
+
+    /// `EPOCH-OWNER`. A snapshot records both, so it identifies the generation in which it was taken.
+    pub fn id_of(epoch: u64, owner: NodeId) -> String {
+        format!("{epoch}-{}", owner.short())
+    }
+
+    pub fn is_end(&self) -> bool {
+        matches!(self.origin, Origin::Ended { .. })
+    }
+
+    /// Whether this generation accounts for all writes of `earlier`.
+    pub fn continues(&self, earlier: &Self) -> bool {
+        match &self.origin {
+            Origin::SameVolume { parent }
+            | Origin::Ended { parent }
+            | Origin::Move { parent, .. } => *parent == earlier.id(),
+            Origin::Unrelated | Origin::Snapshot { .. } => false,
+        }
+    }
+}
+
+/// The data with which a [`Generation`] started. `parent` is the id of the generation that wrote that
+/// data, and `content` is its [`crate::snapshot::SnapshotVolume::content`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub enum Origin {
+    /// An empty volume, or whatever the owner had under that name.
+    Unrelated,
+    /// The very same files: the owner stays, or both members use one Docker engine.
+    SameVolume { parent: String },
+    /// A copy that was made after the previous owner had stopped its tasks.
+    Move { parent: String, content: String },
+    /// A snapshot. The writes that followed the snapshot are missing.
+    Snapshot { parent: String, content: String, taken_at: Timestamp, current_at: Timestamp },
+    /// The volume has no owner any more: a user has deleted it, or another app has adopted it. The
+    /// history stays, because former owners may still have outdated files.
+    Ended { parent: String },
+}
+
+impl Origin {
+    pub fn parent(&self) -> Option<&String> {
+        match self {
+            Self::Unrelated => None,
+            Self::SameVolume { parent }
+            | Self::Ended { parent }
+            | Self::Move { parent, .. }
+            | Self::Snapshot { parent, .. } => Some(parent),
+        }
+    }
+}
+
+/// Records that the files of a former owner hide no writes: they were saved as a fork, were identical
+/// to an earlier state of the current data, were deleted by a user, or did not exist.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForkCheck {
+    /// The id of the generation that was current at the time.
+    pub compared_with: String,
+    /// False if the files did not exist. A snapshot may then be the only trace of their writes.
+    pub had_files: bool,
+}

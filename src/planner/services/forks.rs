@@ -1,0 +1,307 @@
+//! Finds writes that the current data of a volume lacks.
+//!
+//! Such writes are either in the volume that a former owner still has (a [`Leftover`]), or in a snapshot
+//! that a recovery did not use. Both follow from the volume's history alone, so they are found even if
+//! the app has been removed. They are reported until a user has decided what happens to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId};
+use raptor_model::volume_history::{Generation, Origin, VolumeHistory};
+use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
+
+use crate::services::copies::volume_groups;
+use crate::services::volumes::{AppVolume, data_name, histories_of, is_exclusive, volumes_of};
+
+/// The files of a former owner, which nobody has compared with the current data yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Leftover<'a> {
+    app: &'a str,
+    record: &'a AppRecord,
+    /// The key in [`AppRecord::volumes`].
+    pub key: &'a String,
+    /// The name of the volume.
+    pub name: String,
+    pub history: &'a VolumeHistory,
+    /// The generation that wrote the files. Its owner has them.
+    pub generation: &'a Generation,
+    pub current: &'a Generation,
+}
+
+/// The leftovers of all volumes of an app, on all members.
+pub fn leftovers<'a>(app: &'a str, record: &'a AppRecord) -> Vec<Leftover<'a>> {
+    let mut found = Vec::new();
+    for (key, history) in &record.data.histories {
+        let Some(current) = history.current() else { continue };
+        if history.generations.len() == 1 || key.starts_with('/') || is_exclusive(record, key) {
+            continue;
+        }
+
+        // A member has only one volume of a name, which holds the files of its last generation.
+        let name = data_name(app, key);
+        let mut last_generations = BTreeMap::<NodeId, &Generation>::new();
+        for generation in oldest_first(history) {
+            last_generations.insert(generation.owner, generation);
+        }
+        last_generations.remove(&current.owner);
+        last_generations.retain(|_, generation| !generation.is_end());
+
+        for generation in last_generations.into_values() {
+            let same_files = Origin::SameVolume { parent: generation.id() };
+            let is_taken_over = history.generations.values().any(|next| next.origin == same_files);
+            if !is_taken_over
+                && !history.includes(generation)
+                && history.check(generation).is_none()
+            {
+                found.push(Leftover {
+                    app,
+                    record,
+                    key,
+                    name: name.clone(),
+                    history,
+                    generation,
+                    current,
+                });
+            }
+        }
+    }
+
+    // A member may use other paths of the same project directory. It has saved the old files then.
+    found.retain(|leftover| {
+        let node = Some(leftover.generation.owner);
+        !volumes_of(app, record).iter().any(|used| used.name == leftover.name && used.node == node)
+    });
+    found
+}
+
+fn oldest_first(history: &VolumeHistory) -> Vec<&Generation> {
+    let mut generations: Vec<&Generation> = history.generations.values().collect();
+    generations.sort_by_key(|generation| generation.epoch);
+    generations
+}
+
+/// `generation`, followed by the generations that have received all of its writes.
+fn with_successors<'a>(
+    history: &'a VolumeHistory,
+    generation: &'a Generation,
+) -> Vec<&'a Generation> {
+    let mut found = vec![generation];
+    for later in oldest_first(history) {
+        if found.iter().any(|earlier| later.continues(earlier)) {
+            found.push(later);
+        }
+    }
+    found
+}
+
+impl Leftover<'_> {
+    /// The volume as the app uses it, if raptor takes snapshots of it. Only then does the former owner
+    /// compare its files and save them as a fork.
+    pub fn copied_volume(&self) -> Option<AppVolume> {
+        let mut volumes =
+            volume_groups(self.app, self.record).into_iter().flat_map(|group| group.volumes);
+        volumes.find(|volume| volume.placed_by.contains(self.key))
+    }
+
+    /// The time of the snapshot from which the current data was recovered, if this owner took it.
+    fn recovered_until(&self) -> Option<Timestamp> {
+        self.history.lineage().find_map(|later| match &later.origin {
+            Origin::Snapshot { parent, current_at, .. } if *parent == self.generation.id() => {
+                Some(*current_at)
+            }
+            _ => None,
+        })
+    }
+}
+
+/// A member of the cluster that may once have owned a volume.
+#[derive(Debug, Clone)]
+pub struct FormerOwner {
+    pub name: Name,
+    pub is_reachable: bool,
+}
+
+/// Describes the leftovers of all apps for `status`. `find_member` returns `None` for a member that a user
+/// has removed, and whose data the user has thereby given up.
+pub fn leftover_problems(
+    apps: &BTreeMap<&String, &AppRecord>,
+    find_member: impl Fn(NodeId) -> Option<FormerOwner>,
+    now: Timestamp,
+) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for leftover in apps.iter().flat_map(|(app, record)| leftovers(app, record)) {
+        // Another app may have brought its current data there since.
+        let is_current = |app: &&AppRecord| {
+            app.generation(&leftover.name).is_some_and(|current| {
+                current.owner == leftover.generation.owner && current.previous_owner.is_some()
+            })
+        };
+        if apps.values().any(is_current) {
+            continue;
+        }
+
+        let Some(member) = find_member(leftover.generation.owner) else { continue };
+        let volume = &leftover.name;
+        let node = &member.name;
+
+        let problem = if member.is_reachable {
+            let message = format!(
+                "{volume}: the old volume on {node} may have writes that the current data lacks"
+            );
+            let delete = format!("`raptor volume rm {volume} --node {node}` gives them up");
+            let remedy = if leftover.copied_volume().is_some() {
+                format!("wait until {node} has compared them and saved them as a fork")
+            } else {
+                format!("copy what you need from the path that `raptor volume ls` shows; {delete}")
+            };
+            Problem::new(ProblemKind::Volume, message, remedy)
+        } else {
+            let was_moved = with_successors(leftover.history, leftover.generation).len() > 1;
+            let message = match leftover.recovered_until().filter(|_| !was_moved) {
+                Some(time) => format!(
+                    "{volume}: recovered with the copy from {}. Later writes are only on {node}",
+                    time.time_of_day(now)
+                ),
+                None => format!("{volume}: {node} may have writes that the current data lacks"),
+            };
+            let remedy = format!(
+                "bring {node} back to keep them; `raptor evict {node} --force` gives them up"
+            );
+            Problem::new(ProblemKind::Volume, message, remedy).warning()
+        };
+
+        // Each path of a project directory has its own history.
+        if !problems.contains(&problem) {
+            problems.push(problem);
+        }
+    }
+    problems
+}
+
+/// For each volume and epoch of a store, the [`Snapshot::taken_at`] of the newest snapshot that has become
+/// a fork. Without this, forgetting that fork would turn the snapshot before it into the next fork.
+pub type ForkedUntil = BTreeMap<String, BTreeMap<u64, Timestamp>>;
+
+/// Decides which snapshots of one store hold writes that the current data lacks.
+pub struct StoreReview<'a> {
+    pub store: &'a StoreId,
+    /// The name of the member that took the snapshots.
+    pub owner_name: &'a str,
+    pub record: &'a AppRecord,
+    pub reachable: &'a BTreeSet<NodeId>,
+}
+
+enum Verdict {
+    /// The writes are in the current data or in another fork, or a user has given them up.
+    Accounted,
+    /// A former owner is about to save the same or later writes as a fork.
+    Pending,
+    Fork,
+}
+
+impl StoreReview<'_> {
+    /// Turns the snapshots with missing writes into forks, which never expire. `snapshots` are in the
+    /// order of their arrival. Returns the volumes whose snapshots must stay until a later review.
+    pub fn mark_forks(
+        &self,
+        snapshots: &mut [Snapshot],
+        forked: &mut ForkedUntil,
+    ) -> BTreeSet<String> {
+        let leftovers = leftovers(&self.store.app, self.record);
+        let mut pending = BTreeSet::new();
+
+        for snapshot in snapshots.iter_mut().rev() {
+            if !snapshot.kind.is_of_live_data() || snapshot.is_damaged {
+                continue;
+            }
+
+            let mut diverged = BTreeSet::new();
+            for (name, volume) in &snapshot.volumes {
+                let forked_until = forked.get(name).and_then(|epochs| epochs.get(&volume.epoch));
+                if forked_until.is_some_and(|time| snapshot.taken_at <= *time) {
+                    continue;
+                }
+
+                let id = Generation::id_of(volume.epoch, self.store.owner);
+                for history in histories_of(&self.store.app, self.record, name) {
+                    let Some(generation) = history.generations.get(&id) else { continue };
+                    if has_writes(history, generation, snapshot.taken_at, &volume.content) {
+                        continue;
+                    }
+                    match self.judge_missing_writes(history, generation, &leftovers) {
+                        Verdict::Accounted => {}
+                        Verdict::Pending => drop(pending.insert(name.clone())),
+                        Verdict::Fork => drop(diverged.insert(name.clone())),
+                    }
+                }
+            }
+
+            // A recovery does not use forks, and may still need another volume of this snapshot.
+            let mut others = snapshot.volumes.keys().filter(|name| !diverged.contains(*name));
+            if others.any(|name| self.awaits_recovery(name)) {
+                pending.append(&mut diverged);
+            } else if !diverged.is_empty() {
+                self.mark(snapshot, forked);
+            }
+        }
+        pending
+    }
+
+    fn awaits_recovery(&self, name: &str) -> bool {
+        let StoreId { app, owner } = self.store;
+        !self.reachable.contains(owner)
+            && histories_of(app, self.record, name).any(|history| history.owner() == Some(*owner))
+    }
+
+    fn judge_missing_writes(
+        &self,
+        history: &VolumeHistory,
+        generation: &Generation,
+        leftovers: &[Leftover<'_>],
+    ) -> Verdict {
+        let writers = with_successors(history, generation);
+        if writers.iter().filter_map(|writer| history.check(writer)).any(|check| check.had_files) {
+            return Verdict::Accounted;
+        }
+
+        let will_be_checked = |leftover: &Leftover<'_>| {
+            leftover.history == history
+                && writers.contains(&leftover.generation)
+                && self.reachable.contains(&leftover.generation.owner)
+        };
+        if leftovers.iter().any(will_be_checked) { Verdict::Pending } else { Verdict::Fork }
+    }
+
+    fn mark(&self, snapshot: &mut Snapshot, forked: &mut ForkedUntil) {
+        for (name, volume) in &snapshot.volumes {
+            let until = forked.entry(name.clone()).or_default().entry(volume.epoch).or_default();
+            *until = snapshot.taken_at.max(*until);
+        }
+
+        snapshot.kind = SnapshotKind::Fork;
+        if snapshot.name.is_empty() {
+            snapshot.name = format!("fork-{}-{}", self.owner_name, snapshot.at.compact());
+        }
+    }
+}
+
+/// Whether the current data has the writes of a snapshot that was taken at `time` during `generation`.
+fn has_writes(
+    history: &VolumeHistory,
+    generation: &Generation,
+    time: Timestamp,
+    content: &str,
+) -> bool {
+    let started_from_later_snapshot = |later: &Generation| match &later.origin {
+        Origin::Snapshot { parent, taken_at, .. } => {
+            *parent == generation.id() && *taken_at >= time
+        }
+        _ => false,
+    };
+    history.includes(generation)
+        || history.earlier_contents().any(|earlier| earlier == content)
+        || history.lineage().any(started_from_later_snapshot)
+}
+
+#[cfg(test)]
+mod tests;

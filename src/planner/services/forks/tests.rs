@@ -1,0 +1,199 @@
+use raptor_model::identity::testing::key;
+use raptor_model::snapshot::SnapshotVolume;
+use raptor_model::volume_history::ForkCheck;
+
+use super::*;
+
+const VOLUME: &str = "shop_db";
+
+fn node(number: u64) -> NodeId {
+    key(number).node_id()
+}
+
+fn at(minute: u64) -> Timestamp {
+    Timestamp::from_millis(minute * 60_000)
+}
+
+/// A snapshot that member 1 took as the first owner.
+fn snapshot(minute: u64) -> Snapshot {
+    let volume = SnapshotVolume { content: minute.to_string(), ..SnapshotVolume::default() };
+    Snapshot {
+        id: minute.to_string(),
+        taken_at: at(minute),
+        volumes: [(VOLUME.to_owned(), volume)].into(),
+        ..Snapshot::default()
+    }
+}
+
+fn first_generation() -> String {
+    Generation::id_of(0, node(1))
+}
+
+fn recovery_from(minute: u64) -> Origin {
+    Origin::Snapshot {
+        parent: first_generation(),
+        content: minute.to_string(),
+        taken_at: at(minute),
+        current_at: at(minute),
+    }
+}
+
+fn move_at(minute: u64) -> Origin {
+    Origin::Move { parent: first_generation(), content: minute.to_string() }
+}
+
+/// A removed app, whose volume started on member 1, and a store with three of its snapshots.
+struct Story {
+    record: AppRecord,
+    snapshots: Vec<Snapshot>,
+    forked: ForkedUntil,
+}
+
+impl Story {
+    fn new() -> Self {
+        let snapshots = [1, 5, 9].map(snapshot).into();
+        Self { record: AppRecord::default(), snapshots, forked: ForkedUntil::new() }
+            .then(1, Origin::Unrelated)
+    }
+
+    fn history(&mut self) -> &mut VolumeHistory {
+        self.record.data.histories.entry(VOLUME.to_owned()).or_default()
+    }
+
+    fn then(mut self, owner: u64, origin: Origin) -> Self {
+        let generation = Generation {
+            epoch: self.history().generations.len() as u64,
+            owner: node(owner),
+            previous_owner: None,
+            origin,
+            app_removed_at: None,
+        };
+        self.history().generations.insert(generation.id(), generation);
+        self
+    }
+
+    fn first_owner_checks(mut self, had_files: bool) -> Self {
+        let compared_with = self.history().current().unwrap().id();
+        self.history().checks.insert(first_generation(), ForkCheck { compared_with, had_files });
+        self
+    }
+
+    fn members_with_leftovers(&self) -> Vec<u64> {
+        let found = leftovers("shop", &self.record);
+        let has_leftover =
+            |number: &u64| found.iter().any(|leftover| leftover.generation.owner == node(*number));
+        (1..=4).filter(has_leftover).collect()
+    }
+
+    /// Reviews the store, and returns the ids of its forks followed by the pending volumes.
+    fn review(&mut self, reachable: &[u64]) -> Vec<String> {
+        let review = StoreReview {
+            store: &StoreId { app: "shop".to_owned(), owner: node(1) },
+            owner_name: "a",
+            record: &self.record,
+            reachable: &reachable.iter().copied().map(node).collect(),
+        };
+        let pending = review.mark_forks(&mut self.snapshots, &mut self.forked);
+        let forks = self.snapshots.iter().filter(|snapshot| snapshot.kind == SnapshotKind::Fork);
+        forks.map(|fork| fork.id.clone()).chain(pending).collect()
+    }
+}
+
+#[test]
+fn complete_handover_leaves_no_writes_behind() {
+    for origin in [move_at(10), Origin::SameVolume { parent: first_generation() }] {
+        let mut story = Story::new().then(2, origin);
+        assert!(story.members_with_leftovers().is_empty());
+        assert!(story.review(&[]).is_empty());
+    }
+}
+
+#[test]
+fn recovery_behind_a_move_does_not_take_the_moved_data_as_known() {
+    let mut story = Story::new().then(3, move_at(9)).then(2, recovery_from(1));
+    assert_eq!(story.members_with_leftovers(), [1, 3]);
+    assert_eq!(Vec::from_iter(story.history().earlier_contents()), ["1"]);
+
+    // The first owner has deleted its files after the move, so everything depends on member 3.
+    let mut story = story.first_owner_checks(false);
+    assert_eq!(story.review(&[1, 3]), [VOLUME]);
+    assert_eq!(story.review(&[1]), ["9"]);
+}
+
+#[test]
+fn snapshot_that_is_newer_than_the_recovered_one_becomes_a_fork_once() {
+    assert!(Story::new().then(2, recovery_from(9)).review(&[]).is_empty());
+
+    let mut story = Story::new().then(2, recovery_from(1));
+    assert_eq!(story.review(&[]), ["9"]);
+    assert!(story.snapshots.pop().unwrap().name.starts_with("fork-a-"));
+    assert!(story.review(&[]).is_empty());
+}
+
+#[test]
+fn newer_snapshot_is_no_second_fork_if_the_former_owner_still_had_its_files() {
+    let recovered = || Story::new().then(2, recovery_from(1));
+    assert_eq!(recovered().review(&[1]), [VOLUME]);
+    assert!(recovered().first_owner_checks(true).review(&[1]).is_empty());
+    assert_eq!(recovered().first_owner_checks(false).review(&[1]), ["9"]);
+}
+
+#[test]
+fn empty_start_and_recovery_in_place_keep_the_newest_snapshot_as_a_fork() {
+    assert_eq!(Story::new().then(2, Origin::Unrelated).review(&[2]), ["9"]);
+    assert_eq!(Story::new().then(1, recovery_from(5)).review(&[1]), ["9"]);
+}
+
+#[test]
+fn check_expires_when_a_later_recovery_goes_further_back() {
+    let story = Story::new().then(2, recovery_from(9)).first_owner_checks(true);
+    assert!(story.members_with_leftovers().is_empty());
+    assert_eq!(story.then(3, recovery_from(1)).members_with_leftovers(), [1, 2]);
+}
+
+#[test]
+fn gap_is_reported_until_the_former_owner_has_checked_its_files() {
+    let problems = |story: &Story, is_reachable| {
+        let member = |_| Some(FormerOwner { name: "a".parse().unwrap(), is_reachable });
+        leftover_problems(&[(&"shop".to_owned(), &story.record)].into(), member, at(20))
+    };
+    let story = Story::new().then(2, recovery_from(5));
+
+    let away = problems(&story, false).remove(0);
+    assert!(away.message.ends_with("from 00:05:00 UTC. Later writes are only on a"), "{away}");
+    let back = problems(&story, true).remove(0);
+    assert!(!back.is_warning() && back.remedy.contains("volume rm shop_db --node a"), "{back}");
+
+    assert_eq!(
+        leftover_problems(&[(&"shop".to_owned(), &story.record)].into(), |_| None, at(20)),
+        []
+    );
+    assert_eq!(problems(&story.first_owner_checks(true), false), []);
+}
+
+#[test]
+fn deleting_the_current_volume_makes_no_fork_and_hides_no_leftover() {
+    let ended = Origin::Ended { parent: Generation::id_of(1, node(2)) };
+    let mut story = Story::new().then(2, recovery_from(9)).then(2, ended);
+    assert_eq!(story.members_with_leftovers(), [1]);
+    assert!(story.review(&[]).is_empty());
+}
+
+#[test]
+fn snapshot_stays_a_copy_while_another_of_its_volumes_awaits_recovery() {
+    let mut story = Story::new().then(2, Origin::Unrelated);
+    story.record.data.histories.insert("uploads".to_owned(), Story::new().history().clone());
+    for snapshot in &mut story.snapshots {
+        snapshot.volumes.insert("uploads".to_owned(), SnapshotVolume::default());
+    }
+    assert_eq!(story.review(&[2]), [VOLUME]);
+}
+
+#[test]
+fn obsolete_path_of_a_project_directory_does_not_hide_the_other_paths() {
+    let mut story = Story::new().then(2, recovery_from(1));
+    let histories =
+        [("./data", story.history().clone()), ("./old", Story::new().history().clone())];
+    story.record.data.histories = histories.map(|(key, history)| (key.to_owned(), history)).into();
+    assert_eq!(story.members_with_leftovers(), [1]);
+}

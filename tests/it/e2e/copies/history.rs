@@ -1,0 +1,78 @@
+//! The history of a volume outlives its app, and finds the writes that a recovery has left behind.
+
+use std::fs;
+
+use crate::e2e::copies::{Counter, LIMIT, VOLUME};
+use crate::e2e::text;
+use crate::support::wait::wait_until;
+
+fn boot(app: &Counter, node: &str) {
+    let home = app.shop.sandbox.machine(node);
+    app.shop.sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "start"]).success();
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn removed_app_keeps_its_owner_its_gap_and_its_fork() {
+    let app = Counter::deploy(2, "pause: 30s");
+    let Counter { shop, owner, standby } = &app;
+    fs::write(app.folder(owner).join("newer"), "write").unwrap();
+    app.cut_power();
+    shop.sandbox.raptor(["service", "rm", "shop"]).run();
+
+    shop.deploy(&[]).run().status(1).stderr_contains("volume restore shop_data --at latest");
+    app.volume("restore", &["--at", "latest", "--node", standby]).success();
+    app.wait_for_problem(&format!("Later writes are only on {owner}"));
+    boot(&app, owner);
+    app.wait_for_problem(&format!("the old volume on {owner} may have writes"));
+
+    shop.deploy(&[]).success();
+    assert_eq!(shop.service("db")["nodes"][0], standby.as_str());
+    app.wait_for_problem(&format!("They are kept as fork-{owner}-"));
+
+    shop.sandbox.raptor(["service", "rm", "shop"]).success();
+    app.wait_for_problem(&format!("{VOLUME} lacks the writes that are kept as fork-{owner}-"));
+    let fork = app.history().into_iter().find(|row| row["kind"] == "fork").unwrap();
+    app.volume("forget", &[&text(&fork["name"])]).success();
+    wait_until(LIMIT, "the end of the problems", || {
+        let status = shop.sandbox.raptor(["status"]).run().stdout;
+        if status.contains(VOLUME) { Err(status) } else { Ok(()) }
+    });
+
+    app.volume("rm", &["--node", owner]).success();
+    let events = shop.sandbox.raptor(["events", "--kind", "volume"]).success();
+    events.stdout_contains(&format!("deleted the volume {VOLUME} on {owner}"));
+
+    fs::remove_dir_all(app.folder(standby)).unwrap();
+    shop.deploy(&[]).run().status(1).stderr_contains(&format!("is missing on {standby}"));
+    app.volume("rm", &[]).success();
+    shop.deploy(&[]).success();
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn newer_snapshot_on_a_member_that_returns_becomes_a_fork() {
+    let app = Counter::deploy(3, "pause: 30s");
+    let Counter { shop, owner, standby } = &app;
+    let third = ["local-1", "local-2", "local-3"]
+        .into_iter()
+        .find(|node| node != owner && node != standby)
+        .unwrap();
+    fs::write(app.folder(owner).join("newer"), "write").unwrap();
+    shop.sandbox.raptor(["drain", standby, "--yes"]).success();
+    wait_until(LIMIT, "a copy on the third member", || {
+        let is_copied = app.history().iter().any(|row| row["holder"] == third);
+        if is_copied { Ok(()) } else { Err("there is none") }
+    });
+    shop.sandbox.kill_machine(third);
+    app.cut_power();
+    shop.sandbox.wait_for_status(standby, third, "failed");
+
+    app.volume("recover", &[]).success();
+    assert!(!app.folder(standby).join("newer").exists());
+    boot(&app, third);
+    app.wait_for_problem(&format!("They are kept as fork-{owner}-"));
+    app.wait_for_problem(&format!("Later writes are only on {owner}"));
+    app.volume("restore", &["--at", "fork"]).success();
+    assert!(app.folder(standby).join("newer").exists());
+}
