@@ -43,6 +43,7 @@ use crate::net::{
 use crate::project_fetcher::ProjectFetcher;
 use crate::secrets::Vault;
 use crate::services::AppController;
+use crate::services::retirement::{RetirementError, retire_tasks};
 use crate::state::{self, Storage};
 use crate::{AgentContext, bans, disks, module_reports, upgrade};
 
@@ -102,6 +103,9 @@ pub enum AgentFailure {
     NoCluster,
     #[error("this machine was evicted from cluster {0}")]
     Evicted(String),
+    /// The supervisor restarts the agent, which tries again.
+    #[error("this machine was evicted, but its tasks may still be running")]
+    TasksRemain(#[from] RetirementError),
     /// Another machine uses the same key.
     #[error(
         "another running machine has the same key as {0}: one of the two is a copy; \
@@ -129,7 +133,7 @@ pub enum AgentFailure {
 /// failure.
 pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, AgentFailure> {
     let (key, mut file) = initialise::load(&home)?;
-    let (lock, is_original, genesis) = lock_home(&home, &mut file)?;
+    let (lock, is_original, genesis) = lock_home(&home, &mut file, key.node_id()).await?;
     let OpenedStore { store, document, notes } = open_document(&home, &genesis, &key)?;
     let (storage, stored) = Storage::start(store, home.clone()).map_err(AgentFailure::System)?;
     let mut socket = bind(&home, &mut file, settings.network.as_deref())?;
@@ -204,14 +208,31 @@ fn random_number() -> Result<u64, AgentFailure> {
 
 /// Locks and loads the home. The result also says whether the machine is the original, not a copy, and names
 /// its cluster.
-fn lock_home(
+async fn lock_home(
     home: &Home,
     file: &mut MachineFile,
+    me: NodeId,
 ) -> Result<(FileLock, bool, Genesis), AgentFailure> {
     let lock = FileLock::acquire(&home.lock_file())?;
+    if file.evicted
+        && let Some(genesis) = &file.genesis
+    {
+        // The previous agent may not have finished.
+        retire(home, genesis.cluster_id(), me).await?;
+    }
+
     initialise::apply_next_description(home, file);
     let is_original = initialise::is_original(home, file);
     Ok((lock, is_original, cluster_of(file)?))
+}
+
+/// Stops everything that an evicted machine runs for its cluster.
+async fn retire(home: &Home, cluster: ClusterId, me: NodeId) -> Result<(), AgentFailure> {
+    certificates::retire(home, me).await;
+    retire_tasks(home, cluster, me).await?;
+    // This comes last, because a fence kills nothing once its lease file is gone.
+    raptor_sys::memory_folder::remove(&home.memory_link());
+    Ok(())
 }
 
 fn cluster_of(file: &MachineFile) -> Result<Genesis, AgentFailure> {
@@ -297,7 +318,6 @@ impl StartedAgent {
         let handle = self.context.handle().clone();
         let (home, genesis, queue) = (self.home.clone(), self.genesis, self.queue);
         let (cluster, me) = (genesis.cluster_id(), self.core.me());
-        let retired = self.controller.apps.clone();
         let context = self.context.clone();
         let apps = AppController::new(home.clone(), cluster, me, context, &self.controller);
         // The sets abort their tasks also if this future is dropped.
@@ -324,6 +344,13 @@ impl StartedAgent {
         background.spawn(self.fetchers.0.run().boxed());
         background.spawn(self.fetchers.1.run().boxed());
         let why = event_loop::run(&mut self.core, self.sources).await;
+        let is_evicted = matches!(why, Ok(StopReason::Evicted));
+        // Record an eviction before the slow steps, so that a reboot cannot bring the tasks back.
+        let mut ended = why.map_err(AgentFailure::System).and_then(|why| match why {
+            StopReason::Asked => Ok(Ending::Stop),
+            StopReason::Restart => Ok(Ending::Restart),
+            StopReason::Evicted | StopReason::Copied => Err(record_exclusion(&self.home, why)),
+        });
         if let Some(mapping) = self.mapping {
             mapping.end().await;
         }
@@ -331,21 +358,14 @@ impl StartedAgent {
         let _ = timeout(CLOSE_TIMEOUT, self.streams.close()).await;
         // The tasks of services go on, unless the cluster does not want this machine.
         background.abort_all();
-        if matches!(why, Ok(StopReason::Evicted)) {
+        if is_evicted {
             self.context.bans().retire();
-            retired.retire().await;
-            raptor_sys::memory_folder::remove(&self.home.memory_link());
-            certificates::retire(&self.home, me).await;
+            ended = retire(&self.home, cluster, me).await.and(ended);
         }
         self.names.close();
         fleet.abort_all();
         // This waits for the disk.
         drop(self.core);
-        let ended = why.map_err(AgentFailure::System).and_then(|why| match why {
-            StopReason::Asked => Ok(Ending::Stop),
-            StopReason::Restart => Ok(Ending::Restart),
-            StopReason::Evicted | StopReason::Copied => Err(record_exclusion(&self.home, why)),
-        });
         (self.lock, ended)
     }
 }

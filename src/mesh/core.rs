@@ -63,6 +63,7 @@ pub struct Mesh {
     pub(super) queue: SendQueue,
     pub(super) join_server: JoinServer,
     pub(super) join_client: Option<JoinClient>,
+    pub(super) eviction_notices: BTreeMap<NodeId, Vec<u8>>,
     pub(super) peer_sessions: PeerSessions,
     pub(super) plane: Arc<DataPlane>,
     pub(super) echoes: Echoes,
@@ -112,6 +113,7 @@ impl Mesh {
             queue: SendQueue::default(),
             join_server: JoinServer::default(),
             join_client: None,
+            eviction_notices: BTreeMap::new(),
             peer_sessions: PeerSessions::new(&key, cluster, settings.suites, now),
             plane: Arc::new(DataPlane::new(own, settings.rekey_after, settings.reject_after)),
             echoes: Echoes::new(now),
@@ -164,6 +166,13 @@ impl Mesh {
         self.choose(now);
         self.ask_for_states(now, &added);
         self.refresh_routes(now);
+    }
+
+    /// Sets what each evicted machine is told when it dials. It arrives there as [`MeshOutput::Evicted`].
+    ///
+    /// Keep a notice below 110 bytes, so that the response is shorter than the initiation.
+    pub fn set_eviction_notices(&mut self, notices: BTreeMap<NodeId, Vec<u8>>) {
+        self.eviction_notices = notices;
     }
 
     fn evict(&mut self, now: Moment, address: Ipv6Addr) {

@@ -27,6 +27,9 @@ use crate::wire::{MAC_LENGTH, Reader, write_endpoint};
 
 const PATTERN: &str = "Noise_IK_25519_ChaChaPoly_BLAKE2s";
 
+/// Begins a second message that carries an eviction notice: zeros in place of the boot number and the cipher.
+const EVICTION_PREFIX: [u8; 9] = [0; 9];
+
 pub(crate) const LINK_PROLOGUE: &[u8] = b"raptor/1 link";
 pub(crate) const SESSION_PROLOGUE: &[u8] = b"raptor/1 session";
 
@@ -61,6 +64,12 @@ pub struct Welcome {
     pub observed: Option<SocketAddr>,
     /// The responder's clock, in milliseconds since 1970. None for end-to-end sessions.
     pub clock: Option<u64>,
+}
+
+/// An authenticated second message.
+pub enum HandshakeResponse {
+    Accepted { keys: DirectionKeys, welcome: Welcome },
+    Evicted { notice: Vec<u8> },
 }
 
 /// One side's secret key and the constant parts of its handshakes.
@@ -160,6 +169,11 @@ impl Handshaker {
 }
 
 impl ResponderState {
+    /// Writes a second message that carries only an eviction notice, and derives no keys.
+    pub fn reject(mut self, notice: &[u8]) -> Option<Vec<u8>> {
+        write(&mut self.state, &[&EVICTION_PREFIX, notice].concat())
+    }
+
     /// Writes the second message and derives the keys. `boot` is the responder's boot number. `seen` is the
     /// address at which it sees the initiator, and its clock.
     pub fn answer(
@@ -184,14 +198,29 @@ impl InitiatorState {
     /// Reads the second message. A forged message does not change the handshake. A cipher that was not
     /// offered is refused.
     pub fn finish(&mut self, message: &[u8]) -> Option<(DirectionKeys, Welcome)> {
+        match self.read_response(message)? {
+            HandshakeResponse::Accepted { keys, welcome } => Some((keys, welcome)),
+            HandshakeResponse::Evicted { .. } => None,
+        }
+    }
+
+    /// Like [`Self::finish`], but also reads an eviction notice.
+    pub fn read_response(&mut self, message: &[u8]) -> Option<HandshakeResponse> {
         let payload = read(&mut self.state, message)?;
+        if let Some(notice) = payload.strip_prefix(&EVICTION_PREFIX) {
+            return Some(HandshakeResponse::Evicted { notice: notice.to_vec() });
+        }
+
         let mut reader = Reader::new(&payload);
         let boot = reader.u64()?;
         let suite = Suite::from_byte(reader.u8()?).filter(|suite| self.offered.contains(*suite))?;
         let welcome = Welcome { boot, suite, observed: reader.endpoint(), clock: reader.u64() };
         let (first, second) = self.state.dangerously_get_raw_split();
         let (sending, receiving) = (Zeroizing::new(first), Zeroizing::new(second));
-        Some((DirectionKeys { sending, receiving, suite }, welcome))
+        Some(HandshakeResponse::Accepted {
+            keys: DirectionKeys { sending, receiving, suite },
+            welcome,
+        })
     }
 }
 

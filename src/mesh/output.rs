@@ -73,6 +73,12 @@ pub enum MeshOutput {
     JoinAnswered {
         response: Bytes,
     },
+    /// A member has responded to a handshake with an eviction notice. The sender is authenticated, but the
+    /// caller decides whether to believe the notice.
+    Evicted {
+        sender: NodeId,
+        notice: Vec<u8>,
+    },
     LinkUp(NodeId),
     LinkDown(NodeId),
     /// A destination has another first hop, or became reachable or unreachable.

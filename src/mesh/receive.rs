@@ -3,12 +3,12 @@
 use std::net::Ipv6Addr;
 
 use bytes::Bytes;
-use raptor_model::Moment;
+use raptor_model::{Moment, NodeId};
 
 use crate::core::{Mesh, SessionIndexOwner, transmit};
 use crate::data_plane::{PacketAction, PayloadType};
 use crate::echo::PROTOCOL_ECHO;
-use crate::handshake::{HandshakePurpose, ResponderState};
+use crate::handshake::{HandshakePurpose, HandshakeResponse, ResponderState};
 use crate::output::{AgentProtocol, Endpoint, MeshOutput};
 use crate::path_mtu::{DATAGRAM_MAX, PADDED_MIN};
 use crate::quality::PingResult;
@@ -115,7 +115,9 @@ impl Mesh {
         sender: u32,
         accepted: ResponderState,
     ) {
-        let Some(peer) = self.links.by_static_key(&accepted.remote_static) else { return };
+        let Some(peer) = self.links.by_static_key(&accepted.remote_static) else {
+            return self.notify_if_evicted(source, sender, accepted);
+        };
         let Some(link) = self.links.get_mut(&peer) else { return };
         let hello = accepted.hello;
         if hello.id != *link.id.as_bytes() {
@@ -136,6 +138,19 @@ impl Mesh {
             self.indices.release([before.local_index]);
         }
         self.publish_link(peer);
+    }
+
+    /// Responds to an initiator that has proved an evicted key. No session or other state is created.
+    fn notify_if_evicted(&mut self, source: Endpoint, sender: u32, accepted: ResponderState) {
+        let Ok(node) = NodeId::from_bytes(&accepted.hello.id) else { return };
+        let Some(notice) = self.eviction_notices.get(&node) else { return };
+        if node.to_x25519() != accepted.remote_static {
+            return;
+        }
+
+        let Some(message) = accepted.reject(notice) else { return };
+        let datagram = write_response(0, sender, &message);
+        self.outputs.push_back(MeshOutput::Transmit { destination: source, datagram });
     }
 
     fn accept_joiner(
@@ -213,7 +228,14 @@ impl Mesh {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let attempt = link.dial.attempt_mut().filter(|attempt| attempt.index == receiver);
         let Some(attempt) = attempt else { return };
-        let Some((keys, welcome)) = attempt.initiated.finish(noise) else { return };
+        let (keys, welcome) = match attempt.initiated.read_response(noise) {
+            Some(HandshakeResponse::Accepted { keys, welcome }) => (keys, welcome),
+            Some(HandshakeResponse::Evicted { notice }) => {
+                // Dialling continues, because the caller may not believe the notice.
+                return self.outputs.push_back(MeshOutput::Evicted { sender: link.id, notice });
+            }
+            None => return,
+        };
         let Some(session) = Session::new(&keys, receiver, sender, true, now) else { return };
         // The session takes over the index.
         link.dial.stop();

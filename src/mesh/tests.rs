@@ -57,6 +57,24 @@ fn two_machines_that_dial_each_other_at_once_get_one_link() {
 }
 
 #[test]
+fn evicted_machine_gets_its_notice_but_no_link_and_a_stranger_gets_nothing() {
+    let mut sim = NetworkSimulation::running(3, 1);
+    sim.cut(1, 2);
+    sim.run(seconds(5));
+
+    let notices = [(sim.machines[1].id, b"notice".to_vec())].into();
+    sim.with(0, |mesh| mesh.set_eviction_notices(notices));
+    sim.set_peers(0, Vec::new());
+    sim.run(seconds(30));
+
+    let expected = MeshOutput::Evicted { sender: sim.machines[0].id, notice: b"notice".to_vec() };
+    assert!(sim.machines[1].outputs.contains(&expected));
+    assert_eq!(sim.count(2, |output| matches!(output, MeshOutput::Evicted { .. })), 0);
+    assert_eq!(sim.link_count(1), 0);
+    assert_eq!(sim.mesh(0).indices.len(), 0);
+}
+
+#[test]
 fn members_without_a_direct_link_reach_each_other_through_a_relay() {
     let mut sim = NetworkSimulation::running(3, 2);
     sim.cut(0, 2);

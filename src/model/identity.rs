@@ -213,6 +213,8 @@ pub enum SigningDomain {
     Journal,
     /// The token that goes round the ring.
     RingToken,
+    /// The notice that tells a member of its eviction.
+    Eviction,
 }
 
 impl SigningDomain {
@@ -227,6 +229,7 @@ impl SigningDomain {
             Self::Possession => b"raptor/1 possession\0",
             Self::Journal => b"raptor/1 journal\0",
             Self::RingToken => b"raptor/1 ring token\0",
+            Self::Eviction => b"raptor/1 eviction\0",
         };
         [prefix, message].concat()
     }

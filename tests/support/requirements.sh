@@ -7,7 +7,8 @@ PATH=$PATH:/usr/sbin:/sbin
 
 DOCKER_TESTS="e2e::hosts:: e2e::browser::docker:: compute::docker::tests::"
 # These tests enter the network namespaces of their containers, for example to add firewall rules.
-NSENTER_TESTS="e2e::hosts::address_change:: e2e::hosts::dns:: e2e::hosts::failover:: e2e::hosts::orchestrators::
+NSENTER_TESTS="e2e::hosts::slave_failures::host_that_has_not
+    e2e::hosts::address_change:: e2e::hosts::dns:: e2e::hosts::failover:: e2e::hosts::orchestrators::
     e2e::hosts::relay:: e2e::hosts::systemd:: e2e::hosts::traffic::"
 
 # For each requirement, the prefixes of the names of the ignored tests that need it.

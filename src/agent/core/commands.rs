@@ -204,8 +204,8 @@ impl Core {
         status
     }
 
-    /// Reports that no member answers, after enough time has passed. Evicted machines get no answer at all,
-    /// so an agent cannot tell the reason.
+    /// Reports that no member answers, after enough time has passed. An eviction is a possible reason, because
+    /// members that only dial out no longer dial an evicted machine.
     pub(super) fn isolation_problem(&self) -> Option<String> {
         let others = self.document_members().members.len().saturating_sub(1);
         let is_early = self.now() < Moment::at(ALONE_AFTER);

@@ -52,6 +52,8 @@ pub(super) struct DocumentMembers {
     /// The members; their names are unique.
     pub(super) members: BTreeMap<NodeId, MemberRecord>,
     pub(super) evicted: BTreeMap<NodeId, MemberRecord>,
+    /// What each evicted member is told when it dials.
+    pub(super) eviction_notices: BTreeMap<NodeId, Vec<u8>>,
     pub(super) ipv4: Ipv4Addresses,
     /// The tickets by id, including expired ones.
     pub(super) tickets: BTreeMap<String, TicketRecord>,
@@ -76,6 +78,7 @@ impl DocumentMembers {
         );
         Self {
             members,
+            eviction_notices: super::eviction_notice::notices(&evicted),
             evicted,
             revoked_ssh_keys: document.revoked_ssh_keys(),
             ipv4,

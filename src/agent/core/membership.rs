@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 use crate::core::commands::ticket_path;
 use crate::core::document::DocumentMembers;
 use crate::core::endpoints::JOIN_PEERS_MAX;
+use crate::core::eviction_notice::EVICTION_PROOF;
 use crate::core::fleet::is_restarting;
 use crate::core::workers::Description;
 use crate::core::{Core, CoreEvent, StopReason};
@@ -87,7 +88,7 @@ impl Core {
             }
         }
         self.keep_evicted_neighbours();
-        // A thief is told nothing, and gets nothing more.
+        // A thief gets no grace period, only the eviction notice.
         let mut recent = std::mem::take(&mut self.recently_evicted);
         let evicted = &self.document_members().evicted;
         recent.retain(|node, until| *until > now && evicted.get(node).is_none_or(|it| !it.stolen));
@@ -105,6 +106,8 @@ impl Core {
         self.parts.mesh.set_parent(now, self.parent());
         self.parts.mesh.set_peers(now, peers);
         self.parts.mesh.set_invitations(invitations);
+        let notices = self.document_members().eviction_notices.clone();
+        self.parts.mesh.set_eviction_notices(notices);
         self.publish_grants();
         self.parts.gossip.set_workers(self.parts.controller.apps.grants.borrow().keys().copied());
         self.parts.peer_table.replace(roles);
@@ -327,10 +330,15 @@ impl Core {
         if admissions.contains_key(&request.node) {
             set(member_path(request.node).join("endpoints"), json!(request.endpoints));
         } else {
+            // Eviction notices tell the admissions of a key apart by this time, so it must increase.
+            let mut added_at = wall_clock();
+            if let Some(earlier) = self.document_members().evicted.get(&request.node) {
+                added_at = added_at.max(earlier.added_at.after(Duration::from_millis(1)));
+            }
             let mut admission = json!({
                 "name": name,
                 "role": request.role,
-                "added_at": wall_clock(),
+                "added_at": added_at,
                 "added_by": self.me(),
                 "endpoints": request.endpoints,
             });
@@ -392,8 +400,13 @@ impl Core {
         if member.id != self.me() {
             self.recently_evicted.insert(member.id, self.now() + EVICTION_GRACE);
         }
-        let changes =
-            [FieldChange::Set { path: member_path(member.id).join("evicted"), value: json!(true) }];
+        let record = member_path(member.id);
+        let mut changes =
+            vec![FieldChange::Set { path: record.join("evicted"), value: json!(true) }];
+        if let Some(admission) = self.admission_of(member.id) {
+            let value = admission.sign_eviction(&self.parts.key);
+            changes.push(FieldChange::Set { path: record.join(EVICTION_PROOF), value });
+        }
         let note = format!("evict {}", member.name);
         self.write(
             &note,

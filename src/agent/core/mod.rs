@@ -7,6 +7,7 @@ mod commands;
 pub(crate) mod diagnostics;
 pub(crate) mod document;
 pub(crate) mod endpoints;
+mod eviction_notice;
 pub(crate) mod fleet;
 mod ipv4;
 mod journal;

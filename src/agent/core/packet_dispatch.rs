@@ -150,6 +150,9 @@ impl Core {
                     self.handle_join_request(join_request, invitation, &request);
                 }
                 MeshOutput::Unreachable { packet } => self.parts.interface.refuse(&packet),
+                MeshOutput::Evicted { sender, notice } => {
+                    self.receive_eviction_notice(sender, &notice);
+                }
                 MeshOutput::LinkUp(node) => self.link_up(node),
                 MeshOutput::LinkDown(node) => {
                     tracing::info!(node = %node.short(), "link down");

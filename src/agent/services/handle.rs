@@ -5,8 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use raptor_api::error::chain;
 use raptor_api::metrics::count;
 use raptor_api::{
     AgentError, AppReport, CommandRequest, MemberReport, MetricFamily, MetricKind, PlanRequest,
@@ -22,7 +20,7 @@ use raptor_model::{
 use raptor_planner::services::plan::{MemberViews, with_load};
 use raptor_planner::services::{AppView, Step, TaskState, Traffic, dry_run};
 use raptor_planner::workers::Grants;
-use raptor_runtime::{RuntimeKind, Runtimes, STOP_GRACE};
+use raptor_runtime::Runtimes;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
@@ -31,7 +29,7 @@ use crate::controller::FleetObservation;
 use crate::secrets::Vault;
 use crate::services::app::KnownApp;
 use crate::services::copies::Gates;
-use crate::services::gateway::{Gateway, Table};
+use crate::services::gateway::Gateway;
 use crate::services::known_task::OwnTasks;
 use crate::services::logs::{AccessLogs, PreviousLogs};
 use crate::services::member_link::Membership;
@@ -244,27 +242,6 @@ impl AppsHandle {
         exec_with_options(task.runtime, request, |argv| {
             local.runtimes.get(task.runtime).exec_command(&task.id, argv, request.has_terminal)
         })
-    }
-
-    /// Ends all tasks and closes their ports: this machine has left the cluster. Their runners must be gone.
-    pub async fn retire(&self) {
-        let Some(LocalTasks { runtimes, gateway, .. }) = self.local.get() else { return };
-        if let Err(error) = gateway.put(&Table::default()).await {
-            tracing::debug!(error = %chain(&error), "no port is closed");
-        }
-        join_all(RuntimeKind::ALL.map(|kind| async move {
-            let runtime = runtimes.get(kind);
-            let tasks = runtime.list().await.unwrap_or_default();
-            join_all(tasks.iter().map(|task| async move {
-                // One that does not end is killed with its record.
-                let _ = runtime.stop(&task.id, STOP_GRACE).await;
-                if let Err(error) = runtime.remove(&task.id).await {
-                    tracing::warn!(error = %chain(&error), "a task stays");
-                }
-            }))
-            .await;
-        }))
-        .await;
     }
 
     /// The metrics of this member's tasks, and those of its cluster's routes in the computer's gateway.

@@ -44,7 +44,7 @@ use crate::services::publish::{
 };
 use crate::services::published_ports::PublishedPorts;
 use crate::services::runner::{RunnerContext, TaskRunner};
-use crate::services::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch};
+use crate::services::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch, listing_file};
 use crate::services::service_names::ServiceNames;
 use crate::services::takeover::Takeovers;
 use crate::services::task_spec::TaskPreparer;
@@ -225,7 +225,7 @@ impl TaskManager {
         let RunnerContext { preparer, gateway, metadata, wake, .. } = &*self.context;
         let mut watchers = JoinSet::new();
         for (kind, runtime) in &self.runtimes {
-            let file = preparer.folder.join(format!("listing-{kind:?}.json").to_lowercase());
+            let file = listing_file(&preparer.folder, *kind);
             watchers.spawn(runtime.watch.clone().run(file, Arc::clone(wake)).boxed());
             watchers.spawn(runtime.watch.clone().ping(Arc::clone(wake)).boxed());
             if *kind == RuntimeKind::Docker {

@@ -33,6 +33,7 @@ mod project_merge;
 mod publish;
 pub(crate) mod published_ports;
 mod restarts;
+pub(crate) mod retirement;
 mod runner;
 mod runtime_watch;
 mod service_names;
@@ -195,18 +196,26 @@ impl AppController {
     }
 
     fn open_runtimes(&self) -> Result<Runtimes, TaskError> {
-        let process = ProcessRuntime::open(&ProcessSettings {
-            tasks: self.home.services_folder().join("tasks"),
-            volumes: self.home.volumes_folder(),
-            program: OWN_PROGRAM.into(),
-            through_systemd: is_systemd_unit(),
-        })?;
-        let docker = self.context.images().runtime(&DockerRuntimeSettings {
-            program: DOCKER.to_owned(),
-            node: self.me,
-            home: self.home.root().to_owned(),
-            network_lock: self.home.gateway_folder().join("docker-networks.lock"),
-        });
+        let process = open_process_runtime(&self.home)?;
+        let docker = self.context.images().runtime(&docker_settings(&self.home, self.me));
         Ok(Runtimes { process: Arc::new(process), docker: Arc::new(docker) })
+    }
+}
+
+fn open_process_runtime(home: &Home) -> Result<ProcessRuntime, TaskError> {
+    ProcessRuntime::open(&ProcessSettings {
+        tasks: home.services_folder().join("tasks"),
+        volumes: home.volumes_folder(),
+        program: OWN_PROGRAM.into(),
+        through_systemd: is_systemd_unit(),
+    })
+}
+
+fn docker_settings(home: &Home, me: NodeId) -> DockerRuntimeSettings {
+    DockerRuntimeSettings {
+        program: DOCKER.to_owned(),
+        node: me,
+        home: home.root().to_owned(),
+        network_lock: home.gateway_folder().join("docker-networks.lock"),
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use raptor_api::DockerProblem;
 use raptor_api::error::chain;
 use raptor_model::{Health, TaskId, TaskStatus};
-use raptor_runtime::{TaskError, TaskRuntime};
+use raptor_runtime::{RuntimeKind, TaskError, TaskRuntime};
 use raptor_sys::process::boot_id;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -211,6 +211,16 @@ impl RuntimeWatch {
             sleep(BATCH_DELAY).await;
         }
     }
+}
+
+/// The file in the `services` directory that keeps a runtime's last listing.
+pub(super) fn listing_file(services: &Path, kind: RuntimeKind) -> PathBuf {
+    services.join(format!("listing-{kind:?}.json").to_lowercase())
+}
+
+/// Returns whether the listing in `file` has any task.
+pub(super) fn had_tasks(file: &Path) -> bool {
+    !read(file).is_empty()
 }
 
 /// The tasks that the agent before saw. After a reboot they still hold their ids and volumes, but are not

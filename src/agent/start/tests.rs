@@ -18,6 +18,7 @@ use crate::handle::Command;
 use crate::http::server;
 use crate::join::{Ticket, check_ticket, join_with_ticket};
 
+mod eviction;
 mod workers;
 
 /// Much longer than anything here takes.

@@ -19,7 +19,9 @@ use raptor_machines::initialise::{self, HomeError};
 use raptor_machines::machine_file::InitRequest;
 use raptor_runtime::process;
 use raptor_sys::clock::wall_clock;
+use raptor_sys::file_lock::FileLock;
 use raptor_sys::files::SocketPath;
+use raptor_sys::retry::retry_until;
 use raptor_sys::wait::announced;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use serde::Serialize;
@@ -196,6 +198,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
     match command {
         AgentCommand::Init => {
             let mut request: InitRequest = read_input()?;
+            wait_for_evicted_agent(&home).await;
             // The machine's own file knows best which of its ports is free.
             if configuration::layer(globals, ShownLayer::File, None)?
                 .pointer("/mesh/listen")
@@ -211,6 +214,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         }
         AgentCommand::Adopt(arguments) => {
             let bootstrap = read_input()?;
+            wait_for_evicted_agent(&home).await;
             let reply = initialise::adopt(&home, &bootstrap, arguments.force)
                 .map_err(|error| refused(&error))?;
             // A running agent has read its file already.
@@ -262,6 +266,14 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         AgentCommand::Logs(_) | AgentCommand::Start(_) | AgentCommand::Task(_) => {
             Err(CliError::bug("this command has its own entry in the table of commands"))
         }
+    }
+}
+
+/// Waits while an evicted agent holds the home to stop its tasks. After a timeout, the caller fails on the lock.
+async fn wait_for_evicted_agent(home: &Home) {
+    if initialise::load(home).is_ok_and(|(_, machine)| machine.evicted) {
+        let try_lock = || std::future::ready(FileLock::acquire(&home.lock_file()).ok());
+        drop(retry_until(STOP_TIMEOUT, STOP_INTERVAL, try_lock).await);
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use raptor_api::{AgentStatus, BootstrapInfo, BootstrapPeer};
 use raptor_model::{Member, Status};
+use raptor_store::document::MEMBERS;
 use tokio::time::Instant;
 
 use crate::cli::connect::agent::{self, Connection};
@@ -52,6 +53,39 @@ pub async fn best_connected(
     let mut best = all.remove(best.unwrap_or_default());
     best.parted = all;
     best
+}
+
+/// Replaces a connection to an isolated member with a connection to a full member that has evicted it.
+///
+/// A member that has not learned of its eviction still lists itself, so adding it through its own agent
+/// would change nothing.
+pub async fn avoid_evicted(globals: &GlobalOptions, connection: Connection) -> Connection {
+    let AgentStatus { name, node, members, links, .. } = &connection.status;
+    if members.all <= 1 || !links.is_empty() {
+        return connection;
+    }
+
+    // An evicted member must not attract the command by evicting the others in its own document.
+    let Ok(known) = connection.client.members().await else { return connection };
+    let mut others = others(globals, &connection).await;
+    others.retain(|other| {
+        known.iter().any(|member| member.id == other.status.node && !member.role.is_worker())
+    });
+    if others.is_empty() {
+        globals.note(&format!(
+            "warning: only {name} is reachable. If the other members have evicted it, repeat this command \
+             when one of them is reachable"
+        ));
+    }
+
+    for other in others {
+        let document = other.client.document().await;
+        if document.is_ok_and(|document| document[MEMBERS][node.to_string()]["evicted"] == true) {
+            globals.note(&format!("{name} was evicted; using {} instead", other.status.name));
+            return other;
+        }
+    }
+    connection
 }
 
 /// Warns before a change through a member that may be cut off.

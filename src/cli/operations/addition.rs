@@ -35,6 +35,7 @@ use raptor_sys::task::spawn_blocking;
 use raptor_sys::wait::announced;
 use serde_json::json;
 
+use crate::cli::connect::reconnect_members::avoid_evicted;
 use crate::cli::connect::{
     Connection, Contexts, Endpoint, SshEndpoint, agent, endpoint, endpoint_cache,
 };
@@ -83,6 +84,10 @@ impl Addition {
                 restart_agents(globals, targets, identity_file.as_deref(), error).await?
             }
             opened => opened?,
+        };
+        let connection = match connection {
+            Some(connection) => Some(Box::pin(avoid_evicted(globals, connection)).await),
+            None => None,
         };
         let mut addition = Self::read(globals, connection, founding).await?;
         addition.settings.identity_file = identity_file;
@@ -515,7 +520,10 @@ pub async fn restart_agents(
     identity_file: Option<&Path>,
     failure: CliError,
 ) -> Result<Option<Connection>, CliError> {
-    if let Some(connection) = at_named_places(globals, targets, identity_file).await? {
+    // A target must not stand in for the member that the user named, because the target may be evicted.
+    if globals.connect.is_none()
+        && let Some(connection) = at_named_places(globals, targets, identity_file).await?
+    {
         return Ok(Some(connection));
     }
     let (mut is_started, mut is_missing) = (false, false);

@@ -1,5 +1,6 @@
 //! Snapshots of volumes, their history and their recovery, with processes. The real restic is the oracle.
 
+mod eviction;
 mod failover;
 mod moves;
 mod offsite;

@@ -206,3 +206,33 @@ fn an_evicted_host_founds_another_cluster() {
         first.sandbox.wait_for_alive(2);
     }
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn host_that_has_not_learned_of_its_eviction_is_added_through_another_member() {
+    let site = Site::new();
+    let hosts = [site.host("one"), site.host("two")];
+    let [away, stays] = [0, 1].map(|index| site.destination(&hosts[index]));
+    site.slave(&[&away]).success();
+    site.slave(&[&stays]).success();
+    super::wait_for_agreement(&[&hosts[0], &hosts[1]], 2);
+
+    // Without UDP no notice arrives, and this home still asks the evicted member first.
+    hosts[0].nft(
+        "add table inet cut; add chain inet cut input { type filter hook input priority 0; }; \
+         add rule inet cut input iifname != lo meta l4proto udp drop",
+    );
+    wait_until(CONVERGENCE_LIMIT, "the partition", || {
+        let members = super::members_seen_by(&hosts[0])?;
+        if members.iter().any(|member| member["status"] == "failed") {
+            Ok(())
+        } else {
+            Err(format!("{members:?}"))
+        }
+    });
+    hosts[1].sh("raptor evict one --yes");
+
+    site.slave(&[&away]).success().stderr_contains("one was evicted; using two");
+    hosts[0].nft("delete table inet cut");
+    super::wait_for_agreement(&[&hosts[0], &hosts[1]], 2);
+}

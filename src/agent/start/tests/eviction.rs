@@ -1,0 +1,65 @@
+//! Members that are evicted while they are unreachable.
+
+use super::*;
+
+/// Evicts a crashed machine. The restart of `evictor` ends the grace period, in which the document would tell.
+async fn evict_while_away(evictor: &mut Machine, away: &mut Machine) {
+    away.set("config.is_synced", true).await.unwrap();
+    away.crash().await;
+    let node = away.node.to_string();
+    evictor.handle().ask(|reply| Command::Evict(node, reply)).await.unwrap();
+    evictor.crash().await;
+    evictor.start().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_was_evicted_while_away_learns_only_that_and_can_rejoin() {
+    let mut machines = cluster(2).await;
+    let [first, away] = &mut machines[..] else { unreachable!() };
+    evict_while_away(first, away).await;
+    first.set("config.later", true).await.unwrap();
+
+    away.start().await;
+    assert!(matches!(away.ended().await, Err(AgentFailure::Evicted(_))));
+    let again = start(away.home(), AgentSettings::default()).await;
+    assert!(matches!(again.err(), Some(AgentFailure::Evicted(_))));
+
+    let (key, file) = initialise::load(&away.home()).unwrap();
+    let document = open_document(&away.home(), &file.genesis.unwrap(), &key).unwrap().document;
+    assert!(document.get(&"config.later".parse().unwrap()).is_none());
+
+    away.join_through(first, "again").await;
+    away.start().await;
+    until("it is back", async || first.alive().await == 2 && away.alive().await == 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_reaches_only_a_worker_learns_of_its_eviction() {
+    let mut first = cluster(1).await.remove(0);
+    let mut worker = Machine::new("worker", false);
+    worker.join_as(Role::Worker, &first, "worker").await.unwrap();
+    worker.start().await;
+    until("the worker is alive", async || first.alive().await == 2).await;
+
+    let mut away = Machine::new("away", false);
+    away.join_through(&first, "away").await;
+    away.start().await;
+    until("it has saved the address of the worker", async || {
+        let peers = state::load_peers(&away.home());
+        peers.iter().any(|peer| peer.id == worker.node && !peer.endpoints.is_empty())
+    })
+    .await;
+
+    evict_while_away(&mut first, &mut away).await;
+    let node = away.node.to_string();
+    until("the worker knows", async || {
+        worker.document().await["members"][&node]["evicted"] == true
+    })
+    .await;
+    first.crash().await;
+    worker.crash().await;
+    worker.start().await;
+
+    away.start().await;
+    assert!(matches!(away.ended().await, Err(AgentFailure::Evicted(_))));
+}

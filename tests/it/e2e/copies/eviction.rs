@@ -1,0 +1,25 @@
+//! An owner that is evicted while it is unreachable.
+
+use super::{Counter, LIMIT, count};
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn owner_that_was_evicted_while_away_stops_its_tasks_and_keeps_its_data() {
+    let app = Counter::deploy(2, "pause: 30s");
+    let sandbox = &app.shop.sandbox;
+    let last = app.rest(&app.owner);
+    let program = app.program();
+
+    sandbox.kill_machine(&app.owner);
+    // A stolen member gets no grace period, so only the notice can tell it.
+    sandbox.raptor_at(&app.standby, ["evict", "--stolen", &app.owner, "--yes"]).success();
+    assert!(program.is_running());
+
+    for _ in 0..2 {
+        let agent =
+            sandbox.raptor(["--home"]).arg(sandbox.machine(&app.owner)).args(["agent", "run"]);
+        agent.limit(LIMIT).run().status(78).stderr_contains("this machine was evicted");
+        assert!(!program.is_running());
+    }
+    assert!(count(&app.folder(&app.owner), "z") >= last);
+}
