@@ -17,31 +17,26 @@ const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// The members that grant a lease. One of them is enough to renew it, and a failover needs both. They are an
 /// array in the document, so that no merge mixes two pairs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "(NodeId, Option<NodeId>)", into = "(NodeId, Option<NodeId>)")]
+#[serde(from = "(NodeId, NodeId)", into = "(NodeId, NodeId)")]
 pub struct Grantors {
     pub standby: NodeId,
-    /// A full member; none if the cluster has no third one.
-    pub witness: Option<NodeId>,
+    /// A third full member. It decides a failover and carries it out.
+    pub witness: NodeId,
 }
 
 impl Grantors {
     pub fn all(self) -> impl Iterator<Item = NodeId> {
-        [self.standby].into_iter().chain(self.witness)
-    }
-
-    /// The one that decides a failover and carries it out. The standby may be a worker, which cannot.
-    pub fn decider(self) -> NodeId {
-        self.witness.unwrap_or(self.standby)
+        [self.standby, self.witness].into_iter()
     }
 }
 
-impl From<(NodeId, Option<NodeId>)> for Grantors {
-    fn from((standby, witness): (NodeId, Option<NodeId>)) -> Self {
+impl From<(NodeId, NodeId)> for Grantors {
+    fn from((standby, witness): (NodeId, NodeId)) -> Self {
         Self { standby, witness }
     }
 }
 
-impl From<Grantors> for (NodeId, Option<NodeId>) {
+impl From<Grantors> for (NodeId, NodeId) {
     fn from(grantors: Grantors) -> Self {
         (grantors.standby, grantors.witness)
     }

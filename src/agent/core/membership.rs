@@ -42,6 +42,10 @@ const PEER_ENDPOINTS_MAX: usize = 24;
 /// many agents in one process, and must not depend on its speed.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 8 } else { 2 });
 
+/// How long an evicted grantor stays for an owner that has no other. It is longer than the interval between an
+/// owner's requests, and shorter than [`EVICTION_GRACE`].
+const LEASE_RELEASE_TIME: Duration = Duration::from_secs(7);
+
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) const INSTANCE: &str = "instance";
@@ -499,6 +503,8 @@ pub(super) struct LeaveState {
     /// True if a signal started it.
     is_signalled: bool,
     deadline: Moment,
+    /// The agent stays until then, even if everything has been passed on.
+    earliest_stop: Moment,
     check_at: Moment,
     /// Neighbours that still need everybody's facts. They get the document first, because they drop facts
     /// about members that it does not name.
@@ -520,11 +526,13 @@ impl Core {
         let now = self.now();
         let (unconfirmed, deadline) = (self.neighbours(), now + HAND_OVER_TIMEOUT);
         let neighbours = unconfirmed.clone();
+        let must_release = why == StopReason::Evicted && self.is_last_grantor(&neighbours);
         self.leaving = Some(LeaveState {
             why,
             leave,
             is_signalled: false,
             deadline,
+            earliest_stop: if must_release { now + LEASE_RELEASE_TIME } else { now },
             check_at: now,
             unconfirmed,
         });
@@ -534,6 +542,24 @@ impl Core {
             self.sync_with(node);
         }
         self.check_leave();
+    }
+
+    /// Returns whether only this member can still release the lease of a neighbour. Without a release, the
+    /// lease would expire, and the neighbour would kill its healthy tasks.
+    fn is_last_grantor(&self, neighbours: &BTreeSet<NodeId>) -> bool {
+        let members = &self.document_members().members;
+        let is_unreachable = |node| {
+            node != self.me()
+                && members.contains_key(&node)
+                && self.status_of(node) != Some(Status::Alive)
+        };
+
+        let mut leases = self.fleet_records().apps.values().flat_map(|app| &app.grantors);
+        leases.any(|(owner, grantors)| {
+            neighbours.contains(owner)
+                && grantors.all().any(|node| node == self.me())
+                && grantors.all().any(is_unreachable)
+        })
     }
 
     /// Handles a signal: the first one leaves gracefully, the second one stops at once.
@@ -592,7 +618,7 @@ impl Core {
         };
         let is_done = self.pending.is_empty() && !self.neighbours().iter().any(is_busy);
         let (why, leave) = (leaving.why, leaving.leave);
-        if is_done || now >= leaving.deadline {
+        if now >= leaving.earliest_stop && (is_done || now >= leaving.deadline) {
             self.stop(why, leave);
         } else if let Some(leaving) = &mut self.leaving {
             leaving.check_at = now + LEAVE_POLL_INTERVAL;

@@ -25,6 +25,7 @@ use raptor_model::{
     AppRecord, AppRecords, Attempt, ClusterId, EventKind, HookEvent, Moment, NodeId, Problem,
     Revision, Status, Timestamp,
 };
+use raptor_planner::services::copies::keep_tasks_until_release;
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::plan::{MemberViews, ProgramState, plan_all, with_load};
 use raptor_planner::services::{AppView, ServicePlan, Step, TaskState, TaskView, Traffic};
@@ -297,6 +298,14 @@ impl Coordinator {
             wait = wait.min(interval(view, plan));
             if awaits_news(record, (self.me, now.elapsed()), seen) {
                 plan.steps.retain(|step| !matches!(step, Step::Resume { .. }));
+            }
+            for (node, known) in &reports {
+                // Only an owner has a lease, whatever another member reports.
+                if let Some(lease) = known.report.copies.leases.get(name)
+                    && record.standbys.contains_key(node)
+                {
+                    keep_tasks_until_release(record, *node, lease, plan);
+                }
             }
             let standbys = changed_standbys((record, view), &members, seen, &reports);
             decisions.add(format!("choose the standbys of {name}"), standbys);

@@ -19,8 +19,8 @@ use crate::services::volumes::{AppVolume, project_volume, volumes_of};
 use crate::workers::Grant;
 
 pub use failover::{
-    SilentOwner, asked_failover, failover, is_fresh, lease_terms, may_fail_over, needs_lease,
-    plan_failover, shared_volume, tenure,
+    SilentOwner, asked_failover, failover, is_fresh, keep_tasks_until_release, lease_terms,
+    may_fail_over, needs_lease, plan_failover, shared_volume, tenure,
 };
 pub use recovery::{RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption};
 pub use retention::{Retention, retain};

@@ -84,15 +84,11 @@ impl LeaseHolder {
         }
     }
 
-    /// Until when the tasks may run. Without a witness, a lease that has not expired renews itself: only a
-    /// machine that was off fails over.
-    pub fn renew(&mut self, now: Moment) -> Moment {
+    /// Until when the tasks may run.
+    pub fn expiry(&mut self, now: Moment) -> Moment {
         let Some(terms) = self.record.terms else { return NEVER };
-        let longest = now + terms.duration();
         // An agent that died may not have told the fence of a new lease.
-        if longest < self.expiry || (terms.grantors.witness.is_none() && now < self.expiry) {
-            self.expiry = longest;
-        }
+        self.expiry = self.expiry.min(now + terms.duration());
         self.expiry
     }
 }
@@ -126,7 +122,7 @@ impl GrantorRecord {
             .then_some(Self { lease, state: LeaseState::Revoked })
     }
 
-    /// For the decider alone, if the owner is back and the failover has not happened.
+    /// For the witness alone, if the owner is back and the failover has not happened.
     pub fn reinstated(self, silence: Duration) -> Option<Self> {
         let may = self.revoked(self.lease, silence) == Some(self);
         may.then_some(Self { state: LeaseState::Granted, ..self })

@@ -138,18 +138,13 @@ pub(super) async fn announce(
     let after = format_duration(Duration::from_millis(after_ms));
     for VolumeGroup { owner, .. } in volume_groups(app, &record) {
         let (grantors, owner) = (record.grantors.get(&owner), name(&owner).unwrap_or_default());
-        let names =
-            grantors.and_then(|it| Some((name(&it.standby)?, it.witness.as_ref().and_then(name))));
+        let names = grantors.and_then(|it| Some((name(&it.standby)?, name(&it.witness)?)));
         lines.push(match names {
-            Some((standby, Some(witness))) => format!(
+            Some((standby, witness)) => format!(
                 "If {owner} is silent for {after}, {app} fails over to {standby} with all its data. {owner} kills \
                  the tasks with data if it reaches neither {standby} nor the witness {witness}"
             ),
-            Some((standby, None)) => format!(
-                "warning: without a third full member, {app} fails over to {standby} only if a compute type lists \
-                 {owner} as stopped"
-            ),
-            None => format!("warning: {app} cannot fail over from {owner}: no other member can run it"),
+            None => format!("warning: {app} cannot fail over from {owner} yet; `raptor status` says why"),
         });
     }
     Ok(lines)

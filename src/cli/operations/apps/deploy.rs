@@ -35,6 +35,7 @@ use crate::cli::operations::apps::app_secrets::AppSecrets;
 use crate::cli::operations::apps::copies::{self, PreDeploySnapshot};
 use crate::cli::operations::apps::effects::Effects;
 use crate::cli::operations::apps::exposure::{self, Networks};
+use crate::cli::operations::apps::failover::require_witness;
 use crate::cli::operations::apps::jobs::{unknown_outcomes, wait_for_jobs};
 use crate::cli::operations::apps::project_folder::{FileChanges, ProjectFolder};
 use crate::cli::operations::apps::survey::{find_data, wait_for_compose};
@@ -156,6 +157,12 @@ impl Deployment {
         })?;
         exposure::refuse_taken_port(&apps, old, &spec)?;
         let machines = machines(&document);
+        let members = client.members().await?;
+        let networks = members
+            .iter()
+            .map(|member| (member.id, MemberNetwork::of(member, &machines)))
+            .collect();
+        require_witness(&spec, &networks)?;
         let mut data = find_data(&connection, &apps, &machines, &reading, &mut spec).await?;
         let mut warnings = std::mem::take(&mut data.warnings);
         let mut surveyed = record.clone().unwrap_or_default();
@@ -175,7 +182,6 @@ impl Deployment {
         secrets.seal(&mut spec, only)?;
         let mut writes = secrets.changes(globals, &connection, &document, &spec).await?;
 
-        let members = client.members().await?;
         let node = home_member(record.as_ref(), &members).unwrap_or(connection.status.node);
         let replaces = surveyed.last_good.clone();
         let by = Deploy { by: operator(), at: wall_clock(), replaces };
@@ -206,7 +212,7 @@ impl Deployment {
             jobs: (jobs, by.at),
             is_same,
             data,
-            networks: members.iter().map(|it| (it.id, MemberNetwork::of(it, &machines))).collect(),
+            networks,
             added,
             exposure: ExposurePlan::default(),
             warnings,

@@ -10,6 +10,7 @@ pub mod current;
 pub mod deploy;
 pub mod effects;
 mod exposure;
+mod failover;
 pub mod images;
 pub mod jobs;
 pub mod moves;

@@ -1,14 +1,15 @@
 //! Which apps fail over, and when. The [lease](crate::services::lease) makes that safe.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_model::lease::{Lease, LeaseTerms, Tenure};
+use raptor_model::lease::{Lease, LeaseReport, LeaseTerms, Tenure};
 use raptor_model::service::Replicas;
 use raptor_model::snapshot::StoreReport;
-use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, ServiceSpec, Timestamp};
+use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, ServiceSpec, TaskId, Timestamp};
 
 use crate::services::copies::{VolumeGroup, latest_copy, volume_group};
+use crate::services::plan::{ServicePlan, Step, Waiting};
 use crate::services::volumes::app_volumes;
 
 /// `failover` of a file, in milliseconds.
@@ -50,6 +51,48 @@ pub fn lease_terms((app, record): (&str, &AppRecord), owner: NodeId) -> Option<L
     Some(LeaseTerms { grantors, failover_ms, tenure: tenure(record, owner) })
 }
 
+/// Keeps the tasks on `owner` running while a deploy switches `failover` off and the owner still has a lease.
+///
+/// Their successors have no fence, so they cannot start before a grantor has released the lease. If no
+/// grantor responds, the deploy fails without having stopped anything on `owner`.
+pub fn keep_tasks_until_release(
+    record: &AppRecord,
+    owner: NodeId,
+    lease: &LeaseReport,
+    plan: &mut ServicePlan,
+) {
+    let Some(grantors) = lease.grantors else { return };
+    let asks = |revision| record.spec(revision).and_then(asked_failover).is_some();
+    if !record.last_good.as_ref().is_some_and(asks) || asks(&plan.revision) {
+        return;
+    }
+
+    let mut kept = BTreeSet::new();
+    plan.steps.retain(|step| {
+        let (Step::Drain { task, node } | Step::Stop { task, node }) = step else { return true };
+        let Ok(task) = task.parse::<TaskId>() else { return true };
+        let has_successor = plan.replicas.get(task.service()).is_some_and(|count| *count > 0);
+        if *node != owner || !has_successor {
+            return true;
+        }
+        kept.insert(task.service().to_owned());
+        false
+    });
+
+    let reason = "`failover` cannot be switched off until the standby or the witness releases the lease; \
+                  bring one of them back, or evict both";
+    if let Some(service) = kept.first()
+        && grantors.all().all(|node| lease.silent.contains(&node))
+    {
+        let reason = format!("{service}: {reason}");
+        plan.steps.push(Step::Fail { attempt: record.desired.clone(), task: None, reason });
+    }
+    for service in kept {
+        let reason = "the standby or the witness must release its lease first".to_owned();
+        plan.waiting.push(Waiting { service, reason });
+    }
+}
+
 /// Says for people which volume of `app` on `owner` another app uses, too. That one would go on writing.
 pub fn shared_volume(apps: &AppRecords, app: &str, owner: NodeId) -> Option<String> {
     let mut all = app_volumes(apps);
@@ -73,15 +116,13 @@ pub fn is_fresh(
     })
 }
 
-/// What the decider knows about an owner that does not answer.
+/// What the witness knows about an owner that does not answer.
 #[derive(Debug, Clone, Copy)]
 pub struct SilentOwner {
-    /// The one that the decider has granted last, unless that was released.
+    /// The one that the witness has granted last, unless that was released.
     pub lease: Option<Lease>,
     /// The time since then.
     pub silence: Duration,
-    /// For how long its compute type has listed it as stopped.
-    pub stopped_for: Option<Duration>,
     /// For how long the standby has answered without a break.
     pub standby_answers_for: Option<Duration>,
 }
@@ -96,12 +137,6 @@ pub fn plan_failover(terms: LeaseTerms, owner: SilentOwner) -> Result<Option<Lea
     // When a network comes back, the owner needs a moment, too.
     if owner.silence < terms.failover() || standby_answers_for < terms.failover() / 4 {
         return Ok(None);
-    }
-    let was_off = owner.stopped_for.is_some_and(|time| time < owner.silence);
-    if terms.grantors.witness.is_none() && !was_off {
-        return Err(
-            "there is no witness, and no compute type has listed its owner as stopped while the standby watched",
-        );
     }
     Ok(Some(lease))
 }

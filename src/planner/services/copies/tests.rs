@@ -1,5 +1,5 @@
 use raptor_model::identity::testing::key;
-use raptor_model::lease::{Lease, LeaseReport, LeaseTerms};
+use raptor_model::lease::{Lease, LeaseReport};
 use raptor_model::service::Mount;
 use raptor_model::snapshot::{
     CopyReport, LeftOut, OwnerReport, SnapshotKind, SnapshotVolume, StoreId,
@@ -421,7 +421,7 @@ fn shop_that_fails_over() -> AppRecord {
     let mut spec = record.spec(&"a".into()).unwrap().clone();
     spec.copy_policies.entry("db".to_owned()).or_default().failover_ms = Some(120_000);
     record.revisions.insert("b".into(), json!(spec).to_string().into());
-    record.grantors.insert(node(1), (node(2), Some(node(3))).into());
+    record.grantors.insert(node(1), (node(2), node(3)).into());
     AppRecord { desired: "b".into(), last_good: Some("b".into()), ..record }
 }
 
@@ -446,28 +446,47 @@ fn app_fails_over_only_while_all_its_tasks_have_a_fence() {
 }
 
 #[test]
-fn failover_needs_silence_a_fresh_copy_and_a_witness_or_a_machine_that_is_off() {
+fn switching_failover_off_stops_no_task_before_the_lease_is_released() {
+    use crate::services::{ServicePlan, Step};
+
+    let drain = vec![Step::Drain { task: "shop.db.1.1".to_owned(), node: node(1) }];
+    let steps = |revision: &str, replicas, lease: &LeaseReport| {
+        let record = AppRecord { desired: revision.into(), ..shop_that_fails_over() };
+        let mut plan = ServicePlan {
+            revision: revision.into(),
+            steps: drain.clone(),
+            replicas: [("db".to_owned(), replicas)].into(),
+            ..ServicePlan::default()
+        };
+        keep_tasks_until_release(&record, node(1), lease, &mut plan);
+        plan.steps
+    };
+
+    let released = LeaseReport::default();
+    let held = LeaseReport { grantors: Some((node(2), node(3)).into()), ..released.clone() };
+    let unreachable = LeaseReport { silent: [node(2), node(3)].into(), ..held.clone() };
+    assert_eq!(steps("a", 1, &held), []);
+    assert_eq!(steps("a", 1, &released), drain);
+    assert!(matches!(steps("a", 1, &unreachable)[..], [Step::Fail { .. }]));
+
+    // Neither `service stop` nor an update that keeps `failover` has to wait.
+    assert_eq!(steps("a", 0, &unreachable), drain);
+    assert_eq!(steps("b", 1, &unreachable), drain);
+}
+
+#[test]
+fn failover_needs_silence_and_a_fresh_copy() {
     let record = shop_that_fails_over();
     let terms = lease_terms(("shop", &record), node(1)).unwrap();
-    let alone = LeaseTerms { grantors: (node(2), None).into(), ..terms };
-    let plan = |terms, (silent, standby): (u32, u32), stopped: Option<u32>| {
+    let plan = |(silent, standby): (u32, u32)| {
         let owner = SilentOwner {
             lease: Some(Lease { serial: 1, terms }),
             silence: MINUTE * silent,
-            stopped_for: stopped.map(|it| MINUTE * it),
             standby_answers_for: Some(MINUTE * standby),
         };
         plan_failover(terms, owner).map(|lease| lease.is_some()).ok()
     };
-    assert_eq!(
-        [(2, 1), (1, 1), (2, 0)].map(|it| plan(terms, it, None)),
-        [true, false, false].map(Some)
-    );
-    // It has asked since it was stopped three minutes ago.
-    assert_eq!(
-        [None, Some(1), Some(3)].map(|it| plan(alone, (2, 1), it)),
-        [None, Some(true), None]
-    );
+    assert_eq!([(2, 1), (1, 1), (2, 0)].map(plan), [true, false, false].map(Some));
     let (group, stores) =
         (&volume_groups("shop", &record)[0], [store((1, 2), vec![snapshot(4, 0)])]);
     assert_eq!([19, 20].map(|it| is_fresh((&record, group), &stores, at(it))), [true, false]);

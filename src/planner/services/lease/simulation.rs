@@ -123,8 +123,7 @@ impl World {
     fn choose_terms(&mut self) {
         let standby = self.rng.random_range(1..MEMBERS);
         let witness = (standby + self.rng.random_range(0..MEMBERS - 2)) % (MEMBERS - 1) + 1;
-        let grantors =
-            Grantors { standby: self.nodes[standby], witness: Some(self.nodes[witness]) };
+        let grantors = Grantors { standby: self.nodes[standby], witness: self.nodes[witness] };
         let failover_ms = if self.rng.random_bool(0.8) { 120_000 } else { 40_000 };
         self.wanted = Some(LeaseTerms { grantors, failover_ms, tenure: Tenure::default() });
     }
@@ -241,7 +240,7 @@ impl World {
                 self.holder.begin(record, now);
             }
         }
-        self.fence = Some(self.holder.renew(now));
+        self.fence = Some(self.holder.expiry(now));
         self.is_writing = self.fence > Some(now);
         if let Some((lease, action)) =
             self.holder.request(self.wanted).filter(|_| self.second.is_multiple_of(5))
@@ -265,7 +264,7 @@ impl World {
         let (lease, grantors) = (record.lease, record.lease.terms.grantors);
         if self.takes(Shortcut::NoWitness) && self.index(grantors.standby) == index {
             self.begin_failover(index, lease);
-        } else if self.index(grantors.decider()) != index || self.has_failed_over {
+        } else if self.index(grantors.witness) != index || self.has_failed_over {
         } else if let Some(record) =
             record.reinstated(self.silence(index)).filter(|_| self.rng.random_bool(0.2))
         {
@@ -360,18 +359,4 @@ fn each_shortcut_leads_to_two_writers() {
         println!("{shortcut:?}: seed {found:?}");
         assert!(found.is_some(), "{shortcut:?}");
     }
-}
-
-#[test]
-fn lease_without_a_witness_renews_itself_but_not_after_a_boot() {
-    let grantors = Grantors { standby: nodes()[1], witness: None };
-    let terms = LeaseTerms { grantors, failover_ms: 120_000, tenure: Tenure::default() };
-    let at = |seconds| Moment::at(Duration::from_secs(seconds));
-    let mut holder = LeaseHolder::default();
-    holder.begin(holder.propose(terms, 0).unwrap(), at(0));
-    assert_eq!([80, 160, 250].map(|now| holder.renew(at(now))), [at(170), at(250), at(250)]);
-    let mut booted = LeaseHolder::new(holder.record(), None);
-    assert!(booted.renew(at(1)) <= at(1));
-    booted.take_answer(holder.lease().unwrap(), at(2), LeaseState::Granted);
-    assert_eq!(booted.renew(at(3)), at(93));
 }

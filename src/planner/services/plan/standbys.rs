@@ -57,7 +57,7 @@ fn can_run(targets: &[&ServiceTarget], node: NodeId, member: &MemberView) -> boo
         && targets.iter().all(|it| member.is_allowed(node, it) && member.can_execute(it))
 }
 
-/// One of `standbys` that can run the services, and a third member; none without such a standby. `absent` are
+/// One of `standbys` that can run the services, and a third member; none if either is missing. `absent` are
 /// the members that have been away for long.
 pub fn choose_grantors(
     (group, standbys, current): (&VolumeGroup, &BTreeSet<NodeId>, Option<Grantors>),
@@ -80,8 +80,8 @@ pub fn choose_grantors(
         .min_by_key(|(node, member)| {
             (absent.contains(node), !is_current(node), !member.is_alive)
         })?;
-    let is_current = |node: &NodeId| current.is_some_and(|it| it.witness == Some(*node));
-    let witness = others()
+    let is_current = |node: &NodeId| current.is_some_and(|it| it.witness == *node);
+    let (witness, _) = others()
         .filter(|(node, member)| {
             *node != standby && !member.role.is_worker() && !absent.contains(node)
         })
@@ -97,8 +97,8 @@ pub fn choose_grantors(
                 shares_zone(place),
                 **node < group.owner,
             )
-        });
-    Some(Grantors { standby: *standby, witness: witness.map(|(node, _)| *node) })
+        })?;
+    Some(Grantors { standby: *standby, witness: *witness })
 }
 
 #[cfg(test)]
@@ -146,22 +146,22 @@ mod tests {
 
     #[test]
     fn witness_is_a_third_full_member_and_stays_until_it_has_been_away_for_long() {
-        let pair =
-            |witness: Option<u64>| Some(Grantors { standby: node(2), witness: witness.map(node) });
+        let pair = |witness| Some(Grantors { standby: node(2), witness: node(witness) });
         let choose = |(group, view, members), current, absent: &[u64]| {
             choose_grantors((&group, &nodes(&[2]), current), &view, &members, &nodes(absent))
         };
         let without = |dead| cluster(4, move |it, member, _| member.is_alive = it != dead);
-        assert_eq!(choose(without(3), None, &[]), pair(Some(4)));
-        assert_eq!(choose(without(3), pair(Some(3)), &[]), pair(Some(3)));
-        assert_eq!(choose(without(3), pair(Some(3)), &[3]), pair(Some(4)));
-        assert_eq!(choose(without(1), pair(Some(3)), &[3]), pair(Some(3)));
+        assert_eq!(choose(without(3), None, &[]), pair(4));
+        assert_eq!(choose(without(3), pair(3), &[]), pair(3));
+        assert_eq!(choose(without(3), pair(3), &[3]), pair(4));
+        assert_eq!(choose(without(1), pair(3), &[3]), pair(3));
         let worker = cluster(3, |it, member, _| {
             member.role = if it == 3 { raptor_model::Role::Worker } else { member.role };
         });
-        assert_eq!(choose(worker, None, &[]), pair(None));
+        assert_eq!(choose(worker, None, &[]), None);
+        assert_eq!(choose(cluster(2, |_, _, _| {}), pair(3), &[]), None);
         let pinned = cluster(3, |_, _, target| target.placement.members = ["m1".to_owned()].into());
-        assert_eq!(choose(pinned, pair(Some(3)), &[]), None);
+        assert_eq!(choose(pinned, pair(3), &[]), None);
     }
 
     #[test]

@@ -38,6 +38,15 @@ impl Counter {
         });
     }
 
+    fn write_failover(&self, old: &str, new: &str) {
+        let file =
+            std::fs::read_to_string(self.shop.sandbox.path().join("shop/compose.yaml")).unwrap();
+        self.shop.write(
+            "compose.yaml",
+            &file.replace(&format!("failover: {old}"), &format!("failover: {new}")),
+        );
+    }
+
     fn writers(&self) -> Vec<Process> {
         self.shop.sandbox.processes_with(&["perl counter.pl"])
     }
@@ -125,4 +134,42 @@ fn owner_needs_one_grantor_and_goes_on_without_loss_when_a_person_says_so() {
     wait_for_fences(1);
     sandbox.raptor(["service", "rm", "shop", "--yes"]).success();
     wait_for_fences(0);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn failover_is_switched_off_and_on_while_the_standby_is_dead() {
+    let app = Counter::deploy(3, SETTINGS);
+    let sandbox = &app.shop.sandbox;
+    let [standby, _] = &app.wait_until_it_can_fail_over();
+    sandbox.kill_machine(standby);
+    sandbox.wait_for_status(&app.owner, standby, "failed");
+
+    for (old, new) in [("20s", "manual"), ("manual", "20s")] {
+        app.write_failover(old, new);
+        app.shop.deploy(&[]).success();
+        app.wait_until_it_counts_on(&app.owner);
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn app_keeps_running_when_its_last_reachable_grantor_is_evicted() {
+    let app = Counter::deploy(3, SETTINGS);
+    let sandbox = &app.shop.sandbox;
+    let [standby, witness] = &app.wait_until_it_can_fail_over();
+    let program = app.program();
+    sandbox.kill_machine(standby);
+    for member in [&app.owner, witness] {
+        sandbox.wait_for_status(member, standby, "failed");
+    }
+
+    sandbox.raptor_at(&app.owner, ["evict", witness, "--yes"]).success();
+    stays(LEASE_PASSES, "the task", || program.is_running().then_some(()).ok_or("killed"));
+    app.wait_for_problem_at(&app.owner, "a third full member as witness");
+
+    app.shop.deploy(&[]).run().status(1).stderr_contains("needs a standby and a witness");
+    app.write_failover("20s", "manual");
+    app.shop.deploy(&[]).success();
+    app.wait_until_it_counts_on(&app.owner);
 }

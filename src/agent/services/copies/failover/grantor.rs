@@ -237,12 +237,12 @@ pub(super) async fn run(agent: &AgentContext) {
 fn is_unfinished((id, app): (&StoreId, &AppRecord), record: GrantorRecord, me: NodeId) -> bool {
     let terms = record.lease.terms;
     record.state == LeaseState::Revoked
-        && terms.grantors.decider() == me
+        && terms.grantors.witness == me
         && terms.tenure == tenure(app, id.owner)
 }
 
 fn decides((id, app): (&StoreId, &AppRecord), record: Option<GrantorRecord>, me: NodeId) -> bool {
-    lease_terms((&id.app, app), id.owner).is_some_and(|terms| terms.grantors.decider() == me)
+    lease_terms((&id.app, app), id.owner).is_some_and(|terms| terms.grantors.witness == me)
         || record.is_some_and(|record| is_unfinished((id, app), record, me))
 }
 
@@ -270,11 +270,11 @@ async fn watch_owner(agent: AgentContext, id: StoreId) -> StoreId {
             // It is tried again, and the owner says that it has no lease.
             let _ = granted.change(&id, GrantorRecord::reinstated).await;
         }
-        let terms = lease_terms((&id.app, app), id.owner).filter(|it| it.grantors.decider() == me);
+        let terms = lease_terms((&id.app, app), id.owner).filter(|it| it.grantors.witness == me);
         let Some(terms) = terms.filter(|_| is_silent && retry_at <= Instant::now()) else {
             continue;
         };
-        let owner = silent_owner(&seen, (id.owner, terms.grantors.standby), known);
+        let owner = silent_owner(&seen, terms.grantors.standby, known);
         let done = match plan_failover(terms, owner) {
             Ok(Some(lease)) => fail_over(&agent, &id, lease).await.map_err(|error| {
                 tracing::warn!(app = id.app, %error, "a failover has failed");
@@ -290,18 +290,14 @@ async fn watch_owner(agent: AgentContext, id: StoreId) -> StoreId {
 
 fn silent_owner(
     seen: &FleetObservation,
-    (owner, standby): (NodeId, NodeId),
+    standby: NodeId,
     known: Option<GrantedLease>,
 ) -> SilentOwner {
     let record = known.and_then(|it| it.record).filter(|it| it.state != LeaseState::Released);
-    let machine = seen.machines.values().find(|machine| machine.node == Some(owner));
     let standby = seen.members.get(&standby).filter(|it| it.status == Status::Alive);
     SilentOwner {
         lease: record.map(|record| record.lease),
         silence: known.map(|it| it.granted_at.elapsed()).unwrap_or_default(),
-        stopped_for: machine
-            .and_then(|it| it.lifecycle.stopped_at)
-            .map(|at| wall_clock().since(at)),
         standby_answers_for: standby.map(|member| member.status_for),
     }
 }

@@ -214,16 +214,17 @@ impl Keeper {
     ) -> Option<LeaseReport> {
         let (me, seen) = (self.agent.me(), self.agent.membership().await.unwrap_or_default());
         self.stored.get_or_insert(holder.record());
+        let is_removed = |node| seen.members.contains_key(&me) && !seen.members.contains_key(&node);
         let is_over = |terms: LeaseTerms| {
-            let is_removed =
-                |node| seen.members.contains_key(&me) && !seen.members.contains_key(&node);
             terms.tenure != tenure(record, me) || terms.grantors.all().all(is_removed)
         };
         if holder.record().terms.is_some_and(is_over) {
             holder.abandon();
         }
         let is_suspended = Arc::strong_count(&self.shared.suspensions) > 1;
-        let wanted = lease_terms((&self.app, record), me);
+        // Release the lease of an evicted grantor at once, without waiting for a coordinator.
+        let wanted = lease_terms((&self.app, record), me)
+            .filter(|terms| !terms.grantors.all().any(is_removed));
         let obstacle = wanted.and_then(|_| self.obstacle());
         let wanted = wanted.filter(|_| !is_suspended && obstacle.is_none());
         let is_due = self.next_request_at <= Instant::now();
@@ -238,7 +239,7 @@ impl Keeper {
             let _ = fs::remove_file(&self.path);
             return None;
         }
-        let expiry = holder.renew(uptime());
+        let expiry = holder.expiry(uptime());
         let told =
             if self.has_deposed_tasks(record) { Ok(()) } else { self.tell_fence(expiry).await };
         // Without a fence nothing may fail over.

@@ -13,6 +13,9 @@ use crate::services::copies::{VolumeGroup, failover, is_fresh};
 /// About how long a member has been silent when it counts as failed.
 const DETECTION_TIME: Duration = Duration::from_secs(5);
 
+const NO_GRANTORS: &str =
+    "it needs a standby that can run its services, and a third full member as witness";
+
 impl Assessment<'_> {
     fn is_silent(&self, node: NodeId) -> bool {
         self.members.get(&node).is_none_or(|it| it.silent_since.is_some())
@@ -35,7 +38,7 @@ impl Assessment<'_> {
         let after = Duration::from_millis(failover(self.record)?).saturating_sub(DETECTION_TIME);
         let since = self.members.get(&group.owner)?.silent_since?;
         let Some(grantors) = self.record.grantors.get(&group.owner).copied() else {
-            return Some(Err("no other member can run its services".to_owned()));
+            return Some(Err(NO_GRANTORS.to_owned()));
         };
         let silent = grantors.all().find(|node| self.is_silent(*node));
         let silent = silent.map(|node| format!("{} does not answer", self.name(node)));
@@ -44,9 +47,7 @@ impl Assessment<'_> {
         }
         let (standby, time) =
             (self.name(grantors.standby), since.after(after).time_of_day(self.now));
-        let condition =
-            grantors.witness.map_or(", if its compute type lists it as stopped", |_| "");
-        Some(Ok(format!("{standby} at about {time}{condition}")))
+        Some(Ok(format!("{standby} at about {time}")))
     }
 
     /// Why a group whose owner answers could not fail over, and the remedy. What ends by itself in a moment
@@ -54,8 +55,9 @@ impl Assessment<'_> {
     fn obstacle(&self, group: &VolumeGroup, own: &LeaseReport) -> Option<(String, &'static str)> {
         let owner = self.name(group.owner);
         let Some(grantors) = self.record.grantors.get(&group.owner).copied() else {
-            let remedy = "add a member that `x-machines` and the placement allow";
-            return Some(("no other member can run its services".to_owned(), remedy));
+            let remedy =
+                "add or bring back a full member, check `x-machines`, or write `failover: manual`";
+            return Some((NO_GRANTORS.to_owned(), remedy));
         };
         let silent =
             grantors.all().filter(|node| own.silent.contains(node) || self.is_silent(*node));
@@ -70,9 +72,6 @@ impl Assessment<'_> {
             (format!("{owner} gets no lease from {silent}"), remedy)
         } else if let Some(name) = left_out {
             (format!("{name} is not copied"), "`copies: 0` lets a failover go on without it")
-        } else if grantors.witness.is_none() {
-            let remedy = "add a third full member, or bring one back";
-            ("there is no witness".to_owned(), remedy)
         } else {
             (self.grantor_error(group.owner, grantors)?, "look at the disks of standby and witness")
         })
@@ -117,7 +116,7 @@ impl Assessment<'_> {
         Some(FailoverStatus {
             after_ms,
             witness: grantors
-                .and_then(|it| self.members.get(&it.witness?))
+                .and_then(|it| self.members.get(&it.witness))
                 .map(|it| it.name.clone()),
             is_ready: self.failover_outlook(group).map_or_else(
                 || self.problems.len() == known && own.zip(grantors).is_some_and(is_armed),
