@@ -86,7 +86,7 @@ impl Core {
                 let entry = find_entry(folder, &id);
                 answer(reply, entry.ok_or_else(|| AgentError::NotFound(missing())));
             }),
-            Command::Authorship(reply) => self.authorship(reply),
+            Command::Authorship(reply) => answer(reply, Ok(self.authorship())),
             Command::Tickets(reply) => answer(reply, Ok(self.tickets())),
             Command::CreateTicket(request, reply) => self.create_ticket(&request, reply),
             Command::RevokeTicket(id, reply) => self.revoke_ticket(&id, reply),
@@ -278,7 +278,7 @@ impl Core {
 
     /// Calls `read` with the folder of the history, once that has every acknowledged write. Nobody waits for
     /// these files but the caller.
-    pub(super) fn with_history(&self, read: impl FnOnce(&Path) + Send + 'static) {
+    fn with_history(&self, read: impl FnOnce(&Path) + Send + 'static) {
         let (folder, recorded) = (self.parts.home.document_folder(), self.parts.storage.recorded());
         let _detached = spawn_blocking(move || {
             // After a crash of the thread, the files have all that they will get.

@@ -3,20 +3,14 @@
 use raptor_api::deploy::running_spec;
 use raptor_model::secret::{CLUSTER_KEY, PROOF_SECRET};
 use raptor_model::{FieldPath, NodeId, Problem, ProblemKind};
-use raptor_store::document::store::read_history;
 use raptor_store::document::{Authorship, MEMBERS};
 
 use crate::core::Core;
 use crate::core::document::DocumentMembers;
-use crate::handle::ReplySender;
 
 impl Core {
-    pub(super) fn authorship(&self, reply: ReplySender<Authorship>) {
-        let changes = self.parts.document.authored(|_| true);
-        self.with_history(move |folder| {
-            let _ =
-                reply.send(Ok(Authorship { changes, history: read_history(folder, usize::MAX) }));
-        });
+    pub(super) fn authorship(&self) -> Authorship {
+        Authorship { changes: self.parts.document.authored(|_| true) }
     }
 
     pub(super) fn theft_problems(&self) -> Vec<Problem> {
@@ -26,7 +20,7 @@ impl Core {
             changes.retain(|change| !member.reviewed.contains(&change.id));
             problems.extend(changes.last().map(|last| {
                 let message = format!(
-                    "the stolen member {} has written what nobody has reviewed, last {}",
+                    "the stolen member {} has made changes that nobody has acknowledged, most recently to {}",
                     member.name,
                     last.path.join(".")
                 );
@@ -35,7 +29,7 @@ impl Core {
                     ProblemKind::Theft,
                     message,
                     &command,
-                    "offers to undo it; `--since TIME` accepts what is older",
+                    "lists them; check them, and then repeat it with `--acknowledge`",
                 )
             }));
         }

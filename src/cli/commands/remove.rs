@@ -28,14 +28,17 @@ use crate::cli::output::{Report, Text, parse_duration};
 ///
 /// The other members stop accepting it. To destroy the machine, too, use `raptor destroy`.
 ///
-/// With --stolen, raptor also lists what the member wrote and whom it admitted, and offers to undo each. It
-/// revokes tickets and SSH keys, and replaces its own keys and certificates. --yes undoes all that is listed;
-/// if you built the cluster through that member and give no --since, it keeps your apps and machines.
+/// With --stolen, raptor also revokes tickets and SSH keys, and replaces its own keys and certificates. It offers
+/// to remove the members, hooks, modules, artefacts and backup targets that the member added or changed. --yes
+/// removes them all; if you built the cluster through that member and give no --since, it keeps your machines
+/// and trusted settings. The member's other changes, such as deploys, stay in effect. They are listed, and are a
+/// problem in `raptor status` until you acknowledge them.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor evict web-1
   raptor evict 7fqk2 --yes
-  raptor evict --stolen laptop --since 2d")]
+  raptor evict --stolen laptop --since 2d
+  raptor evict --stolen laptop --acknowledge")]
 pub struct EvictArguments {
     /// Member: name, id or unique prefix of an id
     pub node: String,
@@ -47,6 +50,10 @@ pub struct EvictArguments {
     /// How long ago it was stolen at most; what it wrote before counts as yours
     #[arg(long, value_name = "TIME", requires = "stolen", value_parser = parse_duration)]
     pub since: Option<Duration>,
+
+    /// Accept the remaining changes of a stolen member, after you have checked them
+    #[arg(long, requires = "stolen")]
+    pub acknowledge: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -60,6 +67,7 @@ struct LockoutPlan {
     data: Vec<String>,
     #[serde(skip)]
     is_worker: bool,
+    acknowledge: bool,
 }
 
 impl Report for LockoutPlan {
@@ -75,10 +83,15 @@ impl LockoutPlan {
         } else {
             "raptor's keys and certificates"
         };
-        let first =
-            format!("evict {} from {} as stolen, and replace {keys}", self.evict, self.cluster);
+        let first = if self.acknowledge {
+            format!("acknowledge the listed changes of {}, which stay in effect", self.evict)
+        } else {
+            let eviction =
+                format!("evict {} from {} as stolen, and replace {keys}", self.evict, self.cluster);
+            with_lost_data(eviction, &self.data)
+        };
         let offers = self.findings.iter().map(|finding| format!("  {}", finding.describe()));
-        std::iter::once(with_lost_data(first, &self.data)).chain(offers).collect()
+        std::iter::once(first).chain(offers).collect()
     }
 }
 
@@ -86,13 +99,21 @@ impl Report for LockedOut {
     fn text(&self, text: &mut Text) {
         text.line(format!("{} is evicted as stolen", self.evicted));
         for (label, items) in [
-            ("undone", &self.undone),
-            ("not done", &self.kept),
+            ("done", &self.removed),
             ("revoked or replaced", &self.replaced),
+            ("left to you", &self.unacknowledged),
+            ("acknowledged", &self.acknowledged),
         ] {
             for item in items {
                 text.line(format!("  {label}: {item}"));
             }
+        }
+        if !self.unacknowledged.is_empty() {
+            text.message(
+                "warning: the changes left to you are still in effect, and apps that the thief deployed still \
+                 run. `raptor config log` shows the changes. Correct them, and then repeat this command with \
+                 --acknowledge",
+            );
         }
         if let Some(path) = &self.recovery_key {
             text.message(format!(
@@ -124,14 +145,16 @@ async fn lock_out<'g>(
     globals: &'g GlobalOptions,
     node: &str,
     since: Option<Duration>,
+    acknowledge: bool,
 ) -> CommandResult<'g> {
-    let lockout = Lockout::prepare(globals, node, since).await?;
+    let lockout = Lockout::prepare(globals, node, since, acknowledge).await?;
     let plan = LockoutPlan {
         cluster: lockout.connection().status.cluster.clone(),
         evict: lockout.member.name.clone(),
         findings: lockout.findings(),
         data: lockout.data(),
         is_worker: lockout.member.role.is_worker(),
+        acknowledge,
     };
     let lines = plan.lines();
     Ok(Outcome::change(plan, async move {
@@ -181,7 +204,7 @@ impl Report for Evicted {
 pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> CommandResult<'_> {
     let node = arguments.node;
     if arguments.stolen {
-        return lock_out(globals, &node, arguments.since).await;
+        return lock_out(globals, &node, arguments.since, arguments.acknowledge).await;
     }
     let connection = agent::open(globals).await?;
     // Check the name before asking for confirmation.

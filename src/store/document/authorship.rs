@@ -1,15 +1,13 @@
-//! Who wrote what the document says now, and what it would say without them (decision 36).
+//! Who wrote what the document says now (decision 36).
 //!
-//! The signed batches tell the authors, so a thief cannot hide a change by filling the history. The history
-//! is only needed for earlier values.
+//! The signed batches tell the authors, so a thief cannot hide a change by filling the history.
 
 use std::collections::BTreeSet;
 
-use raptor_model::{FieldChange, FieldPath, NodeId, Timestamp};
+use raptor_model::{NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
-use crate::document::{Document, HistoryEntry, Hlc, MEMBERS, RecordedValue};
+use crate::document::{Document, Hlc, MEMBERS};
 
 /// What members write by themselves, and what opens no way in. `*` is any key; all below a path counts too.
 const ROUTINE: [&str; 8] = [
@@ -35,6 +33,7 @@ const ROUTINE_REMOVALS: [&str; 3] =
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthoredChange {
     pub path: Vec<String>,
+    pub is_removal: bool,
     pub author: NodeId,
     /// The id of its write, as in the history.
     pub id: String,
@@ -47,8 +46,6 @@ pub struct AuthoredChange {
 pub struct Authorship {
     /// The oldest first.
     pub changes: Vec<AuthoredChange>,
-    /// The newest first.
-    pub history: Vec<HistoryEntry>,
 }
 
 fn matches(patterns: &[&str], path: &[&str]) -> bool {
@@ -77,6 +74,7 @@ impl Document {
                 if !is_routine && current.is_some_and(|(winner, _)| winner.id() == batch.id()) {
                     found.push(AuthoredChange {
                         path: path.iter().map(|key| (*key).to_owned()).collect(),
+                        is_removal: change.value.is_none(),
                         author: *author,
                         id: batch.id().to_string(),
                         time: batch.time().timestamp(),
@@ -90,14 +88,6 @@ impl Document {
 }
 
 impl Authorship {
-    /// False if the history lacks the write, or the value that it replaced.
-    pub fn has_before(&self, change: &AuthoredChange) -> bool {
-        let entry = self.history.iter().find(|entry| entry.id == change.id);
-        entry.is_some_and(|it| {
-            it.changes.iter().all(|it| !matches!(it.before, RecordedValue::TooLong(_)))
-        })
-    }
-
     /// The members whose records `node` has written, those whose records these have written, and so on.
     pub fn descendants(&self, node: NodeId) -> BTreeSet<NodeId> {
         let (mut found, mut waiting) = (BTreeSet::from([node]), vec![node]);
@@ -110,87 +100,5 @@ impl Authorship {
             waiting.extend(admitted.filter(|member| found.insert(*member)));
         }
         found
-    }
-
-    /// The value at `path` before the latest suspect writes. None if there was none, or the history does not
-    /// have it.
-    pub fn before(
-        &self,
-        path: &FieldPath,
-        is_suspect: impl Fn(&HistoryEntry) -> bool,
-    ) -> Option<Value> {
-        // Below a key, so that a change can also replace or remove the whole value.
-        let (top, mut tree, mut is_reached) = (FieldPath::root().join("value"), Value::Null, false);
-        for entry in &self.history {
-            for change in &entry.changes {
-                let Ok(changed) = change.path.parse::<FieldPath>() else { continue };
-                let (inside, around) = (changed.relative_to(path), path.relative_to(&changed));
-                if !is_suspect(entry) {
-                    if is_reached && around.is_some() {
-                        return top.find(&tree).cloned();
-                    }
-                    continue;
-                }
-                let before = || match &change.before {
-                    RecordedValue::Json(text) => serde_json::from_str::<Value>(text).ok(),
-                    RecordedValue::Nothing | RecordedValue::TooLong(_) => None,
-                };
-                let (place, value) = match (around, inside) {
-                    (Some(rest), _) => {
-                        (top.clone(), before().and_then(|old| rest.find(&old).cloned()))
-                    }
-                    (None, Some(rest)) if is_reached => (rest.under(&top), before()),
-                    _ => continue,
-                };
-                is_reached = true;
-                let undo = match value {
-                    Some(value) => FieldChange::Set { path: place, value },
-                    None => FieldChange::Unset { path: place },
-                };
-                // It fails below a value that is no object, where there is nothing to undo.
-                let _ = undo.apply(&mut tree);
-            }
-        }
-        top.find(&tree).cloned()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use raptor_model::identity::testing::key;
-    use serde_json::json;
-
-    use super::*;
-    use crate::document::RecordedChange;
-
-    #[test]
-    fn earlier_value_is_one_that_the_thief_has_not_written() {
-        let (owner, thief) = (key(1).node_id(), key(2).node_id());
-        let entry = |author, path: &str, before: Option<Value>| HistoryEntry {
-            id: String::new(),
-            author,
-            time: Timestamp::default(),
-            note: String::new(),
-            changes: vec![RecordedChange {
-                path: path.to_owned(),
-                before: before
-                    .map_or(RecordedValue::Nothing, |it| RecordedValue::Json(it.to_string())),
-                after: RecordedValue::Nothing,
-            }],
-        };
-        let history = vec![
-            entry(thief, "hook", Some(json!({"command": "evil 2", "planted": 1, "event": "own"}))),
-            entry(thief, "hook.planted", None),
-            entry(thief, "hook.command", Some(json!("evil 1"))),
-            entry(thief, "hook.command", Some(json!("own"))),
-            entry(owner, "hook", Some(json!({"command": "older"}))),
-            entry(thief, "hook", None),
-        ];
-        let authorship = Authorship { changes: Vec::new(), history };
-        let before =
-            |path: &str| authorship.before(&path.parse().unwrap(), |it| it.author == thief);
-        assert_eq!(before("hook"), Some(json!({"command": "own", "event": "own"})));
-        assert_eq!(before("hook.command"), Some(json!("own")));
-        assert_eq!((before("hook.planted"), before("other")), (None, None));
     }
 }

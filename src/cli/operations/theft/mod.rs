@@ -31,7 +31,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::agrees;
 use crate::cli::operations::journal::{self, AuditEvent};
 use crate::cli::operations::secrets;
-use crate::cli::operations::theft::review::{Review, Undo, reviewed};
+use crate::cli::operations::theft::review::{Remedy, Review, reviewed};
 use crate::cli::output::format_duration;
 use crate::cli::trust;
 
@@ -47,14 +47,18 @@ pub struct Lockout<'g> {
     /// The named member, and those that it admitted and the person has evicted too.
     stolen: BTreeSet<NodeId>,
     since: Option<Timestamp>,
+    /// True if the operator accepts all remaining writes.
+    acknowledges: bool,
 }
 
 #[derive(Debug, Default, Serialize)]
 pub struct LockedOut {
     pub evicted: String,
-    pub undone: Vec<String>,
-    /// What was not undone.
-    pub kept: Vec<String>,
+    /// The members that were evicted too, and the records that were removed.
+    pub removed: Vec<String>,
+    /// The writes that remain a problem.
+    pub unacknowledged: Vec<String>,
+    pub acknowledged: Vec<String>,
     pub replaced: Vec<String>,
     /// The new one, if it was replaced.
     pub recovery_key: Option<PathBuf>,
@@ -123,6 +127,7 @@ impl<'g> Lockout<'g> {
         globals: &'g GlobalOptions,
         word: &str,
         since: Option<Duration>,
+        acknowledges: bool,
     ) -> Result<Self, CliError> {
         let mut connection = agent::open(globals).await?;
         let (mut document, mut authorship) = read(&connection).await?;
@@ -134,6 +139,19 @@ impl<'g> Lockout<'g> {
             })?;
             (document, authorship) = read(&connection).await?;
         }
+
+        let all = admissions(&document, &authorship);
+        let is_marked = |node: &NodeId| all.get(node).is_some_and(|member| member.stolen);
+        if acknowledges && !is_marked(&node) {
+            return Err(CliError::user(format!("{} is not evicted as stolen yet", member.name))
+                .with_hint(
+                    "run this command without --acknowledge first, and check what it lists",
+                ));
+        }
+        // A repeated command also covers the members that the first one evicted.
+        let mut stolen = authorship.descendants(node);
+        stolen.retain(|other| *other == node || is_marked(other));
+
         let ago = |time: Duration| {
             wall_clock()
                 .as_millis()
@@ -147,8 +165,9 @@ impl<'g> Lockout<'g> {
             authorship,
             node,
             member,
-            stolen: [node].into(),
+            stolen,
             since,
+            acknowledges,
         })
     }
 
@@ -179,12 +198,15 @@ impl<'g> Lockout<'g> {
         let mut findings = self.review().findings();
         for finding in &mut findings {
             let Connection { status, .. } = &self.connection;
-            if matches!(finding.action, Undo::Evict(node) if node == status.node) {
-                finding.undo = format!(
-                    "check {} yourself: it admitted this member, which answers",
+            if finding.remedy == Remedy::Evict(status.node) {
+                finding.summary = format!(
+                    "check the member {}, which it admitted and this command uses",
                     status.name
                 );
-                finding.action = Undo::Nothing;
+                finding.remedy = Remedy::Check;
+            } else if self.acknowledges && finding.remedy != Remedy::Check {
+                finding.summary = format!("do not {}", finding.summary);
+                finding.remedy = Remedy::Check;
             }
         }
         let untrusted = trust::untrusted(self.globals, &self.document[CONFIG]).unwrap_or_default();
@@ -199,7 +221,7 @@ impl<'g> Lockout<'g> {
     }
 
     /// True if the owner has built the cluster through the stolen member, and has not said when it was
-    /// stolen. Undoing all that it wrote would end the cluster.
+    /// stolen. Evicting all that it admitted would end the cluster.
     pub fn has_built_cluster(&self) -> bool {
         let (status, stolen) = (&self.connection.status, json!(self.node));
         let admitter = &self.document[MEMBERS][status.node.to_string()]["added_by"];
@@ -209,38 +231,36 @@ impl<'g> Lockout<'g> {
     pub async fn perform(mut self) -> Result<LockedOut, CliError> {
         let mut done = LockedOut { evicted: self.member.name.to_string(), ..LockedOut::default() };
         let mut is_new = self.evict(self.node).await?;
-        let (mut asked, mut unreviewed) = (BTreeSet::new(), BTreeSet::new());
-        // Members first: each is locked out at once, and what it wrote is offered too.
-        loop {
-            let mut open = self.findings();
-            open.retain(|finding| !asked.contains(&finding.path));
-            let Some(finding) =
-                open.into_iter().min_by_key(|it| !matches!(it.action, Undo::Evict(_)))
-            else {
-                break;
-            };
+
+        let mut asked = BTreeSet::new();
+        // Members come first, because evicting a member adds its own writes to the findings.
+        while let Some(finding) = self.next_removal(&asked) {
             asked.insert(finding.path.clone());
-            let is_left = !matches!(finding.action, Undo::Nothing)
-                && self.globals.yes
-                && self.has_built_cluster()
-                && !finding.is_way_in;
-            if matches!(finding.action, Undo::Nothing)
-                || is_left
-                || !agrees(self.globals, &finding.describe()).await?
-            {
-                unreviewed.extend(finding.writes.into_iter().filter(|_| is_left));
-                done.kept.push(finding.undo);
+            let may_be_own = self.globals.yes && self.has_built_cluster() && !finding.is_way_in;
+            if may_be_own || !agrees(self.globals, &finding.describe()).await? {
                 continue;
             }
-            match finding.action {
-                Undo::Nothing => {}
-                Undo::Evict(node) => is_new |= self.evict(node).await?,
-                Undo::Write(changes) => {
-                    self.write(&format!("undo {}", finding.path), changes).await?;
-                }
+
+            if let Remedy::Evict(node) = finding.remedy {
+                is_new |= self.evict(node).await?;
+            } else {
+                let note = format!("remove {}", finding.path);
+                self.write(&note, vec![DocumentChange::Unset { path: finding.path }]).await?;
+                (self.document, self.authorship) = read(&self.connection).await?;
             }
-            done.undone.push(finding.undo);
+            done.removed.push(finding.summary);
         }
+
+        let mut unreviewed = BTreeSet::new();
+        for finding in self.findings() {
+            if self.acknowledges {
+                done.acknowledged.push(finding.path);
+            } else {
+                unreviewed.extend(finding.writes);
+                done.unacknowledged.push(finding.summary);
+            }
+        }
+
         let members = admissions(&self.document, &self.authorship);
         done.had_root =
             self.stolen.iter().any(|node| members.get(node).is_some_and(|it| !it.role.is_worker()));
@@ -255,6 +275,13 @@ impl<'g> Lockout<'g> {
         }
         self.write(&format!("review what {} wrote", self.member.name), marks).await?;
         Ok(done)
+    }
+
+    fn next_removal(&self, asked: &BTreeSet<String>) -> Option<Finding> {
+        self.findings()
+            .into_iter()
+            .filter(|finding| finding.remedy != Remedy::Check && !asked.contains(&finding.path))
+            .min_by_key(|finding| finding.remedy == Remedy::Remove)
     }
 
     /// Returns true for a full member whose theft was not known.
@@ -393,7 +420,7 @@ impl Finding {
     pub fn describe(&self) -> String {
         format!(
             "{} ({:?}, {} ago)",
-            self.undo,
+            self.summary,
             self.note,
             format_duration(wall_clock().since(self.at))
         )

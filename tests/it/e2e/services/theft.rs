@@ -8,7 +8,7 @@ use crate::e2e::removal::ask;
 use crate::e2e::services::{LIMIT, Shop};
 use crate::e2e::text;
 use crate::e2e::tickets::{join, newcomer};
-use crate::support::load::{free_port, get};
+use crate::support::load::free_port;
 use crate::support::run::Invocation;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait::wait_until;
@@ -47,20 +47,6 @@ fn own_keys(sandbox: &Sandbox) -> [String; 4] {
             if run.code() == 0 { Ok(run.stdout) } else { Err(format!("{run:?}")) }
         })
     })
-}
-
-fn owner_of_data(node: &Value) -> Value {
-    json!({"change": "set", "path": "apps.shop.volumes.shop_data", "value": node})
-}
-
-fn record_data_on_first_member(sandbox: &Sandbox) {
-    let node = &sandbox.raptor_at("local-1", ["status", "-o", "json"]).run().stdout_json()["node"];
-    let request = json!({"note": "", "changes": [owner_of_data(node)]});
-    ask(sandbox, "local-1", "POST", &request.to_string()).unwrap();
-    wait_until(LIMIT, "local-2 knows the data", || {
-        let document = ask(sandbox, "local-2", "GET", "").unwrap();
-        if document.contains("shop_data") { Ok(()) } else { Err(document) }
-    });
 }
 
 fn plant(shop: &Shop, more: &str) {
@@ -105,31 +91,29 @@ fn plant(shop: &Shop, more: &str) {
     let (machine, _) = machines.find(|(_, record)| record["name"] == "local-1").unwrap();
     let [end, label] = [("expires_at", "2999-01-01T00:00:00Z"), ("labels.zone", "planted")]
         .map(|(field, value)| json!({"change": "set", "path": format!("machines.{machine}.{field}"), "value": value}));
-    let data = owner_of_data(&json!(thief));
     ask(
         sandbox,
         "local-2",
         "POST",
-        &json!({"note": "", "changes": [mark, end, label, data]}).to_string(),
+        &json!({"note": "", "changes": [mark, end, label]}).to_string(),
     )
     .unwrap();
     as_thief(sandbox, &["config", "set", "user.last", "1"]).success();
     sandbox.wait_for_value("local-1", "user.last", &json!(1));
 }
 
-fn assert_document_is_the_owners(sandbox: &Sandbox) {
+fn assert_only_ways_back_in_are_removed(sandbox: &Sandbox) {
     let document: Value =
         serde_json::from_str(&ask(sandbox, "local-1", "GET", "").unwrap()).unwrap();
     let machines = document["machines"].to_string();
-    assert!(!machines.contains("2999-") && !machines.contains("planted"), "{machines}");
-    assert_eq!(document["apps"]["shop"]["volumes"]["shop_data"], sandbox.members()[0]["id"]);
+    assert!(!machines.contains("2999-") && machines.contains("planted"), "{machines}");
     let names: Vec<Value> = sandbox.members().iter().map(|member| member["name"].clone()).collect();
     assert_eq!(names, ["local-1"]);
     let settings =
         sandbox.raptor(["config", "show", "--layer", "document"]).success().stdout_json();
     assert_eq!(
         (&settings["user"], &settings["hooks"], &settings["backup"]),
-        (&json!({"word": "own"}), &Value::Null, &Value::Null)
+        (&json!({"word": "second", "last": 1}), &Value::Null, &Value::Null)
     );
 }
 
@@ -140,9 +124,7 @@ fn change_what_the_thief_knows(shop: &Shop, more: &str) {
         .success()
         .stderr_contains("local-2 still knows");
     owner(&["status"]).run().stdout_contains("knows the secret token");
-    for name in ["token", "gone"] {
-        owner(&["secret", "rotate", name]).stdin("second").success();
-    }
+    owner(&["secret", "rotate", "token"]).stdin("second").success();
     shop.write_web("changed", 1, more);
     owner(&["deploy"]).arg(shop.sandbox.path().join("shop/compose.yaml")).success();
     wait_for_thefts(&shop.sandbox, "local-1", &["project files of shop"]);
@@ -178,34 +160,26 @@ fn thief_loses_every_way_back_in_that_was_planted() {
     let copied =
         text(&owner(&["ticket", "create", "-o", "json"]).success().stdout_json()["ticket"]);
 
-    record_data_on_first_member(sandbox);
     plant(&shop, more);
     let plan = owner(&["evict", "--stolen", "local-2", "--dry-run"]).success();
-    plan.stdout_contains(", which it admitted").stdout_contains("remove the app door");
+    plan.stdout_contains(", which it admitted").stdout_contains("check the app door");
+    let acknowledge = ["evict", "--stolen", "local-2", "--acknowledge", "--yes"];
+    owner(&acknowledge).run().status(1).stderr_contains("not evicted as stolen yet");
     owner(&["evict", "--stolen", "local-2", "--yes"])
         .success()
+        .stdout_contains("left to you: check the secret gone, which it removed")
         .stderr_contains("only reinstalling");
 
-    assert_document_is_the_owners(sandbox);
+    assert_only_ways_back_in_are_removed(sandbox);
     assert_ne!(join(sandbox, &newcomer(sandbox, "late"), &copied).limit(LIMIT).run().code(), 0);
-    wait_until(LIMIT, "the owner's revision, and no other app", || {
-        let (answer, apps) =
-            (format!("{:?}", get(shop.port)), owner(&["services"]).success().stdout);
-        if answer.contains("own ") && !apps.contains("door") {
-            Ok(())
-        } else {
-            Err(format!("{answer} {apps}"))
-        }
-    });
+    owner(&["status"]).run().status(1).stdout_contains("nobody has acknowledged");
+    owner(&["service", "rm", "door", "--yes"]).success();
+    owner(&["config", "set", "user.word", "own"]).success();
+    owner(&acknowledge).success().stdout_contains("acknowledged: apps.shop");
     wait_for_thefts(
         sandbox,
         "local-1",
-        &[
-            "the secret token",
-            "the secret gone",
-            "variables and commands of shop/web",
-            "project files of shop",
-        ],
+        &["the secret token", "variables and commands of shop/web", "project files of shop"],
     );
     for (old, new) in old_keys.iter().zip(own_keys(sandbox)) {
         assert_ne!(*old, new);
@@ -230,7 +204,7 @@ fn thief_loses_every_way_back_in_that_was_planted() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn change_of_a_thief_that_arrives_through_another_member_is_a_problem_until_it_is_undone() {
+fn change_of_a_thief_that_arrives_through_another_member_is_a_problem_until_acknowledged() {
     let sandbox = Sandbox::new();
     found_and_add(&sandbox, 2);
     let agent = |verb: &str, name: &str| {
@@ -260,9 +234,11 @@ fn change_of_a_thief_that_arrives_through_another_member_is_a_problem_until_it_i
     sandbox
         .raptor_at("local-3", evict)
         .success()
-        .stdout_contains("undone: change config.user.late");
+        .stdout_contains("left to you: check config.user.late");
+    wait_for_thefts(&sandbox, "local-3", &["config.user.late"]);
+    sandbox.raptor_at("local-3", evict).arg("--acknowledge").success();
     wait_for_thefts(&sandbox, "local-1", &[]);
-    sandbox.wait_for_value("local-1", "user.late", &Value::Null);
+    sandbox.wait_for_value("local-1", "user.late", &json!(1));
 }
 
 #[test]
@@ -282,8 +258,7 @@ fn app_that_a_thief_has_removed_is_named() {
     as_thief(sandbox, &["config", "set", "user.word", "gone"]).success();
     sandbox.wait_for_value("local-1", "user.word", &json!("gone"));
     let evict = sandbox.raptor_at("local-1", ["evict", "--stolen", "local-2", "--yes"]).success();
-    assert!(!evict.stdout.contains("bring"), "{}", evict.stdout);
-    evict.stdout_contains("not done: deploy the app shop again");
+    evict.stdout_contains("left to you: check the app shop, which it removed");
 }
 
 #[test]
@@ -297,8 +272,7 @@ fn thief_cannot_hide_behind_a_damaged_record() {
     ask(&sandbox, "local-2", "POST", &json!({"note": "", "changes": changes}).to_string()).unwrap();
     wait_for_thefts(&sandbox, "local-1", &["is damaged"]);
     sandbox.raptor_at("local-1", ["evict", "--stolen", "local-2", "--yes"]).success();
-    wait_for_thefts(&sandbox, "local-1", &[]);
-    sandbox.wait_for_value("local-1", "user.planted", &Value::Null);
+    wait_for_thefts(&sandbox, "local-1", &["nobody has acknowledged"]);
 }
 
 #[test]
@@ -309,8 +283,8 @@ fn theft_of_the_founder_keeps_the_machines_and_settings_of_the_owner() {
     sandbox.raptor_at("local-1", ["config", "set", "user.word", "own"]).success();
     sandbox.wait_for_value("local-2", "user.word", &json!("own"));
     let evict = || sandbox.raptor_at("local-2", ["evict", "--stolen", "local-1", "--yes"]);
-    evict().success().stdout_contains("not done: evict local-3");
-    wait_for_thefts(&sandbox, "local-2", &["nobody has reviewed"]);
+    evict().success().stdout_contains("left to you: evict the member local-3");
+    wait_for_thefts(&sandbox, "local-2", &["nobody has acknowledged"]);
     evict().args(["--since", "1ms"]).success();
     wait_for_thefts(&sandbox, "local-2", &[]);
     sandbox.raptor(["spawn"]).success();
