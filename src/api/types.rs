@@ -62,6 +62,9 @@ pub struct AgentStatus {
     /// True if its journal is damaged or cannot be written.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_journal_incomplete: bool,
+    /// The public halves of the cluster's recovery keys.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub recovery_keys: Vec<String>,
     /// What the programs of modules say that works.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub modules: Vec<ModuleHealth>,

@@ -8,6 +8,7 @@ mod error;
 mod files;
 mod listing;
 mod maintenance;
+mod rekey;
 mod room;
 mod store;
 #[cfg(test)]

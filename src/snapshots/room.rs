@@ -18,6 +18,14 @@ pub fn is_short_of_room(path: &Path) -> bool {
     is_below(path, 1)
 }
 
+/// Returns whether the reserve would still be free after writing `bytes` to the disk with `path`.
+pub(crate) fn fits_beside_reserve(path: &Path, bytes: u64) -> bool {
+    rustix::fs::statvfs(path).is_ok_and(|disk| {
+        let reserve = (disk.f_blocks.saturating_mul(disk.f_frsize) / 5).min(RESERVE_MAX);
+        disk.f_bavail.saturating_mul(disk.f_frsize) >= reserve.saturating_add(bytes)
+    })
+}
+
 fn is_below(path: &Path, divisor: u64) -> bool {
     rustix::fs::statvfs(path).is_ok_and(|disk| {
         let (free, size) = (disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks);

@@ -167,6 +167,35 @@ impl Fixture {
     }
 }
 
+#[test]
+fn copy_with_a_new_key_keeps_the_history_and_does_not_open_with_the_old_key() {
+    let mut fixture = Fixture::new();
+    let mut contents = BTreeMap::new();
+    for content in ["first", "second"] {
+        fixture.write("rows", content);
+        contents.insert(fixture.take().id, content);
+    }
+
+    let old = &fixture.link.folder;
+    let new = StoreFolder(fixture.root.path().join("new"));
+    let kept = contents.keys().cloned().collect();
+    let new_ids = old.copy_with_new_key(PASSWORD, &kept, new.clone(), "new").unwrap();
+    // The thief has the old key file as well as its password.
+    for (id, _) in old.list(FileKind::Key).unwrap() {
+        new.write(FileKind::Key, &id, old.read(FileKind::Key, &id).unwrap()).unwrap();
+    }
+
+    for (old_id, content) in contents {
+        let target = tempfile::tempdir_in(fixture.root.path()).unwrap();
+        let unpack = |password| {
+            Store::new(new.clone(), password, None).unpack(&new_ids[&old_id], "db", target.path())
+        };
+        assert!(unpack(PASSWORD).is_err());
+        unpack("new").unwrap();
+        assert_eq!(fs::read_to_string(target.path().join("rows")).unwrap(), content);
+    }
+}
+
 /// Bytes that do not compress, and differ for each seed.
 fn noise(seed: u8, length: usize) -> Vec<u8> {
     let mut state = u64::from(seed) + 1;

@@ -194,6 +194,7 @@ impl Core {
                 .unwrap_or_default(),
             members: self.member_count(),
             links,
+            recovery_keys: self.document_members().recovery.iter().cloned().collect(),
             is_journal_incomplete: !self.parts.controller.journal.problems().is_empty(),
             modules,
             problems: Vec::new(),

@@ -56,8 +56,25 @@ impl Core {
                 "lists what it wrote",
             ));
         }
+        problems.extend(self.extra_recovery_keys());
         problems.extend(self.stolen_secrets());
         problems
+    }
+
+    /// raptor never adds a recovery key without removing the previous one.
+    fn extra_recovery_keys(&self) -> Option<Problem> {
+        let count = self.document_members().recovery.len();
+        if count <= 1 {
+            return None;
+        }
+
+        let message = format!(
+            "the cluster has {count} recovery keys, and each opens all secrets and backups"
+        );
+        let effect = "names those that your computer lacks";
+        Some(
+            Problem::with_command(ProblemKind::Theft, message, "secret recovery", effect).warning(),
+        )
     }
 
     fn stolen_secrets(&self) -> Vec<Problem> {

@@ -484,10 +484,16 @@ struct RecoveryKey {
     path: Option<PathBuf>,
     /// Null if the cluster has none.
     public: Option<String>,
+    /// Further recovery keys of the cluster, which are not in this home.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    others: Vec<String>,
 }
 
 impl Report for RecoveryKey {
     fn text(&self, text: &mut Text) {
+        for key in &self.others {
+            text.message(format!("warning: {}", secrets::foreign_key_warning(key)));
+        }
         match (&self.public, &self.path) {
             (None, _) => text.fail(
                 CliError::user("the cluster has no recovery key")
@@ -552,6 +558,7 @@ fn kept_recovery_keys(globals: &GlobalOptions, error: CliError) -> Result<KeptKe
         return Err(error.with_detail(format!("there is no recovery key in {}", folder.display())));
     };
     let first = RecoveryKey {
+        others: Vec::new(),
         path: Some(first.path.clone()),
         public: Some(first.key.recipient().to_string()),
     };
@@ -567,10 +574,12 @@ fn find_recovery_key(
     let ours =
         recovery_key::load(&path).map_err(|error| CliError::caused(ErrorKind::User, &error))?;
     let known = recipients(document)?;
-    let is_here = ours.is_some_and(|ours| known.contains(&ours.recipient()));
+    let own = ours.map(|key| key.recipient()).filter(|key| known.contains(key));
+    let public = own.as_ref().or(known.first());
     Ok(RecoveryKey {
-        path: is_here.then_some(path),
-        public: known.first().map(ToString::to_string),
+        path: own.is_some().then_some(path),
+        public: public.map(ToString::to_string),
+        others: known.iter().filter(|key| Some(*key) != public).map(ToString::to_string).collect(),
     })
 }
 
@@ -605,7 +614,7 @@ async fn replace_recovery_key(
     let plan = NewKeyPlan { note: "create a new recovery key", path: path.clone() };
     Ok(Outcome::change(plan, async move {
         let public = secrets::replace_recovery_key(globals, &connection, &document).await?;
-        Ok(RecoveryKey { path: Some(path), public: Some(public) }.into())
+        Ok(RecoveryKey { path: Some(path), public: Some(public), others: Vec::new() }.into())
     }))
 }
 

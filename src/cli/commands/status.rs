@@ -18,6 +18,7 @@ use crate::cli::connect::{ClusterWatch, Connection, WatchItem, agent};
 use crate::cli::error::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::notes;
+use crate::cli::operations::secrets::foreign_recovery_keys;
 use crate::cli::operations::status::{ClusterStatus, plan_lines};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
@@ -64,8 +65,16 @@ pub async fn status(globals: &GlobalOptions, arguments: StatusArguments) -> Comm
     if arguments.watch {
         return watch(globals, connection).await;
     }
-    let reading = ClusterStatus::read(&connection.client, connection.status.clone());
+    let reading =
+        ClusterStatus::read(&connection.client, with_own_warnings(globals, &connection.status));
     Ok(tokio::join!(reading, notes::show_new(globals, &connection)).0.into())
+}
+
+/// Adds the warnings that only this computer can know.
+fn with_own_warnings(globals: &GlobalOptions, agent: &AgentStatus) -> AgentStatus {
+    let mut status = agent.clone();
+    status.set_problems([agent.own_problems(), foreign_recovery_keys(globals, agent)].concat());
+    status
 }
 
 async fn watch(globals: &GlobalOptions, connection: Connection) -> CommandResult<'_> {
@@ -89,7 +98,7 @@ async fn watch(globals: &GlobalOptions, connection: Connection) -> CommandResult
             agent.set_problems(vec![lost]);
             ClusterStatus { agent: agent.clone(), fleet: None }
         } else if fleet.is_some() && apps.is_some() {
-            ClusterStatus::new(agent.clone(), fleet.clone(), apps.as_deref())
+            ClusterStatus::new(with_own_warnings(globals, &agent), fleet.clone(), apps.as_deref())
         } else {
             continue;
         };

@@ -4,15 +4,15 @@
 use std::sync::Arc;
 
 use raptor_agent::secrets::{Vault, for_recovery_key};
-use raptor_api::{DocumentChange, WriteRequest, deploy};
+use raptor_api::{AgentStatus, DocumentChange, WriteRequest, deploy};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Home, identity_file};
 use raptor_machines::executor::proof_of;
 use raptor_machines::recovery_key;
 use raptor_model::secret::APP_NOTE;
 use raptor_model::{
-    AppRecord, ClusterId, EventKind, FieldPath, Member, Name, NodeId, SecretRecord, SecretRecords,
-    Selector,
+    AppRecord, ClusterId, EventKind, FieldPath, Member, Name, NodeId, Problem, ProblemKind,
+    SecretRecord, SecretRecords, Selector,
 };
 use raptor_planner::machines::RecipientCandidate;
 use raptor_store::document::{CONFIG, RECOVERY, SECRETS};
@@ -89,6 +89,26 @@ pub fn recipients(document: &Value) -> Result<Vec<AgeRecipient>, CliError> {
         CliError::caused(ErrorKind::User, &error)
             .with_hint("`raptor secret recovery --new` creates a new one")
     })
+}
+
+/// Returns a warning for each recovery key of the cluster that differs from the key in this home.
+///
+/// A home without any key for the cluster, such as that of a member, has nothing to compare with.
+pub fn foreign_recovery_keys(globals: &GlobalOptions, status: &AgentStatus) -> Vec<Problem> {
+    let path = Home::new(&globals.home).recovery_file(status.cluster_id);
+    let Ok(Some(own)) = recovery_key::load(&path) else { return Vec::new() };
+    let own = own.recipient().to_string();
+
+    let foreign = status.recovery_keys.iter().filter(|key| **key != own);
+    foreign.map(|key| foreign_key_warning(key)).collect()
+}
+
+pub fn foreign_key_warning(key: &str) -> Problem {
+    let message =
+        format!("this computer lacks the recovery key {key}, which opens all secrets and backups");
+    let remedy =
+        "`raptor config log` shows who added it, and `raptor secret recovery --new` replaces it";
+    Problem::new(ProblemKind::Theft, message, remedy).warning()
 }
 
 /// What the keys of settings that name a secret end with.

@@ -56,6 +56,13 @@ pub(super) enum Job {
         password: String,
         folder: PathBuf,
     },
+    Rekey {
+        password: String,
+        folder: PathBuf,
+        kept: BTreeSet<String>,
+        new_password: String,
+        new_folder: PathBuf,
+    },
     Prune {
         password: String,
         folder: PathBuf,
@@ -259,6 +266,11 @@ fn perform(job: Job) -> Result<Value, SnapshotError> {
         }
         Job::Create { password, folder } => {
             json!(Store::new(StoreFolder(folder), &password, None).create()?)
+        }
+        Job::Rekey { password, folder, kept, new_password, new_folder } => {
+            let _alone = alone(&folder)?;
+            let target = StoreFolder(new_folder);
+            json!(StoreFolder(folder).copy_with_new_key(&password, &kept, target, &new_password)?)
         }
         Job::Prune { password, folder, kept, has_room } => {
             let _alone = alone(&folder)?;

@@ -103,6 +103,7 @@ impl Copies {
 pub(super) async fn run(agent: &AgentContext) {
     tokio::join!(
         owner::run(agent),
+        stores::rekey::run(agent),
         stores::run(agent),
         recovery::follow_evictions(agent),
         failover::run(agent),

@@ -4,6 +4,8 @@
 //! Only the snapshots in the catalog count, so a draft or an interrupted upload is never offered. Nothing is
 //! deleted from a repository while a session is open, and a session that has ended cannot add to the catalog.
 
+pub(super) mod rekey;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
 use std::path::PathBuf;
@@ -87,6 +89,7 @@ pub(crate) struct Stores {
 
 impl Stores {
     pub(super) fn new(folder: PathBuf) -> Self {
+        rekey::undo_interrupted_swaps(&folder);
         Self {
             folder,
             catalog_locks: NamedLocks::default(),
@@ -201,7 +204,7 @@ impl Stores {
         if may_create {
             let notice = self.set_aside_if_broken(&store).await?;
             if !self.path(&store, "").exists() {
-                self.create(&store, notice).await?;
+                self.create(&store, rekey::new_password(agent)?, notice).await?;
             }
         }
         let (catalog, password) = (self.catalog(&store).await?, self.password(&store).await?);
@@ -238,9 +241,15 @@ impl Stores {
         .await
     }
 
-    async fn create(&self, store: &StoreId, notice: Option<String>) -> Result<(), AgentError> {
+    async fn create(
+        &self,
+        store: &StoreId,
+        password: String,
+        notice: Option<String>,
+    ) -> Result<(), AgentError> {
         let (new, place) = (self.folder.join(format!(".new-{store}")), self.path(store, ""));
-        let (password, folder, now) = (random_text()?, new.clone(), wall_clock());
+        let folder = new.clone();
+        let now = wall_clock();
         let notice = notice.map(|text| (now, text));
         let catalog = Catalog { pruned_at: now, checked_at: now, notice, ..Catalog::default() };
         let job = Job::Create { password: password.clone(), folder: new.join("repository") };

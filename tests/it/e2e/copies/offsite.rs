@@ -105,3 +105,38 @@ fn target_and_recovery_key_bring_an_app_back_when_all_machines_are_gone() {
     swapped.status(1).stderr_contains("has lost or changed the file");
     assert_eq!(count(&app.folder(&node), "a"), last);
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn store_password_from_before_a_theft_opens_no_later_backup() {
+    let app = Counter::deploy(2, "pause: 30s");
+    let sandbox = &app.shop.sandbox;
+    let last = app.rest(&app.owner);
+    app.volume("snapshot", &["early"]).success();
+    let stolen = sandbox.path().join("stolen");
+    let passwords = files(&sandbox.machine(&app.standby).join("snapshots"), "/password");
+    fs::copy(&passwords[0], &stolen).unwrap();
+
+    sandbox.raptor(["spawn"]).success();
+    sandbox.raptor(["evict", "--stolen", "local-3", "--yes"]).success();
+    fs::write(app.folder(&app.owner).join("later"), "new rows").unwrap();
+    let target = sandbox.path().join("target");
+    let backup = json!({"every_ms": 0, "targets": {"nas": {"url": target, "volumes": true}}});
+    sandbox.raptor(["config", "set", "backup", &backup.to_string()]).success();
+    sandbox.raptor(["backup"]).success();
+
+    let repository = files(&target, "password.age").remove(0).with_file_name("");
+    let restic = sandbox.program("restic").args(["snapshots", "--no-lock", "--no-cache", "-r"]);
+    restic
+        .arg(repository)
+        .arg("--password-file")
+        .arg(stolen)
+        .run()
+        .stderr_contains("wrong password");
+
+    let key = sandbox.raptor(["secret", "recovery"]).success().stdout;
+    assert_eq!(app.count_by_restic(&target, Path::new(key.trim())), last);
+    assert!(sandbox.path().join("by-restic").join(VOLUME).join("later").exists());
+    app.volume("restore", &["--at", "early", "--as", "old"]).success();
+    assert_eq!(count(&app.folder(&app.owner).with_file_name("old"), "a"), last);
+}

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use raptor_store::secrets::AgeIdentity;
 use serde_json::{Value, json};
 
 use crate::e2e::removal::ask;
@@ -290,4 +291,34 @@ fn theft_of_the_founder_keeps_the_machines_and_settings_of_the_owner() {
     sandbox.raptor(["spawn"]).success();
     sandbox.wait_for_alive(3);
     sandbox.wait_for_value("local-3", "user.word", &json!("own"));
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn recovery_key_that_this_computer_lacks_is_a_warning() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(1);
+    let recovery = || sandbox.raptor(["secret", "recovery", "-o", "json"]).success().stdout_json();
+    let own = text(&recovery()["public"]);
+    let foreign = AgeIdentity::from_seed(&[7; 32]).recipient().to_string();
+    let warning = format!("warning: this computer lacks the recovery key {foreign}");
+    let write = |change: Value| {
+        ask(&sandbox, "local-1", "POST", &json!({"note": "", "changes": [change]}).to_string())
+            .unwrap();
+    };
+
+    write(
+        json!({"change": "set", "path": format!("recovery.{foreign}.added_at"), "value": "2026-01-01T00:00:00Z"}),
+    );
+    sandbox
+        .raptor(["status"])
+        .run()
+        .stdout_contains(&warning)
+        .stdout_contains("has 2 recovery keys");
+    sandbox.raptor(["secret", "recovery"]).success().stderr_contains(&warning);
+    assert_eq!(recovery()["public"], own);
+    assert_eq!(recovery()["others"], json!([foreign]));
+
+    write(json!({"change": "unset", "path": format!("recovery.{own}")}));
+    sandbox.raptor(["status"]).run().stdout_contains(&warning);
 }

@@ -11,6 +11,7 @@ use zeroize::Zeroizing;
 use crate::AgentContext;
 use crate::controller::backup_scheduler::open_target;
 use crate::services::copies::offsite::catalog::Catalog;
+use crate::services::copies::stores::rekey::password_prefix;
 use crate::services::copies::unavailable;
 
 const CATALOG: &str = "catalog";
@@ -44,6 +45,11 @@ impl BackupFolder {
         let mut folder = Self { target, key, path: String::new() };
         folder.path = format!("volumes/{}", folder.name_for(&format!("cluster {cluster}")));
         Ok(folder)
+    }
+
+    /// Returns whether a store with this password was created under the same recovery key as this directory.
+    pub(super) fn accepts_password(&self, password: &str) -> bool {
+        password.starts_with(&password_prefix(&self.key))
     }
 
     /// A name that tells nothing about `subject`.

@@ -18,7 +18,7 @@ use raptor_snapshots::FileKind;
 use raptor_store::secrets::age;
 use raptor_sys::clock::{random, wall_clock};
 use tokio::io::AsyncReadExt as _;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use zeroize::Zeroizing;
 
 use crate::AgentContext;
@@ -33,6 +33,10 @@ use crate::services::copies::{check_stores, list_all, records, unavailable};
 
 /// An upload that is cut off goes on from the last catalog.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How long a standby may take to start encrypting a store for a new recovery key.
+const REKEY_TIMEOUT: Duration = Duration::from_secs(20);
+const REKEY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file needs only those of later kinds. They are listed in this order, and sent in the opposite one.
 const KINDS: [FileKind; 5] =
@@ -122,7 +126,7 @@ async fn is_there(
     Ok(folder.get(name).await?.is_some_and(|content| digest_of(&content) == digest))
 }
 
-impl Upload<'_> {
+impl<'a> Upload<'a> {
     fn note(&mut self, subject: &str, result: Result<(), AgentError>) {
         self.result.errors.extend(result.err().map(|error| format!("{subject}: {error}")));
     }
@@ -160,9 +164,26 @@ impl Upload<'_> {
         self.save().await
     }
 
+    /// Opens a store, unless its key predates the recovery key. A thief may know such a key.
+    async fn open_with_current_key(&self, store: &StoreReport) -> Result<Session<'a>, AgentError> {
+        let deadline = Instant::now() + REKEY_TIMEOUT;
+        while Instant::now() < deadline {
+            let session = Session::open(self.agent, (store.holder, &store.id), false).await?;
+            if self.folder.accepts_password(&session.store.password) {
+                return Ok(session);
+            }
+            // An open session keeps the standby from replacing the key.
+            drop(session);
+            sleep(REKEY_POLL_INTERVAL).await;
+        }
+
+        let why = "its standby has not encrypted its snapshots for the new recovery key yet; see `raptor status`";
+        Err(AgentError::Unavailable(why.to_owned()))
+    }
+
     async fn mirror(&mut self, store: &StoreReport) -> Result<(), AgentError> {
         // While it is open, the store deletes nothing.
-        let session = Session::open(self.agent, (store.holder, &store.id), false).await?;
+        let session = self.open_with_current_key(store).await?;
         // The list may be hours old by now.
         let mut stores = self.agent.call_member(store.holder, &ListOwnSnapshots).await?;
         let grants = Arc::clone(&self.agent.apps().grants.borrow());

@@ -1,0 +1,53 @@
+//! Copies a store into a new store with another master key. Changing only the password would keep the old key.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::error::{SnapshotError, shown};
+use crate::files::{FileKind, StoreFiles as _, StoreFolder};
+use crate::room::fits_beside_reserve;
+use crate::store::Store;
+
+impl StoreFolder {
+    /// Creates the store `target`, and copies the snapshots `kept` into it. Returns the new id of each
+    /// snapshot by its old id. This store is only read, and both must be on the same disk.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk has no space for a second copy, or if one of the snapshots cannot be read.
+    pub fn copy_with_new_key(
+        &self,
+        password: &str,
+        kept: &BTreeSet<String>,
+        target: Self,
+        new_password: &str,
+    ) -> Result<BTreeMap<String, String>, SnapshotError> {
+        let packs = self.list(FileKind::Pack).map_err(SnapshotError::file("list", &self.0))?;
+        let size = packs.iter().map(|(_, size)| u64::from(*size)).sum();
+        if !fits_beside_reserve(&self.0, size) {
+            return Err(SnapshotError::NoRoom(shown(&self.0)));
+        }
+
+        let target = Store::new(target, new_password, None);
+        target.create()?;
+        Store::new(self.clone(), password, None).with(|source| {
+            let mut snapshots = source.get_all_snapshots()?;
+            snapshots.retain(|snapshot| kept.contains(snapshot.id.to_hex().as_str()));
+            if snapshots.len() != kept.len() {
+                return Err(SnapshotError::Damaged("a snapshot is missing".to_owned()));
+            }
+            // An id is the hash of the encrypted file, so each copy must carry its old id.
+            for snapshot in &mut snapshots {
+                snapshot.description = Some(snapshot.id.to_hex().to_string());
+            }
+
+            target.with(|target| {
+                let target = target.to_indexed_ids()?;
+                source.to_indexed()?.copy(&target, &snapshots)?;
+                let copies = target.get_all_snapshots()?.into_iter();
+                Ok(copies
+                    .filter_map(|copy| Some((copy.description?, copy.id.to_hex().to_string())))
+                    .collect())
+            })
+        })
+    }
+}
