@@ -83,7 +83,8 @@ fn at_tick(due: Moment, now: Moment) -> Moment {
         return due;
     }
     let ticks = due.since(Moment::START).as_nanos().div_ceil(TICK.as_nanos());
-    Moment::at(TICK * u32::try_from(ticks).unwrap_or(u32::MAX))
+    let millis = u64::try_from(ticks * TICK.as_millis()).unwrap_or(u64::MAX);
+    Moment::at(Duration::from_millis(millis))
 }
 
 async fn ended(terminate: &mut Signal, interrupt: &mut Signal) {
@@ -96,6 +97,12 @@ async fn ended(terminate: &mut Signal, interrupt: &mut Signal) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn timers_still_lie_in_the_future_after_500_days() {
+        let now = Moment::at(Duration::from_secs(500 * 24 * 3600));
+        assert_eq!(at_tick(now + Duration::from_millis(1), now), now + TICK);
+    }
 
     #[test]
     fn timers_fire_at_the_next_tick_and_overdue_timers_at_once() {

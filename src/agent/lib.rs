@@ -21,6 +21,7 @@ pub mod join;
 pub mod journal;
 pub(crate) mod module_reports;
 pub mod net;
+pub mod panics;
 pub mod presence;
 pub(crate) mod project_fetcher;
 pub(crate) mod ring;

@@ -7,7 +7,7 @@ use raptor_agent::http::server;
 use raptor_agent::net::{DnsSettings, InterfaceChoice, InterfaceSettings, LinkPolicy, interface};
 use raptor_agent::start::{self, AgentSettings, Ending};
 use raptor_agent::upgrade::launcher;
-use raptor_agent::{AgentFailure, supervisor};
+use raptor_agent::{AgentFailure, panics, supervisor};
 use raptor_api::error::chain;
 use raptor_api::{ApiClient, ClientError};
 use raptor_machines::compute::SupervisorRecord;
@@ -61,6 +61,7 @@ async fn stop_without(home: Home) {
 
 pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
     let home = Home::new(&globals.home);
+    panics::exit_on_panic(&home);
     launcher::use_upgraded_program(&home);
     if let Some(ending) = launcher::try_new_program(&home).await {
         return end(&home, ending);

@@ -49,6 +49,7 @@ use crate::handle::{AgentHandle, ReplySender};
 use crate::join::JoinResponse;
 use crate::module_reports::ModuleReport;
 use crate::net::{DnsHandle, Interface, LinkPolicy, PeerClient, PeerTable, SyncResult};
+use crate::panics::LastPanic;
 use crate::services::published_ports::PublishedPorts;
 use crate::state::{ProtectedIpv4, Storage};
 
@@ -134,6 +135,7 @@ pub struct Core {
     leaving: Option<LeaveState>,
     /// True if the previous run was killed, crashed or lost power.
     is_after_crash: bool,
+    last_panic: Option<LastPanic>,
     /// Members that existed before this agent started.
     known_before: BTreeSet<NodeId>,
     /// Evicted members that are still contacted, with the end of that time.
@@ -225,6 +227,7 @@ impl Core {
             stopping: None,
             // An agent that stops normally removes its socket.
             is_after_crash: parts.home.socket_file().exists(),
+            last_panic: LastPanic::read(&parts.home),
             known_before: parts.remembered.keys().copied().collect(),
             recently_evicted: BTreeMap::new(),
             unknown_holders: UnknownHolders::default(),

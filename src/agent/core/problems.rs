@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use raptor_api::member_overview;
 use raptor_model::{Facts, Name, Problem, ProblemKind};
+use raptor_sys::clock::wall_clock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -19,6 +20,9 @@ pub(super) const PROBLEMS: &str = "problems";
 const SENTENCE_LENGTH_MAX: usize = 600;
 
 const SEE_LOG: &str = "`agent/agent.log` in raptor's home on this member may say more";
+
+const REPORT_PANIC: &str =
+    "this is a bug in raptor: please report it with the output of `raptor agent logs MEMBER`";
 
 const FREE_SPACE: &str = "free space there; `docker system df` shows Docker's share";
 
@@ -46,6 +50,9 @@ pub enum Subsystem {
     Takeover,
     /// The document has a record that this version cannot read.
     Unreadable,
+    /// The agent has restarted after a panic.
+    Panic,
+    RepeatedPanic,
 }
 
 impl Subsystem {
@@ -84,6 +91,15 @@ impl Subsystem {
             Self::Https => error(ProblemKind::Certificate),
             Self::Fleet => error(ProblemKind::Fleet),
             Self::Takeover => error(ProblemKind::Deploy),
+            Self::Panic => {
+                let message = format!("the agent of {names} restarted after a panic {text}");
+                Problem::new(ProblemKind::Member, message, REPORT_PANIC).warning()
+            }
+            Self::RepeatedPanic => {
+                let message =
+                    format!("the agent of {names} keeps restarting after a panic, last {text}");
+                Problem::new(ProblemKind::Member, message, REPORT_PANIC)
+            }
             Self::Unreadable => {
                 let message =
                     format!("raptor on {names} cannot read {text}, and leaves it as it is");
@@ -142,6 +158,7 @@ impl Core {
         );
         own.extend(self.parts.interface.overlap().map(|it| (Subsystem::Ipv4, it.to_owned())));
         own.extend(self.parts.names.report().problem.map(|it| (Subsystem::Names, it)));
+        own.extend(self.last_panic.as_ref().and_then(|panic| panic.problem(wall_clock())));
         let https = self.parts.controller.certificates.problems.borrow().clone();
         own.extend(https.into_iter().map(|it| (Subsystem::Https, it)));
         own

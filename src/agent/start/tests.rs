@@ -234,6 +234,22 @@ async fn evicted_member_stops_and_can_join_again() {
     until("it is back", async || first.alive().await == 2 && second.alive().await == 2).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_members_report_an_agent_that_restarted_after_a_panic() {
+    let mut machines = cluster(2).await;
+    machines[1].crash().await;
+    crate::panics::tests::panic_in(&machines[1].home());
+    machines[1].start().await;
+
+    for machine in &machines {
+        until("the status names the panic", async || {
+            let status = machine.handle().ask(Command::Status).await.unwrap();
+            status.warnings.concat().contains("the agent of m1 restarted after a panic")
+        })
+        .await;
+    }
+}
+
 /// The first member leaves as soon as it sees all members that joined through it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_find_each_other_after_the_member_they_joined_through_leaves() {

@@ -297,6 +297,43 @@ impl BackupStore for CouchDb {
 
 const REGION_DEFAULT: &str = "us-east-1";
 
+/// Limits for a listing that never finishes. A page has up to 1,000 names, or about 300 KB.
+const LISTING_PAGES_MAX: usize = 1000;
+const LISTING_SIZE_MAX: usize = 64 << 20;
+
+/// Returns the token that requests the next page of a listing, or `None` for the last page.
+fn continuation_token(page: &[u8]) -> Option<String> {
+    let page = String::from_utf8_lossy(page);
+    let (_, rest) = page.split_once("<NextContinuationToken>")?;
+    let (escaped, _) = rest.split_once('<')?;
+    if escaped.is_empty() {
+        return None;
+    }
+
+    // Some compatible services use the name of a file as the token.
+    let mut token = escaped.to_owned();
+    for (entity, text) in
+        [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&apos;", "'"), ("&amp;", "&")]
+    {
+        token = token.replace(entity, text);
+    }
+    Some(token)
+}
+
+/// Encodes everything except letters, digits and `-._~`, as the signature requires.
+fn uri_encode(text: &str) -> String {
+    let mut encoded = String::new();
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            encoded.push(byte.into());
+        } else {
+            encoded.push('%');
+            data_encoding::HEXUPPER.encode_append(&[byte], &mut encoded);
+        }
+    }
+    encoded
+}
+
 pub struct S3 {
     web: HttpStore,
     bucket: Url,
@@ -412,15 +449,29 @@ impl BackupStore for S3 {
         self.web.accepted(&step, answer).map(drop)
     }
 
-    /// The first thousand files of a folder, sorted by name.
+    /// The XML of all pages of `ListObjectsV2`, one after the other.
     async fn listing(&self) -> Result<Vec<u8>, BackupStoreError> {
         let step = "list the backups";
+        // The signature needs the parameters sorted by name.
+        let query = format!("delimiter=%2F&list-type=2&prefix={}", uri_encode(&self.prefix));
         let mut url = self.bucket.clone();
-        // As in the signature: sorted, and everything encoded except letters, digits and `-._~`.
-        let prefix = self.prefix.replace('/', "%2F");
-        url.set_query(Some(&format!("delimiter=%2F&list-type=2&prefix={prefix}")));
-        let answer = self.send_to(step, Method::GET, url, &[]).await?;
-        self.web.accepted(step, answer)
+        url.set_query(Some(&query));
+
+        let mut listing = Vec::new();
+        for _ in 0..LISTING_PAGES_MAX {
+            let answer = self.send_to(step, Method::GET, url.clone(), &[]).await?;
+            let page = self.web.accepted(step, answer)?;
+            listing.extend_from_slice(&page);
+
+            let Some(token) = continuation_token(&page) else { return Ok(listing) };
+            if listing.len() > LISTING_SIZE_MAX {
+                break;
+            }
+            url.set_query(Some(&format!("continuation-token={}&{query}", uri_encode(&token))));
+        }
+        Err(self
+            .web
+            .fail(step, "the listing is too long; give the backups a directory of their own"))
     }
 
     async fn delete(&self, name: &str) -> Result<(), BackupStoreError> {

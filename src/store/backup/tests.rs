@@ -41,6 +41,8 @@ struct Held {
     is_append_only: bool,
 }
 
+const S3_LISTING: &str = "delimiter=%2F&list-type=2&prefix=place%2F";
+
 type Shared = (Kind, Arc<Mutex<Held>>);
 
 async fn serve(kind: Kind) -> (std::net::SocketAddr, Arc<Mutex<Held>>) {
@@ -69,6 +71,11 @@ async fn answer(
     }
     let path = uri.path().to_owned();
     if is_listing(kind, &method, &uri) {
+        // The archives are on the second page, as in a directory with many other files.
+        if kind == Kind::S3 && uri.query() == Some(S3_LISTING) {
+            return "<Key>other</Key><NextContinuationToken>a/+&amp;=</NextContinuationToken>"
+                .into_response();
+        }
         let paths: Vec<&str> = held.files.keys().map(String::as_str).collect();
         return format!("<{}>", paths.join("><")).into_response();
     }
@@ -92,8 +99,9 @@ fn is_listing(kind: Kind, method: &Method, uri: &Uri) -> bool {
         Kind::Plain => method == Method::GET && uri.path().ends_with('/'),
         Kind::WebDav => method.as_str() == "PROPFIND" && uri.path() == "/dav/place/",
         Kind::S3 => {
-            let query = "delimiter=%2F&list-type=2&prefix=place%2F";
-            method == Method::GET && uri.path() == "/bucket" && uri.query() == Some(query)
+            let query = uri.query().unwrap_or_default();
+            let query = query.trim_start_matches("continuation-token=a%2F%2B%26%3D&");
+            method == Method::GET && uri.path() == "/bucket" && query == S3_LISTING
         }
         Kind::Couch => method == Method::GET && uri.path() == "/place/_all_docs",
     }
