@@ -15,11 +15,13 @@ use raptor_machines::config::Home;
 use raptor_machines::executor::login_keys::{USER, revocation};
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::spawned_key_file;
-use raptor_model::secret::{CLUSTER_KEY, PROOF_SECRET, STOLEN_REASON, is_stolen, mark_stolen};
+use raptor_model::secret::{
+    CLUSTER_KEY, OWN_KEYS, PROOF_SECRET, STOLEN_REASON, is_stolen, mark_stolen,
+};
 use raptor_model::{EventKind, FieldPath, Name, NodeId, SecretExposure, SecretRecords, Timestamp};
 use raptor_planner::services::volumes::data_by_member;
 use raptor_store::document::{
-    Authorship, CONFIG, MEMBERS, MemberRecord, RECOVERY, SECRETS, SSH_KEYS, TICKETS,
+    AuthoredChange, Authorship, CONFIG, MEMBERS, MemberRecord, RECOVERY, SECRETS, SSH_KEYS, TICKETS,
 };
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -112,6 +114,19 @@ fn find(
 
 async fn read(Connection { client, .. }: &Connection) -> Result<(Value, Authorship), CliError> {
     Ok((client.document().await?, client.call(&GetAuthorship).await?))
+}
+
+/// Returns `false` for a change to a secret that sets no value. Such a change outlasts a rotation, and must not
+/// make a repeated command treat the operator's new value as stolen.
+fn may_plant_key(change: &AuthoredChange) -> bool {
+    match change.path.as_slice() {
+        [section, name, fields @ ..]
+            if section == SECRETS && !OWN_KEYS.contains(&name.as_str()) =>
+        {
+            !change.is_removal && fields.first().is_none_or(|field| field == "values")
+        }
+        _ => true,
+    }
 }
 
 fn set(keys: &[&str], value: Value) -> DocumentChange {
@@ -326,7 +341,12 @@ impl<'g> Lockout<'g> {
 
     /// Revokes and replaces what the thief has, or has written. After `is_new` that is everything.
     async fn take_back(&mut self, is_new: bool, done: &mut LockedOut) -> Result<(), CliError> {
-        let written: Vec<Vec<String>> = self.review().changes().map(|it| it.path.clone()).collect();
+        let written: Vec<Vec<String>> = self
+            .review()
+            .changes()
+            .filter(|change| may_plant_key(change))
+            .map(|change| change.path.clone())
+            .collect();
         let is_new = is_new || (done.had_root && is_stolen(&self.secrets(), PROOF_SECRET));
         let is_taken = |keys: &[&str]| {
             is_new || written.iter().any(|path| path.iter().zip(keys).all(|(a, b)| a == b))

@@ -1,6 +1,7 @@
 //! An owner that is evicted while it is unreachable.
 
 use super::{Counter, LIMIT, count};
+use crate::support::wait::wait_until;
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
@@ -9,6 +10,11 @@ fn owner_that_was_evicted_while_away_stops_its_tasks_and_keeps_its_data() {
     let sandbox = &app.shop.sandbox;
     let last = app.rest(&app.owner);
     let program = app.program();
+    wait_until(LIMIT, "the owner to save the addresses of both members", || {
+        let file = sandbox.machine(&app.owner).join("agent/peers.json");
+        let peers = std::fs::read_to_string(file).unwrap_or_default();
+        if peers.matches(r#""endpoints":[""#).count() == 2 { Ok(()) } else { Err(peers) }
+    });
 
     sandbox.kill_machine(&app.owner);
     // A stolen member gets no grace period, so only the notice can tell it.

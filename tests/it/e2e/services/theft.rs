@@ -176,6 +176,7 @@ fn thief_loses_every_way_back_in_that_was_planted() {
     owner(&["status"]).run().status(1).stdout_contains("nobody has acknowledged");
     owner(&["service", "rm", "door", "--yes"]).success();
     owner(&["config", "set", "user.word", "own"]).success();
+    owner(&["secret", "set", "gone"]).stdin("second").success();
     owner(&acknowledge).success().stdout_contains("acknowledged: apps.shop");
     wait_for_thefts(
         sandbox,
