@@ -90,7 +90,7 @@ impl Core {
                 let entry = find_entry(folder, &id);
                 answer(reply, entry.ok_or_else(|| AgentError::NotFound(missing())));
             }),
-            Command::Authorship(reply) => self.authorship(reply),
+            Command::Authorship(reply) => answer(reply, Ok(self.authorship())),
             Command::Tickets(reply) => answer(reply, Ok(self.tickets())),
             Command::CreateTicket(request, reply) => self.create_ticket(&request, reply),
             Command::RevokeTicket(id, reply) => self.revoke_ticket(&id, reply),
@@ -198,6 +198,7 @@ impl Core {
                 .unwrap_or_default(),
             members: self.member_count(),
             links,
+            recovery_keys: self.document_members().recovery.iter().cloned().collect(),
             is_journal_incomplete: !self.parts.controller.journal.problems().is_empty(),
             modules,
             problems: Vec::new(),
@@ -208,8 +209,8 @@ impl Core {
         status
     }
 
-    /// Reports that no member answers, after enough time has passed. Evicted machines get no answer at all,
-    /// so an agent cannot tell the reason.
+    /// Reports that no member answers, after enough time has passed. An eviction is a possible reason, because
+    /// members that only dial out no longer dial an evicted machine.
     pub(super) fn isolation_problem(&self) -> Option<String> {
         let others = self.document_members().members.len().saturating_sub(1);
         let is_early = self.now() < Moment::at(ALONE_AFTER);
@@ -282,7 +283,7 @@ impl Core {
 
     /// Calls `read` with the folder of the history, once that has every acknowledged write. Nobody waits for
     /// these files but the caller.
-    pub(super) fn with_history(&self, read: impl FnOnce(&Path) + Send + 'static) {
+    fn with_history(&self, read: impl FnOnce(&Path) + Send + 'static) {
         let (folder, recorded) = (self.parts.home.document_folder(), self.parts.storage.recorded());
         let _detached = spawn_blocking(move || {
             // After a crash of the thread, the files have all that they will get.

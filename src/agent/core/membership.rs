@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 use crate::core::commands::ticket_path;
 use crate::core::document::DocumentMembers;
 use crate::core::endpoints::JOIN_PEERS_MAX;
+use crate::core::eviction_notice::EVICTION_PROOF;
 use crate::core::fleet::is_restarting;
 use crate::core::workers::Description;
 use crate::core::{Core, CoreEvent, StopReason};
@@ -40,6 +41,10 @@ const PEER_ENDPOINTS_MAX: usize = 24;
 /// Limit for passing everything on. A machine that is being destroyed is killed after a while. Unit tests run
 /// many agents in one process, and must not depend on its speed.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 8 } else { 2 });
+
+/// How long an evicted grantor stays for an owner that has no other. It is longer than the interval between an
+/// owner's requests, and shorter than [`EVICTION_GRACE`].
+const LEASE_RELEASE_TIME: Duration = Duration::from_secs(7);
 
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -87,7 +92,7 @@ impl Core {
             }
         }
         self.keep_evicted_neighbours();
-        // A thief is told nothing, and gets nothing more.
+        // A thief gets no grace period, only the eviction notice.
         let mut recent = std::mem::take(&mut self.recently_evicted);
         let evicted = &self.document_members().evicted;
         recent.retain(|node, until| *until > now && evicted.get(node).is_none_or(|it| !it.stolen));
@@ -105,6 +110,8 @@ impl Core {
         self.parts.mesh.set_parent(now, self.parent());
         self.parts.mesh.set_peers(now, peers);
         self.parts.mesh.set_invitations(invitations);
+        let notices = self.document_members().eviction_notices.clone();
+        self.parts.mesh.set_eviction_notices(notices);
         self.publish_grants();
         self.parts.gossip.set_workers(self.parts.controller.apps.grants.borrow().keys().copied());
         self.parts.peer_table.replace(roles);
@@ -327,10 +334,15 @@ impl Core {
         if admissions.contains_key(&request.node) {
             set(member_path(request.node).join("endpoints"), json!(request.endpoints));
         } else {
+            // Eviction notices tell the admissions of a key apart by this time, so it must increase.
+            let mut added_at = wall_clock();
+            if let Some(earlier) = self.document_members().evicted.get(&request.node) {
+                added_at = added_at.max(earlier.added_at.after(Duration::from_millis(1)));
+            }
             let mut admission = json!({
                 "name": name,
                 "role": request.role,
-                "added_at": wall_clock(),
+                "added_at": added_at,
                 "added_by": self.me(),
                 "endpoints": request.endpoints,
             });
@@ -392,8 +404,13 @@ impl Core {
         if member.id != self.me() {
             self.recently_evicted.insert(member.id, self.now() + EVICTION_GRACE);
         }
-        let changes =
-            [FieldChange::Set { path: member_path(member.id).join("evicted"), value: json!(true) }];
+        let record = member_path(member.id);
+        let mut changes =
+            vec![FieldChange::Set { path: record.join("evicted"), value: json!(true) }];
+        if let Some(admission) = self.admission_of(member.id) {
+            let value = admission.sign_eviction(&self.parts.key);
+            changes.push(FieldChange::Set { path: record.join(EVICTION_PROOF), value });
+        }
         let note = format!("evict {}", member.name);
         self.write(
             &note,
@@ -486,6 +503,8 @@ pub(super) struct LeaveState {
     /// True if a signal started it.
     is_signalled: bool,
     deadline: Moment,
+    /// The agent stays until then, even if everything has been passed on.
+    earliest_stop: Moment,
     check_at: Moment,
     /// Neighbours that still need everybody's facts. They get the document first, because they drop facts
     /// about members that it does not name.
@@ -507,11 +526,13 @@ impl Core {
         let now = self.now();
         let (unconfirmed, deadline) = (self.neighbours(), now + HAND_OVER_TIMEOUT);
         let neighbours = unconfirmed.clone();
+        let must_release = why == StopReason::Evicted && self.is_last_grantor(&neighbours);
         self.leaving = Some(LeaveState {
             why,
             leave,
             is_signalled: false,
             deadline,
+            earliest_stop: if must_release { now + LEASE_RELEASE_TIME } else { now },
             check_at: now,
             unconfirmed,
         });
@@ -521,6 +542,24 @@ impl Core {
             self.sync_with(node);
         }
         self.check_leave();
+    }
+
+    /// Returns whether only this member can still release the lease of a neighbour. Without a release, the
+    /// lease would expire, and the neighbour would kill its healthy tasks.
+    fn is_last_grantor(&self, neighbours: &BTreeSet<NodeId>) -> bool {
+        let members = &self.document_members().members;
+        let is_unreachable = |node| {
+            node != self.me()
+                && members.contains_key(&node)
+                && self.status_of(node) != Some(Status::Alive)
+        };
+
+        let mut leases = self.fleet_records().apps.values().flat_map(|app| &app.grantors);
+        leases.any(|(owner, grantors)| {
+            neighbours.contains(owner)
+                && grantors.all().any(|node| node == self.me())
+                && grantors.all().any(is_unreachable)
+        })
     }
 
     /// Handles a signal: the first one leaves gracefully, the second one stops at once.
@@ -579,7 +618,7 @@ impl Core {
         };
         let is_done = self.pending.is_empty() && !self.neighbours().iter().any(is_busy);
         let (why, leave) = (leaving.why, leaving.leave);
-        if is_done || now >= leaving.deadline {
+        if now >= leaving.earliest_stop && (is_done || now >= leaving.deadline) {
             self.stop(why, leave);
         } else if let Some(leaving) = &mut self.leaving {
             leaving.check_at = now + LEAVE_POLL_INTERVAL;
