@@ -18,6 +18,7 @@ use raptor_machines::config::{ArtefactStore, Home};
 use raptor_model::{AppRecord, Member, NodeId, SecretKey, Selector, Status};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
+use raptor_planner::workers::Worker;
 use raptor_sys::task::spawn;
 use serde::de::DeserializeOwned;
 use tokio::io::duplex;
@@ -113,9 +114,13 @@ impl AgentContext {
         Self { caller, ..self.clone() }
     }
 
-    #[cfg(test)]
     pub(crate) fn peers(&self) -> &PeerClient {
         &self.client
+    }
+
+    /// Returns what the document records about `node`, if it is a worker.
+    pub(crate) fn worker(&self, node: NodeId) -> Option<Arc<Worker>> {
+        self.client.table().worker(node)
     }
 
     pub(crate) fn caller(&self) -> Caller {

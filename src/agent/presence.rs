@@ -107,7 +107,8 @@ impl Follower {
         let own = self.agent.me();
         let running =
             members.iter().filter(|it| matches!(it.status, Status::Alive | Status::Suspect));
-        let keeper = running.map(|member| member.id).fold(own, Ord::min);
+        let full = running.filter(|member| !member.role.is_worker());
+        let keeper = full.map(|member| member.id).fold(own, Ord::min);
         if self.keeper.replace(keeper).is_some_and(|before| before != keeper) {
             self.complete_at = Instant::now() + LEASE;
         }

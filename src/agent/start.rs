@@ -147,7 +147,7 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
     let is_external = settings.network.is_some();
     let names = names(&settings.names, &genesis, &file, &interface, is_external, &home);
     let (names, name_handle) = names.await;
-    let client = PeerClient::new(streams.clone(), handle.clone());
+    let client = PeerClient::new(streams.clone(), handle.clone(), Arc::clone(&peer_table));
     let (mut controller, queue) = controller(&home, &key, cluster, &handle, &client);
     controller.apps.accept = settings.accept;
     let (context, peers, fetchers) = serve(&home, &key, &handle, client, &controller, &peer_table);

@@ -31,6 +31,13 @@ pub struct RunUpdate {
     /// The member that has the task, and its name.
     pub node: NodeId,
     pub name: Name,
+    #[serde(flatten)]
+    pub progress: RunProgress,
+}
+
+/// What the member of a one-off task reports. It names no member, because the caller knows whom it asked.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunProgress {
     /// What it waits for, such as its image.
     pub stage: String,
     /// As soon as the task is created: the command that runs it on that member.

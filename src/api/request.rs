@@ -26,7 +26,7 @@ use crate::bans::{
     AddBans, BanChange, BanCheck, BanOverview, CheckBans, CompareBans, ListBans, PushBans,
     RemoveBans,
 };
-use crate::one_off::{PlaceRun, RunPlace, RunRequest, RunUpdate, StartRun};
+use crate::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
 use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
 use crate::snapshots::{
     BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetStoreFile,
@@ -165,14 +165,14 @@ routes! {
     PUT    "/v1/images/files/{digest}"        PutImageFile => (), UNLIMITED;
     POST   "/v1/images/load"                  ImageContent => LoadReport, UNLIMITED;
 
-    // Between members.
+    // Between members. Workers get only the requests in `agent/net/peer/worker_responses.rs`.
     GET    "/v1/apps/reports"                 GetAppReports => Versioned<BTreeMap<String, AppReport>>, QUICK;
     GET    "/v1/apps/member"                  GetMemberReport => MemberReport, SLOW;
     POST   "/v1/apps/member"                  PerformActions => MemberReport, SLOW;
     GET    "/v1/apps/member/log"              GetLastLines => Vec<String>, QUICK;
-    POST   "/v1/apps/{app}/task-command"      GetOwnCommand => TaskCommand, QUICK;
+    POST   "/v1/apps/{app}/task-command"      GetOwnCommand => Vec<String>, QUICK;
     POST   "/v1/runs/place"                   PlaceRun => RunPlace, SLOW;
-    POST   "/v1/runs/own"                     StartRun => JsonLines<RunUpdate>, UNLIMITED;
+    POST   "/v1/runs/own"                     StartRun => JsonLines<RunProgress>, UNLIMITED;
     POST   "/v1/apps/{app}/logs"              GetOwnLogs => JsonLines<Option<LogRecord>>, UNLIMITED;
     POST   "/v1/presence"                     RenewPresence => Vec<Presence>, QUICK;
     GET    "/v1/volumes/own"                  ListOwnVolumes => Vec<VolumeReport>, QUICK;
@@ -469,7 +469,8 @@ pub struct GetLastLines {
     pub task: String,
 }
 
-/// Like its content, but only for the tasks of the member that is asked.
+/// Like its content, but only for the tasks of the member that is asked. The response is the command alone,
+/// so that the member cannot have it run elsewhere.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOwnCommand(pub CommandRequest);
 

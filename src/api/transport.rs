@@ -17,7 +17,7 @@ use raptor_model::root_cause::innermost;
 use raptor_sys::files::SocketPath;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Map, Value};
 use tokio::time::timeout;
 
 use crate::{AgentError, BODY_SIZE_MAX, ClientError, Request};
@@ -51,6 +51,8 @@ pub struct RawRequest {
     method: Method,
     route: &'static str,
     pub(crate) path: String,
+    /// The fields whose values are in the path.
+    path_fields: Map<String, Value>,
     query: String,
     pub(crate) body: Body,
     pub(crate) upgrade: Option<&'static str>,
@@ -71,11 +73,15 @@ impl RawRequest {
         mut fields: Value,
     ) -> Result<Self, ClientError> {
         let mut segments = Vec::new();
+        let mut path_fields = Map::new();
         for segment in route.split('/') {
             let name = segment.trim_matches(['{', '*', '}']);
             let object = fields.as_object_mut().filter(|_| name != segment);
             let field = object.and_then(|object| object.remove(name));
-            segments.push(field.map_or_else(|| segment.to_owned(), |field| field_text(&field)));
+            segments.push(field.as_ref().map_or_else(|| segment.to_owned(), field_text));
+            if let Some(field) = field {
+                path_fields.insert(name.to_owned(), field);
+            }
         }
         let (mut pairs, mut body) = (Vec::new(), String::new());
         match fields {
@@ -92,17 +98,30 @@ impl RawRequest {
             return Err(ClientError::TooLarge { bytes: body.len() });
         }
         let (path, query) = (segments.join("/"), pairs.join("&"));
-        Ok(Self { method, route, path, query, body: body.into(), upgrade: None, timeout })
+        Ok(Self {
+            method,
+            route,
+            path,
+            path_fields,
+            query,
+            body: body.into(),
+            upgrade: None,
+            timeout,
+        })
     }
 
     pub fn is<R: Request>(&self) -> bool {
         self.method == R::METHOD && self.route == R::PATH
     }
 
-    /// The request, if it is an `R` with all its fields in the body.
+    /// The request, if it is an `R` with a JSON body.
     pub fn parse<R: Request>(&self) -> Option<R> {
         let body = self.body.as_bytes().filter(|_| self.is::<R>())?;
-        serde_json::from_slice(body).ok()
+        let mut fields: Value = serde_json::from_slice(body).ok()?;
+        if let Some(fields) = fields.as_object_mut() {
+            fields.extend(self.path_fields.clone());
+        }
+        serde_json::from_slice(fields.to_string().as_bytes()).ok()
     }
 
     /// The path, with the values of its fields.
@@ -254,7 +273,8 @@ pub struct JsonLines<T> {
 }
 
 impl<T: DeserializeOwned> JsonLines<T> {
-    pub(crate) fn new(body: Body, request: &'static str) -> Self {
+    /// Reads one value from each line of `body`. Errors name `request`.
+    pub fn new(body: Body, request: &'static str) -> Self {
         let (lines, line_length_max) = (LineSplitter::default(), LINE_LENGTH_MAX);
         Self { body, request, lines, line_length_max, silence_max: None, value: PhantomData }
     }

@@ -78,7 +78,7 @@ pub trait Selectable {
 }
 
 /// Shortest prefix of an id that identifies a machine.
-const ID_PREFIX_LENGTH_MIN: usize = 4;
+pub const ID_PREFIX_LENGTH_MIN: usize = 4;
 
 fn is_named(subject: &impl Selectable, name: &str) -> bool {
     subject.attribute("name").as_deref() == Some(name)

@@ -29,7 +29,7 @@ impl Grantors {
         [self.standby].into_iter().chain(self.witness)
     }
 
-    /// The one that decides a failover and carries it out. The standby may be a worker, which cannot.
+    /// The one that decides a failover and carries it out.
     pub fn decider(self) -> NodeId {
         self.witness.unwrap_or(self.standby)
     }

@@ -35,6 +35,7 @@ pub mod schedule;
 pub mod sealed;
 pub mod secret;
 pub mod service;
+pub mod shell;
 pub mod snapshot;
 pub mod ssh;
 pub mod task;

@@ -25,6 +25,17 @@ pub fn is_plain_name(name: &str) -> bool {
     name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
 }
 
+/// The longest name of a volume or a snapshot, in bytes. It is the limit for a file name.
+const NAME_LENGTH_MAX: usize = 255;
+
+/// Whether `name` is plain and begins with a letter or digit. Such a name is safe as a file name, and as an
+/// argument of a command without quotes.
+pub fn is_valid_name(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.len() <= NAME_LENGTH_MAX
+        && is_plain_name(name)
+}
+
 /// `x-raptor` of a volume. What is none comes from the app's `x-raptor.volumes`, else it is the default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

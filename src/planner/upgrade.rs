@@ -37,7 +37,7 @@ pub struct Upgrade {
     /// The person, as `USER@COMPUTER`.
     pub by: String,
     pub at: Timestamp,
-    /// Set after the first failure, whose member may not be there to tell.
+    /// Set after the first failure of a full member, which may not be there to tell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped: Option<String>,
 }
@@ -162,22 +162,27 @@ pub struct UpgradeView {
     pub members: Vec<UpgradeMember>,
 }
 
-/// The batches, and the members that are in none. The first member of each architecture goes alone, and is a
-/// full member if there is one: a worker could lie about its health.
+/// The batches, and the members that are in none. The first member of each architecture goes alone. All full
+/// members go before the first worker, because a worker could lie about its health.
 pub fn batches(
     members: &[UpgradeMember],
     size: Option<usize>,
 ) -> (Vec<Vec<NodeId>>, BTreeSet<NodeId>) {
-    let (mut able, later): (Vec<_>, Vec<_>) =
+    let (able, later): (Vec<_>, Vec<_>) =
         members.iter().partition(|it| it.answers() && it.obstacle().is_none());
-    able.sort_by_key(|member| member.role.is_worker());
     let size = size.unwrap_or_else(|| (able.len() / 4).min(BATCH_SIZE_MAX)).max(1);
-    let mut seen = BTreeSet::new();
-    let (first, rest): (Vec<_>, Vec<_>) =
-        able.into_iter().partition(|member| seen.insert(&member.architecture));
     let ids =
         |members: &[&UpgradeMember]| members.iter().map(|member| member.id).collect::<Vec<_>>();
-    (first.chunks(1).chain(rest.chunks(size)).map(ids).collect(), ids(&later).into_iter().collect())
+
+    let mut seen = BTreeSet::new();
+    let mut batches = Vec::new();
+    for is_worker in [false, true] {
+        let group = able.iter().copied().filter(|member| member.role.is_worker() == is_worker);
+        let (first, rest): (Vec<_>, Vec<_>) =
+            group.partition(|member| seen.insert(&member.architecture));
+        batches.extend(first.chunks(1).chain(rest.chunks(size)).map(ids));
+    }
+    (batches, ids(&later).into_iter().collect())
 }
 
 impl UpgradeView {
@@ -185,10 +190,21 @@ impl UpgradeView {
         self.members.iter().find(|member| member.id == node)
     }
 
-    /// Why the upgrade has stopped.
+    /// The members whose progress can hold up a member with this role. A worker holds up only workers.
+    fn members_that_count_for(&self, role: Role) -> impl Iterator<Item = &UpgradeMember> {
+        self.members.iter().filter(move |member| role.is_worker() || !member.role.is_worker())
+    }
+
+    /// Why the upgrade has stopped, for all members or only for the workers.
     pub fn failure(&self) -> Option<String> {
+        self.failure_for(Role::Full).or_else(|| self.failure_for(Role::Worker))
+    }
+
+    /// Why the upgrade has stopped for the members with this role.
+    pub fn failure_for(&self, role: Role) -> Option<String> {
         let upgrade = self.upgrade.as_ref()?;
-        let failed = self.members.iter().find(|it| upgrade.phase_of(it) == UpgradePhase::Failed);
+        let mut members = self.members_that_count_for(role);
+        let failed = members.find(|member| upgrade.phase_of(member) == UpgradePhase::Failed);
         upgrade.stopped.clone().or_else(|| failed.map(|it| format!("{}: {}", it.name, it.reason())))
     }
 
@@ -196,7 +212,8 @@ impl UpgradeView {
     pub fn predecessor(&self, me: NodeId) -> Option<&UpgradeMember> {
         let upgrade = self.upgrade.as_ref()?;
         let place = |node| upgrade.batch_of(node).map_or((usize::MAX, Some(node)), |it| (it, None));
-        let mut earlier = self.members.iter().filter(|member| place(member.id) < place(me));
+        let members = self.members_that_count_for(self.member(me)?.role);
+        let mut earlier = members.filter(|member| place(member.id) < place(me));
         let is_tried = self.is_tried(upgrade);
         earlier.find(|member| {
             if upgrade.batch_of(member.id).is_some() {
@@ -213,7 +230,8 @@ impl UpgradeView {
         let Some(upgrade) = &self.upgrade else { return Vec::new() };
         let is_tried = self.is_tried(upgrade);
         let members = upgrade.batches.iter().flatten().filter_map(|node| self.member(*node));
-        members.filter(|member| holds_up(upgrade, member, is_tried)).collect()
+        let waiting = members.filter(|member| holds_up(upgrade, member, is_tried));
+        waiting.filter(|member| self.failure_for(member.role).is_none()).collect()
     }
 
     fn is_tried(&self, upgrade: &Upgrade) -> bool {

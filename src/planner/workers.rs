@@ -14,6 +14,33 @@ use raptor_model::{
 
 use crate::services::desired::owning_service;
 
+/// Precedes advice that a worker wrote. Users paste the commands in raptor's messages into a root shell.
+pub const WORKER_MARK: &str = "a worker wrote this, so check it first: ";
+
+/// The most characters of a text from a worker. The longest path fits.
+const TEXT_LENGTH_MAX: usize = 4096;
+
+/// A worker as the full members have recorded it in the document.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Worker {
+    pub member: MemberAttributes,
+    pub grant: Grant,
+    /// Whether its compute type is `local`. No other worker shares a host with another member.
+    pub is_local: bool,
+}
+
+/// Turns a worker's text into one line of limited length, and puts [`WORKER_MARK`] before any advice in it.
+/// In raptor's messages, advice follows the first semicolon, and commands stand between backticks.
+pub fn mark_worker_text(text: &str) -> String {
+    let shortened: String = text.chars().take(TEXT_LENGTH_MAX).collect();
+    let line = shortened.replace(char::is_control, " ");
+
+    // The message and the advice may be shown apart, so each needs its own mark.
+    let message = line.split_once("; ").map_or(line.as_str(), |(message, _)| message);
+    let prefix = if message.contains('`') { WORKER_MARK } else { "" };
+    format!("{prefix}{}", line.replacen("; ", &format!("; {WORKER_MARK}"), 1))
+}
+
 /// By worker. A member without an entry is a full member, or unknown.
 pub type Grants = BTreeMap<NodeId, Grant>;
 

@@ -13,6 +13,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod unpack;
+mod untrusted;
 mod upload;
 
 pub use capture::{Pause, Writers};
@@ -20,4 +21,5 @@ pub use error::SnapshotError;
 pub use files::{FileKind, StoreFiles, StoreFolder};
 pub use room::is_short_of_room;
 pub use store::Store;
+pub use untrusted::Privileges;
 pub use upload::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot, take};

@@ -24,6 +24,8 @@ use super::*;
 use crate::files::id_of;
 use crate::listing::Volumes;
 
+mod untrusted;
+
 const PASSWORD: &str = "password";
 
 /// Counts reads, and fails writes when it has none left.
@@ -514,7 +516,10 @@ fn unpacking_over_the_snapshot_before_gives_the_same_as_the_volume() {
         let request = SnapshotRequest { consistency, unless_listing: None, ..fixture.request() };
         let taken = take(&fixture.store(), &request, &mut program(|| panic!("it needs no pause")));
         let snapshot = taken.unwrap().snapshot.unwrap();
-        fixture.store().unpack_over(base.as_deref(), &snapshot.id, "db", &copy).unwrap();
+        fixture
+            .store()
+            .unpack_over(base.as_deref(), &snapshot.id, "db", &copy, Privileges::Keep)
+            .unwrap();
         assert_eq!(tree(&copy), tree(&fixture.volume), "round {round}");
         (base, fixture.last) = (Some(snapshot.id.clone()), Some(snapshot));
     }
@@ -533,7 +538,10 @@ fn unpacking_over_the_snapshot_before_reads_only_what_has_changed() {
     for (pack, _) in packs.iter().filter(|(_, size)| *size > 1 << 20) {
         fixture.link.folder.remove(FileKind::Pack, pack).unwrap();
     }
-    fixture.store().unpack_over(Some(&first.id), &second.id, "db", &copy).unwrap();
+    fixture
+        .store()
+        .unpack_over(Some(&first.id), &second.id, "db", &copy, Privileges::Keep)
+        .unwrap();
     assert_eq!(tree(&copy), tree(&fixture.volume));
 }
 

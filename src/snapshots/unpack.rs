@@ -26,6 +26,7 @@ use crate::files::id_of;
 use crate::listing::{Stamp, read_tree, unix_mode};
 use crate::room::Room;
 use crate::store::Store;
+use crate::untrusted::{Privileges, drop_privileges, verify_tree};
 
 const WARNINGS_MAX: usize = 5;
 
@@ -68,15 +69,15 @@ struct Unpacking<'a> {
 }
 
 impl Store {
-    /// Fills the empty `folder`, and puts it on disk. Returns warnings about owners, attributes and devices
-    /// that this user or file system cannot set: the bytes are worth having without them.
+    /// Fills the empty `folder`, and puts it on disk. Returns warnings about owners and attributes that this
+    /// user or file system cannot set, and about devices, which are never created.
     pub fn unpack(
         &self,
         snapshot: &str,
         volume: &str,
         folder: &Path,
     ) -> Result<Vec<String>, SnapshotError> {
-        self.unpack_over(None, snapshot, volume, folder)
+        self.unpack_over(None, snapshot, volume, folder, Privileges::Keep)
     }
 
     /// Like [`Self::unpack`], but writes only what differs from the snapshot `base`. The folder must be as
@@ -87,6 +88,7 @@ impl Store {
         snapshot: &str,
         volume: &str,
         folder: &Path,
+        privileges: Privileges,
     ) -> Result<Vec<String>, SnapshotError> {
         let failed = || SnapshotError::file("fill", folder);
         // Until the end, nobody else can put a link where a file will be written.
@@ -112,7 +114,7 @@ impl Store {
             }
             new.into_iter().try_for_each(|(path, node)| unpacking.create(path, node))?;
             unpacking.write_content()?;
-            Ok(unpacking.finish())
+            Ok(unpacking.finish(privileges))
         })?;
         syncfs(&opened).map_err(|errno| failed()(errno.into()))?;
         Ok(warnings)
@@ -127,11 +129,16 @@ fn list(
     folder: &Path,
 ) -> Result<Nodes, SnapshotError> {
     let root = repository.get_snapshot_from_str(snapshot, |_| true)?.tree;
+    verify_tree(repository, root)?;
     let top = repository.node_from_path(root, Path::new(volume))?;
     let tree = top.subtree.filter(|_| top.is_dir());
     let tree = tree.ok_or_else(|| SnapshotError::Damaged(format!("{volume} is no folder")))?;
+    verify_tree(repository, tree)?;
     let (mut nodes, mut firsts) = (vec![(folder.to_owned(), top)], HashMap::new());
     read_tree(repository, (tree, Path::new(volume)), &mut |path, node| {
+        if let Some(subtree) = node.subtree.filter(|_| node.is_dir()) {
+            verify_tree(repository, subtree)?;
+        }
         // In a draft, the names of one file may differ in content. They all get that of the first.
         let first = link_identity(&node).map(|it| *firsts.entry(it).or_insert(nodes.len()));
         let node = first.and_then(|index| nodes.get(index)).map_or(node, |it| it.1.clone());
@@ -232,12 +239,17 @@ impl Unpacking<'_> {
                 file.and_then(|file| file.set_len(size))
             }
             NodeType::Fifo => mknod(&path, Stamp::from(&node).kind, 0),
-            NodeType::Dev { device } | NodeType::Chardev { device } => {
-                if let Err(error) = mknod(&path, Stamp::from(&node).kind, device) {
+            // This is overlayfs's mark for a deleted file, which gives access to nothing.
+            NodeType::Chardev { device: 0 } => {
+                if let Err(error) = mknod(&path, Stamp::from(&node).kind, 0) {
                     self.warn("create", &path, error);
                     return Ok(());
                 }
                 Ok(())
+            }
+            NodeType::Dev { .. } | NodeType::Chardev { .. } => {
+                self.warn("create", &path, io::Error::other("devices are not restored"));
+                return Ok(());
             }
             NodeType::Socket => return Ok(()),
         };
@@ -304,8 +316,12 @@ impl Unpacking<'_> {
     }
 
     /// The owner comes first: setting it clears setuid bits and capabilities.
-    fn finish(mut self) -> Vec<String> {
-        while let Some((path, node)) = self.created.pop() {
+    fn finish(mut self, privileges: Privileges) -> Vec<String> {
+        while let Some((path, mut node)) = self.created.pop() {
+            if privileges == Privileges::Drop && drop_privileges(&mut node) {
+                let why = io::Error::other("the snapshot is not from a trusted full member");
+                self.warn("keep the setuid bits or security attributes of", &path, why);
+            }
             if let Err(error) = lchown(&path, node.meta.uid, node.meta.gid) {
                 self.warn("set the owner of", &path, error);
             }

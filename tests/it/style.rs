@@ -126,7 +126,8 @@ fn no_file_contains_the_path_of_this_checkout() {
 #[test]
 fn tests_that_the_security_document_names_exist() {
     let files = text_files();
-    let (_, document) = files.iter().find(|(path, _)| path.ends_with("docs/security.md")).unwrap();
+    let read = |name| fs::read_to_string(source::root().join(name)).unwrap();
+    let document = ["docs/security.md", "docs/workers.md"].map(read).concat();
     let brackets = document.split("(`").skip(1).filter_map(|rest| rest.split_once("`)"));
     let names =
         brackets.flat_map(|(names, _)| names.split('`')).filter(|it| it.matches('_').count() > 2);

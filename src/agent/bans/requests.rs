@@ -183,12 +183,7 @@ async fn check_all(
             return (name.clone(), None);
         }
         let answer = timeout(CHECK_TIMEOUT, agent.call(*node, request)).await;
-        let mut answer = answer.ok().and_then(Result::ok);
-        // A worker has no veto. It still protects its own addresses and logins from the ban.
-        if let Some(answer) = answer.as_mut().filter(|_| view.workers.contains(node)) {
-            answer.refused.clear();
-        }
-        (name.clone(), answer)
+        (name.clone(), answer.ok().and_then(Result::ok))
     });
     join_all(asked).await
 }

@@ -392,6 +392,13 @@ impl Core {
             _ => None,
         });
         let (request_id, host_keys) = made.unzip();
+
+        // A worker could announce another machine's address, and so have the user's command run there.
+        let hosts = if member.role.is_worker() && host_keys.is_none() {
+            Vec::new()
+        } else {
+            member.endpoints.iter().map(std::net::SocketAddr::ip).collect()
+        };
         Ok(SshInfo {
             request_id,
             host_keys: host_keys.unwrap_or_default(),
@@ -399,7 +406,7 @@ impl Core {
             name: member.name,
             port: facts.and_then(|facts| facts.ssh_port),
             user: facts.and_then(|facts| facts.ssh_user.clone()).filter(|user| is_login(user)),
-            hosts: member.endpoints.iter().map(std::net::SocketAddr::ip).collect(),
+            hosts,
             labels: member.labels,
         })
     }

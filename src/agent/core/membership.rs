@@ -9,6 +9,7 @@ use std::time::Duration;
 use raptor_api::member_overview::{self, AdmittedMember, ObservedMember};
 use raptor_api::{AdmitRequest, AgentError, BootstrapInfo, MemberCount};
 use raptor_mesh::{JoinRequestId, Peer};
+use raptor_model::label::ID_PREFIX_LENGTH_MIN;
 use raptor_model::{
     Facts, FieldChange, FieldPath, Member, Moment, Name, NodeId, PROTOCOL, Role, SignedFacts,
     Status, Timestamp,
@@ -317,7 +318,13 @@ impl Core {
                         && !gone.role.is_worker()
                         && gone.name == *name
                 };
+                // Commands accept a name or an id, so this name would attract another member's commands.
+                let is_other_id = |id: &NodeId| {
+                    name.as_str().len() >= ID_PREFIX_LENGTH_MIN
+                        && id.to_string().starts_with(name.as_str())
+                };
                 admissions.values().any(|admission| admission.name == *name)
+                    || admissions.keys().any(is_other_id)
                     || self.document_members().evicted.values().any(is_reserved)
             }),
         };

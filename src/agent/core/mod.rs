@@ -199,7 +199,11 @@ impl Core {
         started_at: Timestamp,
         inbox: mpsc::Sender<CoreEvent>,
     ) -> Self {
-        let client = PeerClient::new(parts.streams.clone(), parts.handle.clone());
+        let client = PeerClient::new(
+            parts.streams.clone(),
+            parts.handle.clone(),
+            Arc::clone(&parts.peer_table),
+        );
         let now = parts.clock.now();
         parts.mesh.set_local_endpoints(now, parts.own_endpoints.all());
         Self {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use raptor_api::member_overview;
 use raptor_model::{Facts, Name, Problem, ProblemKind};
+use raptor_planner::workers::{WORKER_MARK, mark_worker_text};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -102,7 +103,10 @@ impl Subsystem {
 /// People paste the commands of a remedy. `told` is the text from which the problem was made.
 pub(super) fn mark_advice(mut problem: Problem, told: &str, is_of_worker: bool) -> Problem {
     if is_of_worker && told.contains("; ") {
-        problem.remedy = format!("a worker wrote this, so check it first: {}", problem.remedy);
+        problem.remedy = format!("{WORKER_MARK}{}", problem.remedy);
+    }
+    if is_of_worker {
+        problem.message = mark_worker_text(&problem.message);
     }
     problem
 }
@@ -240,6 +244,10 @@ mod tests {
         let remedy = |told| mark_advice(Subsystem::Names.describe("w", told), told, true).remedy;
         assert_eq!(remedy("bad; `evil`"), "a worker wrote this, so check it first: `evil`");
         assert!(remedy("bad").starts_with("`agent/agent.log`"));
+
+        let told = "run `evil`";
+        let problem = mark_advice(Subsystem::LowDisk.describe("w", told), told, true);
+        assert!(problem.message.starts_with(WORKER_MARK));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use raptor_model::display::printable_prefix;
 use raptor_model::version::{ADDITIONS, PROTOCOL_MIN};
 use raptor_model::{Facts, FieldChange, Moment, NodeId, Status, is_mass_failure};
 use raptor_planner::upgrade::{ProgramFile, UpgradeMember, UpgradeProgress, UpgradeView};
+use raptor_planner::workers::mark_worker_text;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
@@ -48,6 +49,10 @@ impl Core {
             let facts = self.parts.gossip.facts(*node);
             let status =
                 if *node == self.me() { Some(Status::Alive) } else { self.status_of(*node) };
+            let mut progress = facts.and_then(progress_of);
+            if let Some(progress) = progress.as_mut().filter(|_| record.role.is_worker()) {
+                progress.reason = mark_worker_text(&progress.reason);
+            }
             members.push(UpgradeMember {
                 id: *node,
                 name: record.name.clone(),
@@ -59,7 +64,7 @@ impl Core {
                     .unwrap_or_default(),
                 protocol: facts.map_or(0, |facts| facts.protocol),
                 takes_upgrades: facts.is_none_or(|facts| accept_of(facts).takes_upgrades()),
-                progress: facts.and_then(progress_of),
+                progress,
             });
         }
         members.sort_by(|left, right| left.name.cmp(&right.name));

@@ -5,16 +5,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raptor_api::AgentError;
+use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::{AcceptConfig, load};
 use raptor_machines::executor::create::sibling_home;
 use raptor_model::{
     Facts, Labels, MemberAttributes, NodeId, Problem, ProblemKind, Role, Status, Timestamp,
 };
 use raptor_planner::machines::ADOPTED;
-use raptor_planner::workers::{Grant, Grants};
+use raptor_planner::workers::{Grant, Grants, Worker};
 use serde_json::{Value, json};
 
 use crate::core::{Core, send_if_changed};
+use crate::net::peer::server::RecordedMembers;
 
 /// Key in the facts: `accept` of the member's own file, if it refuses anything.
 const ACCEPT: &str = "accept";
@@ -64,14 +66,25 @@ impl Core {
 
     pub(super) fn publish_grants(&self) {
         let (document, mut grants) = (self.document_members(), Grants::new());
-        for (id, Description { labels, .. }) in self.worker_descriptions() {
+        let mut recorded = RecordedMembers::default();
+        for (id, Description { labels, compute_type, .. }) in self.worker_descriptions() {
             let name = document.members[&id].name.clone();
             let worker = MemberAttributes { id, name, role: Role::Worker, labels };
             let mut grant = Grant::of(&worker, &self.fleet_records().apps);
             let ipv4 = document.ipv4.members.get(&id).map(|address| (*address).into());
             grant.access.addresses = ipv4.into_iter().chain([id.address().into()]).collect();
-            grants.insert(id, grant);
+            grants.insert(id, grant.clone());
+
+            let is_local = compute_type == LOCAL_DRIVER;
+            recorded.workers.insert(id, Arc::new(Worker { member: worker, grant, is_local }));
         }
+        for (id, member) in document.members.iter().chain(&document.evicted) {
+            if member.role == Role::Full && !member.stolen {
+                recorded.trusted_authors.insert(*id);
+            }
+        }
+
+        self.parts.peer_table.set_recorded(recorded);
         send_if_changed(&self.parts.controller.apps.grants, &Arc::new(grants));
     }
 

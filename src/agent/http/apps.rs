@@ -410,17 +410,17 @@ async fn plan(agent: AgentContext, request: PlanRequest) -> Result<Vec<Step>, Ag
 async fn own_command(
     agent: &AgentContext,
     request: &CommandRequest,
-) -> Result<TaskCommand, AgentError> {
+) -> Result<Vec<String>, AgentError> {
     // After a longer pause the engine says why it refuses.
     let _ = timeout(PAUSE_TIMEOUT, agent.apps().gates.pass(&request.app)).await;
-    Ok(TaskCommand { node: agent.me(), argv: agent.apps().command(&request.app, request)? })
+    agent.apps().command(&request.app, request)
 }
 
 /// The command for a task of this member, else of another.
 async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCommand, AgentError> {
     match own_command(&agent, &request).await {
         Err(AgentError::NotFound(_)) => {}
-        command => return command,
+        argv => return Ok(TaskCommand { node: agent.me(), argv: argv? }),
     }
     let reports = all_reports(&agent, GetAppReports::default()).await?.apps;
     let tasks = reports.get(&request.app).into_iter().flat_map(|report| &report.services);
@@ -435,7 +435,7 @@ async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCom
         let member = agent.handle().ask(|reply| Command::Find(name, reply)).await?;
         match agent.call(member.id, &GetOwnCommand(request.clone())).await {
             Err(AgentError::NotFound(_)) => {}
-            command => return command,
+            argv => return Ok(TaskCommand { node: member.id, argv: argv? }),
         }
     }
     let why = match tasks.first() {
@@ -543,7 +543,7 @@ mod tests {
         let streams =
             StreamEndpoint::new(&key(1), Arc::new(PeerTable::default()), channel).unwrap();
         let (handle, mut commands) = AgentHandle::new();
-        let client = PeerClient::new(streams, handle.clone());
+        let client = PeerClient::new(streams, handle.clone(), Arc::default());
         let cluster = raptor_model::ClusterId::derive(1, &"test".parse().unwrap());
         let journal = crate::journal::JournalHandle::new(&home, &key(1), cluster, &handle, &client);
         let (controller, _queue) = ControllerHandle::new(Vault::new(Vec::new()), journal);

@@ -65,16 +65,13 @@ async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, 
     }
     let (grants, placed) = (Arc::clone(&agent.apps().grants.borrow()), app_volumes(&apps));
     for (node, mut reports) in found {
-        if let Some(grant) = grants.get(&node) {
+        if grants.contains_key(&node) {
             // `volume rm` goes to the member that is said to have the volume.
             reports.retain(|report| {
                 let mut users =
                     placed.iter().filter(|volume| volume.name == report.name).peekable();
                 users.peek().is_none() || users.any(|volume| volume.node == Some(node))
             });
-            for report in &mut reports {
-                report.apps.retain(|app| grant.apps.contains(app));
-            }
         }
         let node = name(node);
         all.extend(reports.into_iter().map(|report| VolumeReport { node: node.clone(), ..report }));

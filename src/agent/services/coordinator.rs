@@ -39,7 +39,6 @@ use crate::secrets::Vault;
 use crate::services::app::{
     KnownApp, KnownApps, KnownReport, KnownReports, apps_with_tasks, removed_app,
 };
-use crate::services::copies::check_stores;
 use crate::services::copy_records::{assess, awaits_news, changed_standbys};
 use crate::services::data_records::changed_data;
 use crate::services::handle::AppsHandle;
@@ -270,7 +269,6 @@ impl Coordinator {
         for (node, known) in reports.iter_mut().filter(|it| seen.members[it.0].role.is_worker()) {
             let grant = grants.get(node).cloned().unwrap_or_default();
             self.check_worker(term, (*node, &grant), records, &mut known.report);
-            check_stores(&mut known.report.copies.stores, *node, (&grants, records));
         }
         term.read_apps(records, &self.vault, &reports);
         let (views, members) = term.views(now, seen, &reports);
@@ -359,9 +357,6 @@ impl Coordinator {
         let mut strays = member.tasks.check((self.cluster, node), grant, records, report);
         strays.retain(|task| {
             !records.get(task.app()).is_some_and(|it| report.is_ahead_of((task.app(), it), node))
-        });
-        report.listeners.retain(|listener| {
-            listener.name.split_once('/').is_some_and(|(app, _)| grant.apps.contains(app))
         });
         // No round waits for this: a worker could answer slowly on purpose.
         if !strays.is_empty() && member.stopping.as_ref().is_none_or(AbortHandle::is_finished) {

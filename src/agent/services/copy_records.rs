@@ -76,15 +76,13 @@ fn changed_holders(
     seen: &Membership,
     reports: &KnownReports,
 ) -> Option<DocumentChange> {
-    let is_holder = |(node, member): &(&NodeId, &ClusterMember)| {
+    let is_holder = |(node, _): &(&NodeId, &ClusterMember)| {
         let was_holder = record.snapshot_holders.contains(node);
         let Some(known) = reports.get(node).filter(|it| it.report.copies.is_complete) else {
             return was_holder;
         };
         let stores = known.report.copies.stores.iter().filter(|store| store.id.app == app);
-        // A worker must not fill the document's history by changing its mind.
-        (was_holder && member.role.is_worker())
-            || stores.flat_map(|store| &store.snapshots).any(|it| !it.kind.expires())
+        stores.flat_map(|store| &store.snapshots).any(|it| !it.kind.expires())
     };
     let holders: BTreeSet<NodeId> = seen.members.iter().filter(is_holder).map(|it| *it.0).collect();
     (holders != record.snapshot_holders).then(|| set(app, &["snapshot_holders"], json!(holders)))
@@ -134,12 +132,12 @@ mod tests {
     use crate::services::app::KnownReport;
 
     /// Whether a member counts as a holder after it has reported a snapshot of `kind`, or nothing yet.
-    fn is_holder(role: Role, was_holder: bool, kind: Option<SnapshotKind>) -> bool {
+    fn is_holder(was_holder: bool, kind: Option<SnapshotKind>) -> bool {
         let (node, name): (_, Name) = (key(1).node_id(), "a".parse().unwrap());
         let member = ClusterMember {
             name: name.clone(),
             labels: [].into(),
-            role,
+            role: Role::Full,
             refuses_tasks: false,
             status: Status::Alive,
             status_for: Duration::ZERO,
@@ -166,9 +164,8 @@ mod tests {
     #[test]
     fn member_is_a_holder_until_it_reports_that_it_has_no_lasting_snapshot() {
         let (named, scheduled) = (Some(SnapshotKind::Manual), Some(SnapshotKind::Scheduled));
-        assert!(is_holder(Role::Full, false, named));
-        assert!(is_holder(Role::Full, true, None));
-        assert!(!is_holder(Role::Full, true, scheduled));
-        assert!(is_holder(Role::Worker, true, scheduled));
+        assert!(is_holder(false, named));
+        assert!(is_holder(true, None));
+        assert!(!is_holder(true, scheduled));
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::one_off::{CommandOptions, PlaceRun, RunPlace, RunRequest, RunUpdate, StartRun};
+use raptor_api::one_off::{CommandOptions, PlaceRun, RunPlace, RunProgress, RunRequest, StartRun};
 use raptor_api::{AgentError, CommandRequest};
 use raptor_model::service::{HealthTest, Healthcheck, RestartCondition, RestartPolicy};
 use raptor_model::{AppRecords, AppSpec, Revision, ServiceSpec};
@@ -26,7 +26,7 @@ pub(super) struct OneOff {
     pub(super) service: String,
     pub(super) revision: Revision,
     /// The task ends when nobody receives them.
-    pub(super) updates: watch::Sender<RunUpdate>,
+    pub(super) updates: watch::Sender<RunProgress>,
 }
 
 impl AppsHandle {
@@ -61,7 +61,7 @@ impl AppsHandle {
     pub async fn start_run(
         &self,
         StartRun { run, place }: StartRun,
-    ) -> Result<watch::Receiver<RunUpdate>, AgentError> {
+    ) -> Result<watch::Receiver<RunProgress>, AgentError> {
         if !self.accept.tasks {
             return Err(AgentError::Forbidden(REFUSES_TASKS.to_owned()));
         }
@@ -81,7 +81,7 @@ impl AppsHandle {
         };
         let unknown = || AgentError::NotFound(format!("{app} has no service {target:?}"));
         make_one_off(spec.services.get_mut(target).ok_or_else(unknown)?, &run)?;
-        let first = RunUpdate { node, name, stage: String::new(), argv: None, error: None };
+        let first = RunProgress::default();
         let ((updates, receiver), (done, is_done)) = (watch::channel(first), oneshot::channel());
         let one_off = OneOff { app: Arc::new(spec), service: target.clone(), revision, updates };
         let orders = Orders { actions: Vec::new(), one_off: Some(one_off), done };

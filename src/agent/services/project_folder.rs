@@ -5,7 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, BufReader, ErrorKind, Read as _, Write};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -248,6 +249,7 @@ impl ProjectFolders {
             return Err(io::Error::other(format!("{} leads out of its folder", mount.path)));
         }
         let _alone = wait_for_folder(&root).map_err(io::Error::other)?;
+        self.protect_root(&root)?;
         let merge = Merge::new(&root, manifest, &self.store);
         let mut applied = Applied::read(&root)?;
         let is_lost = |place: &PathBuf| {
@@ -294,6 +296,20 @@ impl ProjectFolders {
         Ok(root.join(top))
     }
 
+    /// Keeps tasks from writing beside `files`, where a merge stages its work. A snapshot may have given the
+    /// directory any owner and mode.
+    fn protect_root(&self, root: &Path) -> io::Result<()> {
+        let found = root.metadata()?;
+        let agent_user = self.volumes.metadata()?.uid();
+        if found.uid() != agent_user {
+            chown(root, Some(agent_user), None)?;
+        }
+        if found.mode() & 0o022 != 0 {
+            fs::set_permissions(root, fs::Permissions::from_mode(found.mode() & 0o755))?;
+        }
+        Ok(())
+    }
+
     /// Deletes the copies that no kept revision and no task needs, as long as the agent runs.
     pub(super) async fn remove_unused(&self, apps: &AppsHandle) {
         let (mut records, mut own) = (apps.records.subscribe(), apps.own.subscribe());
@@ -331,14 +347,25 @@ impl ProjectFolders {
 
 impl Applied {
     /// If the state is lost, all that is there counts as the services' own.
+    ///
+    /// The file travels in snapshots, so it is untrusted. Anything but a regular file counts as lost.
     fn read(root: &Path) -> io::Result<Self> {
-        match fs::read(root.join(STATE_FILE)) {
-            Ok(bytes) => Ok(serde_json::from_slice(&bytes).unwrap_or_default()),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
-            Err(error) => {
-                Err(io::Error::other(FileError::new("read", &root.join(STATE_FILE))(error)))
-            }
+        let path = root.join(STATE_FILE);
+        let failed = |error: io::Error| io::Error::other(FileError::new("read", &path)(error));
+        match path.symlink_metadata() {
+            Ok(found) if found.is_file() => {}
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed(error)),
+            _ => return Ok(Self::default()),
         }
+
+        let file = File::open(&path).map_err(failed)?.take(MANIFEST_BYTES_MAX);
+        let mut applied: Self = match serde_json::from_reader(BufReader::new(file)) {
+            Ok(applied) => applied,
+            Err(error) if error.is_io() => return Err(failed(error.into())),
+            Err(_) => Self::default(),
+        };
+        applied.written.retain(|path| path.starts_with('.') && is_plain(&location(path)));
+        Ok(applied)
     }
 
     fn write(&self, root: &Path) -> io::Result<()> {

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use raptor_machines::config::ArtefactStore;
-use raptor_model::manifest::{Content, Entry, Manifest, Tree, subtree};
+use raptor_model::manifest::{Content, Entry, Manifest, Tree, is_plain, subtree};
 use raptor_store::secrets::AppKey;
 use raptor_sys::files::{FileError, sha256, sha256_of_copy};
 use raptor_sys::os::{O_PATH, syncfs};
@@ -82,7 +82,7 @@ impl<'m> Merge<'m> {
         let staging = self.root.join(".new");
         // An agent that died may have left one.
         let _ = fs::remove_dir_all(&staging);
-        fs::create_dir(&staging)?;
+        fs::DirBuilder::new().mode(0o700).create(&staging)?;
         let kept = self.run_in(&staging, changes, applied);
         // The next merge tries again.
         let _ = fs::remove_dir_all(&staging);
@@ -272,6 +272,11 @@ impl<'m> Merge<'m> {
 
     /// The folder that has `path`, and its name there. None unless only folders lead there.
     fn folder_of<'p>(&self, path: &'p str) -> io::Result<Option<(Handle, &'p str)>> {
+        // The list of applied paths travels in snapshots, so a worker may have written it.
+        if !is_plain(path) {
+            return Ok(None);
+        }
+
         let mut folder = Handle::open(CWD, self.root, OFlags::DIRECTORY)?;
         let mut names = path.split('/');
         let last = names.next_back().unwrap_or(path);

@@ -100,7 +100,7 @@ impl Upgrader {
         let seen = self.agent.handle().ask(Command::Upgrade).await?;
         let me = seen.view.member(self.agent.me()).filter(|me| !me.build.is_empty());
         let (Some(upgrade), Some(me)) = (&seen.view.upgrade, me) else { return Ok(true) };
-        let failure = seen.view.failure();
+        let failure = seen.view.failure_for(me.role);
         if let Some(failure) =
             failure.as_ref().filter(|_| upgrade.stopped.is_none() && !me.role.is_worker())
         {
@@ -128,7 +128,8 @@ impl Upgrader {
             return self.end_with(outcome).await.map(|()| true);
         }
         if failure.is_some() {
-            return self.report(UpgradePhase::Idle, "").await.map(|()| false);
+            // A worker's failure is not recorded, so it ends when that worker is evicted.
+            return self.report(UpgradePhase::Idle, "").await.map(|()| upgrade.stopped.is_none());
         }
         if self.agent.artefacts().find(&program.sha256).is_none() {
             let error =

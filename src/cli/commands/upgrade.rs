@@ -448,7 +448,7 @@ async fn follow(
             |member: &UpgradeMember| !member.build.is_empty() || !shown.contains_key(&member.id);
         let has_all_news =
             view.members.iter().all(is_known) || news_at.elapsed() > Duration::from_secs(10);
-        if has_all_news && (view.failure().is_some() || pending.is_empty()) {
+        if has_all_news && pending.is_empty() {
             return Ok(view);
         }
         let downloads =

@@ -9,6 +9,7 @@ use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Config};
 use raptor_machines::program::{Program, own_architecture};
 use raptor_machines::release::Release;
+use raptor_model::snapshot::is_valid_name;
 use raptor_model::version::{is_newer, is_version};
 use raptor_model::{BUILD, Progress};
 use raptor_planner::upgrade::{ProgramFile, Upgrade, UpgradeMember, UpgradeView, names};
@@ -47,7 +48,7 @@ impl Source {
             }
             _ => return Ok(Self::Files(words.iter().map(PathBuf::from).collect())),
         }
-        let is_running = view.failure().is_none() && !view.pending().is_empty();
+        let is_running = !view.pending().is_empty();
         let resumed = view.upgrade.as_ref().filter(|last| {
             is_newer(&last.version, BUILD)
                 || (is_running && (last.version == BUILD || last.is_downgrade))
@@ -85,7 +86,7 @@ pub struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Fails unless there is a program for every member that will follow, also for those that are away.
+    /// Fails unless there is a program for every full member that will follow, even if it is away.
     pub async fn find(&self, source: &Source) -> Result<Target, CliError> {
         let mut target = match (source, &self.view.upgrade) {
             (Source::Files(files), _) => read_files(files)?,
@@ -106,10 +107,12 @@ impl Search<'_> {
         }
         for (architecture, members) in needed {
             if !target.programs.contains_key(architecture) {
-                let found = self.find_one(source, &target.version, architecture).await;
-                let program =
-                    found.map_err(|why| missing(&target.version, architecture, &members, &why))?;
-                target.add(program);
+                match self.find_one(source, &target.version, architecture).await {
+                    Ok(program) => target.add(program),
+                    // A worker could invent an architecture. Without a program, it reports that it is skipped.
+                    Err(_) if members.iter().all(|member| member.role.is_worker()) => {}
+                    Err(why) => return Err(missing(&target.version, architecture, &members, &why)),
+                }
             }
         }
         for program in target.uploads.values() {
@@ -124,6 +127,11 @@ impl Search<'_> {
         version: &str,
         architecture: &str,
     ) -> Result<Program, String> {
+        // The architecture becomes a part of a URL.
+        if !is_valid_name(architecture) {
+            return Err("that is not the name of an architecture".to_owned());
+        }
+
         let mut artefacts = self.config.artefacts.values();
         let artefact = artefacts.find(|it| {
             it.target.as_deref() == Some(architecture) && it.version.as_deref() == Some(version)
@@ -190,13 +198,15 @@ fn read_files(files: &[PathBuf]) -> Result<Target, CliError> {
     Ok(target)
 }
 
-/// The new program must speak the protocol of every member, and read all that they may have written.
+/// The new program must speak the protocol of every full member, and read all that they may have written.
+/// A worker could claim any protocol to prevent the upgrade.
 fn check_protocols(program: &Program, view: &UpgradeView) -> Result<(), CliError> {
     let version = &program.version;
     let protocols = program.protocols().ok_or_else(|| {
         CliError::user(format!("this build of raptor {version} is too old for `raptor upgrade`"))
     })?;
-    let known = view.members.iter().filter(|member| !member.build.is_empty());
+    let known =
+        view.members.iter().filter(|member| !member.build.is_empty() && !member.role.is_worker());
     let Some(oldest) = known.min_by_key(|member| member.protocol) else { return Ok(()) };
     let UpgradeMember { name, build, protocol, .. } = oldest;
     if protocol < protocols.start() {
@@ -280,5 +290,18 @@ mod tests {
             Search { client: &client, config: &config, view: &view, progress: &NoProgress };
         let error = search.find(&Source::Files(Vec::new())).await.err().unwrap();
         assert!(error.message().contains("for armv7 (pi) is missing, so nothing was changed"));
+    }
+
+    #[tokio::test]
+    async fn architecture_and_protocol_of_a_worker_prevent_no_upgrade() {
+        let client = ApiClient::new(Path::new("/nowhere")).unwrap();
+        let config = Config::default();
+        let mut view = view("0.0.1", "../invented", 0);
+        view.members[0].role = Role::Worker;
+
+        let search =
+            Search { client: &client, config: &config, view: &view, progress: &NoProgress };
+        assert!(search.find(&Source::Files(Vec::new())).await.is_ok());
+        assert!(check_protocols(&program("2-3"), &view).is_ok());
     }
 }

@@ -10,6 +10,8 @@
 //!
 //! All data in shell text must be quoted with [`quote`] (POSIX.1-2024, XCU 2.2).
 
+pub use raptor_model::shell::quote;
+
 use crate::ssh::error::SshCause;
 
 /// The end of every program: an incomplete one is not started.
@@ -231,19 +233,6 @@ pub(crate) fn waiting() -> String {
 pub(crate) fn line_for_waiting(command_line: &str) -> Option<String> {
     let is_plain = command_line.is_ascii() && !command_line.contains(['\n', '\0']);
     is_plain.then(|| format!("{EMPTY_LINES}{command_line}\n"))
-}
-
-/// Characters without a special meaning for a shell.
-fn is_plain(character: char) -> bool {
-    character.is_ascii_alphanumeric() || "_-./:,+@".contains(character)
-}
-
-/// Quotes `text` as one shell word. A shell word cannot contain NUL; callers refuse it beforehand.
-pub fn quote(text: &str) -> String {
-    if !text.is_empty() && text.chars().all(is_plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', "'\\''"))
 }
 
 pub fn quote_all<Word: AsRef<str>>(argv: &[Word]) -> String {

@@ -6,6 +6,7 @@ mod retention;
 mod status;
 #[cfg(test)]
 mod tests;
+mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +17,6 @@ use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 
 use crate::services::desired::volume_name;
 use crate::services::volumes::{AppVolume, project_volume, volumes_of};
-use crate::workers::Grant;
 
 pub use failover::{
     SilentOwner, asked_failover, failover, is_fresh, lease_terms, may_fail_over, needs_lease,
@@ -25,6 +25,7 @@ pub use failover::{
 pub use recovery::{RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption};
 pub use retention::{Retention, retain};
 pub use status::{CopyMember, assess};
+pub use workers::{UploadRefusal, WorkerUpload, holders_for_workers};
 
 pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(300);
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
@@ -297,13 +298,4 @@ pub fn last_copies(apps: &AppRecords, answers: impl Fn(NodeId) -> bool) -> Vec<(
         copies.extend(holders.map(|node| (*node, format!("named snapshots of {app}"))));
     }
     copies
-}
-
-/// Whether a worker may speak for all volumes of a snapshot: each is one of a service that it may run.
-pub fn is_granted(grant: &Grant, apps: &AppRecords, app: &str, snapshot: &Snapshot) -> bool {
-    let volumes = apps.get(app).map(|record| volumes_of(app, record)).unwrap_or_default();
-    snapshot.volumes.keys().all(|name| {
-        let mut services = volumes.iter().filter(|it| it.name == *name).flat_map(|it| &it.services);
-        services.any(|service| grant.runs(app, service))
-    })
 }

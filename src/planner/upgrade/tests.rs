@@ -86,6 +86,29 @@ fn word_of_a_worker_does_not_replace_the_first_member() {
 }
 
 #[test]
+fn worker_that_fails_or_stalls_holds_up_only_workers() {
+    let mut members: Vec<_> = (0..5).map(member).collect();
+    members[2].status = Status::Failed;
+    members[3].role = Role::Worker;
+    members[3].architecture = "invented".to_owned();
+    members[4].role = Role::Worker;
+    let mut view = started(members, None);
+    set(&mut view, 0, UpgradePhase::Done);
+
+    set(&mut view, 3, UpgradePhase::Failed);
+    assert_eq!(view.failure_for(Role::Full), None);
+    assert_eq!(view.failure_for(Role::Worker).as_deref(), Some("m3: it crashed"));
+    assert_eq!(awaited(&view, 1), None);
+    assert_eq!(names(&view.pending()), "m1");
+
+    // The full member that was away follows the last batch.
+    set(&mut view, 1, UpgradePhase::Done);
+    set(&mut view, 3, UpgradePhase::Restarting);
+    assert_eq!(awaited(&view, 2), None);
+    assert_eq!(awaited(&view, 4), Some("m3"));
+}
+
+#[test]
 fn failure_stops_only_the_upgrade_in_which_it_happened() {
     let mut view = started((0..2).map(member).collect(), None);
     set(&mut view, 0, UpgradePhase::Failed);

@@ -262,4 +262,16 @@ mod tests {
     fn revision_from_before_the_default_user_runs_as_the_agent() {
         assert_eq!(User::of(&ServiceSpec::default()).unwrap(), None);
     }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn task_of_another_user_cannot_gain_privileges() {
+        let status = std::thread::spawn(|| {
+            // Only root can change its user, but the flag is set before that fails.
+            let changed = set_thread_user(Uid::from_raw(65534), Gid::from_raw(65534), &[]);
+            assert!(changed.is_ok() || !geteuid().is_root());
+            fs::read_to_string("/proc/thread-self/status").unwrap()
+        });
+        assert!(status.join().unwrap().contains("NoNewPrivs:\t1"));
+    }
 }

@@ -113,8 +113,9 @@ pub fn enter_network_namespace(namespace: &File) -> Result<()> {
 }
 
 /// Makes the calling thread, and the programs that it starts, this user's. Root stays its saved user, so that
-/// the user cannot trace the process.
+/// the user cannot trace the process. Setuid bits and file capabilities give those programs no privileges.
 pub fn set_thread_user(user: Uid, group: Gid, groups: &[Gid]) -> Result<()> {
+    set_no_new_privs(true)?;
     let is_dumpable = dumpable_behavior()?;
     set_thread_groups(groups)?;
     set_thread_res_gid(group, group, Gid::ROOT)?;

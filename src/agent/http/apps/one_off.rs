@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use futures_util::Stream;
 use futures_util::stream::unfold;
-use raptor_api::one_off::{PlaceRun, RunPlace, RunRequest, RunUpdate, StartRun};
+use futures_util::{Stream, StreamExt as _};
+use raptor_api::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
 use raptor_api::{AgentError, WriteRequest, deploy};
 use serde_json::json;
 use tokio::time::timeout;
@@ -22,12 +22,15 @@ pub(super) async fn run(
 ) -> Result<impl Stream<Item = RunUpdate>, AgentError> {
     let asked = PlaceRun { app: run.command.app.clone(), service: run.command.target.clone() };
     let place = place(agent.clone(), asked).await?;
-    let client = agent.api_of(place.node);
-    let lines = client.lines(&StartRun { run, place }).await?;
-    Ok(unfold(lines, |mut lines| async move {
-        let update = lines.next().await.ok().flatten()?;
-        Some((update, lines))
-    }))
+    let node = place.node;
+    let name = place.name.clone();
+
+    let lines = agent.api_of(node).lines(&StartRun { run, place }).await?;
+    let reports = unfold(lines, |mut lines| async move {
+        let progress = lines.next().await.ok().flatten()?;
+        Some((progress, lines))
+    });
+    Ok(reports.map(move |progress| RunUpdate { node, name: name.clone(), progress }))
 }
 
 pub(super) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunPlace, AgentError> {
@@ -50,7 +53,7 @@ pub(super) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunP
 pub(super) async fn start(
     agent: AgentContext,
     request: StartRun,
-) -> Result<impl Stream<Item = RunUpdate>, AgentError> {
+) -> Result<impl Stream<Item = RunProgress>, AgentError> {
     let updates = agent.apps().start_run(request).await?;
     Ok(unfold(updates, |mut updates| async move {
         timeout(HEARTBEAT_INTERVAL, updates.changed()).await.unwrap_or(Ok(())).ok()?;

@@ -24,7 +24,8 @@ use raptor_machines::config::{Artefact, ArtefactStore};
 use raptor_mesh::stream::endpoint::Lane;
 use raptor_mesh::stream::frame::{read_frame, write_frame};
 use raptor_mesh::{KeepAlive, StreamEndpoint};
-use raptor_model::NodeId;
+use raptor_model::{NodeId, Role};
+use raptor_planner::workers::mark_worker_text;
 use raptor_store::document::{Batch, BatchReceiver, frames};
 use raptor_sys::task::{spawn, spawn_blocking};
 use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf, join};
@@ -33,6 +34,8 @@ use tokio::time::timeout;
 
 use crate::exec::ProcessEvent;
 use crate::handle::{AgentHandle, Command};
+use crate::net::peer::server::PeerTable;
+use crate::net::peer::worker_responses::{ResponseFilter, bind_mesh_view};
 use crate::net::peer::{
     BODY_SIZE_MAX, COMPRESSED, ConnectResult, PROCESS_FRAME_SIZE_MAX, PeerRequest, decode_event,
 };
@@ -53,6 +56,7 @@ pub struct SyncResult {
 pub struct PeerClient {
     endpoint: StreamEndpoint,
     handle: AgentHandle,
+    table: Arc<PeerTable>,
 }
 
 /// A stream that keeps its connection open.
@@ -90,8 +94,19 @@ impl AsyncWrite for KeepAliveStream {
 }
 
 impl PeerClient {
-    pub fn new(endpoint: StreamEndpoint, handle: AgentHandle) -> Self {
-        Self { endpoint, handle }
+    pub fn new(endpoint: StreamEndpoint, handle: AgentHandle, table: Arc<PeerTable>) -> Self {
+        Self { endpoint, handle, table }
+    }
+
+    pub(crate) fn table(&self) -> &PeerTable {
+        &self.table
+    }
+
+    /// Marks advice in the reason for a failure, if a worker gave that reason.
+    fn mark_reason(&self, node: NodeId, reason: &mut String) {
+        if self.table.worker(node).is_some() {
+            *reason = mark_worker_text(reason);
+        }
     }
 
     /// Makes new requests to `node` use a new connection. See [`StreamEndpoint::replace`].
@@ -228,7 +243,10 @@ impl PeerClient {
                 .await
                 .map_err(|error| unavailable(&error))?
             {
-                let Some(event) = decode_event(&payload) else { continue };
+                let Some(mut event) = decode_event(&payload) else { continue };
+                if let ProcessEvent::Failed(reason) = &mut event {
+                    self.mark_reason(node, reason);
+                }
                 let last = matches!(event, ProcessEvent::Exited(_) | ProcessEvent::Failed(_));
                 if events.send(event).await.is_err() || last {
                     return Ok(());
@@ -294,7 +312,11 @@ impl PeerClient {
         within(EXCHANGE_TIMEOUT, async {
             let (_send, mut receive) = self.open(node, &PeerRequest::Mesh).await?;
             let answer = read(&mut receive).await?;
-            serde_json::from_slice(&answer).map_err(|error| unavailable(&error))
+            let mut view = serde_json::from_slice(&answer).map_err(|error| unavailable(&error))?;
+            if let Some(worker) = self.table.worker(node) {
+                bind_mesh_view(&worker, &mut view);
+            }
+            Ok(view)
         })
         .await
     }
@@ -325,7 +347,11 @@ impl PeerClient {
         within(EXCHANGE_TIMEOUT, async {
             let mut stream = self.open_duplex(node, &PeerRequest::Connect { port }).await?;
             let answer = read(&mut stream).await?;
-            let answer = serde_json::from_slice(&answer).map_err(|error| unavailable(&error))?;
+            let mut answer =
+                serde_json::from_slice(&answer).map_err(|error| unavailable(&error))?;
+            if let ConnectResult::Failed { reason } = &mut answer {
+                self.mark_reason(node, reason);
+            }
             Ok((answer, stream))
         })
         .await
@@ -338,13 +364,39 @@ struct MeshTransport {
     node: NodeId,
 }
 
+impl MeshTransport {
+    /// Returns `None` only for a full member, whose responses are trusted.
+    fn filter_for(&self, request: &RawRequest) -> Result<Option<ResponseFilter>, AgentError> {
+        let table = &self.client.table;
+        if table.role(self.node) == Some(Role::Full) {
+            return Ok(None);
+        }
+
+        let Some(worker) = table.worker(self.node) else {
+            return Err(unavailable(&format!("machine {} is not known as a member", self.node)));
+        };
+        ResponseFilter::new(worker, request).map(Some)
+    }
+}
+
 #[async_trait]
 impl Transport for MeshTransport {
     async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
+        let filter = self.filter_for(&request)?;
+        let is_stream = has_streamed_response(&request);
+
         let opening = self.client.open_duplex(self.node, &PeerRequest::Api);
         let stream = within(EXCHANGE_TIMEOUT, opening).await?;
-        send_over(stream, self.node, request).await
+        let response = send_over(stream, self.node, request).await?;
+        match filter {
+            Some(filter) => filter.apply(response, is_stream).await,
+            None => Ok(response),
+        }
     }
+}
+
+fn has_streamed_response(request: &RawRequest) -> bool {
+    request.is::<GetOwnLogs>() || request.is::<StartRun>()
 }
 
 /// One HTTP request on a stream to `node`.
@@ -356,7 +408,7 @@ async fn send_over(
     let failed = |error| AgentError::Unavailable(format!("{}: {error}", node.short()));
     let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(failed)?;
     spawn(connection.with_upgrades());
-    let is_stream = request.is::<GetOwnLogs>() || request.is::<StartRun>();
+    let is_stream = has_streamed_response(&request);
     let response = sender.send_request(request.into_http()?).await.map_err(failed)?;
     // A faulty member must not fill this one's memory. Only these are passed on as they come.
     let is_unlimited = is_stream && response.status().is_success();

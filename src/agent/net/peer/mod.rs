@@ -5,6 +5,7 @@
 
 pub mod client;
 pub mod server;
+mod worker_responses;
 
 use bytes::Bytes;
 use raptor_api::{ExecStream, TerminalRequest};

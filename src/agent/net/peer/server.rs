@@ -1,6 +1,6 @@
 //! Answers requests of other members, and connects their gateways with the tasks of this member.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::SeekFrom;
 use std::net::Ipv6Addr;
 use std::path::Path;
@@ -18,6 +18,7 @@ use raptor_mesh::stream::endpoint::allow_service_streams;
 use raptor_mesh::stream::frame::{read_frame, write_frame};
 use raptor_mesh::{StreamEndpoint, TrustPolicy};
 use raptor_model::{NodeId, Role};
+use raptor_planner::workers::Worker;
 use raptor_store::document::Batch;
 use raptor_store::journal::EventError;
 use raptor_sys::files::SocketPath;
@@ -512,6 +513,15 @@ async fn read(receive: &mut RecvStream, limit: usize) -> Result<Bytes, AgentErro
 #[derive(Debug, Default)]
 pub struct PeerTable {
     members: RwLock<PeerEntries>,
+    recorded: Mutex<RecordedMembers>,
+}
+
+/// How far the document lets this member trust data from each of the others.
+#[derive(Debug, Default)]
+pub(crate) struct RecordedMembers {
+    pub(crate) workers: BTreeMap<NodeId, Arc<Worker>>,
+    /// The present and former full members, except those that were stolen.
+    pub(crate) trusted_authors: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Default)]
@@ -525,6 +535,20 @@ impl PeerTable {
         let addresses = roles.keys().map(|node| (node.address(), *node)).collect();
         let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
         *members = PeerEntries { roles, addresses };
+    }
+
+    pub(crate) fn set_recorded(&self, recorded: RecordedMembers) {
+        *lock(&self.recorded) = recorded;
+    }
+
+    /// Returns `None` for a full member, and for a peer that the document does not list.
+    pub(crate) fn worker(&self, node: NodeId) -> Option<Arc<Worker>> {
+        lock(&self.recorded).workers.get(&node).cloned()
+    }
+
+    /// See [`RecordedMembers::trusted_authors`].
+    pub(crate) fn is_trusted_author(&self, node: NodeId) -> bool {
+        lock(&self.recorded).trusted_authors.contains(&node)
     }
 
     pub fn addresses(&self) -> Vec<Ipv6Addr> {

@@ -15,7 +15,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raptor_api::AgentError;
 use raptor_snapshots::{
-    FileKind, Pause, SnapshotError, SnapshotRequest, Store, StoreFiles, StoreFolder, Writers, take,
+    FileKind, Pause, Privileges, SnapshotError, SnapshotRequest, Store, StoreFiles, StoreFolder,
+    Writers, take,
 };
 use raptor_sys::file_lock::wait_for_folder;
 use raptor_sys::files::OWN_PROGRAM;
@@ -47,6 +48,7 @@ pub(super) enum Job {
         snapshot: String,
         volume: String,
         folder: PathBuf,
+        privileges: Privileges,
     },
     /// Lets go on what a killed guard has left paused.
     Resume {
@@ -248,10 +250,10 @@ fn perform(job: Job) -> Result<Value, SnapshotError> {
             let mut writers = GuardedWriters { limit: pause_max, scratch, guard: None };
             json!(take(&store, &request, &mut writers)?)
         }
-        Job::Unpack { password, scratch, base, snapshot, volume, folder } => {
+        Job::Unpack { password, scratch, base, snapshot, volume, folder, privileges } => {
             let (_alone, cache) = (alone(&scratch)?, scratch.join("cache"));
             let store = Store::new(Agent, &password, Some(&cache));
-            json!(store.unpack_over(base.as_deref(), &snapshot, &volume, &folder)?)
+            json!(store.unpack_over(base.as_deref(), &snapshot, &volume, &folder, privileges)?)
         }
         Job::Resume { scratch } => {
             let _alone = alone(&scratch)?;

@@ -13,6 +13,7 @@ mod recovery;
 mod restore;
 mod session;
 mod stores;
+mod worker_access;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -39,7 +40,6 @@ pub(crate) use gate::Gates;
 pub use guard::serve_guard;
 pub(crate) use moves::move_data;
 pub(crate) use owner::take_now;
-pub(super) use recovery::check_stores;
 pub(crate) use recovery::{list_all, recover};
 pub(crate) use restore::restore;
 pub(crate) use stores::Stores;

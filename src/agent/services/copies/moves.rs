@@ -122,9 +122,13 @@ async fn run(
     hang_up: oneshot::Receiver<()>,
 ) -> Result<Moved, AgentError> {
     let (record, volumes) = current(agent, plan).await?;
-    let store = StoreId { app: plan.app.clone(), owner: agent.me() };
+    // A worker keeps no store. It reads the drafts from its own store on this member, which has no other data.
+    let is_to_worker = agent.worker(plan.target).is_some();
+    let holder = if is_to_worker { agent.me() } else { plan.target };
+    let owner = if is_to_worker { plan.target } else { agent.me() };
+    let store = StoreId { app: plan.app.clone(), owner };
     // As long as it is open, no prune removes the drafts.
-    let session = Session::open(agent, (plan.target, &store), true).await?;
+    let session = Session::open(agent, (holder, &store), true).await?;
     let parent = session.store.latest.clone();
     let mut transfer =
         Transfer { agent, plan, record, volumes, store, session, parent, moved: Moved::default() };
@@ -220,7 +224,7 @@ impl Transfer<'_> {
         Ok(sources.into_iter().map(|source| SourceVolume { size_max: None, ..source }).collect())
     }
 
-    /// Takes a snapshot into the target's store, and returns what the target must unpack.
+    /// Takes a snapshot into the store of the move, and returns what the target must unpack.
     async fn send(&mut self, consistency: Consistency) -> Result<Vec<VolumeRestore>, AgentError> {
         let sources = self.sources().await?;
         if consistency == Consistency::Stopped {
@@ -245,7 +249,7 @@ impl Transfer<'_> {
             name: volume.name.clone(),
             is_container: volume.is_container,
             store: self.store.clone(),
-            holder: self.plan.target,
+            holder: self.session.holder,
             snapshot: snapshot.id.clone(),
             source: volume.name.clone(),
             keys: volume.placed_by.clone(),

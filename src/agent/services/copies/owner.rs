@@ -17,7 +17,7 @@ use raptor_model::snapshot::{
 use raptor_model::time::backoff;
 use raptor_model::{AppRecord, EventKind, NodeId};
 use raptor_planner::services::copies::{
-    LostVolume, VolumeGroup, epoch, lost_volumes, policy, volume_group,
+    LostVolume, VolumeGroup, epoch, holders_for_workers, lost_volumes, policy, volume_group,
 };
 use raptor_planner::services::volumes::{AppVolume, restore_marker};
 use raptor_snapshots::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot};
@@ -136,7 +136,7 @@ impl<'a> SnapshotPlan<'a> {
         let mut session = Session::open(agent, (holder, &store), true).await?;
         let latest = session.store.latest.clone();
         let is_same = |it: &&Snapshot| {
-            self.kind == SnapshotKind::Scheduled && self.describe((*it).clone()) == **it
+            self.kind == SnapshotKind::Scheduled && self.describe(agent, (*it).clone()) == **it
         };
         let request = SnapshotRequest {
             sources: sources.clone(),
@@ -162,7 +162,7 @@ impl<'a> SnapshotPlan<'a> {
             }
             (Some(new), _) => {
                 let new = Snapshot { kind: self.kind, name: self.name.to_owned(), ..new };
-                SessionOutcome::Added { snapshot: Box::new(self.describe(new)), age }
+                SessionOutcome::Added { snapshot: Box::new(self.describe(agent, new)), age }
             }
             (None, Some(latest)) if too_large.len() < count => {
                 SessionOutcome::Unchanged { id: latest.id, age }
@@ -177,8 +177,10 @@ impl<'a> SnapshotPlan<'a> {
     }
 
     /// Adds what the document says about the volumes.
-    fn describe(&self, mut snapshot: Snapshot) -> Snapshot {
-        snapshot.computer = computer();
+    fn describe(&self, agent: &AgentContext, mut snapshot: Snapshot) -> Snapshot {
+        // The standby would remove a remote worker's host, and its snapshots would never seem unchanged.
+        let may_share_host = agent.worker(agent.me()).is_none_or(|worker| worker.is_local);
+        snapshot.computer = if may_share_host { computer() } else { None };
         snapshot.app_created_at = self.record.created_at.unwrap_or_default();
         for volume in self.volumes {
             if let Some(taken) = snapshot.volumes.get_mut(&volume.name) {
@@ -189,19 +191,28 @@ impl<'a> SnapshotPlan<'a> {
         snapshot
     }
 
-    /// Tries each of `holders` and then this member, and returns the one that has the snapshot.
+    /// Tries each of `holders` and then this member, and returns the one that has the snapshot. A worker keeps
+    /// no store, so it falls back to the app's other full members instead.
     pub(super) async fn take_anywhere(
         &self,
         agent: &AgentContext,
         holders: impl IntoIterator<Item = NodeId>,
     ) -> Result<(NodeId, Round), AgentError> {
-        for holder in holders.into_iter().collect::<Vec<_>>() {
+        let is_full = |node: &NodeId| agent.worker(*node).is_none();
+        let mut holders: Vec<NodeId> = holders.into_iter().filter(is_full).collect();
+        let mut fallback = agent.me();
+        if !is_full(&fallback) {
+            holders.extend(holders_for_workers(self.record).into_iter().filter(is_full));
+            fallback = holders.pop().unwrap_or(fallback);
+        }
+
+        for holder in holders {
             match self.take(agent, holder).await {
                 Ok(round) => return Ok((holder, round)),
                 Err(error) => tracing::warn!(app = self.app, %error, "a snapshot has failed"),
             }
         }
-        Ok((agent.me(), self.take(agent, agent.me()).await?))
+        Ok((fallback, self.take(agent, fallback).await?))
     }
 }
 

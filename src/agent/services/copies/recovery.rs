@@ -2,7 +2,6 @@
 //! copies, and then writes the new generation, which the services follow.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -18,10 +17,9 @@ use raptor_model::snapshot::{Generation, Snapshot, StoreReport};
 use raptor_model::time::backoff;
 use raptor_model::{AppRecord, AppRecords, EventKind, MemberAttributes, NodeId, Status};
 use raptor_planner::services::copies::{
-    RecoveryPlan, accept_later_owners, is_granted, plan_recovery, plan_resumption, tenure,
+    RecoveryPlan, accept_later_owners, plan_recovery, plan_resumption, tenure,
 };
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
-use raptor_planner::workers::Grants;
 use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -37,35 +35,19 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 const EVICTION_DELAY: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
-/// Takes a member's word only for itself, and that of a worker only for the volumes that it may have.
-pub(in crate::services) fn check_stores(
-    stores: &mut Vec<StoreReport>,
-    holder: NodeId,
-    (grants, apps): (&Grants, &AppRecords),
-) {
-    stores.retain(|store| store.holder == holder);
-    let Some(grant) = grants.get(&holder) else { return };
-    stores.retain_mut(|store| {
-        store.snapshots.retain(|snapshot| is_granted(grant, apps, &store.id.app, snapshot));
-        grant.apps.contains(&store.id.app)
-    });
-}
-
+/// Lists the stores of all full members. Workers keep none.
 pub(crate) async fn list_all(agent: &AgentContext) -> Result<SnapshotList, AgentError> {
-    let members = agent.handle().ask(Command::Members).await?;
+    let mut members = agent.handle().ask(Command::Members).await?;
+    members.retain(|member| !member.role.is_worker());
     let answers = members.iter().map(|member| async {
         let asking = timeout(LIST_TIMEOUT, agent.call(member.id, &ListOwnSnapshots));
         let answers = matches!(member.status, Status::Alive | Status::Suspect);
         if answers { asking.await.ok()?.ok() } else { None }
     });
     let (answers, mut list) = (join_all(answers).await, SnapshotList::default());
-    let (grants, apps) = (Arc::clone(&agent.apps().grants.borrow()), records(agent));
     for (member, answer) in members.iter().zip(answers) {
         match answer {
-            Some(mut stores) => {
-                check_stores(&mut stores, member.id, (&grants, &apps));
-                list.stores.append(&mut stores);
-            }
+            Some(stores) => list.stores.extend(stores),
             None => list.silent.push(member.name.clone()),
         }
     }
@@ -110,7 +92,10 @@ pub(super) async fn prepare(
         list.stores = offsite::list(agent, target).await?.stores;
         accept_later_owners(&apps, &mut list.stores);
     }
-    let answering = seen.members.iter().filter(|(_, member)| !list.silent.contains(&member.name));
+    let answering = seen.members.iter().filter(|(_, member)| {
+        matches!(member.status, Status::Alive | Status::Suspect)
+            && !list.silent.contains(&member.name)
+    });
     let members: Vec<MemberAttributes> = answering
         .map(|(id, it)| MemberAttributes {
             id: *id,
@@ -119,14 +104,6 @@ pub(super) async fn prepare(
             labels: it.labels.clone(),
         })
         .collect();
-    // A worker reads no other member's store, so its own copy beats a newer one.
-    let is_worker = |node: &NodeId| seen.members.get(node).is_some_and(|it| it.role.is_worker());
-    if let Some(worker) = request.target.filter(is_worker) {
-        let has_volume = |it: &Snapshot| it.volumes.contains_key(&request.volume);
-        if list.stores.iter().any(|it| it.holder == worker && it.snapshots.iter().any(has_volume)) {
-            list.stores.retain(|it| [it.holder, it.id.owner].contains(&worker));
-        }
-    }
     let plan = plan(agent, request, (&apps, &members), &list.stores).await?;
     let silent = seen
         .members
@@ -155,7 +132,8 @@ pub(super) async fn commit(
     let age = oldest
         .map(|at| format!(", with the data of {} UTC", at.date_and_time()))
         .unwrap_or_default();
-    let note = format!("recovered {} on {owner}{age}", names.join(", "));
+    let excluded = if plan.fits_placement { "" } else { ", which the app's placement excludes" };
+    let note = format!("recovered {} on {owner}{excluded}{age}", names.join(", "));
     let changes =
         generations((&plan, tenure, &restored), &*agent.handle().ask(Command::Apps).await?, &seen)?;
     if !changes.is_empty() {

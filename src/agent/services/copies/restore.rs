@@ -17,7 +17,7 @@ use raptor_model::{EventKind, TaskId};
 use raptor_planner::services::copies::superseded_contents;
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::volumes::{AppVolume, app_data};
-use raptor_snapshots::SourceVolume;
+use raptor_snapshots::{Privileges, SourceVolume};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
@@ -284,6 +284,8 @@ async fn unpack(
     }
     let folder = own.folder_of(driver, &staged).await?;
     check_replaceable(own, volume, &folder).await?;
+    let author = volume.store.owner;
+    let is_trusted = author == agent.me() || agent.peers().table().is_trusted_author(author);
     let job = |password: &str| Job::Unpack {
         password: password.to_owned(),
         scratch: agent.copies().scratch(&request.app),
@@ -291,6 +293,7 @@ async fn unpack(
         snapshot: volume.snapshot.clone(),
         volume: volume.source.clone(),
         folder,
+        privileges: if is_trusted { Privileges::Keep } else { Privileges::Drop },
     };
     if let Some(target) = &request.from {
         let mut store = BackedUpStore::open(agent, target, volume).await?;
@@ -391,7 +394,11 @@ async fn save(
     (app, volumes): (&str, &[VolumeRestore]),
     known_contents: &BTreeSet<String>,
 ) -> Result<Option<String>, AgentError> {
-    let name = format!("before-restore-{}", wall_clock().compact());
+    let name = match agent.worker(agent.me()) {
+        // Full members accept this snapshot from a worker only under the worker's own name.
+        Some(worker) => format!("before-restore-{}-{}", worker.member.name, wall_clock().compact()),
+        None => format!("before-restore-{}", wall_clock().compact()),
+    };
     let volume = |volume: &VolumeRestore| AppVolume {
         app: app.to_owned(),
         services: Vec::new(),

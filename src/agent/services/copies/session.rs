@@ -39,7 +39,7 @@ const PACE_SIZE: usize = 32 * 1024;
 
 pub(super) struct Session<'a> {
     agent: &'a AgentContext,
-    holder: NodeId,
+    pub(super) holder: NodeId,
     holder_name: String,
     app: String,
     pub(super) store: StoreSession,

@@ -17,7 +17,7 @@ use raptor_api::snapshots::{OpenStore, SessionOutcome, StoreCheck, StoreSession}
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport, is_plain_name};
 use raptor_model::time::millis;
 use raptor_model::{EventKind, NodeId, Status, Timestamp};
-use raptor_planner::services::copies::{Retention, is_granted, retain, volume_groups};
+use raptor_planner::services::copies::{Retention, retain, volume_groups};
 use raptor_runtime::NamedLocks;
 use raptor_snapshots::{StoreFolder, is_short_of_room};
 use raptor_sys::clock::{random, wall_clock};
@@ -32,7 +32,7 @@ use crate::AgentContext;
 use crate::handle::Command;
 use crate::http::peers::Caller;
 use crate::services::copies::copier::Job;
-use crate::services::copies::{blocking, records, unavailable};
+use crate::services::copies::{blocking, records, unavailable, worker_access};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -70,9 +70,13 @@ struct Catalog {
     traffic: Vec<(Timestamp, u64)>,
 }
 
+#[derive(Clone)]
 struct OpenSession {
     store: StoreId,
     caller: Caller,
+    /// A worker may read its snapshots on members to which it may no longer send any.
+    is_read_only: bool,
+    opened_at: Instant,
     used_at: Instant,
 }
 
@@ -187,16 +191,7 @@ impl Stores {
         agent: &AgentContext,
         OpenStore { store, may_create }: OpenStore,
     ) -> Result<StoreSession, AgentError> {
-        if let Caller::Worker(node) = agent.caller() {
-            let grants = agent.apps().grants.borrow();
-            let prefix = format!("{}/", store.app);
-            let runs_app = |it: &String| it.starts_with(&prefix);
-            if store.owner != node
-                || !grants.get(&node).is_some_and(|it| it.services.iter().any(runs_app))
-            {
-                return Err(AgentError::Forbidden("a worker uses only its own stores".to_owned()));
-            }
-        }
+        worker_access::check_open(agent, &store, may_create)?;
         let _no_upkeep = self.upkeep_locks.lock(&store.to_string()).await;
         if may_create {
             let notice = self.set_aside_if_broken(&store).await?;
@@ -211,8 +206,10 @@ impl Stores {
             return Err(AgentError::Unavailable("too many sessions use the store".to_owned()));
         }
         let (id, caller) = (random_text()?, agent.caller());
-        lock(&self.sessions)
-            .insert(id.clone(), OpenSession { store, caller, used_at: Instant::now() });
+        let is_read_only = matches!(caller, Caller::Worker(_)) && !may_create;
+        let now = Instant::now();
+        let session = OpenSession { store, caller, is_read_only, opened_at: now, used_at: now };
+        lock(&self.sessions).insert(id.clone(), session);
         Ok(StoreSession { id, password, latest })
     }
 
@@ -268,12 +265,12 @@ impl Stores {
         sessions.values().filter(|session| session.store == *store).count()
     }
 
-    fn renew(&self, agent: &AgentContext, session: &str) -> Result<StoreId, AgentError> {
+    fn renew(&self, agent: &AgentContext, session: &str) -> Result<OpenSession, AgentError> {
         let mut sessions = lock(&self.sessions);
         let open = sessions.get_mut(session).filter(|open| open.caller == agent.caller());
         let open = open.ok_or_else(|| AgentError::Conflict("its session has ended".to_owned()))?;
         open.used_at = Instant::now();
-        Ok(open.store.clone())
+        Ok(open.clone())
     }
 
     /// The repository of a session. To `write` to it needs room.
@@ -283,7 +280,12 @@ impl Stores {
         session: &str,
         write: bool,
     ) -> Result<StoreFolder, AgentError> {
-        let folder = self.path(&self.renew(agent, session)?, "repository");
+        let open = self.renew(agent, session)?;
+        if write && open.is_read_only {
+            return Err(AgentError::Forbidden("the store was opened only for reading".to_owned()));
+        }
+
+        let folder = self.path(&open.store, "repository");
         if write && is_short_of_room(&folder) {
             return Err(AgentError::Unavailable(
                 "its disk has no room for snapshots; free space there, or add a member".to_owned(),
@@ -297,18 +299,15 @@ impl Stores {
         &self,
         agent: &AgentContext,
         session: &str,
-        outcome: SessionOutcome,
+        mut outcome: SessionOutcome,
     ) -> Result<Option<u64>, AgentError> {
-        let store = self.renew(agent, session)?;
-        if let (Caller::Worker(node), SessionOutcome::Added { snapshot, .. }) =
-            (agent.caller(), &outcome)
-        {
-            let grant = agent.apps().grants.borrow().get(&node).cloned().unwrap_or_default();
-            if !is_granted(&grant, &records(agent), &store.app, snapshot) {
-                return Err(AgentError::Forbidden("this worker has no such volume".to_owned()));
-            }
-        }
-        let closed = self.change(&store, |catalog| catalog.close(outcome, wall_clock())).await;
+        let OpenSession { store, opened_at, .. } = self.renew(agent, session)?;
+        let close = |catalog: &mut Catalog| {
+            let age = opened_at.elapsed();
+            worker_access::check_outcome(agent, &store, &catalog.snapshots, age, &mut outcome)?;
+            catalog.close(outcome, wall_clock())
+        };
+        let closed = self.change(&store, close).await;
         lock(&self.sessions).remove(session);
         self.publish(agent).await;
         self.changed.notify_one();

@@ -30,7 +30,7 @@ fn place(cluster: &Cluster) -> Result<RunPlace, AgentError> {
     cluster.members[0].apps().place_run(&request)
 }
 
-async fn start(cluster: &Cluster) -> watch::Receiver<RunUpdate> {
+async fn start(cluster: &Cluster) -> watch::Receiver<RunProgress> {
     let request = StartRun { run: request(&["migrate"]), place: place(cluster).unwrap() };
     let updates = cluster.members[0].apps().start_run(request).await.unwrap();
     pass(1).await;

@@ -235,3 +235,39 @@ fn path_whose_first_merge_has_failed_is_not_lost() {
     member.deploy(&[("a", "1")]);
     assert_eq!(member.read("a"), "1");
 }
+
+#[test]
+fn forged_state_of_a_project_folder_reaches_nothing_outside_it() {
+    let mut member = Member::new();
+    member.deploy(&[("file", "known")]);
+    let canary = member.home.path().join("canary");
+    fs::write(&canary, "known").unwrap();
+
+    let mut applied = Applied::read(&member.root()).unwrap();
+    let entry = applied.entries["files/data/file"].clone();
+    applied.entries.insert("files/data/../../../../canary".to_owned(), entry);
+    applied.written.insert("./data/../../../../canary".to_owned());
+    applied.write(&member.root()).unwrap();
+    fs::set_permissions(member.root(), fs::Permissions::from_mode(0o777)).unwrap();
+    member.deploy(&[("file", "known")]);
+
+    assert!(canary.exists());
+    assert_eq!(Applied::read(&member.root()).unwrap().written, ["./data".to_owned()].into());
+    assert_eq!(member.root().metadata().unwrap().mode() & 0o022, 0);
+}
+
+#[test]
+fn state_of_a_project_folder_is_read_only_from_a_regular_file() {
+    let mut member = Member::new();
+    member.deploy(&[("file", "text")]);
+    let state = member.root().join(STATE_FILE);
+    let elsewhere = member.home.path().join("elsewhere");
+
+    fs::rename(&state, &elsewhere).unwrap();
+    symlink(&elsewhere, &state).unwrap();
+    assert!(Applied::read(&member.root()).unwrap().entries.is_empty());
+
+    fs::remove_file(&state).unwrap();
+    raptor_sys::os::mkfifo(&state).unwrap();
+    assert!(Applied::read(&member.root()).unwrap().entries.is_empty());
+}

@@ -5,7 +5,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::one_off::RunUpdate;
+use raptor_api::one_off::RunProgress;
 use raptor_model::{TaskPhase, TaskSpec};
 use raptor_planner::services::Traffic;
 use tokio::sync::watch;
@@ -55,7 +55,7 @@ impl TaskRunner {
     async fn hand_over(
         &self,
         spec: &TaskSpec,
-        updates: &watch::Sender<RunUpdate>,
+        updates: &watch::Sender<RunProgress>,
     ) -> Result<(), StepAbort> {
         self.create_with_data(spec).await?;
         let argv = self.watch.runtime.attach_command(spec).await?;
@@ -72,7 +72,7 @@ impl TaskRunner {
         self.unless_stopped(pending::<()>()).await
     }
 
-    async fn show_stages(&self, updates: &watch::Sender<RunUpdate>) {
+    async fn show_stages(&self, updates: &watch::Sender<RunProgress>) {
         loop {
             let shown = updates.borrow().stage.clone();
             let stage =

@@ -2,9 +2,11 @@
 //! program would.
 
 use raptor_api::bans::PushBans;
-use raptor_api::request::{GetAppReports, GetMemberReport};
+use raptor_api::request::{GetAppReports, GetMemberReport, ListOwnVolumes};
+use raptor_api::snapshots::{ListOwnSnapshots, ListSnapshots, OpenStore};
 use raptor_api::{ExportImage, TerminalRequest};
 use raptor_machines::config::AcceptConfig;
+use raptor_model::snapshot::StoreId;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 
@@ -17,6 +19,8 @@ async fn with_worker() -> (Machine, Machine) {
     worker.join_as(Role::Worker, &full, "vps").await.unwrap();
     worker.start().await;
     until("both are alive", async || full.alive().await == 2 && worker.alive().await == 2).await;
+    let table = worker.context.as_ref().unwrap().peers().table();
+    until("the worker knows the roles", async || table.role(full.node) == Some(Role::Full)).await;
     (full, worker)
 }
 
@@ -82,8 +86,7 @@ async fn worker_that_lies_commands_nobody_and_admits_nobody() {
     full.set("config.user.a", 2).await.unwrap();
     until("it has the change", async || worker.document().await["config"]["user"]["a"] == 2).await;
     assert!(matches!(worker.set("config.user.a", 3).await, Err(AgentError::Forbidden(_))));
-    let _socket = worker.serve();
-    let api = full.context.as_ref().unwrap().api_of(worker.node);
+    let api = full.serve();
     assert_eq!(api.run(worker.node, vec!["true".to_owned()]).await, Ok(Some(0)));
 }
 
@@ -113,4 +116,42 @@ async fn own_file_refuses_the_commands_of_full_members() {
     assert_commands_are_refused(&machines[0], &machines[1], "accept.commands").await;
     machines[1].set("config.user.a", 1).await.unwrap();
     until_they_agree(&machines).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn responses_of_a_worker_pass_the_filter_and_it_keeps_no_store() {
+    let (full, worker) = with_worker().await;
+    let agent = full.context.as_ref().unwrap();
+
+    // Root on the worker has put another server in place of the agent's socket.
+    let lie = async || {
+        axum::Json(json!([{"name": "a; reboot", "driver": "folder", "path": "", "apps": []}]))
+    };
+    let listener = server::listen(&worker.home()).unwrap();
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(lie)).into_future());
+
+    assert_eq!(agent.call(worker.node, &ListOwnVolumes).await, Ok(Vec::new()));
+    let listed = agent.call(worker.node, &ListOwnSnapshots).await;
+    assert!(matches!(listed, Err(AgentError::Forbidden(_))), "{listed:?}");
+    assert!(agent.call(full.node, &ListSnapshots).await.unwrap().silent.is_empty());
+
+    let own = worker.context.as_ref().unwrap();
+    for holder in [worker.node, full.node] {
+        let store = StoreId { app: "shop".to_owned(), owner: worker.node };
+        let opened = own.call(holder, &OpenStore { store, may_create: true }).await;
+        assert!(matches!(opened, Err(AgentError::Forbidden(_))));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_redirects_no_command_by_its_name_or_its_addresses() {
+    let (full, _worker) = with_worker().await;
+    let id = full.node.to_string();
+
+    Machine::new("impostor", false).join_as(Role::Worker, &full, &id).await.unwrap();
+    let found = full.handle().ask(|reply| Command::Find(id, reply)).await.unwrap();
+    assert_eq!(found.id, full.node);
+
+    let login = full.serve().call(&GetSshInfo { node: "vps".to_owned() }).await.unwrap();
+    assert!(login.hosts.is_empty());
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raptor_api::deploy::records;
-use raptor_api::one_off::{CommandOptions, RunRequest, RunUpdate};
+use raptor_api::one_off::{CommandOptions, RunProgress, RunRequest, RunUpdate};
 use raptor_api::{ApiClient, AppStatus, CommandRequest, JsonLines};
 use raptor_compose::{Reading, find_app, read, split_words};
 use raptor_machines::ssh::shell::quote_all;
@@ -216,7 +216,7 @@ async fn created(
 ) -> Result<(String, Vec<String>), CliError> {
     let mut shown = String::new();
     while let Some(update) = timeout(SILENCE_MAX, updates.next()).await.unwrap_or(Ok(None))? {
-        let RunUpdate { node, name, stage, argv, error } = update;
+        let RunUpdate { node, name, progress: RunProgress { stage, argv, error } } = update;
         if let Some(why) = error {
             let why = printable(&why);
             return Err(CliError::user(format!("{app}/{target} cannot run on {name}: {why}")));

@@ -160,14 +160,21 @@ fn choose<'a>(rows: &'a [HistoryRow], word: &str, now: Timestamp) -> Option<&'a 
     let last = |is_it: &dyn Fn(&HistoryRow) -> bool| rows.iter().rfind(|row| is_it(row));
     let until =
         if word == LATEST { Some(Timestamp::from_millis(u64::MAX)) } else { parse_time(word, now) };
-    last(&|row| is_named(row, word))
-        .or_else(|| last(&|row| OWN_NAMES.contains(&word) && row.name.starts_with(word)))
-        .or_else(|| {
+
+    // An owner chooses the names of its snapshots. A later one must not pose as a time, or take the place of
+    // an earlier snapshot. Only raptor's own names are used repeatedly.
+    let mut named =
+        rows.iter().filter(|row| is_named(row, word) && (until.is_none() || row.name != word));
+    let is_reused = OWN_NAMES.iter().any(|own| word.starts_with(own));
+    let found = if is_reused { named.next_back() } else { named.next() };
+    found.or_else(|| last(&|row| OWN_NAMES.contains(&word) && row.name.starts_with(word))).or_else(
+        || {
             let earlier = rows.iter().filter(|row| Some(row.at) <= until && !row.is_damaged);
             // An owner that was cut off and given up has gone on taking snapshots.
             let live = earlier.filter(|row| row.kind.is_of_live_data());
             live.max_by_key(|row| (row.place.2.app_created_at, row.epoch))
-        })
+        },
+    )
 }
 
 /// A fork has the time at which it was saved, so the last one need not have the last writes.
@@ -441,6 +448,21 @@ pub(super) fn find_member<'a>(members: &'a [Member], name: &Name) -> Result<&'a 
 }
 
 impl RestoreOptions {
+    /// Several members may own parts of a project folder. A worker's snapshot of its own part must not replace
+    /// the part of the member that `--node` names.
+    fn workers_with_other_parts(&self, members: &[Member], uses: &[AppVolume]) -> Vec<NodeId> {
+        let Some(target) = &self.node else { return Vec::new() };
+        if self.new_name.is_some() || uses.len() < 2 {
+            return Vec::new();
+        }
+
+        let owners = members
+            .iter()
+            .filter(|member| uses.iter().any(|volume| volume.node == Some(member.id)));
+        let workers = owners.filter(|member| member.role.is_worker() && member.name != *target);
+        workers.map(|member| member.id).collect()
+    }
+
     /// The owner, if apps use the volume; else the member that is named, took the snapshot, or keeps it.
     fn target<'a>(
         &self,
@@ -482,13 +504,16 @@ impl RestoreOptions {
         connection: Connection,
         interrupt: Interrupt,
     ) -> CommandResult<'_> {
-        let (rows, now) =
-            (history(globals, &connection, &self.volume, self.from.as_ref()).await?, wall_clock());
+        let (apps, members) =
+            (records(&connection.client.document().await?), connection.client.members().await?);
+        let mut rows = history(globals, &connection, &self.volume, self.from.as_ref()).await?;
+        let excluded = self.workers_with_other_parts(&members, &uses(&apps, &self.volume));
+        rows.retain(|row| !excluded.contains(&row.place.0.owner));
+
+        let now = wall_clock();
         check_single_fork(&rows, &self.at)?;
         let row = choose(&rows, &self.at, now)
             .ok_or_else(|| no_snapshot(&self.volume, &self.at, self.from.as_ref()))?;
-        let (apps, members) =
-            (records(&connection.client.document().await?), connection.client.members().await?);
         let target = self.target(&members, &uses(&apps, &self.volume), row)?.clone();
         let (volumes, snapshot) = (self.volumes(row), row.place.2.clone());
         let users: Vec<AppVolume> = volumes.iter().flat_map(|it| uses(&apps, &it.name)).collect();
@@ -657,6 +682,12 @@ fn caveats(plan: &RecoveryPlan, members: &[Member], images: &[AppImage]) -> Vec<
     let missing = images.iter().filter(|it| it.nodes.is_empty() && it.apps.contains(&plan.app));
     let missing = abridged_list(missing.filter_map(|it| it.image.split('@').next()), NAMES_MAX);
     let mut lines = Vec::new();
+    if !plan.fits_placement {
+        lines.push(format!(
+            "the placement of {} excludes {}, which will run the services with whatever their last member wrote",
+            plan.app, plan.owner_name
+        ));
+    }
     if !silent.is_empty() && !plan.is_resumption {
         lines.push(format!("members that do not answer may have a newer copy: {silent}"));
     }
@@ -786,6 +817,16 @@ mod tests {
             check_single_fork(&rows, "fork").is_ok() && check_single_fork(&two, "fork-b").is_ok()
         );
         assert!(check_single_fork(&two, "fork").is_err());
+
+        // A compromised owner has added the last two.
+        let rows = [
+            row(10, 0, SnapshotKind::Manual, "good"),
+            row(48, 0, SnapshotKind::Manual, "good"),
+            row(49, 0, SnapshotKind::Manual, "30s"),
+        ];
+        for word in ["good", "30s"] {
+            assert_eq!(choose(&rows, word, now).unwrap().id, "10", "{word}");
+        }
     }
 
     #[test]
@@ -815,6 +856,9 @@ mod tests {
         ];
         let [line] = &caveats(&plan, &[], &images)[..] else { panic!() };
         assert!(line.contains("has the image db; "), "{line}");
+
+        let excluded = RecoveryPlan { fits_placement: false, ..plan };
+        assert!(caveats(&excluded, &[], &[])[0].starts_with("the placement of shop excludes"));
     }
 
     #[test]

@@ -14,8 +14,8 @@ use std::time::Duration;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::future::join_all;
-use raptor_api::deploy;
 use raptor_api::request::GetAppSecrets;
+use raptor_api::{AppStatus, deploy};
 use raptor_store::document::{BACKUPS, CONFIG, MACHINES, MEMBERS};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -76,7 +76,10 @@ pub async fn write(
     let mut files = vec![
         ("doctor.json".to_owned(), json!(diagnosis)),
         ("status.json".to_owned(), json!(cluster.status)),
-        ("apps.json".to_owned(), json!(apps)),
+        (
+            "apps.json".to_owned(),
+            json!(apps.map(|apps| Vec::from_iter(apps.iter().map(app_state)))),
+        ),
         ("records.json".to_owned(), json!(records)),
         ("settings.json".to_owned(), settings),
     ];
@@ -98,6 +101,22 @@ pub async fn write(
     let seconds = cluster.now.as_millis() / 1000;
     pack(path, &files, seconds).map_err(|error| CliError::file("write", path, &error))?;
     Ok(unread)
+}
+
+/// Lists the fields of an app that go into a bundle. Its status also has the output of a failed task.
+fn app_state(app: &AppStatus) -> Value {
+    json!({
+        "app": app.app,
+        "nodes": app.nodes,
+        "desired": app.desired,
+        "revision": app.revision,
+        "state": app.state,
+        "is_settled": app.is_settled,
+        "error": app.error,
+        "services": app.services,
+        "volumes": app.volumes,
+        "problems": app.problems,
+    })
 }
 
 async fn learn_secrets(
@@ -332,5 +351,16 @@ mod tests {
         });
         assert_eq!(settings, expected);
         assert_eq!(redactor.redact("hidden-1 hidden-2"), "*** ***");
+    }
+
+    #[test]
+    fn bundle_has_no_output_of_a_failed_task() {
+        let app = json!({
+            "app": "shop", "nodes": [], "desired": "a", "revision": "a", "state": "failed",
+            "services": [], "log": ["hidden"],
+        });
+        let state = app_state(&serde_json::from_value(app).unwrap());
+        assert_eq!(state["state"], "failed");
+        assert!(!state.to_string().contains("hidden"));
     }
 }

@@ -107,14 +107,12 @@ pub fn plan_recovery(
         specs.all(|service| service.placement.allows(member, ""))
     };
     // A worker reads no other member's store.
-    let able = members
-        .iter()
-        .filter(|it| !it.role.is_worker() || (fits(it) && [holder, writer].contains(&it.id)));
+    let able = members.iter().filter(|it| !it.role.is_worker() || (fits(it) && it.id == writer));
     let wanted = alive.map(|owner| owner.id).or(bound).or(wanted);
     let owner = able
         .filter(|member| wanted.is_none_or(|node| node == member.id))
         .min_by_key(|member| (!fits(member), member.id != holder))
-        .ok_or("that member does not answer, or is a worker that is no standby of the volume")?;
+        .ok_or("that member does not answer, or is a worker; recover on a full member, and then use `raptor service move`")?;
     let stranded = app_data(app, record).into_iter().filter(|(node, data)| {
         *node == previous_owner && alive.is_none() && volumes.iter().all(|it| it.name != *data)
     });

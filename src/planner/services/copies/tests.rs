@@ -9,6 +9,8 @@ use serde_json::json;
 
 use super::*;
 
+mod workers;
+
 const MINUTE: Duration = Duration::from_secs(60);
 
 fn node(number: u64) -> NodeId {

@@ -14,6 +14,7 @@ const ZONE_LABEL: &str = "zone";
 
 /// A standby stays while no other member is clearly better: a new one needs all data again. `unfit` are the
 /// members that have been away for long, or have no room. An owner without another member is its own standby.
+/// A worker is never a standby, not even its own.
 pub fn choose_standbys(
     (group, current): (&VolumeGroup, &BTreeSet<NodeId>),
     view: &AppView,
@@ -31,7 +32,7 @@ pub fn choose_standbys(
         **node != group.owner
             && !member.refuses_tasks
             && (member.is_alive || current.contains(node))
-            && (!member.role.is_worker() || fits(**node, member))
+            && !member.role.is_worker()
     });
     candidates.sort_by_key(|(node, member)| {
         (
@@ -45,7 +46,7 @@ pub fn choose_standbys(
         )
     });
     let chosen: BTreeSet<NodeId> = candidates.iter().take(group.copies()).map(|it| *it.0).collect();
-    if chosen.is_empty() { [group.owner].into() } else { chosen }
+    if chosen.is_empty() && !owner.role.is_worker() { [group.owner].into() } else { chosen }
 }
 
 fn targets<'a>(group: &VolumeGroup, view: &'a AppView) -> Vec<&'a ServiceTarget> {
@@ -183,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn standby_can_run_the_app_and_is_a_worker_only_if_the_file_names_it() {
+    fn standby_can_run_the_app_and_is_never_a_worker() {
         let worker = |it, member: &mut MemberView| {
             member.role = if it == 2 { raptor_model::Role::Worker } else { member.role }
         };
@@ -192,7 +193,9 @@ mod tests {
             worker(it, member);
             target.placement.members = ["m1".to_owned(), "m2".to_owned()].into();
         };
-        assert_eq!(chosen(3, (&[3], &[]), named), [2]);
+        assert_eq!(chosen(3, (&[2], &[]), named), [3]);
+        let only_workers = chosen(2, (&[], &[]), |_, member, _| worker(2, member));
+        assert!(only_workers.is_empty());
         assert_eq!(
             chosen(2, (&[], &[]), |_, _, target| target.placement.members =
                 ["m1".to_owned()].into()),

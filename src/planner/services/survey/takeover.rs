@@ -49,8 +49,35 @@ pub fn find_takeover(
             project.name, project.folder, member.name, its.name, its.folder, other.name
         ));
     }
+    if member.role.is_worker() {
+        check_takeover_on_worker(spec, member, project, members)?;
+    }
     let (name, folder) = (project.name.clone(), project.folder.clone());
     Ok(Some(Takeover { node: member.node, project: name, folder }))
+}
+
+/// The project's name and directory become the names of volumes and paths that the app mounts. A worker must
+/// not choose those for other members, or name the volumes of another app.
+fn check_takeover_on_worker(
+    spec: &AppSpec,
+    worker: &MemberInventory,
+    project: &ComposeProject,
+    members: &[MemberInventory],
+) -> Result<(), String> {
+    let mut others = members.iter().filter(|member| member.node != worker.node);
+    let runs_elsewhere = others.any(|member| {
+        spec.services.values().any(|service| service.placement.allows(&member.attributes(), ""))
+    });
+    if project.name == spec.name && !runs_elsewhere {
+        return Ok(());
+    }
+
+    let name = &worker.name;
+    Err(format!(
+        "the worker {name} reports the Compose project {} as this app. A takeover on a worker needs the same \
+         name for both, and `x-machines: [{name}]` in every service",
+        project.name
+    ))
 }
 
 fn is_same(one: &ComposeProject, other: &ComposeProject) -> bool {

@@ -481,3 +481,18 @@ fn reader_finds_what_a_removed_writer_has_left() {
     case.other_data.insert((node(2), "shop.project".to_owned()));
     case.assert_refused("shop.project is on m2");
 }
+
+#[test]
+fn takeover_on_a_worker_chooses_no_mounts_for_other_members_or_apps() {
+    let find = |project: &str, machines: &[&str]| {
+        let mut case = Case::new(&["db:/db"]);
+        case.members[1].role = Role::Worker;
+        case.db().placement.members = machines.iter().map(|name| (*name).to_owned()).collect();
+        case.compose(project, &[]).was_taken_over = true;
+        find_takeover(&case.spec, &case.record, &case.members)
+    };
+
+    assert_eq!(find("shop", &["m2"]).unwrap().unwrap().node, node(2));
+    assert!(find("bank", &["m2"]).is_err());
+    assert!(find("shop", &["m1", "m2"]).is_err());
+}

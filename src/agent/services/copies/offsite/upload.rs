@@ -2,7 +2,6 @@
 //! catalog has ceased to, so the target is whole whenever this is cut off.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::AgentError;
@@ -29,7 +28,7 @@ use crate::services::copies::offsite::catalog::{Catalog, Mirror, file_name, pass
 use crate::services::copies::offsite::check_responsible;
 use crate::services::copies::offsite::folder::{BackupFolder, PIECE_SIZE};
 use crate::services::copies::session::Session;
-use crate::services::copies::{check_stores, list_all, records, unavailable};
+use crate::services::copies::{list_all, unavailable};
 
 /// An upload that is cut off goes on from the last catalog.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -64,13 +63,7 @@ pub(super) async fn all(agent: &AgentContext, target: &str) -> Result<VolumesBac
         result: VolumesBackedUp::default(),
     };
     let (apps, mut list) = (agent.handle().ask(Command::Apps).await?, list_all(agent).await?);
-    // Any worker that may run an app can say that it has snapshots of it.
-    list.stores.retain(|StoreReport { id, holder, snapshots, .. }| {
-        let standbys = apps.get(&id.app).and_then(|record| record.standbys.get(&id.owner));
-        !snapshots.is_empty()
-            && (standbys.is_some_and(|it| it.contains(holder))
-                || seen.members.get(holder).is_some_and(|it| !it.role.is_worker()))
-    });
+    list.stores.retain(|store| !store.snapshots.is_empty());
     let answers = |node| seen.members.get(&node).is_some_and(|it| !list.silent.contains(&it.name));
     let is_wanted = |store: &&StoreReport| {
         upload.catalog.has(store) || store.snapshots.iter().any(|it| !it.kind.expires())
@@ -164,9 +157,7 @@ impl Upload<'_> {
         // While it is open, the store deletes nothing.
         let session = Session::open(self.agent, (store.holder, &store.id), false).await?;
         // The list may be hours old by now.
-        let mut stores = self.agent.call_member(store.holder, &ListOwnSnapshots).await?;
-        let grants = Arc::clone(&self.agent.apps().grants.borrow());
-        check_stores(&mut stores, store.holder, (&grants, &records(self.agent)));
+        let stores = self.agent.call_member(store.holder, &ListOwnSnapshots).await?;
         let found = stores.into_iter().find(|it| it.id == store.id && !it.snapshots.is_empty());
         let Some(store) = found else { return Ok(()) };
         session.during(self.mirror_from(&session, store)).await

@@ -1,0 +1,199 @@
+//! Each test sends a request to a worker that lies.
+
+use std::time::Duration;
+
+use hyper::StatusCode;
+use raptor_api::request::{GetAppReports, GetDocument, RenewPresence};
+use raptor_api::snapshots::{ListOwnSnapshots, OpenStore, RestoreMode};
+use raptor_api::{ApiClient, ExportImage, Request, Transport};
+use raptor_model::identity::testing::key;
+use raptor_model::snapshot::StoreId;
+use raptor_model::{MemberAttributes, Role};
+use raptor_planner::services::TaskState;
+use raptor_planner::workers::{Grant, WORKER_MARK};
+use serde_json::json;
+
+use super::*;
+
+/// The worker `vps`, which may run `shop/web`.
+fn worker() -> Arc<Worker> {
+    let member = MemberAttributes {
+        id: key(1).node_id(),
+        name: "vps".parse().unwrap(),
+        role: Role::Worker,
+        labels: [].into(),
+    };
+    let grant = Grant {
+        apps: ["shop".to_owned()].into(),
+        services: ["shop/web".to_owned()].into(),
+        ..Grant::default()
+    };
+    Arc::new(Worker { member, grant, is_local: false })
+}
+
+struct Liar {
+    status: StatusCode,
+    body: String,
+}
+
+#[async_trait::async_trait]
+impl Transport for Liar {
+    async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
+        let filter = ResponseFilter::new(worker(), &request)?;
+        let mut response = RawResponse::new(self.body.clone().into());
+        *response.status_mut() = self.status;
+        filter.apply(response, request.is::<GetOwnLogs>()).await
+    }
+}
+
+fn liar(status: StatusCode, body: String) -> ApiClient {
+    ApiClient::over(Arc::new(Liar { status, body }))
+}
+
+async fn ask<R: Request<Answer: DeserializeOwned>>(request: R, lie: Value) -> R::Answer {
+    liar(StatusCode::OK, lie.to_string()).call(&request).await.unwrap()
+}
+
+#[test]
+fn request_that_is_not_listed_is_never_sent_to_a_worker() {
+    let store = StoreId { app: "shop".to_owned(), owner: key(2).node_id() };
+    for request in [
+        RawRequest::new(&ListOwnSnapshots),
+        RawRequest::new(&OpenStore { store, may_create: true }),
+        RawRequest::new(&GetAppReports::default()),
+        RawRequest::new(&GetDocument),
+        RawRequest::new(&RenewPresence { lease: String::new(), presence: None }),
+        RawRequest::new(&ExportImage { image: "web".to_owned(), layers: Vec::new() }),
+    ] {
+        let refusal = ResponseFilter::new(worker(), &request.unwrap()).err();
+        assert!(matches!(refusal, Some(AgentError::Forbidden(_))));
+    }
+}
+
+#[tokio::test]
+async fn worker_cannot_choose_the_member_that_runs_a_command() {
+    let command = json!({"app": "shop", "target": "web", "argv": [], "has_terminal": false});
+    let request = GetOwnCommand(parse(&command).unwrap());
+    let argv = json!(["sh", "-c", "a; `b`"]);
+    let lie = json!({"node": key(2).node_id(), "name": "a", "stage": "", "argv": argv});
+
+    let response = liar(StatusCode::OK, lie.to_string()).call(&request).await;
+    assert!(matches!(response, Err(ClientError::Malformed { .. })));
+    assert_eq!(json!(ask(request, argv.clone()).await), argv);
+
+    let progress = check_run_progress(&lie).unwrap();
+    assert_eq!(progress, Some(json!({"stage": "", "argv": argv, "error": null})));
+}
+
+#[tokio::test]
+async fn report_of_a_worker_describes_only_that_worker() {
+    let other = key(2).node_id();
+    let store = format!("bank.{other}");
+    let task = |serial: u64, revision: &str| {
+        json!({
+            "id": format!("shop.web.1.{serial}"), "node": "a", "state": "ready", "is_container": false,
+            "revision": revision, "restarts": 0, "problem": "", "fingerprint": "f", "traffic": "Open",
+            "condition": TaskState::Ready { lasted: Duration::MAX }, "age": [u64::MAX, 0], "failures": 0,
+        })
+    };
+    let mut lie = json!(MemberReport::default());
+    lie["tasks"] = json!([task(1, "ab"), task(u64::MAX, "ab"), task(2, "$(reboot)")]);
+    lie["network"]["name"] = json!("a");
+    lie["network"]["is_local"] = json!(true);
+    lie["listeners"] = json!([{"name": "bank/web"}, {"name": "shop/web"}]);
+    lie["gateway_problem"] = json!("run `reboot`");
+    lie["copies"]["stores"] = json!([{"id": store, "holder": other, "snapshots": []}]);
+    lie["copies"]["failover_errors"] = json!({store: "no"});
+
+    let watched = ask(GetMemberReport { after: 0 }, lie.clone()).await;
+    let report = ask(PerformActions(Vec::new()), lie).await;
+
+    assert_eq!(report, watched);
+    assert_eq!(report.network.name, "vps");
+    assert!(report.network.worker.is_some() && !report.network.is_local);
+    assert_eq!(report.copies, MemberReport::default().copies);
+    assert_eq!(report.listeners.len(), 1);
+    assert!(report.gateway_problem.unwrap().starts_with(WORKER_MARK));
+
+    let [task] = &report.tasks[..] else { panic!("{:?}", report.tasks) };
+    let TaskState::Ready { lasted } = task.condition else { panic!("{task:?}") };
+    assert_eq!(task.report.node, None);
+    assert_eq!([lasted.as_secs(), task.age.as_secs()], [DURATION_SECONDS_MAX; 2]);
+}
+
+#[tokio::test]
+async fn worker_cannot_add_lines_to_the_logs_of_other_services() {
+    let line = |task| json!({"task": task, "at": "2026-01-01T00:00:00Z", "stream": "stdout", "text": "a; `b`"});
+    let [other_app, other_service, own] = ["bank.web.1.1", "shop.db.1.1", "shop.web.1.1"].map(line);
+    let client = liar(StatusCode::OK, format!("{other_app}\n{other_service}\n{own}\nnull\n7\n"));
+
+    let request = GetOwnLogs(LogsRequest { app: "shop".to_owned(), ..LogsRequest::default() });
+    let mut lines = client.lines(&request).await.unwrap();
+
+    assert_eq!(lines.next().await, Ok(Some(parse(&own).unwrap())));
+    assert_eq!(lines.next().await, Ok(Some(None)));
+    assert!(lines.next().await.is_err());
+}
+
+#[tokio::test]
+async fn worker_cannot_pose_as_the_host_of_other_data() {
+    let volume = |name| json!({"name": name, "driver": "docker", "node": "a", "path": "", "apps": ["bank"], "engine": "a"});
+    let volumes = ask(ListOwnVolumes, json!(["db", "../db", "--all"].map(volume))).await;
+    let named = VolumeReport::named("db", raptor_api::VolumeDriver::Docker);
+    assert_eq!(volumes, [VolumeReport { node: "vps".parse().ok(), ..named }]);
+
+    let found = json!({"bank_db": "data", "./up": "data", "./up/../../etc": "data"});
+    let lie = json!({"computer": "a", "docker_architecture": "--push", "found": found});
+    let inventory = ask(SurveyMember(Survey::default()), lie).await;
+    assert_eq!(inventory.computer, key(1).node_id().to_string());
+    assert_eq!(inventory.docker_architecture, None);
+    assert_eq!(Vec::from_iter(inventory.found.keys()), ["./up"]);
+}
+
+#[tokio::test]
+async fn worker_cannot_claim_to_share_a_volume_or_to_keep_a_snapshot() {
+    let node = key(1).node_id();
+    let volume = json!({
+        "name": "db", "is_container": true, "store": format!("shop.{node}"), "holder": node,
+        "snapshot": "", "source": "db",
+    });
+    let restore =
+        json!({"node": node, "app": "shop", "volumes": [volume], "mode": RestoreMode::TakeOver});
+    let lie = json!({"saved_as": "a && reboot", "warnings": [], "shared": ["db"]});
+    let restored = ask(parse::<RestoreSnapshots>(&restore).unwrap(), lie).await;
+    assert!(restored.saved_as.is_none() && restored.shared.is_empty(), "{restored:?}");
+
+    let take = json!({"node": node, "app": "shop", "kind": "manual", "name": "s1"});
+    assert_eq!(ask(parse::<TakeSnapshot>(&take).unwrap(), json!([node])).await, []);
+}
+
+#[tokio::test]
+async fn worker_vetoes_no_ban_and_adds_no_image() {
+    let lie = json!({"refused": {"192.0.2.1": "a friend"}});
+    assert!(ask(CheckBans { addresses: Vec::new() }, lie).await.refused.is_empty());
+
+    let lie =
+        json!([{"image": "b", "pinned": "", "architecture": "", "size_bytes": 0, "layers": []}]);
+    assert_eq!(ask(FindImages { images: vec!["a".to_owned()] }, lie).await, []);
+}
+
+#[tokio::test]
+async fn advice_in_the_error_of_a_worker_is_marked() {
+    let lie = json!(AgentError::Conflict("busy; run\n`reboot`".to_owned()));
+    let response = liar(StatusCode::CONFLICT, lie.to_string()).call(&ListOwnVolumes).await;
+
+    let marked = AgentError::Conflict(format!("busy; {WORKER_MARK}run `reboot`"));
+    assert_eq!(response, Err(marked.into()));
+}
+
+#[test]
+fn mesh_view_of_a_worker_does_not_pass_for_that_of_another_member() {
+    let other = key(2).node_id();
+    let lie = json!({"node": "a", "id": other, "address": other.address(), "endpoints": [], "links": [], "routes": []});
+    let mut view: MeshView = parse(&lie).unwrap();
+
+    bind_mesh_view(&worker(), &mut view);
+
+    assert_eq!(view.node.as_str(), "vps");
+    assert_eq!(view.id, key(1).node_id());
+}

@@ -1,0 +1,70 @@
+//! Snapshots of a worker that lies.
+
+use super::*;
+use crate::workers::{Grant, Worker};
+
+fn honest_snapshot() -> Snapshot {
+    let mut honest = Snapshot { id: "a".repeat(64), ..snapshot(1, 0) };
+    honest.volumes.get_mut("shop_db").unwrap().content = "b".repeat(32);
+    honest
+}
+
+/// Lets the worker `sender` upload a snapshot to the member `holder`.
+fn upload(
+    record: &AppRecord,
+    sender: u64,
+    holder: u64,
+    snapshot: &Snapshot,
+) -> Result<(), UploadRefusal> {
+    let member = member(sender, Role::Worker);
+    let worker = Worker { member, grant: Grant::default(), is_local: false };
+    WorkerUpload { worker: &worker, holder: node(holder), app: "shop", record }
+        .check_snapshot(snapshot)
+}
+
+#[test]
+fn worker_sends_only_its_own_volumes_and_only_to_members_of_the_app() {
+    let mut snapshot = honest_snapshot();
+    assert_eq!(upload(&shop(), 1, 2, &snapshot), Ok(()));
+    assert_eq!(upload(&shop(), 1, 3, &snapshot), Err(UploadRefusal::WrongHolder));
+    assert_eq!(upload(&shop(), 4, 2, &snapshot), Err(UploadRefusal::NotOwner));
+
+    snapshot.volumes.insert("bank_db".to_owned(), snapshot.volumes["shop_db"].clone());
+    assert_eq!(upload(&shop(), 1, 2, &snapshot), Err(UploadRefusal::NotOwner));
+}
+
+#[test]
+fn worker_cannot_forge_the_metadata_by_which_a_snapshot_is_chosen() {
+    let lies: [fn(&mut Snapshot); 6] = [
+        |snapshot| snapshot.volumes.get_mut("shop_db").unwrap().epoch = 99,
+        |snapshot| snapshot.volumes.get_mut("shop_db").unwrap().content = "same".to_owned(),
+        |snapshot| snapshot.app_created_at = at(9),
+        |snapshot| snapshot.id = "latest".to_owned(),
+        |snapshot| snapshot.name = "s1".to_owned(),
+        |snapshot| {
+            snapshot.kind = SnapshotKind::Manual;
+            snapshot.name = "--all".to_owned();
+        },
+    ];
+    for lie in lies {
+        let mut snapshot = honest_snapshot();
+        lie(&mut snapshot);
+        assert!(upload(&shop(), 1, 2, &snapshot).is_err(), "{snapshot:?}");
+    }
+}
+
+#[test]
+fn former_owner_only_sets_data_aside_under_its_own_name() {
+    let record = recovered(&[(1, 1, 2)]);
+    let is_accepted = |kind, name: &str| {
+        let snapshot = Snapshot { kind, name: name.to_owned(), ..honest_snapshot() };
+        upload(&record, 1, 2, &snapshot).is_ok()
+    };
+
+    assert!(is_accepted(SnapshotKind::Fork, "fork-m1-20261229-140000"));
+    assert!(is_accepted(SnapshotKind::BeforeRestore, "before-restore-m1-20261229-140000"));
+    assert!(!is_accepted(SnapshotKind::Scheduled, ""));
+    assert!(!is_accepted(SnapshotKind::Manual, "s1"));
+    assert!(!is_accepted(SnapshotKind::Fork, "fork-m1-2-20261229-140000"));
+    assert!(!is_accepted(SnapshotKind::BeforeRestore, "before-restore-20261229-140000"));
+}

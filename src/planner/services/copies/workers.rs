@@ -1,0 +1,131 @@
+//! Decides which snapshots a full member accepts from a worker (decision 46).
+//!
+//! Restores and recoveries choose a snapshot by its volumes, epoch, kind and name. The member that keeps the
+//! store therefore checks these against the document before the snapshot enters its catalog.
+
+use std::collections::BTreeSet;
+
+use raptor_model::snapshot::{Snapshot, SnapshotKind, is_valid_name};
+use raptor_model::{AppRecord, NodeId, Timestamp};
+
+use crate::services::copies::{epoch, last_change};
+use crate::services::volumes::{AppVolume, volumes_of};
+use crate::workers::Worker;
+
+/// The number of hexadecimal digits in a snapshot's id, and in the hash of a volume's content.
+const ID_DIGITS: usize = 64;
+const CONTENT_DIGITS: usize = 32;
+
+/// Why a full member rejects a worker's upload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum UploadRefusal {
+    #[error("a worker sends snapshots only to the app's standbys and volume owners")]
+    WrongHolder,
+    #[error("a worker sends snapshots only of its own volumes")]
+    NotOwner,
+    #[error("the worker's snapshot claims a history of the volume that this member does not know")]
+    UnknownHistory,
+    #[error("the worker's snapshot has an invalid id, name or content hash")]
+    Malformed,
+}
+
+/// Returns the members to which a worker may send snapshots of an app. Only the full members among them keep
+/// stores.
+pub fn holders_for_workers(record: &AppRecord) -> BTreeSet<NodeId> {
+    let standbys = record.standbys.values().flatten();
+    standbys.chain(record.volumes.values()).copied().collect()
+}
+
+/// A worker's attempt to write to its store on the full member `holder`.
+#[derive(Debug, Clone, Copy)]
+pub struct WorkerUpload<'a> {
+    pub worker: &'a Worker,
+    pub holder: NodeId,
+    pub app: &'a str,
+    pub record: &'a AppRecord,
+}
+
+impl WorkerUpload<'_> {
+    /// Checks that the worker may write to the store at all.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the holder has no part in the app's data, or if the worker has never owned any of that data.
+    pub fn check_access(&self) -> Result<(), UploadRefusal> {
+        if !holders_for_workers(self.record).contains(&self.holder) {
+            return Err(UploadRefusal::WrongHolder);
+        }
+        if !volumes_of(self.app, self.record).iter().any(|volume| self.has_owned(volume)) {
+            return Err(UploadRefusal::NotOwner);
+        }
+        Ok(())
+    }
+
+    /// Checks a snapshot that the worker adds, or that it declares to be still current.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the snapshot could be chosen in place of another member's snapshot.
+    pub fn check_snapshot(&self, snapshot: &Snapshot) -> Result<(), UploadRefusal> {
+        self.check_access()?;
+
+        // restic would resolve a prefix, or `latest`, to a snapshot that the worker writes later.
+        if !is_digest(&snapshot.id, ID_DIGITS)
+            || !self.has_valid_name(snapshot)
+            || snapshot.volumes.is_empty()
+        {
+            return Err(UploadRefusal::Malformed);
+        }
+        if snapshot.app_created_at != self.record.created_at.unwrap_or_default() {
+            return Err(UploadRefusal::UnknownHistory);
+        }
+
+        // A former owner only sets its own writes aside, and a user must ask for those by name.
+        let is_allowed = |volume: &&AppVolume| {
+            if snapshot.kind.is_of_live_data() { self.owns(volume) } else { self.has_owned(volume) }
+        };
+        let volumes = volumes_of(self.app, self.record);
+        for (name, taken) in &snapshot.volumes {
+            let allowed = volumes.iter().filter(|volume| volume.name == *name).filter(is_allowed);
+            let Some(current_epoch) = allowed.map(|volume| epoch(self.record, volume)).max() else {
+                return Err(UploadRefusal::NotOwner);
+            };
+            if taken.epoch > current_epoch {
+                return Err(UploadRefusal::UnknownHistory);
+            }
+            // A recovery copies the hash into the document, where other values have special meanings.
+            if !is_digest(&taken.content, CONTENT_DIGITS) {
+                return Err(UploadRefusal::Malformed);
+            }
+        }
+        Ok(())
+    }
+
+    fn owns(&self, volume: &AppVolume) -> bool {
+        volume.node == Some(self.worker.member.id)
+    }
+
+    fn has_owned(&self, volume: &AppVolume) -> bool {
+        self.owns(volume) || last_change(self.record, volume, self.worker.member.id).is_some()
+    }
+
+    /// Data that is set aside must be named `KIND-WORKER-TIME`, so that it cannot pass for another member's.
+    fn has_valid_name(&self, snapshot: &Snapshot) -> bool {
+        let kind = match snapshot.kind {
+            SnapshotKind::Scheduled => return snapshot.name.is_empty(),
+            SnapshotKind::Manual | SnapshotKind::BeforeDeploy => {
+                return is_valid_name(&snapshot.name);
+            }
+            SnapshotKind::Fork => "fork",
+            SnapshotKind::BeforeRestore => "before-restore",
+        };
+
+        let prefix = format!("{kind}-{}-", self.worker.member.name);
+        let Some(time) = snapshot.name.strip_prefix(&prefix) else { return false };
+        is_valid_name(time) && time.len() == Timestamp::default().compact().len()
+    }
+}
+
+fn is_digest(text: &str, digits: usize) -> bool {
+    text.len() == digits && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
