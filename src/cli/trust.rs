@@ -12,6 +12,7 @@ use raptor_machines::executor::create::sibling_home;
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::spawned_key_file;
 use raptor_machines::initialise;
+use raptor_model::shell::hint_argument;
 use raptor_model::{FieldChange, HookEvent, MachineAccess, MachineRecords};
 use serde_json::{Value, json};
 
@@ -123,7 +124,11 @@ pub async fn ask(globals: &GlobalOptions, settings: Vec<Setting>) -> Result<(), 
 fn shown(Setting { path, value }: &Setting) -> String {
     match value.to_string() {
         text if text.len() <= SHOWN_BYTES_MAX => format!("{path} = {text}"),
-        text => format!("{path} has {} bytes; `raptor config get {path}` prints them", text.len()),
+        text => format!(
+            "{path} has {} bytes; `raptor config get {}` prints them",
+            text.len(),
+            hint_argument(path)
+        ),
     }
 }
 

@@ -4,7 +4,7 @@ use raptor_model::lease::FAILOVER_MIN;
 use raptor_model::service::{
     Mount, MountSource, NetworkSpec, Replicas, Runtime, SecretMount, VolumeSpec,
 };
-use raptor_model::snapshot::{CopyPolicy, INTERVAL_MIN};
+use raptor_model::snapshot::{CopyPolicy, INTERVAL_MIN, is_plain_name, is_valid_name};
 use raptor_model::time::millis;
 use raptor_model::{Name, ServiceSpec};
 use zeroize::Zeroizing;
@@ -66,6 +66,12 @@ pub(super) fn read_volumes(reader: &mut Reader<'_>) {
                     reader.notes.refuse(node.place, reason, "Remove its `x-raptor`");
                 }
             }
+        }
+        // The name becomes a directory, and an argument of the commands that hints suggest.
+        let is_valid = volume.name.as_deref().map_or(is_plain_name(key), is_valid_name);
+        if !is_valid && !is_foreign(&volume) {
+            let remedy = "Use letters, digits, '_', '.' and '-', and begin with a letter or digit";
+            reader.notes.refuse(node.place, "the volume has an invalid name", remedy);
         }
         reader.reading.app.volumes.insert(key.clone(), volume);
     }

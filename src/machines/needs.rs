@@ -2,6 +2,7 @@
 //! (`docs/decisions/0027-modules-declare-their-needs.md`).
 
 use anyhow::{Context as _, Result, anyhow};
+use raptor_model::shell::hint_argument;
 use raptor_model::{ClusterId, Need, Needs};
 use raptor_planner::machines::ADOPTED;
 use raptor_sys::files::{create_folder, open_or_create};
@@ -112,8 +113,8 @@ impl MachineExecutor {
         Err(anyhow!(
             "they make it root on the computer of the member that creates it, whose owner has not agreed; \
              `mkdir -p {} && touch {}` there agrees",
-            folder.display(),
-            consent.display()
+            hint_argument(folder.display()),
+            hint_argument(consent.display())
         )
         .context(STEP))
     }

@@ -8,6 +8,7 @@ use raptor_api::AgentError;
 use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::config::{AcceptConfig, load};
 use raptor_machines::executor::create::sibling_home;
+use raptor_model::shell::hint_argument;
 use raptor_model::{
     Facts, Labels, MemberAttributes, NodeId, Problem, ProblemKind, Role, Status, Timestamp,
 };
@@ -107,7 +108,7 @@ impl Core {
         (in_force.and(load::accept(home)).and(load::accept(&sibling_home(home))) != in_force).then(
             || {
                 let message = "this member still accepts what `accept` in its file refuses";
-                let raptor = format!("raptor --home {}", home.root().display());
+                let raptor = format!("raptor --home {}", hint_argument(home.root().display()));
                 let remedy =
                     format!("restart its agent: `{raptor} agent stop; {raptor} agent start`");
                 Problem::new(ProblemKind::Configuration, message, remedy)

@@ -17,6 +17,7 @@ use raptor_api::{
     AgentError, AppReport, AppState, AppStatus, CommandRequest, LogRecord, LogsRequest,
     PlanRequest, ReportedState, ServiceKind, ServiceReport, TaskCommand, TaskReport,
 };
+use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::CopyStatus;
 use raptor_model::{
     AppRecord, AppRecords, Attempt, Member, Name, NodeId, Problem, ProblemKind, ServiceSpec, Status,
@@ -288,6 +289,7 @@ fn newer_backup(status: &CopyStatus) -> Option<Problem> {
     let time = at.time_of_day(wall_clock());
     let message =
         format!("{volume}: {target} has a copy from {time}, newer than that of any member");
+    let target = hint_argument(target);
     let remedy = format!("if its owner is dead: `raptor volume recover {volume} --from {target}`");
     Some(Problem::new(ProblemKind::Volume, message, remedy).warning())
 }

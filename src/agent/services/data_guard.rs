@@ -15,6 +15,7 @@ use raptor_api::error::chain;
 use raptor_machines::config::Home;
 use raptor_machines::config::artefact_store::digest_of;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec};
+use raptor_model::shell::hint_argument;
 use raptor_model::{AppRecord, Labels, TaskSpec, Timestamp};
 use raptor_planner::services::volumes::{name_unnamed_volumes, project_volume, restore_marker};
 use raptor_runtime::TaskRuntime;
@@ -98,7 +99,8 @@ impl DataGuard {
             || record.host_paths.get(path).is_some_and(|known| known.is_new);
         if exists(&self.note_path(path, spec.id.app(), record)).await {
             return Err(format!(
-                "{path} is missing on its member: bring it back, or begin empty with `mkdir -p {path}` there"
+                "{path} is missing on its member: bring it back, or begin empty with `mkdir -p {}` there",
+                hint_argument(path)
             ));
         }
         if !is_new || mount.options.iter().any(|option| option == "nocreate") {

@@ -17,6 +17,7 @@ use raptor_machines::compute::{SupervisorRecord, local};
 use raptor_machines::config::Home;
 use raptor_machines::initialise::{self, HomeError};
 use raptor_machines::machine_file::InitRequest;
+use raptor_model::shell::hint_argument;
 use raptor_runtime::process;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::SocketPath;
@@ -279,7 +280,7 @@ fn note_local_members(globals: &GlobalOptions, home: &Home) {
         globals.note(&format!(
             "nothing was stopped, because each local member has its own home. To stop a member, run for \
              example `raptor --home {} agent stop`",
-            member.root().display()
+            hint_argument(member.root().display())
         ));
     }
 }

@@ -16,6 +16,7 @@ use raptor_machines::config::{Config, Home};
 use raptor_machines::executor::PendingCluster;
 use raptor_machines::recovery_key;
 use raptor_machines::ssh::shell::quote;
+use raptor_model::shell::hint_argument;
 use raptor_model::{ClusterId, Machine, Name, Status, Timestamp};
 use raptor_store::backup::{Archive, ArchiveError, ArchiveHeader, FoundArchive, catalog, store};
 use raptor_store::document::CONFIG;
@@ -241,7 +242,8 @@ async fn recover_apps(
         return Ok(Recoveries::default());
     };
     let hint = format!(
-        "the cluster is restored; `raptor volume recover --from {target}` tries the apps again"
+        "the cluster is restored; `raptor volume recover --from {}` tries the apps again",
+        hint_argument(&target)
     );
     let recovered = recover_all((globals, client), (target, None), interrupt).await;
     let recovered = recovered.map_err(|error| error.with_hint(hint.clone()))?;
@@ -613,7 +615,7 @@ async fn read_backup(
     let found = catalog::read(&target, globals.cluster.as_ref()).await;
     let FoundArchive { name, bytes, older, passed_over } = found.map_err(|error| user(&error))?;
     for other in passed_over {
-        let other = quote(&within(&arguments.target, &other));
+        let other = hint_argument(within(&arguments.target, &other));
         globals.note(&format!(
             "restoring the backup {name} of the cluster that was restored before. The original cluster went \
              on with backups: `raptor restore {other}` takes its newest one"
@@ -623,7 +625,7 @@ async fn read_backup(
         let refused = CliError::user(format!("{name}: {}", with_causes(error)));
         match older.first() {
             Some(older) if *error != ArchiveError::WrongKey => {
-                let older = quote(&within(&arguments.target, older));
+                let older = hint_argument(within(&arguments.target, older));
                 refused.with_hint(format!("`raptor restore {older}` uses the one before it"))
             }
             _ => refused,

@@ -6,6 +6,7 @@ use raptor_api::error::chain;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::load::strip;
 use raptor_machines::config::trust::settings;
+use raptor_model::shell::hint_argument;
 use raptor_model::{Plan, PlanAction};
 use serde_json::{Map, Value, json};
 
@@ -75,7 +76,7 @@ pub(super) async fn write(globals: &GlobalOptions, client: Option<&ApiClient>) {
             globals.note(&format!(
                 "not all settings were copied to the cluster: {}; run `raptor config apply {}`",
                 chain(&error),
-                path.display()
+                hint_argument(path.display())
             ));
             return;
         }

@@ -9,6 +9,7 @@ use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Config};
 use raptor_machines::program::{Program, own_architecture};
 use raptor_machines::release::Release;
+use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::is_valid_name;
 use raptor_model::version::{is_newer, is_version};
 use raptor_model::{BUILD, Progress};
@@ -62,7 +63,10 @@ impl Source {
             return Err(CliError::user(format!(
                 "{name} runs raptor {build}, which is newer than {version}"
             ))
-            .with_hint(format!("`raptor upgrade --to {build}` upgrades the others to it")));
+            .with_hint(format!(
+                "`raptor upgrade --to {}` upgrades the others to it",
+                hint_argument(build)
+            )));
         }
         Ok(if resumed.is_some() { Self::LastUpgrade } else { Self::ThisProgram })
     }

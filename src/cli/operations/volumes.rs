@@ -4,6 +4,7 @@ use raptor_api::deploy::{app_path, leave_data, left_data_path, records, set};
 use raptor_api::request::RemoveVolume;
 use raptor_api::{ApiClient, DocumentChange, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_machines::executor::machine_records::machines;
+use raptor_model::shell::hint_argument;
 use raptor_model::{AppRecords, MachineRecords, Member, Name, NodeId};
 use raptor_planner::services::volumes::{
     AppVolume, app_data, app_volumes, data_name, project_volume,
@@ -39,8 +40,12 @@ pub fn kept_folders(document: &Value, app: &str, members: &[Member]) -> Vec<Stri
     let sentence = |(id, name): (NodeId, String)| {
         let node = &members.iter().find(|member| member.id == id)?.name;
         if name.starts_with('/') {
-            let held = leave(document, id, &name, app)
-                .map(|_| format!(". No rule removes the machine until `raptor volume rm {name}`"));
+            let held = leave(document, id, &name, app).map(|_| {
+                format!(
+                    ". No rule removes the machine until `raptor volume rm {}`",
+                    hint_argument(&name)
+                )
+            });
             let held = held.unwrap_or_default();
             return Some(format!("{name} stays on {node}; only you delete it there{held}"));
         }

@@ -23,6 +23,7 @@ fn copy_settings_that_would_have_no_effect_are_refused() {
         ("{x-raptor: {failover: 2m, copies: 0}}", "needs a copy"),
         ("{x-raptor: {failover: manual}}}\nx-raptor: {volumes: {failover: 2m}", "the same at all"),
         ("{external: true}}\nx-raptor: {volumes: {failover: 2m}", "cannot take db along"),
+        ("{name: 'a; reboot'}", "invalid name"),
         ("{x-raptor: {copys: 1}}", "Did you mean `copies`"),
         ("{external: true, x-raptor: {copies: 1}}", "external or has a driver"),
     ] {

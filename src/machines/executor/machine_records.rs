@@ -3,6 +3,7 @@
 
 use anyhow::{Result, anyhow};
 use raptor_api::{DocumentChange, member_overview};
+use raptor_model::shell::hint_argument;
 use raptor_model::{Challenge, MachineRecord, MachineRecords, Member, Name, NodeId, RequestId};
 use raptor_planner::machines::ADOPTED;
 use serde_json::{Value, json};
@@ -108,6 +109,7 @@ pub(super) fn check_member(
 pub(super) fn copied(member: &Member, machine: &str, needs_sudo: bool) -> anyhow::Error {
     let (name, sudo) = (&member.name, if needs_sudo { "sudo " } else { "" });
     let why = format!("it is a copy of the member {name}, which runs elsewhere with the same key");
+    let machine = hint_argument(machine);
     anyhow!(why).context(STEP).with_hint(format!(
         "`ssh {machine} {sudo}raptor clean --yes` removes the copied key; then run `raptor slave \
          {machine}` to add it as a separate member"

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use raptor_model::TaskSpec;
 use raptor_model::service::{Mount, ServiceSpec};
+use raptor_model::shell::hint_argument;
 use raptor_sys::files::outermost_home;
 use raptor_sys::os::{allow_search, set_thread_user};
 use rustix::process::{Gid, Uid, getegid, geteuid};
@@ -137,7 +138,7 @@ impl User {
         Err(io::Error::other(format!(
             "the user {name} cannot enter a volume of the user {owner}; write `user: \"{owner}\"`, or run \
              `chown -R {uid}:{gid} {}` on its member",
-            volume.display()
+            hint_argument(volume.display())
         )))
     }
 

@@ -12,6 +12,7 @@ use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::config::{Problem, jsonc};
 use raptor_model::FieldChange;
 use raptor_model::display::abridged_list;
+use raptor_model::shell::hint_argument;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -186,7 +187,7 @@ pub fn validate_document(
         {
             let message = format!("{path} cannot be null");
             return Err(CliError::config(message)
-                .with_hint(format!("`raptor config unset {path}` removes it")));
+                .with_hint(format!("`raptor config unset {}` removes it", hint_argument(path))));
         }
         let moved = at(change.clone(), in_document(change.path()));
         change.check().map_err(|error| CliError::caused(ErrorKind::User, &error))?;

@@ -11,6 +11,7 @@ use raptor_api::snapshots::{
     Recovery, RestoreMode, RestoreSnapshots, Restored, StoreCheck, TakeSnapshot, VolumeRestore,
 };
 use raptor_model::display::abridged_list;
+use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::{CopyStatus, Snapshot, SnapshotKind, StoreId, is_plain_name};
 use raptor_model::{EventKind, Member, Name, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup};
@@ -345,7 +346,11 @@ impl Report for Checked {
         for CheckedStore { holder, owner, check } in &self.stores {
             let StoreCheck { repository, password_file, damaged } = check;
             text.line(if self.is_for_restic {
-                let store = format!("-r {repository} --password-file {password_file}");
+                let store = format!(
+                    "-r {} --password-file {}",
+                    hint_argument(repository),
+                    hint_argument(password_file)
+                );
                 format!("on {holder}, from {owner}: restic --no-lock {store} snapshots")
             } else if damaged.is_empty() {
                 format!("{holder}: all snapshots of {} from {owner} are whole", self.volume)

@@ -10,6 +10,7 @@ use raptor_api::{AgentStatus, LinkView, MeshView};
 use raptor_machines::config::Config;
 use raptor_machines::ssh::shell::{quote, quote_all};
 use raptor_mesh::RingTopology;
+use raptor_model::shell::hint_argument;
 use raptor_model::{BUILD, LinkMode, NatKind, Problem, ProblemKind, Timestamp};
 use raptor_store::document::{BACKUPS, RECOVERY, THROWAWAY};
 use serde::Serialize;
@@ -293,17 +294,17 @@ impl<'a> Judge<'a> {
             Some(Endpoint::Unix(_)) => return script.to_owned(),
             Some(Endpoint::Ssh(ssh)) if is_silent => Some(&ssh.destination),
             Some(Endpoint::Spawned { .. }) if is_silent && self.cluster.status.is_some() => {
-                return format!("{raptor} ssh {name} {}", quote(script));
+                return format!("{raptor} ssh {name} {}", hint_argument(script));
             }
             Some(Endpoint::Spawned { destination, .. }) if is_silent => Some(destination),
             _ => None,
         };
         let Some((destination, login)) = destination.zip(machine.login_command.as_ref()) else {
-            return format!("{raptor} exec {name} {}", quote(script));
+            return format!("{raptor} exec {name} {}", hint_argument(script));
         };
         let with_sudo = format!("sudo sh -c {}", quote(script));
         let remote = if destination.is_root() { script } else { &with_sudo };
-        format!("{} {}", quote_all(login), quote(remote))
+        format!("{} {}", quote_all(login), hint_argument(remote))
     }
 
     fn ssh(&mut self, machine: &Machine) {

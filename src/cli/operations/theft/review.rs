@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_api::DocumentChange;
 use raptor_api::deploy::records;
 use raptor_model::secret::{APP_NOTE, MANAGED_NOTE, OWN_KEYS};
+use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::Generation;
 use raptor_model::{FieldChange, FieldPath, NodeId, Timestamp};
 use raptor_planner::services::volumes::data_name;
@@ -151,7 +152,8 @@ impl Review<'_> {
                 let name = data_name(app, key);
                 let text = format!(
                     "check the volume {name} yourself: it has given it to another member, and an undo would \
-                     lose the writes since (`raptor volume history {name}`)"
+                     lose the writes since (`raptor volume history {}`)",
+                    hint_argument(&name)
                 );
                 (text, Undo::Nothing, false)
             }

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_model::shell::hint_argument;
 use raptor_model::{Labels, MemberAttributes, Name, NodeId, Role};
 
 use crate::services::plan::view::{AppView, HostResource, ServiceTarget, TaskView, Traffic};
@@ -333,7 +334,8 @@ impl<'a> Placer<'a> {
                     }
                     HostResource::Volume(_) => format!(
                         "{name} does not answer, and has its data ({key}); \
-                         `raptor volume recover {key}` starts from a copy"
+                         `raptor volume recover {}` starts from a copy",
+                        hint_argument(&key)
                     ),
                     _ => format!("{name} does not answer, and has its data ({key})"),
                 });
