@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures_util::stream::try_unfold;
 use http_body_util::BodyExt as _;
-use raptor_api::bans::{BanCheck, CheckBans, CompareBans, PushBans};
+use raptor_api::bans::{CheckBans, CompareBans, PushBans};
 use raptor_api::one_off::{RunProgress, StartRun};
 use raptor_api::request::{
     CreateVolume, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs, ListOwnVolumes,
@@ -17,10 +17,9 @@ use raptor_api::request::{
 use raptor_api::snapshots::{RestoreSnapshots, Restored, TakeSnapshot};
 use raptor_api::transport::{Body, RawRequest, RawResponse};
 use raptor_api::{
-    AgentError, ClientError, FindImages, ImageReport, JsonLines, LogRecord, LogsRequest,
-    MemberReport, MeshView, PrefetchImage, VolumeReport,
+    AgentError, ClientError, FindImages, JsonLines, LogRecord, LogsRequest, MemberReport, MeshView,
+    PrefetchImage, Request, VolumeReport,
 };
-use raptor_model::NodeId;
 use raptor_model::manifest::{is_plain, location};
 use raptor_model::snapshot::{is_plain_name, is_valid_name};
 use raptor_planner::services::survey::{Inventory, Survey};
@@ -118,20 +117,6 @@ impl ResponseFilter {
 
 /// Lists every request that a worker gets, with the rule for its response.
 fn rule_for(request: &RawRequest) -> Option<Rule> {
-    if request.is::<CreateVolume>()
-        || request.is::<RemoveVolume>()
-        || request.is::<PrefetchImage>()
-        || request.is::<PushBans>()
-    {
-        return Some(verbatim::<()>());
-    }
-    if request.is::<CompareBans>() {
-        return Some(verbatim::<Option<Vec<u64>>>());
-    }
-    // The command runs on the worker itself, and the lines are shown as the output of its task.
-    if request.is::<GetOwnCommand>() || request.is::<GetLastLines>() {
-        return Some(verbatim::<Vec<String>>());
-    }
     if request.is::<StartRun>() {
         return Some(Box::new(|_, line| check_run_progress(&line)));
     }
@@ -139,53 +124,74 @@ fn rule_for(request: &RawRequest) -> Option<Rule> {
         return Some(Box::new(move |worker, line| check_log_line(worker, &asked, line)));
     }
 
-    if request.is::<GetMemberReport>() || request.is::<PerformActions>() {
-        return Some(bound(bind_report));
-    }
-    if request.is::<ListOwnVolumes>() {
-        return Some(bound(bind_volumes));
-    }
-    if request.is::<CheckBans>() {
-        // A worker has no veto. It still protects its own addresses and logins from the ban.
-        return Some(bound(|_, check: &mut BanCheck| check.refused.clear()));
-    }
-    if request.is::<TakeSnapshot>() {
-        return Some(bound(|worker, holders: &mut Vec<NodeId>| {
-            holders.retain(|holder| *holder != worker.member.id);
-        }));
-    }
+    // These responses are compared with their requests.
     if let Some(asked) = request.parse::<RestoreSnapshots>() {
-        return Some(bound(move |worker, restored| bind_restored(worker, &asked, restored)));
+        return bound::<RestoreSnapshots>(request, move |worker, restored| {
+            bind_restored(worker, &asked, restored)
+        });
     }
     if let Some(SurveyMember(asked)) = request.parse() {
-        return Some(bound(move |worker, inventory| bind_inventory(worker, &asked, inventory)));
+        return bound::<SurveyMember>(request, move |worker, inventory| {
+            bind_inventory(worker, &asked, inventory)
+        });
     }
     if let Some(FindImages { images }) = request.parse() {
-        return Some(bound(move |_, found: &mut Vec<ImageReport>| {
+        return bound::<FindImages>(request, move |_, found| {
             found.retain(|report| images.contains(&report.image));
-        }));
+        });
     }
-    None
+
+    let rules = [
+        bound::<GetMemberReport>(request, bind_report),
+        bound::<PerformActions>(request, bind_report),
+        bound::<ListOwnVolumes>(request, bind_volumes),
+        bound::<TakeSnapshot>(request, |worker, holders| {
+            holders.retain(|holder| *holder != worker.member.id);
+        }),
+        // A worker has no veto. It still protects its own addresses and logins from the ban.
+        bound::<CheckBans>(request, |_, check| check.refused.clear()),
+        // The command runs on the worker itself, and the lines are shown as the output of its task.
+        verbatim::<GetOwnCommand, Vec<String>>(request),
+        verbatim::<GetLastLines, Vec<String>>(request),
+        verbatim::<CompareBans, Option<Vec<u64>>>(request),
+        verbatim::<PushBans, ()>(request),
+        verbatim::<CreateVolume, ()>(request),
+        verbatim::<RemoveVolume, ()>(request),
+        verbatim::<PrefetchImage, ()>(request),
+    ];
+    rules.into_iter().flatten().next()
 }
 
-/// The rule for a response that contains no names and no messages.
-fn verbatim<T: Serialize + DeserializeOwned + 'static>() -> Rule {
-    Box::new(|_, value| serde_json::to_value(parse::<T>(&value)?).map(Some))
+/// If `request` is an `R`, returns the rule for a response that contains no names and no messages. The caller
+/// spells out the response's type, so that a change of that type does not compile without a review.
+fn verbatim<R: Request<Answer = T>, T: DeserializeOwned + 'static>(
+    request: &RawRequest,
+) -> Option<Rule> {
+    if !request.is::<R>() {
+        return None;
+    }
+    Some(Box::new(|_, value| parse::<T>(&value).map(|_| Some(value))))
 }
 
-/// The rule that sanitizes a response, and then lets `bind` remove what the worker may not claim.
-fn bound<T: Serialize + DeserializeOwned + 'static>(
-    bind: impl Fn(&Worker, &mut T) + Send + Sync + 'static,
-) -> Rule {
-    Box::new(move |worker, value| {
+/// If `request` is an `R`, returns the rule that sanitizes its response, and then lets `bind` remove what the
+/// worker may not claim.
+fn bound<R: Request<Answer: Serialize + DeserializeOwned>>(
+    request: &RawRequest,
+    bind: impl Fn(&Worker, &mut R::Answer) + Send + Sync + 'static,
+) -> Option<Rule> {
+    if !request.is::<R>() {
+        return None;
+    }
+
+    Some(Box::new(move |worker, value| {
         // serde also reads a struct from an array. Encoding it again gives the form that `sanitize` knows.
-        let mut value = serde_json::to_value(parse::<T>(&value)?)?;
+        let mut value = serde_json::to_value(parse::<R::Answer>(&value)?)?;
         sanitize(&mut value);
 
-        let mut response = parse(&value)?;
+        let mut response: R::Answer = parse(&value)?;
         bind(worker, &mut response);
         serde_json::to_value(response).map(Some)
-    })
+    }))
 }
 
 /// Parses from bytes as the callers do, so that each type's parser is compiled only once.
@@ -199,6 +205,7 @@ fn sanitize(value: &mut Value) {
         Value::String(text) => *text = mark_worker_text(text),
         Value::Array(items) => items.iter_mut().for_each(sanitize),
         Value::Object(fields) => {
+            fields.retain(|key, _| mark_worker_text(key) == *key);
             fields.values_mut().for_each(sanitize);
             if let Some(seconds) = fields.get_mut("secs")
                 && seconds.as_u64() > Some(DURATION_SECONDS_MAX)

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use raptor_api::request::{GetAppReports, GetDocument, RenewPresence};
 use raptor_api::snapshots::{ListOwnSnapshots, OpenStore, RestoreMode};
-use raptor_api::{ApiClient, ExportImage, Request, Transport};
+use raptor_api::{ApiClient, ExportImage, Transport};
 use raptor_model::identity::testing::key;
 use raptor_model::snapshot::StoreId;
 use raptor_model::{MemberAttributes, Role};
