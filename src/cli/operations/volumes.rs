@@ -7,6 +7,7 @@ use raptor_api::request::RemoveVolume;
 use raptor_api::volume_history::{DeletedVolume, HistoryWriter};
 use raptor_api::{ApiClient, DocumentChange, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_machines::executor::machine_records::machines;
+use raptor_model::shell::hint_argument;
 use raptor_model::volume_history::Origin;
 use raptor_model::{AppRecords, EventKind, MachineRecords, Member, Name, NodeId};
 use raptor_planner::services::volumes::{
@@ -49,8 +50,12 @@ pub fn kept_folders(document: &Value, app: &str, members: &[Member]) -> Vec<Stri
     let sentence = |(id, name): (NodeId, String)| {
         let node = &members.iter().find(|member| member.id == id)?.name;
         if name.starts_with('/') {
-            let held = leave(document, id, &name, app)
-                .map(|_| format!(". No rule removes the machine until `raptor volume rm {name}`"));
+            let held = leave(document, id, &name, app).map(|_| {
+                format!(
+                    ". No rule removes the machine until `raptor volume rm {}`",
+                    hint_argument(&name)
+                )
+            });
             let held = held.unwrap_or_default();
             return Some(format!("{name} stays on {node}; only you delete it there{held}"));
         }

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId};
 use raptor_model::volume_history::{Generation, Origin, VolumeHistory};
 use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
@@ -141,7 +142,7 @@ pub fn leftover_problems(
         }
 
         let Some(member) = find_member(leftover.generation.owner) else { continue };
-        let volume = &leftover.name;
+        let volume = hint_argument(&leftover.name);
         let node = &member.name;
 
         let problem = if member.is_reachable {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use raptor_model::TaskSpec;
 use raptor_model::service::{Mount, ServiceSpec};
+use raptor_model::shell::hint_argument;
 use raptor_sys::files::outermost_home;
 use raptor_sys::os::{allow_search, set_thread_user};
 use rustix::process::{Gid, Uid, getegid, geteuid};
@@ -137,7 +138,7 @@ impl User {
         Err(io::Error::other(format!(
             "the user {name} cannot enter a volume of the user {owner}; write `user: \"{owner}\"`, or run \
              `chown -R {uid}:{gid} {}` on its member",
-            volume.display()
+            hint_argument(volume.display())
         )))
     }
 
@@ -261,5 +262,17 @@ mod tests {
     #[test]
     fn revision_from_before_the_default_user_runs_as_the_agent() {
         assert_eq!(User::of(&ServiceSpec::default()).unwrap(), None);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn task_of_another_user_cannot_gain_privileges() {
+        let status = std::thread::spawn(|| {
+            // Only root can change its user, but the flag is set before that fails.
+            let changed = set_thread_user(Uid::from_raw(65534), Gid::from_raw(65534), &[]);
+            assert!(changed.is_ok() || !geteuid().is_root());
+            fs::read_to_string("/proc/thread-self/status").unwrap()
+        });
+        assert!(status.join().unwrap().contains("NoNewPrivs:\t1"));
     }
 }

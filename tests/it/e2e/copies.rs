@@ -5,6 +5,7 @@ mod failover;
 mod history;
 mod moves;
 mod offsite;
+mod workers;
 
 use std::fs;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};

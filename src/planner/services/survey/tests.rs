@@ -541,3 +541,18 @@ fn deleting_the_current_volume_does_not_revive_an_older_volume() {
     assert!(case.plan().volumes.is_empty());
     case.has(1, "shop_db", DATA).assert_refused("shop_db on m1 is outdated");
 }
+
+#[test]
+fn takeover_on_a_worker_chooses_no_mounts_for_other_members_or_apps() {
+    let find = |project: &str, machines: &[&str]| {
+        let mut case = Case::new(&["db:/db"]);
+        case.members[1].role = Role::Worker;
+        case.db().placement.members = machines.iter().map(|name| (*name).to_owned()).collect();
+        case.compose(project, &[]).was_taken_over = true;
+        find_takeover(&case.spec, &case.record, &case.members)
+    };
+
+    assert_eq!(find("shop", &["m2"]).unwrap().unwrap().node, node(2));
+    assert!(find("bank", &["m2"]).is_err());
+    assert!(find("shop", &["m1", "m2"]).is_err());
+}
