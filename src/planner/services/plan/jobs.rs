@@ -135,13 +135,6 @@ pub(super) fn cancel_withdrawn(view: &AppView, plan: &mut ServicePlan) {
             plan.steps.push(Step::Cancel { task: task.id.clone(), node: task.node });
         }
     }
-
-    // A job that has become a server keeps its task, and would wait forever for a cancelled one.
-    for task in view.tasks.iter().filter(|task| task.program == ProgramState::Cancelled) {
-        if view.service(&task.service).is_some_and(|target| target.job.is_none()) {
-            plan.steps.extend(retire(task));
-        }
-    }
 }
 
 /// Finds the services whose tasks have all ended with status 0, although nothing said that they are jobs.

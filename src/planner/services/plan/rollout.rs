@@ -214,7 +214,7 @@ impl<'a> Rollout<'a> {
         let mut best = None;
         for task in &self.tasks {
             let is_current = place.has(task) && task.fingerprint == self.target.fingerprint;
-            if !is_current || task.is_ending() || self.must_move(task) {
+            if !is_current || task.is_ending() || task.is_cancelled() || self.must_move(task) {
                 continue;
             }
             let progress = match task.state {
@@ -433,5 +433,5 @@ impl<'a> Rollout<'a> {
 
 /// True if a task takes requests, or will when it is ready.
 fn is_open(task: &TaskView) -> bool {
-    task.is_alive() && task.traffic == Traffic::Open
+    task.is_alive() && task.traffic == Traffic::Open && !task.is_cancelled()
 }

@@ -304,6 +304,11 @@ impl TaskView {
         self.traffic != Traffic::Open || self.state == TaskState::Stopping
     }
 
+    /// True if its program will never begin.
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.program == ProgramState::Cancelled
+    }
+
     /// True if it has been tried often enough on its member.
     pub fn is_failing(&self) -> bool {
         matches!(self.state, TaskState::Unready { has_failed: true, .. })

@@ -43,7 +43,8 @@ impl World {
         world
     }
 
-    /// The job of a second deploy is starting when its member loses Docker.
+    /// Returns a world in which the job of a second deploy is starting on a member that has lost Docker.
+    /// `program` is the state that the member last reported for the job's program.
     fn starting_without_docker(program: ProgramState) -> Self {
         let mut world = Self::accepted();
         world.deploy();
@@ -110,8 +111,8 @@ impl World {
                     self.view.failed.insert(attempt);
                     self.failures.push(reason);
                 }
-                Step::Cancel { task, .. } => {
-                    let task = self.tasks.iter_mut().find(|it| it.id == task).unwrap();
+                Step::Cancel { task: id, .. } => {
+                    let task = self.tasks.iter_mut().find(|task| task.id == id).unwrap();
                     assert_eq!(task.program, ProgramState::NotBegun, "the order has no effect");
                     task.program = ProgramState::Cancelled;
                 }
