@@ -26,6 +26,7 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 use crate::client_address::Client;
 use crate::connections::ConnectionGuard;
 use crate::hashing::hash_request;
+use crate::http::framing::{frame_request, frame_response};
 use crate::http::headers::{self, Refused};
 use crate::http::http2::{SHARED_WINDOW, STREAM_WINDOW, note_waiting};
 use crate::http::{HEADERS_MAX, HttpConnection, admission, own_answer, redirect};
@@ -171,6 +172,7 @@ async fn pass_on(
     let protocol = headers::wanted_upgrade(&parts);
     let client = parts.extensions.remove::<OnUpgrade>().filter(|_| protocol.is_some());
     parts.extensions.clear();
+    let client_version = parts.version;
     let is_http2 = headers::is_grpc(&parts);
     // PUT and DELETE have an effect: a late copy could undo what their client did next.
     let is_repeatable = parts.method.is_safe();
@@ -183,7 +185,8 @@ async fn pass_on(
     }
     let hashing = route.upstream.hashing();
     let hash = hashing.and_then(|it| hash_request(&it.key, &parts, address));
-    let body = RequestBody::new(body, is_http2).await?;
+    let body = RequestBody::new(body, client_version, is_http2).await?;
+    frame_request(&mut parts, body.size_hint().exact());
     let fault = body.fault();
     let request = Request::from_parts(parts, body);
     let is_internal = connection.routes.clients() == Clients::Gateways;
@@ -205,6 +208,7 @@ async fn pass_on(
         spawn(join(client, backend, lease.into_connection(), connection.guard.clone()));
         return Ok(Response::from_parts(head, AnswerBody::Text(Bytes::new())));
     }
+    frame_response(&mut head.headers)?;
     headers::to_client(&mut head.headers, false);
     let body = BackendBody::new(body, sender.into_http1().filter(|_| !is_bound), lease);
     Ok(Response::from_parts(head, AnswerBody::Backend(body)))
@@ -364,6 +368,8 @@ pub(super) enum RequestBody {
 #[derive(Debug)]
 pub(super) struct ClientBody {
     body: Incoming,
+    /// The protocol in which the client sends the body.
+    version: Version,
     /// How long the client may pause now. None: as long as it likes.
     patience: Option<Duration>,
     pause: Option<Pin<Box<Sleep>>>,
@@ -377,6 +383,13 @@ impl ClientBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Refused>>> {
         let fault = match (Pin::new(&mut self.body).poll_frame(context), &mut self.patience) {
+            // hyper reports a stream that was reset with `NO_ERROR` as complete. The task must not take a
+            // part of an upload for all of it.
+            (Poll::Ready(None), _)
+                if self.version == Version::HTTP_2 && !self.body.is_end_stream() =>
+            {
+                BODY_BROKEN
+            }
             (Poll::Ready(None), _) => return Poll::Ready(None),
             (Poll::Ready(Some(Ok(frame))), patience) => {
                 if let Some(patience) = patience {
@@ -403,13 +416,13 @@ impl ClientBody {
 impl RequestBody {
     /// Reads a short body whole: then it can be sent again, and no task sees one of the wrong length. A gRPC
     /// client may send one message and then listen for hours.
-    async fn new(body: Incoming, is_grpc: bool) -> Result<Self, Refused> {
+    async fn new(body: Incoming, version: Version, is_grpc: bool) -> Result<Self, Refused> {
         if body.is_end_stream() {
             return Ok(Self::Buffered(Bytes::new()));
         }
         let is_short = body.size_hint().upper().is_some_and(|size| size <= BUFFERED_MAX);
         let patience = (is_short || !is_grpc).then_some(STALL_TIMEOUT);
-        let mut body = ClientBody { body, patience, pause: None, fault: Arc::default() };
+        let mut body = ClientBody { body, version, patience, pause: None, fault: Arc::default() };
         if !is_short {
             return Ok(Self::Stream(body));
         }

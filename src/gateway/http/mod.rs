@@ -3,6 +3,7 @@
 
 mod admission;
 mod forward;
+mod framing;
 mod headers;
 mod http2;
 pub(crate) mod path;

@@ -274,3 +274,96 @@ async fn connection_that_has_logged_in_serves_no_other_client() {
         assert_eq!(Browser::new(address).ask(&request).await.unwrap().1, user);
     }
 }
+
+#[tokio::test]
+async fn request_body_of_unknown_length_arrives_with_every_method() {
+    let (sender, mut bodies) = mpsc::unbounded_channel();
+    let task = Task::http("1", move |request: Request<Incoming>| {
+        let sender = sender.clone();
+        async move {
+            sender.send(request.into_body().collect().await.unwrap().to_bytes()).unwrap();
+            Response::new(String::new())
+        }
+    });
+    let task = task.await;
+    let (_gateway, address) = published(&task).await;
+    let mut client = http2_client(address).await;
+
+    for method in ["GET", "HEAD", "DELETE", "OPTIONS", "POST"] {
+        for length in ["", "content-length: 2\r\n"] {
+            let request = format!(
+                "{method} / HTTP/1.1\r\nhost: a\r\n{length}transfer-encoding: chunked\r\n\r\n\
+                 5\r\nhello\r\n0\r\n\r\n"
+            );
+            let _connection = sent(address, request.as_bytes()).await;
+            let body = timeout(TIMEOUT, bodies.recv()).await.unwrap().unwrap();
+            assert_eq!(body, "hello", "{request}");
+        }
+
+        let (feed, body) = mpsc::unbounded_channel();
+        feed.send("hello".into()).unwrap();
+        drop(feed);
+        let request = Request::builder().method(method).uri("http://a/").body(Fed(body)).unwrap();
+        timeout(TIMEOUT, client.send_request(request)).await.unwrap().unwrap();
+        assert_eq!(bodies.try_recv().unwrap(), "hello", "{method} over HTTP/2");
+    }
+}
+
+#[tokio::test]
+async fn upload_that_the_client_resets_is_not_passed_on_as_complete() {
+    const END_HEADERS: u8 = 4;
+    const NO_ERROR: [u8; 4] = [0; 4];
+    // `POST http://a/` in HPACK.
+    const POST: &[u8] = b"\x83\x86\x84\x01\x01a";
+
+    let (sender, mut received) = mpsc::unbounded_channel();
+    let task = Task::new("1", move |stream| {
+        let sender = sender.clone();
+        async move {
+            let mut lines = BufReader::new(stream).lines();
+            while let Ok(Some(line)) = lines.next_line().await {
+                let _ = sender.send(Some(line));
+            }
+            let _ = sender.send(None);
+        }
+    });
+    let task = task.await;
+    let (_gateway, address) = published(&task).await;
+    let mut next_line = async || timeout(TIMEOUT, received.recv()).await.unwrap().unwrap();
+
+    let frames = [
+        frame(SETTINGS, 0, 0, &[]),
+        frame(HEADERS, END_HEADERS, 1, POST),
+        frame(DATA, 0, 1, b"he"),
+    ];
+    let mut connection = sent(address, &[PREFACE, &frames.concat()].concat()).await;
+    while next_line().await.unwrap() != "he" {}
+    connection.write_all(&frame(RST_STREAM, 0, 1, &NO_ERROR)).await.unwrap();
+
+    assert_eq!(next_line().await, None, "the task must not get the final chunk");
+}
+
+#[tokio::test]
+async fn response_with_a_transfer_encoding_arrives_whole_or_is_rejected() {
+    for (headers, status) in [
+        ("content-length: 2\r\ntransfer-encoding: chunked", 200),
+        ("content-length: 0\r\ntransfer-encoding: chunked", 200),
+        ("transfer-encoding: chunked\r\ncontent-length: 9", 200),
+        ("transfer-encoding: gzip, chunked", 502),
+        ("transfer-encoding: chunked\r\ntransfer-encoding: chunked", 502),
+    ] {
+        let task =
+            raw_task(format!("HTTP/1.1 200 OK\r\n{headers}\r\n\r\n5\r\nhello\r\n0\r\n\r\n")).await;
+        let (_gateway, address) = published(&task).await;
+
+        let request = b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+        let response = rest(sent(address, request).await).await;
+
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{headers}: {response}");
+        assert_eq!(
+            response.ends_with("5\r\nhello\r\n0\r\n\r\n"),
+            status == 200,
+            "{headers}: {response}"
+        );
+    }
+}

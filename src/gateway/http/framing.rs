@@ -1,0 +1,46 @@
+//! Makes the headers that frame a message agree with the body that the gateway forwards. Pure.
+//!
+//! hyper decodes a body according to the incoming headers, and encodes it according to the outgoing headers. If
+//! the two disagree, it silently truncates or drops the body.
+
+use hyper::header::{CONTENT_LENGTH, HeaderMap, HeaderValue, TRANSFER_ENCODING};
+use hyper::http::request::Parts;
+use hyper::{StatusCode, Version};
+
+use crate::http::headers::Refused;
+
+const UNKNOWN_ENCODING: Refused =
+    (StatusCode::BAD_GATEWAY, "the task used a transfer encoding other than chunked");
+
+/// Frames a request whose hop-by-hop headers have been removed. `length` is that of its body in bytes, if known.
+pub(super) fn frame_request(parts: &mut Parts, length: Option<u64>) {
+    if length.is_some() {
+        return;
+    }
+
+    parts.headers.remove(CONTENT_LENGTH);
+    if parts.version == Version::HTTP_11 {
+        // Without this header, hyper assumes that a GET or HEAD request has no body.
+        parts.headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+    }
+}
+
+/// Frames a response that still has its hop-by-hop headers.
+///
+/// # Errors
+///
+/// Rejects a transfer encoding that hyper has not decoded. The client would take the encoded bytes for the body.
+pub(super) fn frame_response(headers: &mut HeaderMap) -> Result<(), Refused> {
+    let mut encodings = headers.get_all(TRANSFER_ENCODING).iter().map(HeaderValue::as_bytes);
+    let Some(encoding) = encodings.next() else { return Ok(()) };
+
+    let is_decoded =
+        encoding.eq_ignore_ascii_case(b"chunked") || encoding.eq_ignore_ascii_case(b"identity");
+    if !is_decoded || encodings.next().is_some() {
+        return Err(UNKNOWN_ENCODING);
+    }
+
+    // `Transfer-Encoding` overrides `Content-Length`, which a proxy must then remove (RFC 9112, 6.3).
+    headers.remove(CONTENT_LENGTH);
+    Ok(())
+}
