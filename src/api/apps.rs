@@ -11,7 +11,7 @@ use raptor_model::{
     AppRecord, Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Problem, RecordVersion,
     Revision, ServiceSpec, Severity, TaskId, Timestamp, UnnamedVolume,
 };
-use raptor_planner::services::plan::ProgramState;
+use raptor_planner::services::plan::{FetchState, ProgramState};
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::AppVolume;
 use raptor_planner::services::{TaskState, Traffic};
@@ -362,6 +362,9 @@ pub struct MemberReport {
     pub memory_bytes: u64,
     /// Its tasks.
     pub tasks: Vec<MemberTask>,
+    /// What it downloads, or has recently downloaded, for tasks that have not been started yet.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub fetches: Vec<FetchReport>,
     /// The ports that it publishes.
     pub listeners: Vec<ListenerReport>,
     /// The addresses by which it has decided who reaches them.
@@ -422,10 +425,30 @@ pub struct MemberTask {
     pub unnamed_volumes: BTreeMap<String, UnnamedVolume>,
 }
 
+/// Names the future task for which a member downloads the image and the files. The fields mean the same as in
+/// [`TaskAction::Start`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FetchOrder {
+    pub app: String,
+    pub service: String,
+    pub slot: u32,
+    pub revision: Revision,
+    pub fingerprint: Fingerprint,
+}
+
+/// How far a member is with a [`FetchOrder`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FetchReport {
+    pub order: FetchOrder,
+    pub state: FetchState,
+}
+
 /// What the coordinator tells a member to do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 pub enum TaskAction {
+    /// Downloads what a task needs, without starting the task. Does nothing if the slot already has a fetch.
+    Fetch(FetchOrder),
     /// Starts a task. Does nothing if the slot has one with this fingerprint.
     Start {
         /// The app.

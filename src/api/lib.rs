@@ -28,9 +28,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use apps::{
     ANY_ADDRESS, AppReport, AppState, AppStatus, BlockedPort, CertificateStatus, CommandRequest,
-    DockerProblem, JobReport, LogRecord, LogsRequest, MemberReport, MemberTask, PlanRequest,
-    ReportedState, ServiceKind, ServiceReport, TaskAction, TaskCommand, TaskReport,
-    UnpublishedPort, VolumeDriver, VolumeReport, VolumeRequest,
+    DockerProblem, FetchOrder, FetchReport, JobReport, LogRecord, LogsRequest, MemberReport,
+    MemberTask, PlanRequest, ReportedState, ServiceKind, ServiceReport, TaskAction, TaskCommand,
+    TaskReport, UnpublishedPort, VolumeDriver, VolumeReport, VolumeRequest,
 };
 pub use client::{ApiClient, UpgradedStream};
 pub use error::{AgentError, ClientError};

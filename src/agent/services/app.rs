@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::{
-    AppReport, MemberReport, MemberTask, ReportedState, ServiceKind, ServiceReport, TaskReport,
-    UnpublishedPort,
+    AppReport, FetchOrder, MemberReport, MemberTask, ReportedState, ServiceKind, ServiceReport,
+    TaskReport, UnpublishedPort,
 };
 use raptor_model::exposure::OpenPorts;
 use raptor_model::gateway::ListenerError;
@@ -17,6 +17,7 @@ use raptor_model::{
     ProblemKind, Revision, ServiceSpec, TaskId, Timestamp,
 };
 use raptor_planner::services::exposure::{self, Site};
+use raptor_planner::services::plan::FetchView;
 use raptor_planner::services::{AppView, ServicePlan, ServiceTarget, TaskState, TaskView, desired};
 use raptor_sys::clock::wall_clock;
 
@@ -81,6 +82,22 @@ impl KnownApp {
         target.map(|target| target.fingerprint.clone()).unwrap_or_default()
     }
 
+    pub(super) fn fetch_order(
+        &self,
+        app: &str,
+        revision: &Revision,
+        service: &str,
+        slot: u32,
+    ) -> FetchOrder {
+        FetchOrder {
+            app: app.to_owned(),
+            service: service.to_owned(),
+            slot,
+            revision: revision.clone(),
+            fingerprint: self.fingerprint(revision, service),
+        }
+    }
+
     pub(super) fn is_job(&self, revision: &Revision, service: &str) -> bool {
         let target = self.targets.get(revision).and_then(|services| services.get(service));
         target.is_some_and(|target| target.job.is_some())
@@ -95,13 +112,18 @@ impl KnownApp {
     /// The revision that must run, whose ports are published. None if this version cannot read it, or if
     /// Compose gets the ports back.
     pub(super) fn target_spec(&self) -> Option<&Arc<AppSpec>> {
+        self.specs.get(self.target_revision()?)
+    }
+
+    /// The name of the revision that must run. None if Compose gets the ports back.
+    pub(super) fn target_revision(&self) -> Option<&Revision> {
         if self.record.is_takeover_failed() {
             return None;
         }
         let has_failed = self.record.failed.contains_key(&self.record.desired);
         let good = self.record.last_good.as_ref().filter(|_| has_failed);
-        let good = good.and_then(|good| self.specs.get(good));
-        good.or_else(|| self.specs.get(self.record.desired.revision()))
+        let good = good.filter(|good| self.specs.contains_key(*good));
+        Some(good.unwrap_or(self.record.desired.revision()))
     }
 
     pub(super) fn view(
@@ -131,6 +153,7 @@ impl KnownApp {
             failed: self.record.failed.keys().cloned().collect(),
             revisions: self.targets.clone(),
             tasks: tasks.collect(),
+            fetches: fetches_of(name, members),
         }
     }
 
@@ -320,6 +343,22 @@ fn tasks_of<'a>(
         tasks.map(move |task| (*node, member, task))
     };
     members.iter().flat_map(of_member)
+}
+
+fn fetches_of(app: &str, members: &KnownReports) -> Vec<FetchView> {
+    let mut fetches = Vec::new();
+    for (node, member) in members {
+        for fetch in member.report.fetches.iter().filter(|fetch| fetch.order.app == app) {
+            fetches.push(FetchView {
+                service: fetch.order.service.clone(),
+                slot: fetch.order.slot,
+                node: *node,
+                fingerprint: fetch.order.fingerprint.clone(),
+                state: fetch.state.clone(),
+            });
+        }
+    }
+    fetches
 }
 
 pub(super) fn apps_with_tasks(members: &KnownReports) -> BTreeSet<&str> {

@@ -422,7 +422,8 @@ impl Coordinator {
                             .spawn(read_failure_log(link, app.clone(), task, node, news).boxed());
                     }
                 }
-                Step::Start { .. }
+                Step::Fetch { .. }
+                | Step::Start { .. }
                 | Step::Resume { .. }
                 | Step::Drain { .. }
                 | Step::Stop { .. }
@@ -698,6 +699,10 @@ impl Term {
     /// What a step means for its member.
     fn action(&self, app: &str, step: &Step) -> Option<(NodeId, TaskAction)> {
         match step {
+            Step::Fetch { service, slot, revision, node } => {
+                let order = self.known.get(app)?.fetch_order(app, revision, service, *slot);
+                Some((*node, TaskAction::Fetch(order)))
+            }
             Step::Start { service, slot, revision, node } => {
                 let action = TaskAction::Start {
                     app: app.to_owned(),

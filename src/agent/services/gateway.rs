@@ -115,6 +115,27 @@ pub(super) struct GatewayLink {
     is_root: watch::Sender<bool>,
 }
 
+/// What a drain waits for.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum OpenTraffic {
+    /// HTTP requests whose response is not complete.
+    Requests,
+    /// Requests, TCP connections and UDP sources.
+    All,
+}
+
+impl OpenTraffic {
+    fn count(self, status: &GatewayStatus, task: &str) -> u64 {
+        match self {
+            Self::Requests => {
+                let backends = status.backends.iter().filter(|backend| backend.task == task);
+                backends.map(|backend| backend.requests).sum()
+            }
+            Self::All => status.open(task),
+        }
+    }
+}
+
 impl GatewayLink {
     pub(super) fn new(gateway: Arc<dyn Gateway>) -> Self {
         Self {
@@ -176,8 +197,8 @@ impl GatewayLink {
         }
     }
 
-    /// Waits until nothing is open to a task that drains since `table`.
-    pub(super) async fn drained(&self, table: u64, task: &TaskId) {
+    /// Waits until none of `traffic` is open to a task that drains since `table`.
+    pub(super) async fn drained(&self, table: u64, task: &TaskId, traffic: OpenTraffic) {
         let mut published = self.published.subscribe();
         loop {
             // Before that, the task may still get new requests. `self` keeps the sender.
@@ -187,7 +208,7 @@ impl GatewayLink {
                     .gateway
                     .status()
                     .await
-                    .is_ok_and(|status| status.open(&task.to_string()) == 0)
+                    .is_ok_and(|status| traffic.count(&status, &task.to_string()) == 0)
             {
                 return;
             }

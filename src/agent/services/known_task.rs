@@ -6,7 +6,9 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raptor_api::{BlockedPort, DockerProblem, MemberReport, MemberTask, ReportedState, TaskReport};
+use raptor_api::{
+    BlockedPort, DockerProblem, FetchReport, MemberReport, MemberTask, ReportedState, TaskReport,
+};
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::ListenerReport;
 use raptor_model::service::{HealthTest, RestartCondition};
@@ -464,6 +466,7 @@ pub(super) struct OwnTasks {
     pub(super) metadata_problem: Option<String>,
     pub(super) blocked_ports: Vec<BlockedPort>,
     pub(super) tasks: BTreeMap<TaskId, KnownTask>,
+    pub(super) fetches: Vec<FetchReport>,
     pub(super) listeners: Vec<ListenerReport>,
     pub(super) network: MemberNetwork,
     pub(super) copies: CopyReport,
@@ -502,6 +505,7 @@ impl OwnTasks {
             architecture: architecture().to_owned(),
             memory_bytes: memory_bytes(),
             tasks,
+            fetches: self.fetches.clone(),
             listeners: self.listeners.clone(),
             network: self.network.clone(),
             copies: self.copies.clone(),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use raptor_api::TaskAction;
+use raptor_api::{FetchOrder, TaskAction};
 use raptor_model::gateway::ContainerNames;
 use raptor_model::service::Mount;
 use raptor_model::{
@@ -31,6 +31,7 @@ use crate::secrets::Vault;
 use crate::services::app::{KnownApp, KnownApps};
 use crate::services::cloud_metadata::MetadataGuard;
 use crate::services::data_guard::DataGuard;
+use crate::services::fetches::{FETCH_SERIAL, Fetches};
 use crate::services::firewall::Firewall;
 use crate::services::gateway::{GatewayLink, Table};
 use crate::services::handle::{AppsHandle, LocalTasks, Orders};
@@ -83,6 +84,7 @@ pub(super) struct TaskManager {
     tasks: BTreeMap<TaskId, ManagedTask>,
     serials: Serials,
     runners: JoinSet<()>,
+    fetches: Fetches,
     /// Apps that are not in the document, and whose last tasks are still here.
     removed: BTreeSet<String>,
     /// Set when all runtimes have given a first listing. See [`STARTUP_TIMEOUT`].
@@ -175,6 +177,7 @@ impl TaskManager {
             tasks: BTreeMap::new(),
             serials: Serials::default(),
             runners: JoinSet::new(),
+            fetches: Fetches::default(),
             removed: BTreeSet::new(),
             startup_deadline: None,
         }
@@ -213,6 +216,7 @@ impl TaskManager {
                 Ok(()) = network.changed() => {}
                 Ok(()) = grants.changed() => {}
                 Some(ended) = self.runners.join_next_with_id() => self.forget(ended),
+                () = self.fetches.forget_next() => {}
                 () = self.names.next_result() => {}
                 Some(orders) = orders.recv(), if has_reported => self.take_orders(orders),
                 () = sleep(HELD_INTERVAL), if has_held => {}
@@ -299,6 +303,7 @@ impl TaskManager {
             task.known
                 .send_modify(|task| describe(task, &self.known, &self.context.preparer.vault));
         }
+        self.fetches.cancel_if(|order| !self.is_wanted(order));
         self.names.check_networks();
         for (kind, runtime) in &self.runtimes {
             // It may have been installed for this deploy.
@@ -414,11 +419,15 @@ impl TaskManager {
         for action in actions {
             tracing::debug!(?action, "app: order");
             match action {
+                TaskAction::Fetch(order) => self.fetch(order),
                 TaskAction::Start { app, service, slot, last_serial, revision, fingerprint } => {
                     let spec = self.startable(&app, &service, slot, &revision, &fingerprint);
                     if let Some(spec) = spec
                         && let Some(id) = self.serials.next_id(&app, &service, slot, last_serial)
                     {
+                        self.fetches.cancel_if(|order| {
+                            order.app == app && order.service == service && order.slot == slot
+                        });
                         self.start(id, spec, revision, fingerprint);
                     }
                 }
@@ -431,6 +440,45 @@ impl TaskManager {
         self.reconcile();
         // The coordinator may have given up just now.
         let _ = done.send(());
+    }
+
+    fn fetch(&mut self, order: FetchOrder) {
+        if !self.is_wanted(&order) {
+            return;
+        }
+        let Some(app) =
+            self.open_revision(&order.app, &order.service, &order.revision, &order.fingerprint)
+        else {
+            return;
+        };
+        let Some(kind) = app.services.get(&order.service).map(RuntimeKind::of) else { return };
+        let Ok(id) = TaskId::new(&order.app, &order.service, order.slot, FETCH_SERIAL) else {
+            return;
+        };
+
+        let now = self.apps.clock.now();
+        let mut task = KnownTask::new(
+            now,
+            id.clone(),
+            kind,
+            order.revision.clone(),
+            order.fingerprint.clone(),
+        );
+        task.set_app(&app, false);
+        let runner = TaskRunner {
+            id,
+            task: watch::Sender::new(task),
+            watch: self.runtimes[&kind].watch.clone(),
+            context: Arc::clone(&self.context),
+        };
+        self.fetches.begin(order, app, runner);
+    }
+
+    /// Returns false if a later deploy, a rollback or a removal has made a fetch useless.
+    fn is_wanted(&self, order: &FetchOrder) -> bool {
+        let Some(app) = self.known.get(&order.app) else { return false };
+        app.target_revision()
+            .is_some_and(|revision| app.fingerprint(revision, &order.service) == order.fingerprint)
     }
 
     fn start_one_off(&mut self, mut order: OneOff) {
@@ -462,7 +510,6 @@ impl TaskManager {
         revision: &Revision,
         fingerprint: &Fingerprint,
     ) -> Option<Arc<AppSpec>> {
-        let known = self.known.get(app)?;
         let is_repeated = self.tasks.iter().any(|(id, task)| {
             let task = task.known.borrow();
             (id.app(), id.service(), id.slot()) == (app, service, slot)
@@ -470,7 +517,22 @@ impl TaskManager {
                 && task.traffic == Traffic::Open
                 && !task.is_stopping
         });
-        if is_repeated || known.fingerprint(revision, service) != *fingerprint {
+        if is_repeated {
+            return None;
+        }
+        self.open_revision(app, service, revision, fingerprint)
+    }
+
+    /// The revision with the sealed values of `service`. None until this member has the revision and its secrets.
+    fn open_revision(
+        &self,
+        app: &str,
+        service: &str,
+        revision: &Revision,
+        fingerprint: &Fingerprint,
+    ) -> Option<Arc<AppSpec>> {
+        let known = self.known.get(app)?;
+        if known.fingerprint(revision, service) != *fingerprint {
             return None;
         }
         let spec = known.specs.get(revision).filter(|_| self.apps.accept.tasks)?;
@@ -719,6 +781,7 @@ impl TaskManager {
                 is_gateway_root: self.context.gateway.is_root(),
                 metadata_problem: self.context.metadata.problem(),
                 tasks,
+                fetches: self.fetches.reports(),
                 listeners: published.reports.clone().unwrap_or_default(),
                 network: self.apps.network.borrow().clone(),
                 copies: self.apps.copies.borrow().clone(),

@@ -12,6 +12,7 @@ pub(crate) mod copies;
 mod copy_records;
 pub(crate) mod data_guard;
 mod data_records;
+mod fetches;
 pub(crate) mod file_work;
 mod firewall;
 mod foreign_containers;
@@ -149,9 +150,8 @@ impl AppController {
         if let Err(error) = previous_logs.clean(wall_clock()) {
             tracing::warn!(%error, "old logs of removed tasks stay");
         }
-        let link = Arc::new(self.context.clone());
         let (notes, engine) = (home.services_folder(), DockerClient::new(DOCKER));
-        let takeovers = Takeovers::new(*me, *cluster, notes, apps.clone(), link, engine);
+        let takeovers = Takeovers::new(*me, *cluster, notes, apps.clone(), engine);
         let projects = ProjectFolders::new(home);
         let parts = ManagerParts {
             takeovers: Arc::clone(&takeovers),

@@ -14,14 +14,12 @@ use std::time::Duration;
 
 use raptor_model::gateway::DRAIN_TIMEOUT;
 use raptor_model::manifest::Manifest;
-use raptor_model::service::{LifecycleCommand, Replicas, RestartCondition, Runtime, UpdateOrder};
+use raptor_model::service::{LifecycleCommand, Replicas, RestartCondition, Runtime};
 use raptor_model::snapshot::CopyReport;
-use raptor_model::{
-    AppRecord, AppRecords, AppSpec, NodeId, ServiceSpec, TaskId, TaskPhase, TaskSpec,
-};
+use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, TaskId, TaskPhase, TaskSpec};
 use raptor_planner::services::Traffic;
 use raptor_planner::services::copies::{is_given_away, needs_lease};
-use raptor_planner::services::desired::owning_service;
+use raptor_planner::services::desired::{owning_service, stops_first};
 use raptor_runtime::{NO_LEASE, STOP_GRACE, TaskError};
 use raptor_sys::lease_file;
 use raptor_sys::retry::retry_until;
@@ -34,7 +32,7 @@ use crate::services::boot_marker;
 use crate::services::cloud_metadata::MetadataGuard;
 use crate::services::copies::{Gates, lease_path};
 use crate::services::data_guard::{DataGuard, volumes};
-use crate::services::gateway::GatewayLink;
+use crate::services::gateway::{GatewayLink, OpenTraffic};
 use crate::services::known_task::KnownTask;
 use crate::services::logs::PreviousLogs;
 use crate::services::project_folder::TaskFiles;
@@ -45,6 +43,9 @@ use crate::services::task_spec::{TaskPreparer, protect_secrets};
 /// A task that could not be started shows its error for this long. Then it makes room for another try.
 const START_RETRY_DELAY: Duration = Duration::from_secs(10);
 
+/// How long a finished fetch is reported if its task does not start. After that, somebody may have pruned the image.
+const FETCH_VALIDITY: Duration = Duration::from_secs(300);
+
 /// How long a task waits for the document to say that its data has come to this member, and for a lease.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(30);
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -54,9 +55,12 @@ const STOP_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a start that an earlier agent began may take to finish by itself.
 const ADOPTED_START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Replaces [`DRAIN_TIMEOUT`] if a task's successor waits for its end. New requests wait, too, and its
-/// program may finish the open ones after its signal.
-const STOP_FIRST_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Replaces [`DRAIN_TIMEOUT`] for open HTTP requests if the task's successor waits for it to stop. The gateway holds
+/// new requests for 10 s, and the restart needs a part of that time.
+pub(super) const STOP_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// The same for other connections. They are often idle, as in a database's pool, and would only prolong the outage.
+const STOP_FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long `post_start` and `pre_stop` wait for the program to run. Without it they are left out.
 const POST_START_WAIT: Duration = Duration::from_secs(10);
@@ -87,6 +91,12 @@ pub(super) struct TaskRunner {
     pub(super) task: watch::Sender<KnownTask>,
     pub(super) watch: RuntimeWatch,
     pub(super) context: Arc<RunnerContext>,
+}
+
+/// A task whose image, files and secrets are on this member.
+struct Fetched {
+    spec: TaskSpec,
+    manifest: Manifest,
 }
 
 /// Why a step did not reach its end.
@@ -134,9 +144,28 @@ impl TaskRunner {
         self.context.preparer.forget(&self.id).await;
     }
 
-    /// The steps before the runtime knows the task. A stop ends them at once, also in the middle of a pull.
-    async fn prepare(&self, app: Arc<AppSpec>) -> Result<TaskSpec, StepAbort> {
-        let (takeovers, revision) = (&self.context.takeovers, Arc::clone(&app));
+    /// Performs only the first part of a start, and keeps its outcome in the report for a while.
+    pub(super) async fn run_fetch(self, app: Arc<AppSpec>) {
+        let outcome = self.fetch(app).await.map(drop);
+        self.context.preparer.forget(&self.id).await;
+
+        let report_time = match outcome {
+            Ok(()) => {
+                self.update(|task| task.is_starting = false);
+                FETCH_VALIDITY
+            }
+            Err(StepAbort::Failed(reason)) => {
+                self.update(|task| task.start_error = Some(reason));
+                START_RETRY_DELAY
+            }
+            Err(StepAbort::Stopped) => return,
+        };
+        drop(self.unless_stopped(sleep(report_time)).await);
+    }
+
+    /// Gets everything that the task needs from other machines. This touches no data, so the task's predecessor
+    /// may still run.
+    async fn fetch(&self, app: Arc<AppSpec>) -> Result<Fetched, StepAbort> {
         let preparer = self.context.preparer.clone();
         let stage = |stage: &str| self.update(|task| stage.clone_into(&mut task.stage));
         let arrival =
@@ -155,6 +184,12 @@ impl TaskRunner {
             spec.service.restart.condition = RestartCondition::Never;
         }
         self.unless_stopped(self.watch.runtime.fetch(&spec, &stage)).await??;
+        Ok(Fetched { spec, manifest })
+    }
+
+    /// The steps before the runtime knows the task. A stop ends them at once, also in the middle of a pull.
+    async fn prepare(&self, revision: Arc<AppSpec>) -> Result<TaskSpec, StepAbort> {
+        let Fetched { mut spec, manifest } = self.fetch(Arc::clone(&revision)).await?;
         self.pass_gate(&spec).await?;
         let (runtime, record) = (self.watch.runtime.as_ref(), self.record());
         let admitted = self.context.guard.admit(runtime, &record, &mut spec);
@@ -168,7 +203,7 @@ impl TaskRunner {
             self.unless_stopped(self.await_release()).await?.map_err(StepAbort::Failed)?;
         }
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
-        self.unless_stopped(takeovers.fetch_images(&revision)).await?;
+        let takeovers = &self.context.takeovers;
         takeovers.make_room(&revision, self.id.service()).await.map_err(StepAbort::Failed)?;
         self.apply_files(&mut spec, manifest).await?;
         Ok(spec)
@@ -380,15 +415,30 @@ impl TaskRunner {
     /// Waits for the order to drain, and then for the end of the open requests.
     async fn drain(&self) {
         let table = self.wait_for(|task| task.drain_table).await;
-        let order = self.task.borrow().service().map(ServiceSpec::update_order);
-        let limit = if order == Some(UpdateOrder::StopFirst) {
-            STOP_FIRST_DRAIN_TIMEOUT
+        let gateway = &self.context.gateway;
+        let all_closed = gateway.drained(table, &self.id, OpenTraffic::All);
+
+        // Whatever takes longer is left to the program, which gets its stop signal next.
+        if self.successor_waits() {
+            let requests_done = gateway.drained(table, &self.id, OpenTraffic::Requests);
+            let _ = tokio::join!(
+                timeout(STOP_FIRST_CONNECTION_TIMEOUT, all_closed),
+                timeout(STOP_FIRST_REQUEST_TIMEOUT, requests_done),
+            );
         } else {
-            DRAIN_TIMEOUT
-        };
-        // Requests that take longer are cut off.
-        let _ = timeout(limit, self.context.gateway.drained(table, &self.id)).await;
+            let _ = timeout(DRAIN_TIMEOUT, all_closed).await;
+        }
         self.update(|task| task.traffic = Traffic::Drained);
+    }
+
+    /// Returns true if the service stops first, in the task's own revision or in the one that replaces it.
+    fn successor_waits(&self) -> bool {
+        let record = self.record();
+        let name = self.id.service();
+        let desired = record.spec(record.desired.revision()).and_then(|app| app.services.get(name));
+
+        let task = self.task.borrow();
+        task.service().into_iter().chain(desired).any(|service| stops_first(&record, name, service))
     }
 
     /// Stops and removes the task, however long the runtime takes to confirm it.

@@ -31,7 +31,6 @@ use crate::core::problems::Subsystem;
 use crate::handle::{AgentHandle, Fact};
 use crate::services::AppsHandle;
 use crate::services::foreign_containers::{self, ForeignContainer};
-use crate::services::member_link::MemberLink;
 
 const NOTES_FILE: &str = "takeovers.json";
 const NOTES_SIZE_MAX: u64 = 4 * 1024 * 1024;
@@ -79,7 +78,6 @@ pub(super) struct Takeovers {
     /// `services` in the agent's home.
     folder: PathBuf,
     apps: AppsHandle,
-    link: Arc<dyn MemberLink>,
     docker: DockerClient,
     /// Held while the notes or Compose's containers are changed.
     lock: Mutex<()>,
@@ -91,10 +89,9 @@ impl Takeovers {
         cluster: ClusterId,
         folder: PathBuf,
         apps: AppsHandle,
-        link: Arc<dyn MemberLink>,
         docker: DockerClient,
     ) -> Arc<Self> {
-        Arc::new(Self { me, cluster, folder, apps, link, docker, lock: Mutex::default() })
+        Arc::new(Self { me, cluster, folder, apps, docker, lock: Mutex::default() })
     }
 
     /// The app's record, if it has taken a project on this member over.
@@ -103,20 +100,6 @@ impl Takeovers {
         let record = records.get(app)?;
         let takeover = record.takeover.as_ref().filter(|takeover| takeover.node == self.me)?;
         Some((record.clone(), takeover.clone()))
-    }
-
-    /// Gets all images while Compose still serves. One that fails is for its own task to report.
-    pub(super) async fn fetch_images(&self, app: &AppSpec) {
-        if self.record(&app.name).is_none_or(|(record, _)| record.last_good.is_some()) {
-            return;
-        }
-        for service in app.services.values() {
-            if let Runtime::Docker { image, .. } = &service.runtime
-                && let Err(error) = self.link.prefetch(self.me, image).await
-            {
-                tracing::debug!(%error, image, "an image is not there before the takeover");
-            }
-        }
     }
 
     /// Returns when no container of Compose writes the data of `service`. It must not be dropped: the engine

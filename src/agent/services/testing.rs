@@ -159,9 +159,18 @@ impl FakeRuntime {
 
 #[async_trait]
 impl TaskRuntime for FakeRuntime {
-    async fn fetch(&self, _spec: &TaskSpec, stage: Stage<'_>) -> Result<(), TaskError> {
+    /// Fails if the task's `WORD` is `missing`.
+    async fn fetch(&self, spec: &TaskSpec, stage: Stage<'_>) -> Result<(), TaskError> {
         stage("pulling");
-        self.enter(Call::Fetch).await
+        self.enter(Call::Fetch).await?;
+        if spec.environment.get("WORD").is_some_and(|word| word == "missing") {
+            let cause = DockerError::ImageUnavailable {
+                image: "missing".to_owned(),
+                message: "no such image".to_owned(),
+            };
+            return Err(TaskError::new(None, "pull its image")(cause));
+        }
+        Ok(())
     }
 
     async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {
@@ -291,6 +300,8 @@ pub(super) struct FakeGateway {
     pub(super) is_silent: AtomicBool,
     /// The requests that are open to each task.
     pub(super) open: AtomicU64,
+    /// The other connections that are open to each task.
+    pub(super) connections: AtomicU64,
 }
 
 impl FakeGateway {
@@ -328,7 +339,8 @@ impl Gateway for FakeGateway {
         for route in self.table.borrow().listeners.iter().flat_map(|listener| &listener.routes) {
             for backend in &route.backends {
                 let (task, address) = (backend.task.clone(), backend.address.clone());
-                status.backends.push(BackendCounts { task, address, requests, connections: 0 });
+                let connections = self.connections.load(Ordering::Relaxed);
+                status.backends.push(BackendCounts { task, address, requests, connections });
             }
         }
         Ok(status)
@@ -433,7 +445,6 @@ impl Cluster {
                 cluster(),
                 folder.to_owned(),
                 apps.clone(),
-                self.clone(),
                 DockerClient::new("/no/docker"),
             ),
             me,
@@ -517,7 +528,11 @@ impl Cluster {
     }
 
     pub(super) fn deploy_services(&self, app: &str, services: BTreeMap<String, ServiceSpec>) {
-        let spec = AppSpec { name: app.to_owned(), services, ..AppSpec::default() };
+        self.deploy_spec(&AppSpec { name: app.to_owned(), services, ..AppSpec::default() });
+    }
+
+    pub(super) fn deploy_spec(&self, spec: &AppSpec) {
+        let app = spec.name.as_str();
         self.edit(|apps| {
             apps[app]["revisions"][spec.revision().as_str()] = json!(spec.to_canonical_json());
             apps[app]["desired"] = json!(spec.revision());

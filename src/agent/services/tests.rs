@@ -21,6 +21,7 @@ use crate::services::handle::Orders;
 use crate::services::testing::{Call, Cluster, pass};
 
 mod problems;
+mod updates;
 mod workers;
 
 const NONE: [&str; 0] = [];
@@ -63,8 +64,7 @@ async fn running(service: ServiceSpec) -> Arc<Cluster> {
 #[tokio::test(start_paused = true)]
 async fn task_that_is_replaced_during_its_start_never_runs_beside_its_successor() {
     for (slow, started) in [
-        (Call::Fetch, &["one", "three"][..]),
-        (Call::Create, &["one", "three"]),
+        (Call::Create, &["one", "three"][..]),
         // The engine was told before the task was taken back.
         (Call::Start, &["one", "slow", "three"]),
     ] {
@@ -76,10 +76,8 @@ async fn task_that_is_replaced_during_its_start_never_runs_beside_its_successor(
         assert_eq!(member.states(), ["shop.main.1.2 starting"], "{slow:?}");
         cluster.deploy("shop", db("three"));
         pass(20).await;
-        // A pull is cancelled. What the engine has begun is reported until it is undone.
-        let expected =
-            if slow == Call::Fetch { "shop.main.1.3 starting" } else { "shop.main.1.2 stopping" };
-        assert_eq!(member.states(), [expected], "{slow:?}");
+        // What the engine has begun is reported until it is undone.
+        assert_eq!(member.states(), ["shop.main.1.2 stopping"], "{slow:?}");
         member.docker.hang(&[]);
         pass(5).await;
         assert_eq!(member.docker.started(), started, "{slow:?}");
@@ -210,7 +208,7 @@ async fn hanging_engine_holds_up_neither_processes_nor_the_gateway() {
     let member = &cluster.members[0];
     member.docker.hang(&Call::ALL);
     // Each of these waits for the engine: a listing, a stop and a start.
-    cluster.deploy("shop", db("two"));
+    cluster.deploy("shop", ServiceSpec { replicas: Replicas::Count(0), ..db("two") });
     cluster.deploy("blog", web("one"));
     pass(2).await;
     for word in ["one", "two"] {
@@ -460,15 +458,15 @@ async fn open_connections_do_not_hold_up_a_successor_that_waits() {
     for (service, is_awaited) in [(web as fn(&str) -> ServiceSpec, false), (db, true)] {
         let cluster = running(service("one")).await;
         let member = &cluster.members[0];
-        member.gateway.open.store(1, Ordering::Relaxed);
+        member.gateway.connections.store(1, Ordering::Relaxed);
         cluster.deploy("shop", service("two"));
-        pass(10).await;
+        pass(5).await;
         assert_eq!(
             member.states()[0],
             if is_awaited { "shop.main.1.2 ready" } else { "shop.main.1.1 draining" }
         );
         assert_eq!(member.gateway.ready(), ["shop.main.1.2".to_owned()].into());
-        pass(25).await;
+        pass(30).await;
         assert_eq!(member.docker.tasks(), ["shop.main.1.2"]);
     }
 }

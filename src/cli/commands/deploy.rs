@@ -224,6 +224,9 @@ fn summary(
 
 fn describe(step: &Step) -> String {
     match step {
+        Step::Fetch { service, slot, .. } => {
+            format!("fetch the image and the files for {service}.{slot}")
+        }
         Step::Start { service, slot, .. } if desired::is_pre_start(service) => {
             format!("run {service}.{slot}")
         }
@@ -274,6 +277,9 @@ impl Report for Deployed {
             for warning in ports.chain(note).chain(notices) {
                 text.note(format!("warning: {}: {warning}", service.service));
             }
+        }
+        for (service, seconds) in &self.downtime_seconds {
+            text.note(format!("{service} was down for {seconds:.1} s"));
         }
         for line in &self.copies {
             text.note(line);

@@ -136,8 +136,6 @@ pub fn targets(
 ) -> BTreeMap<String, ServiceTarget> {
     let target = |(name, service): (&String, &ServiceSpec)| {
         let unnamed = unnamed_volumes(app, name, service);
-        let is_stop_first = service.update_order() == UpdateOrder::StopFirst
-            || (!unnamed.is_empty() && service.update.order.is_none());
         let target = ServiceTarget {
             replicas: replicas(app, name, service),
             is_global: service.replicas == Replicas::Global,
@@ -147,7 +145,7 @@ pub fn targets(
             reserved_memory_bytes: service.reserved_memory_bytes,
             fingerprint: fingerprint(app, spec, name, secret_version),
             parallelism: service.update.parallelism,
-            is_stop_first,
+            is_stop_first: stops_first(app, name, service),
             holds: holds(spec, name, service),
             binds: binds(app, spec, name, service),
             beside: service.network_of.clone(),
@@ -167,6 +165,12 @@ pub fn targets(
         (name.clone(), target)
     };
     spec.services.iter().map(target).collect()
+}
+
+/// Returns true if an old task of the service must stop before its successor starts.
+pub fn stops_first(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
+    service.update_order() == UpdateOrder::StopFirst
+        || (service.update.order.is_none() && !unnamed_volumes(app, name, service).is_empty())
 }
 
 /// The recorded unnamed volumes of each slot, but for those that another mount has replaced.

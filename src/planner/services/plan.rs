@@ -4,6 +4,7 @@
 
 mod dry_run;
 mod failure;
+mod fetches;
 mod jobs;
 mod moves;
 mod one_off;
@@ -19,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::{Attempt, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
+use crate::services::plan::fetches::FetchGate;
 use crate::services::plan::placement::{Placer, replicas};
 use crate::services::plan::rollout::{Rollout, retire};
 
@@ -29,8 +31,8 @@ pub(crate) use placement::can_execute;
 pub use placement::{MemberView, MemberViews, successor};
 pub use standbys::{choose_grantors, choose_standbys};
 pub use view::{
-    AppView, Condition, EXIT_UNKNOWN, HostResource, JobKind, JobRuns, Need, ProgramState,
-    ServiceTarget, TaskState, TaskView, Traffic,
+    AppView, Condition, EXIT_UNKNOWN, FetchState, FetchView, HostResource, JobKind, JobRuns, Need,
+    ProgramState, ServiceTarget, TaskState, TaskView, Traffic,
 };
 
 const PAUSED: &str = "its failed update is paused, as the file says; deploy again to go on";
@@ -41,6 +43,8 @@ const SPARED: &str = "it runs and has data, so raptor waits for it; a `healthche
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "step", rename_all = "snake_case")]
 pub enum Step {
+    /// Downloads the image and the files for a task while its predecessor still runs.
+    Fetch { service: String, slot: u32, revision: Revision, node: NodeId },
     Start {
         service: String,
         /// Its number within the service, from 1.
@@ -73,7 +77,8 @@ impl Step {
     /// The member that gets an order for it.
     pub fn node(&self) -> Option<NodeId> {
         match self {
-            Self::Start { node, .. }
+            Self::Fetch { node, .. }
+            | Self::Start { node, .. }
             | Self::Resume { node, .. }
             | Self::Drain { node, .. }
             | Self::Stop { node, .. }
@@ -137,15 +142,18 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     }
     let observed_runs = plan.job_runs.clone();
     let mut placer = Placer::new(view, members);
+    let mut gate = FetchGate::new(view, members);
+    let may_start = gate.may_start_tasks(&placer);
     for service in services {
-        plan_service(view, members, service, &mut placer, &mut plan);
+        plan_service(view, members, service, may_start, &mut placer, &mut gate, &mut plan);
     }
+    let failed_fetch = gate.finish(&mut plan);
     let may_fail = view.is_attempt() && !view.is_member_missing;
     // Tasks that end may make room.
     let is_at_rest = plan.steps.is_empty() && !view.tasks.iter().any(TaskView::is_ending);
     plan.is_settled &= !may_fail || placer.shortage.is_none();
-    let shortage = placer.shortage.filter(|_| is_at_rest);
-    if may_fail && let Some(failure) = failure::find(view, members, shortage) {
+    let obstacle = failed_fetch.or(placer.shortage.filter(|_| is_at_rest));
+    if may_fail && let Some(failure) = failure::find(view, members, obstacle) {
         // Nothing else is done for an attempt that has failed. The next plan leads back.
         (plan.is_complete, plan.is_settled) = (false, false);
         return ServicePlan { steps: vec![failure], job_runs: observed_runs, ..plan };
@@ -164,7 +172,9 @@ fn plan_service<'a>(
     view: &'a AppView,
     members: &'a MemberViews,
     (name, target): (&'a String, &'a ServiceTarget),
+    may_start: bool,
     placer: &mut Placer<'a>,
+    gate: &mut FetchGate<'a>,
     plan: &mut ServicePlan,
 ) {
     let wait = |plan: &mut ServicePlan, reason: String| {
@@ -189,13 +199,13 @@ fn plan_service<'a>(
         good: view.good_service(name).map(|good| &good.fingerprint),
         tasks: view.tasks.iter().filter(|task| task.service == *name).collect(),
         foreign: foreign_holders(view, name, target),
-        can_start: missing_need.is_none(),
+        can_start: may_start && missing_need.is_none(),
         view,
         members,
     };
     let (is_complete, is_stuck) = match target.job {
-        Some(kind) => jobs::plan(&rollout, kind, placer, plan),
-        None => (rollout.plan(placer, plan), rollout.is_stuck(&plan.waiting)),
+        Some(kind) => jobs::plan(&rollout, kind, placer, gate, plan),
+        None => (rollout.plan(placer, gate, plan), rollout.is_stuck(&plan.waiting)),
     };
     if let Some(need) = missing_need.filter(|_| !is_complete) {
         wait(plan, need.to_string());
@@ -207,7 +217,7 @@ fn plan_service<'a>(
     // A service that the deploy does not change is not to blame for it.
     let waits = missing_need.is_some() && target.job.is_none() && !view.is_changed(name);
     plan.is_complete &= is_complete;
-    plan.is_settled &= is_complete || is_stuck || waits;
+    plan.is_settled &= is_complete || is_stuck || waits || gate.is_stuck(name);
 }
 
 /// Starts the tasks that their engine has left stopped after a boot, in the order of their dependencies.

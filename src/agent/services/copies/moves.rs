@@ -5,13 +5,11 @@
 //! writes the new generation. After any failure before that write, the coordinator starts the tasks here
 //! again.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::deploy::{Handover, add_generation, running_spec};
+use raptor_api::deploy::{Handover, add_generation};
 use raptor_api::snapshots::{Moved, PlanMoves, RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
-use raptor_model::service::Runtime;
 use raptor_model::snapshot::{Generation, LeftOut, Snapshot, StoreId};
 use raptor_model::time::millis;
 use raptor_model::{AppRecord, AppRecords, EventKind, TaskPhase};
@@ -27,6 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::AgentContext;
 use crate::handle::Command;
 use crate::services::AppsHandle;
+use crate::services::app::KnownApp;
 use crate::services::copies::copier::Job;
 use crate::services::copies::failover::suspend;
 use crate::services::copies::guard::check_unwritten;
@@ -35,8 +34,10 @@ use crate::services::copies::owner::{
 };
 use crate::services::copies::restore::{is_needed_here, stop_tasks, tasks_with};
 use crate::services::copies::session::Session;
+use crate::services::fetches::fetch_on;
 use crate::services::known_task::{KnownTask, OwnTasks};
 use crate::services::member_link::{ClusterMember, MemberLink as _};
+use crate::services::runner::STOP_FIRST_REQUEST_TIMEOUT;
 use crate::services::volumes::OwnVolumes;
 
 /// A round as quick as this leaves little for the time in which the tasks are stopped.
@@ -48,8 +49,6 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const JOB_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long open requests may take. The gateways hold new ones meanwhile.
-const OPEN_REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl AppsHandle {
@@ -170,22 +169,27 @@ struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
-    /// Sends the images and most of the data. Returns how long the last round has taken.
-    async fn send_ahead(&mut self) -> Result<Duration, AgentError> {
-        // A revision that has failed may have done so for its image.
-        let specs = running_spec(&self.record).into_iter().flat_map(|spec| &spec.services);
-        let specs = specs.filter(|(name, _)| self.plan.services.contains(*name));
-        let images = specs.filter_map(|(_, service)| match &service.runtime {
-            Runtime::Docker { image, .. } => Some(image.clone()),
-            Runtime::Process => None,
-        });
-        for image in images.collect::<BTreeSet<_>>() {
-            let fetched = self.session.during(self.agent.prefetch(self.plan.target, &image));
-            fetched.await.map_err(|error| {
-                let target = &self.plan.target_name;
-                AgentError::Unavailable(format!("{target} cannot get an image: {error}"))
+    /// Waits until the target has the images and the files of all services that move.
+    async fn fetch_services(&mut self) -> Result<(), AgentError> {
+        let DataMove { app, services, target, target_name, .. } = self.plan;
+        let known = KnownApp::read(&self.record, self.agent.vault(), None);
+        let Some(revision) = known.target_revision() else { return Ok(()) };
+
+        for service in services {
+            let order = known.fetch_order(app, revision, service, 1);
+            let fetched = self.session.during(fetch_on(self.agent, *target, order)).await;
+            fetched.map_err(|error| {
+                AgentError::Unavailable(format!(
+                    "{target_name} cannot prepare the new task of {service}: {error}"
+                ))
             })?;
         }
+        Ok(())
+    }
+
+    /// Sends the images, the files and most of the data. Returns how long the last round has taken.
+    async fn send_ahead(&mut self) -> Result<Duration, AgentError> {
+        self.fetch_services().await?;
         let mut last = Duration::MAX;
         for _ in 0..ROUNDS_MAX {
             let (started, alone) =
@@ -283,7 +287,7 @@ impl Transfer<'_> {
         let (_alone, gate) = self.session.during(close_gate(agent, plan, &self.volumes)).await?;
         let started = Instant::now();
         current(agent, plan).await?;
-        self.session.during(stop(agent, &self.volumes)).await?;
+        self.session.during(drain_and_stop(agent, &self.volumes)).await?;
         let (stopped_at, limit) = (Instant::now(), HANDOVER_TIMEOUT + 3 * last_round);
         let rest = async {
             let volumes = self.send(Consistency::Stopped).await?;
@@ -412,8 +416,15 @@ async fn failure_of_target(agent: &AgentContext, plan: &DataMove) -> AgentError 
 }
 
 /// Lets open requests end first. The gateways hold the new ones.
-async fn stop(agent: &AgentContext, volumes: &[AppVolume]) -> Result<(), AgentError> {
+pub(super) async fn drain_and_stop(
+    agent: &AgentContext,
+    volumes: &[AppVolume],
+) -> Result<(), AgentError> {
     let (mut own, mut tasks) = (agent.apps().own.subscribe(), tasks_with(agent, volumes));
+    if tasks.is_empty() {
+        return Ok(());
+    }
+
     let ready = agent.apps().task_readiness().unwrap_or_default();
     tasks.retain(|id| ready.get(&id.to_string()) == Some(&true));
     agent
@@ -423,6 +434,6 @@ async fn stop(agent: &AgentContext, volumes: &[AppVolume]) -> Result<(), AgentEr
     let are_drained = |own: &OwnTasks| {
         tasks.iter().all(|id| own.tasks.get(id).is_none_or(|it| it.traffic == Traffic::Drained))
     };
-    let _ = timeout(OPEN_REQUESTS_TIMEOUT, own.wait_for(are_drained)).await;
+    let _ = timeout(STOP_FIRST_REQUEST_TIMEOUT, own.wait_for(are_drained)).await;
     stop_tasks(agent, volumes).await
 }

@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::AgentContext;
 use crate::services::copies::copier::Job;
 use crate::services::copies::guard::check_unwritten;
+use crate::services::copies::moves::drain_and_stop;
 use crate::services::copies::offsite::BackedUpStore;
 use crate::services::copies::owner::{SnapshotPlan, computer, standbys};
 use crate::services::copies::session::Session;
@@ -343,7 +344,7 @@ async fn replace(
     for app in uses.iter().map(|it| &it.app).collect::<BTreeSet<_>>() {
         closed.push(agent.apps().gates.close(app).await);
     }
-    stop_tasks(agent, &uses).await?;
+    drain_and_stop(agent, &uses).await?;
     let saved_as = save(agent, &own, (&request.app, &request.volumes), &BTreeSet::new()).await?;
     for volume in &request.volumes {
         // Only a project folder is in use on several members, each with other paths.

@@ -38,6 +38,7 @@ fn perform(view: &mut AppView, step: &Step) {
         tasks.filter(|task| task.id == id && task.node == node).for_each(change);
     };
     match step {
+        Step::Fetch { service, slot, node, .. } => view.assume_fetched(service, *slot, *node),
         Step::Start { service, slot, revision, node } => {
             let target = view.revisions.get(revision).and_then(|services| services.get(service));
             let Some(target) = target.cloned() else { return };

@@ -25,11 +25,12 @@ const START_TIME: Duration = Duration::from_secs(5);
 /// After this time, a service without a port or a health check is taken to work.
 const UNCHECKED_START_TIME: Duration = Duration::from_secs(30);
 
-/// The step that ends the attempt, if it cannot become ready. `shortage` names a service without room.
+/// The step that ends the attempt, if it cannot become ready. `obstacle` names a service without room, or whose
+/// fetch has failed.
 pub(super) fn find(
     view: &AppView,
     members: &MemberViews,
-    shortage: Option<String>,
+    obstacle: Option<String>,
 ) -> Option<Step> {
     let services = view.revisions.get(view.target())?;
     let fail = |name: &str, why: String, task: Option<&TaskView>| Step::Fail {
@@ -71,7 +72,7 @@ pub(super) fn find(
             Some(fail(name, why.or_else(|| misplaced_data(view, members, name, target))?, None))
         })
         .or_else(|| {
-            Some(Step::Fail { attempt: view.desired.clone(), task: None, reason: shortage? })
+            Some(Step::Fail { attempt: view.desired.clone(), task: None, reason: obstacle? })
         })
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use raptor_model::service::FailureAction;
 use raptor_model::{JobRun, JobState, Timestamp};
 
+use crate::services::plan::fetches::FetchGate;
 use crate::services::plan::placement::{MemberViews, Placer};
 use crate::services::plan::rollout::{Rollout, retire};
 use crate::services::plan::view::{
@@ -205,6 +206,7 @@ pub(super) fn plan<'a>(
     job: &Rollout<'a>,
     kind: JobKind,
     placer: &mut Placer<'a>,
+    gate: &mut FetchGate<'a>,
     plan: &mut ServicePlan,
 ) -> (bool, bool) {
     let (view, name) = (job.view, job.name);
@@ -237,7 +239,11 @@ pub(super) fn plan<'a>(
                 let reason = "waits until its last run has ended".to_owned();
                 plan.waiting.push(Waiting { service: name.to_owned(), reason });
             } else if job.can_start && !job.foreign.is_empty() {
-                plan.steps.extend(job.foreign.iter().copied().filter_map(retire));
+                for task in &job.foreign {
+                    if job.may_make_way(task, place, placer, gate) {
+                        plan.steps.extend(retire(task));
+                    }
+                }
             } else if job.can_start
                 && is_clear
                 && job.start(&[place], &[], placer, plan)

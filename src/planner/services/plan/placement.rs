@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::{Labels, MemberAttributes, Name, NodeId, Role};
 
-use crate::services::plan::view::{AppView, HostResource, ServiceTarget, TaskView, Traffic};
+use crate::services::plan::view::{
+    AppView, FetchState, HostResource, ServiceTarget, TaskView, Traffic,
+};
 
 /// A member as a place for tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -237,14 +239,29 @@ impl<'a> Placer<'a> {
                 node.ok_or_else(|| format!("waits until {other} starts"))?
             }
             (None, Some(node)) => node,
-            (None, None) => self.best(service, target, replaced).inspect_err(|why| {
-                if !self.view.is_unchanged(service) {
-                    self.shortage.get_or_insert_with(|| format!("{service}: {why}"));
-                }
-            })?,
+            (None, None) => {
+                self.best_for_slot(service, Some(slot), target, replaced).inspect_err(|why| {
+                    if !self.view.is_unchanged(service) {
+                        self.shortage.get_or_insert_with(|| format!("{service}: {why}"));
+                    }
+                })?
+            }
         };
         self.take((service, slot), target, node);
         Ok(node)
+    }
+
+    /// The member that [`Self::place`] would choose for the next task in a slot. Returns `None` for a global
+    /// service, and if no member has room before other tasks have stopped.
+    pub(super) fn predict(&self, service: &'a str, slot: u32) -> Option<NodeId> {
+        let target = self.view.service(service).filter(|target| !target.is_global)?;
+        let replaced: Vec<&TaskView> = self
+            .view
+            .tasks
+            .iter()
+            .filter(|task| task.service == service && task.slot == slot)
+            .collect();
+        self.clone().place((service, slot), target, &replaced).ok()
     }
 
     /// Frees the room of a replica that gets a new task.
@@ -353,6 +370,16 @@ impl<'a> Placer<'a> {
         target: &ServiceTarget,
         replaced: &[&TaskView],
     ) -> Result<NodeId, String> {
+        self.best_for_slot(service, None, target, replaced)
+    }
+
+    fn best_for_slot(
+        &self,
+        service: &str,
+        slot: Option<u32>,
+        target: &ServiceTarget,
+        replaced: &[&TaskView],
+    ) -> Result<NodeId, String> {
         let mut fit = able_members(self.members, target)?;
         keep(
             &mut fit,
@@ -385,7 +412,7 @@ impl<'a> Placer<'a> {
             (
                 preferred != Some(*node),
                 member.is_suspect,
-                self.rank(*node, member, service, target, replaced),
+                self.rank(*node, member, service, slot, target, replaced),
             )
         };
         let best = fit.iter().min_by_key(|candidate| rank(candidate)).map(|(node, _)| *node);
@@ -435,14 +462,15 @@ impl<'a> Placer<'a> {
             .unwrap_or(u32::MAX)
     }
 
-    /// The least is the best: the member to which it moves; that of the replaced task; then one whose zone,
-    /// and which itself, has the fewest tasks of the service; then one with other services of the app; then
-    /// the one with the most room.
+    /// The least is the best: the member to which it moves; one that has fetched for this slot; that of the
+    /// replaced task; then one whose zone, and which itself, has the fewest tasks of the service; then one with
+    /// other services of the app; then the one with the most room.
     fn rank(
         &self,
         node: NodeId,
         member: &MemberView,
         service: &str,
+        slot: Option<u32>,
         target: &ServiceTarget,
         replaced: &[&TaskView],
     ) -> impl Ord + use<> {
@@ -464,9 +492,13 @@ impl<'a> Placer<'a> {
             target.binds.iter().any(|resource| matches!(resource, HostResource::Folder(_)));
         let is_home = self.view.home == Some(node);
         let is_destination = self.view.moves.get(service) == Some(&node);
+        let fetch = slot.and_then(|slot| self.view.fetch_state(service, slot, node));
+        let has_fetched = fetch == Some(&FetchState::Done);
+        let is_fetching = matches!(fetch, Some(FetchState::Running { .. }));
         let load = (member.reserved_bytes, member.tasks);
         (
-            (!is_destination, member.is_full, has_failed, !is_same_place, has_folder && !is_home),
+            (!is_destination, member.is_full, has_failed),
+            (!has_fetched, !is_fetching, !is_same_place, has_folder && !is_home),
             zones,
             self.count(node, service),
             (neighbours / NEIGHBOURS_MAX, Reverse(neighbours)),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use raptor_model::service::FailureAction;
 use raptor_model::{Fingerprint, NodeId, Revision};
 
+use crate::services::plan::fetches::{FetchGate, Successor};
 use crate::services::plan::placement::{MemberView, MemberViews, Placer, member_of};
 use crate::services::plan::view::{
     AppView, ProgramState, ServiceTarget, TaskState, TaskView, Traffic,
@@ -72,19 +73,24 @@ pub(super) fn retire(task: &TaskView) -> Option<Step> {
 
 impl<'a> Rollout<'a> {
     /// Adds the steps that are due. Returns true if all tasks are there and no other one takes requests.
-    pub(super) fn plan(&self, placer: &mut Placer<'a>, plan: &mut ServicePlan) -> bool {
+    pub(super) fn plan(
+        &self,
+        placer: &mut Placer<'a>,
+        gate: &mut FetchGate<'a>,
+        plan: &mut ServicePlan,
+    ) -> bool {
         let tasks = self.inventory();
         plan.replicas.insert(self.name.to_owned(), u32::try_from(tasks.places).unwrap_or(u32::MAX));
 
         // A renamed service must wait for the data of its old name, whatever order its file asks for.
         let (starts, retired) = if self.target.is_stop_first || !self.foreign.is_empty() {
-            self.stop_first(&tasks, placer)
+            self.stop_first(&tasks, placer, gate)
         } else {
             self.start_first(&tasks)
         };
         let is_placed = self.start(&starts, &tasks.outdated, placer, plan);
         plan.steps.extend(retired.into_iter().filter_map(retire));
-        self.spread(&tasks, placer, plan);
+        self.spread(&tasks, placer, gate, plan);
 
         // During an update an unhealthy task makes the attempt fail. Afterwards it is stopped, and the next
         // plan finds its place empty. One that runs and has data stays: it may be repairing it.
@@ -108,7 +114,13 @@ impl<'a> Rollout<'a> {
     }
 
     /// Moves one replica away from a member that has several, once nothing else goes on.
-    fn spread(&self, tasks: &Inventory<'a>, placer: &mut Placer<'a>, plan: &mut ServicePlan) {
+    fn spread(
+        &self,
+        tasks: &Inventory<'a>,
+        placer: &mut Placer<'a>,
+        gate: &mut FetchGate<'a>,
+        plan: &mut ServicePlan,
+    ) {
         let target = self.target;
         let is_free = !(target.is_global || target.is_bound() || target.is_moved);
         let is_at_rest = tasks.outdated.is_empty() && tasks.working == tasks.places;
@@ -122,15 +134,47 @@ impl<'a> Rollout<'a> {
             return;
         };
         plan.uneven.insert(self.name.to_owned());
-        if !self.view.is_quiet || !self.can_start || self.view.is_attempt() {
+        // Ordering the fetch has ended the quiet period, and must not postpone the rest of the move.
+        let has_begun = self.view.fetch_state(self.name, task.slot, node).is_some();
+        if !(self.view.is_quiet || has_begun) || !self.can_start || self.view.is_attempt() {
             return;
         }
-        if target.is_stop_first {
-            plan.steps.extend(retire(task));
-        } else {
+
+        let place = Place { slot: task.slot, node: Some(node) };
+        if !target.is_stop_first {
             // The next plan finds two tasks in the slot, and keeps the one that has more room.
-            self.start(&[Place { slot: task.slot, node: Some(node) }], &[], placer, plan);
+            self.start(&[place], &[], placer, plan);
+        } else if self.may_make_way(task, place, placer, gate) {
+            plan.steps.extend(retire(task));
         }
+    }
+
+    /// Returns true if `old` may stop now, although the task that will fill `place` has not started.
+    pub(super) fn may_make_way(
+        &self,
+        old: &'a TaskView,
+        place: Place,
+        placer: &Placer<'a>,
+        gate: &mut FetchGate<'a>,
+    ) -> bool {
+        let is_useless =
+            old.is_ending() || old.state == TaskState::Starting || self.is_abandoned(old);
+        // A second writer is worse than an outage.
+        let is_second_writer = old.service == self.name && self.has_lost_data(old);
+        if is_useless || is_second_writer {
+            return true;
+        }
+
+        let node = place.node.or_else(|| placer.predict(self.name, place.slot)).unwrap_or(old.node);
+        gate.may_stop(old, Successor { service: self.name, slot: place.slot, node }, placer)
+    }
+
+    /// True if the task's data has been restored elsewhere while its member was away. A global service has data
+    /// of its own on each member.
+    fn has_lost_data(&self, task: &TaskView) -> bool {
+        let mut owners =
+            self.target.binds_of(task.slot).filter_map(|data| self.view.volumes.get(&data.key()));
+        !self.target.is_global && owners.any(|node| *node != task.node)
     }
 
     /// How many other replicas share the member of a task.
@@ -242,13 +286,8 @@ impl<'a> Rollout<'a> {
             return member_of(self.view, other).is_some_and(|node| node != task.node);
         }
         if self.target.binds_of(task.slot).next().is_some() {
-            // It stays with its data, even on a drained member. But the data may have been restored elsewhere
-            // while its member was away. A global service has data of its own on each member.
-            let mut owners = self
-                .target
-                .binds_of(task.slot)
-                .filter_map(|data| self.view.volumes.get(&data.key()));
-            return !self.target.is_global && owners.any(|node| *node != task.node);
+            // It stays with its data, even on a drained member.
+            return self.has_lost_data(task);
         }
         if let Some(node) = self.view.moves.get(self.name)
             && *node != task.node
@@ -340,6 +379,7 @@ impl<'a> Rollout<'a> {
         &self,
         tasks: &Inventory<'a>,
         placer: &Placer<'a>,
+        gate: &mut FetchGate<'a>,
     ) -> (Vec<Place>, Vec<&'a TaskView>) {
         let (mut starts, mut retired) = (Vec::new(), Vec::new());
         // A place is out of service from the drain of its old task until the new one works.
@@ -358,17 +398,26 @@ impl<'a> Rollout<'a> {
         }
         // Nothing is stopped for a successor that would then wait for its dependencies.
         if self.can_start {
-            retired.extend(&self.foreign);
+            for task in &self.foreign {
+                let place =
+                    tasks.missing.iter().find(|place| place.has(task)).or(tasks.missing.first());
+                if place.is_none_or(|place| self.may_make_way(task, *place, placer, gate)) {
+                    retired.push(*task);
+                }
+            }
         }
         let mut budget = self.budget(out_of_service);
         for task in &tasks.outdated {
-            let needs_successor = tasks.missing.iter().any(|place| place.has(task));
-            if !is_open(task) || !needs_successor {
+            let place = tasks.missing.iter().find(|place| place.has(task));
+            let Some(place) = place.filter(|_| is_open(task)) else {
                 // Its end takes no further place out of service.
                 retired.push(*task);
-            } else if self.can_start
+                continue;
+            };
+            if self.can_start
                 && (budget > 0 || self.is_abandoned(task))
                 && (self.target.is_global || placer.place_of_data(self.target, task.slot).is_ok())
+                && self.may_make_way(task, *place, placer, gate)
             {
                 budget = budget.saturating_sub(1);
                 retired.push(*task);

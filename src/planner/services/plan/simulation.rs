@@ -171,6 +171,9 @@ impl World {
             }
             self.check(&plan.revision, &step)?;
             match step {
+                Step::Fetch { service, slot, node, .. } => {
+                    self.view.assume_fetched(&service, slot, node)
+                }
                 Step::Start { service, slot, revision, node } => {
                     self.start(&service, slot, &revision, node);
                 }
@@ -247,9 +250,11 @@ impl World {
                 }
                 Err(format!("{} went, {left} of {} are left", task.id, target.replicas))
             }
-            Step::Resume { .. } | Step::Cancel { .. } | Step::Accept { .. } | Step::Fail { .. } => {
-                Ok(())
-            }
+            Step::Fetch { .. }
+            | Step::Resume { .. }
+            | Step::Cancel { .. }
+            | Step::Accept { .. }
+            | Step::Fail { .. } => Ok(()),
         }
     }
 

@@ -115,6 +115,8 @@ fn task_with_data_ends_before_its_successor_starts() {
     let mut old = ready(1, "1");
     old.holds.insert(HostResource::Volume("db".to_owned()));
     let mut view = update(holding("1"), holding("2"), vec![old]);
+    assert!(matches!(plan(&view).steps[..], [Step::Fetch { .. }]));
+    view.assume_fetched("web", 1, node(1));
     assert_eq!(plan(&view).steps, [drain("web.1.1")]);
     view.tasks[0].traffic = Traffic::Drained;
     assert_eq!(plan(&view).steps, [stop("web.1.1")]);
@@ -133,6 +135,8 @@ fn volume_or_port_moves_to_a_renamed_service_only_after_the_old_task_has_ended()
         let new = ServiceTarget { is_stop_first: true, holds: [wanted].into(), ..target(1, "2") };
         let mut old = TaskView { service: "db".to_owned(), holds: [held].into(), ..ready(1, "1") };
         let mut view = update(target(0, "1"), new, vec![old.clone()]);
+        assert!(matches!(plan(&view).steps[..], [Step::Fetch { .. }]));
+        view.assume_fetched("web", 1, node(1));
         assert_eq!(plan(&view).steps, [drain("web.1.1")]);
         old.traffic = Traffic::Drained;
         view.tasks = vec![old];

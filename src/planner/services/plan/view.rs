@@ -47,6 +47,7 @@ pub struct AppView {
     /// The services of these revisions, by revision and name.
     pub revisions: BTreeMap<Revision, BTreeMap<String, ServiceTarget>>,
     pub tasks: Vec<TaskView>,
+    pub fetches: Vec<FetchView>,
 }
 
 impl AppView {
@@ -62,6 +63,41 @@ impl AppView {
     /// A service of the revision that must run.
     pub(super) fn service(&self, name: &str) -> Option<&ServiceTarget> {
         self.revisions.get(self.target())?.get(name)
+    }
+
+    /// All services of the revision that must run.
+    pub(super) fn services(&self) -> impl Iterator<Item = (&String, &ServiceTarget)> {
+        self.revisions.get(self.target()).into_iter().flatten()
+    }
+
+    /// How far `node` is with the fetch for a replica of the revision that must run. `None` if it has not begun.
+    pub(super) fn fetch_state(
+        &self,
+        service: &str,
+        slot: u32,
+        node: NodeId,
+    ) -> Option<&FetchState> {
+        let target = self.service(service)?;
+        let fetch = self.fetches.iter().find(|fetch| {
+            fetch.service == service
+                && fetch.slot == slot
+                && fetch.node == node
+                && fetch.fingerprint == target.fingerprint
+        })?;
+        Some(&fetch.state)
+    }
+
+    /// Records that `node` has everything for a replica, as a dry run or a simulation assumes.
+    pub(super) fn assume_fetched(&mut self, service: &str, slot: u32, node: NodeId) {
+        let Some(target) = self.service(service) else { return };
+        let fingerprint = target.fingerprint.clone();
+        self.fetches.push(FetchView {
+            service: service.to_owned(),
+            slot,
+            node,
+            fingerprint,
+            state: FetchState::Done,
+        });
     }
 
     /// The memory that each task of a service reserves.
@@ -258,6 +294,25 @@ pub enum Condition {
     Ready,
     /// A task has ended with exit status 0.
     Completed,
+}
+
+/// A member's download of the image and the files for a task that has not been started yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FetchView {
+    pub service: String,
+    pub slot: u32,
+    pub node: NodeId,
+    pub fingerprint: Fingerprint,
+    pub state: FetchState,
+}
+
+/// How far a fetch is. The texts are for people.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FetchState {
+    Running { stage: String },
+    Done,
+    Failed { reason: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

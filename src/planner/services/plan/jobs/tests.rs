@@ -93,6 +93,9 @@ impl World {
         self.view.job_runs.extend(plan.job_runs);
         for step in plan.steps.into_iter().filter(|_| orders_arrive) {
             match step {
+                Step::Fetch { service, slot, node, .. } => {
+                    self.view.assume_fetched(&service, slot, node)
+                }
                 Step::Start { service, revision, node, .. } => self.start(service, &revision, node),
                 Step::Drain { task, .. } | Step::Stop { task, .. } => {
                     let is_running =

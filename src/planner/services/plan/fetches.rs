@@ -1,0 +1,186 @@
+//! Keeps a task running until the member of its successor has the image and the files (decision 49).
+//!
+//! A successor that starts first fetches them by itself. Every part of a plan that stops something *before* its
+//! successor starts must pass the [`FetchGate`].
+
+use std::collections::BTreeSet;
+
+use raptor_model::NodeId;
+use raptor_model::service::FailureAction;
+
+use crate::services::plan::placement::{MemberViews, Placer};
+use crate::services::plan::view::{AppView, FetchState, JobKind, ServiceTarget, TaskView};
+use crate::services::plan::{ServicePlan, Step, Waiting, is_met};
+
+/// A task that starts after others have stopped.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Successor<'a> {
+    pub(super) service: &'a str,
+    pub(super) slot: u32,
+    pub(super) node: NodeId,
+}
+
+/// A fetch that has not succeeded yet.
+struct Awaited<'a> {
+    /// The service whose update waits for the fetch.
+    blocked: &'a str,
+    successor: Successor<'a>,
+    /// `None` if the member has not begun.
+    state: Option<&'a FetchState>,
+}
+
+/// Collects the fetches for which one plan waits.
+pub(super) struct FetchGate<'a> {
+    view: &'a AppView,
+    members: &'a MemberViews,
+    awaited: Vec<Awaited<'a>>,
+}
+
+impl<'a> FetchGate<'a> {
+    pub(super) fn new(view: &'a AppView, members: &'a MemberViews) -> Self {
+        Self { view, members, awaited: Vec::new() }
+    }
+
+    /// Returns true if `old` may stop to make way for `successor`.
+    pub(super) fn may_stop(
+        &mut self,
+        old: &'a TaskView,
+        successor: Successor<'a>,
+        placer: &Placer<'a>,
+    ) -> bool {
+        let mut is_fetched = self.require(successor.service, successor);
+        for service in self.services_in_outage(&old.service) {
+            if service != successor.service {
+                is_fetched &= self.require_service(successor.service, service, old.node, placer);
+            }
+        }
+        is_fetched
+    }
+
+    /// Returns false while a takeover must not start its first task, which stops all of Compose's containers.
+    pub(super) fn may_start_tasks(&mut self, placer: &Placer<'a>) -> bool {
+        let Some(node) = self.view.takeover else { return true };
+        if !self.view.tasks.is_empty() {
+            return true;
+        }
+
+        let mut is_fetched = true;
+        for (service, _) in self.view.services() {
+            is_fetched &= self.require_service(service, service, node, placer);
+        }
+        is_fetched
+    }
+
+    /// Returns true if a failed fetch blocks `service`, and the deploy goes on without that service.
+    pub(super) fn is_stuck(&self, service: &str) -> bool {
+        let mut own = self.awaited.iter().filter(|awaited| awaited.blocked == service);
+        own.any(|awaited| matches!(awaited.state, Some(FetchState::Failed { .. })))
+            && !self.fails_deploy(service)
+    }
+
+    /// Adds the steps and the reasons for waiting to `plan`. Returns why the deploy fails, as `SERVICE: WHY`.
+    pub(super) fn finish(self, plan: &mut ServicePlan) -> Option<String> {
+        let mut failure = None;
+        for awaited in &self.awaited {
+            let Successor { service, slot, node } = awaited.successor;
+            let member =
+                self.members.get(&node).map_or("its member", |member| member.name.as_str());
+
+            let reason = match awaited.state {
+                Some(FetchState::Failed { reason }) => {
+                    let reason =
+                        format!("{member} cannot prepare the new task of {service}: {reason}");
+                    if failure.is_none() && self.fails_deploy(awaited.blocked) {
+                        failure = Some(format!("{}: {reason}", awaited.blocked));
+                    }
+                    reason
+                }
+                Some(FetchState::Running { stage }) if !stage.is_empty() => {
+                    format!("{member} prepares the new task of {service}: {stage}")
+                }
+                _ => format!("{member} prepares the new task of {service}"),
+            };
+            let waiting = Waiting { service: awaited.blocked.to_owned(), reason };
+            if !plan.waiting.contains(&waiting) {
+                plan.waiting.push(waiting);
+            }
+
+            let step = Step::Fetch {
+                service: service.to_owned(),
+                slot,
+                revision: plan.revision.clone(),
+                node,
+            };
+            if awaited.state.is_none() && !plan.steps.contains(&step) {
+                plan.steps.push(step);
+            }
+        }
+        failure
+    }
+
+    /// Returns true if the member of `successor` has everything. Otherwise the plan waits for the fetch.
+    fn require(&mut self, blocked: &'a str, successor: Successor<'a>) -> bool {
+        let state = self.view.fetch_state(successor.service, successor.slot, successor.node);
+        if state == Some(&FetchState::Done) {
+            return true;
+        }
+
+        self.awaited.push(Awaited { blocked, successor, state });
+        false
+    }
+
+    /// Like [`Self::require`], for the first replica of a service whose turn comes later.
+    fn require_service(
+        &mut self,
+        blocked: &'a str,
+        service: &'a str,
+        fallback: NodeId,
+        placer: &Placer<'a>,
+    ) -> bool {
+        let Some(target) = self.view.service(service) else { return true };
+        let slot = 1;
+        let node = placer.predict(service, slot).unwrap_or(fallback);
+
+        let is_allowed =
+            self.members.get(&node).is_some_and(|member| member.is_allowed(node, target));
+        let has_failed =
+            matches!(self.view.fetch_state(service, slot, node), Some(FetchState::Failed { .. }));
+        if target.replicas == 0 || !is_allowed || (has_failed && is_optional(target)) {
+            return true;
+        }
+        self.require(blocked, Successor { service, slot, node })
+    }
+
+    /// The services that must start before the outage of `stopped` is over: that service, the dependencies that
+    /// it still waits for, such as migrations, and the services that share its network.
+    fn services_in_outage(&self, stopped: &'a str) -> BTreeSet<&'a str> {
+        let mut found = BTreeSet::new();
+        let mut queue = vec![stopped];
+        while let Some(service) = queue.pop() {
+            let Some(target) = self.view.service(service) else { continue };
+            if !found.insert(service) {
+                continue;
+            }
+
+            let unmet = target.needs.iter().filter(|need| !is_met(need, self.view));
+            queue.extend(unmet.map(|need| need.service.as_str()));
+            let followers =
+                self.view.services().filter(|(_, other)| other.beside.as_deref() == Some(service));
+            queue.extend(followers.map(|(name, _)| name.as_str()));
+        }
+        found
+    }
+
+    fn fails_deploy(&self, service: &str) -> bool {
+        let Some(target) = self.view.service(service) else { return false };
+        !is_optional(target) && (target.job.is_some() || self.view.is_changed(service))
+    }
+}
+
+/// True for a service whose failure does not fail a deploy.
+fn is_optional(target: &ServiceTarget) -> bool {
+    target.on_failure == FailureAction::Continue || target.job == Some(JobKind::Scheduled)
+}
+
+#[cfg(test)]
+mod tests;
