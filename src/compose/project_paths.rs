@@ -59,6 +59,16 @@ pub(super) fn share(reader: &mut Reader<'_>, nodes: &Map) {
                     format!("{name} may write {path}, so it runs only on the member that has it");
                 reader.notes.warn(place, reason, "Add `:ro` if the service only reads it");
             }
+            if !mount.read_only && (path == ".." || path.starts_with("../")) {
+                let reason = format!(
+                    "{name} writes this app's own copy of {path}, which other apps do not see"
+                );
+                reader.notes.warn(
+                    place,
+                    reason,
+                    "Use an absolute path to share it, or add `:ro` if the service only reads it",
+                );
+            }
             let is_above = |other: &&String| other.len() < path.len() && paths_overlap(path, other);
             if let Some(other) = written.iter().find(is_above) {
                 let reason = format!(

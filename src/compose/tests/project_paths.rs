@@ -50,3 +50,16 @@ fn written_path_that_holds_replicas_back_or_is_not_shared_is_warned_about() {
     assert!(warns(&reading, "a may write ./d"));
     assert!(warns(&reading, ".. does not show what is written to ./d"));
 }
+
+#[test]
+fn written_path_outside_the_project_is_warned_about() {
+    for (mount, is_warned) in [
+        ("../common:/m", true),
+        ("..:/m", true),
+        ("../common:/m:ro", false),
+        ("../project/a:/m", false),
+    ] {
+        let reading = accept(&format!("services: {{a: {{image: x, volumes: ['{mount}']}}}}"));
+        assert_eq!(warns(&reading, "other apps do not see"), is_warned, "{mount}");
+    }
+}

@@ -36,6 +36,9 @@ pub struct ProjectFolder {
 pub struct FileChanges {
     /// The number of new and changed files.
     pub changed: usize,
+    /// The number of files in paths that no kept revision mounts. The member may still have such a path, as after
+    /// `service rm`, so only the member knows whether these files change anything.
+    pub offered: usize,
     pub deleted: BTreeSet<String>,
     /// Paths whose earlier files the member cannot list. The deploy may delete any of them.
     pub unknown: BTreeSet<String>,
@@ -64,6 +67,13 @@ impl FileChanges {
                 "  ? {path}: the earlier files are unknown; those that are gone here are deleted"
             )
         }));
+        if self.offered > 0 {
+            let what = if self.offered == 1 { "file is" } else { "files are" };
+            lines.push(format!(
+                "{} {what} sent to paths that services write, and merged with any data that the member has there",
+                self.offered
+            ));
+        }
         lines
     }
 }
@@ -327,11 +337,14 @@ fn compare(
     before: &Tree,
 ) -> FileChanges {
     let (mut changes, mut touched) = (FileChanges::default(), BTreeSet::new());
+    let mut offered = BTreeSet::new();
     for mount in mounts.iter().filter(|mount| mount.is_written) {
         let top = location(mount.path);
+        let last = earlier.mounts().filter(|(old, _)| paths_overlap(old.path, mount.path)).last();
+        let counted = if last.is_some() { &mut touched } else { &mut offered };
         for (path, entry) in subtree(new, &top) {
             if !entry.is_folder() && !before.get(path).is_some_and(|old| old.is_same(entry)) {
-                touched.insert(path.clone());
+                counted.insert(path.clone());
             }
         }
         for (path, old) in subtree(before, &top) {
@@ -339,13 +352,12 @@ fn compare(
                 changes.deleted.insert(mount.show(path));
             }
         }
-        let last = earlier.mounts().filter(|(old, _)| paths_overlap(old.path, mount.path)).last();
         if new.contains_key(&top) && matches!(last, Some((old, None)) if old.digest != mount.digest)
         {
             changes.unknown.insert(mount.path.to_owned());
         }
     }
-    FileChanges { changed: touched.len(), ..changes }
+    FileChanges { changed: touched.len(), offered: offered.difference(&touched).count(), ..changes }
 }
 
 /// Finds a pack for each file. Returns the digest of the manifest, and what the member lacks.

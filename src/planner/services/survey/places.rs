@@ -213,6 +213,13 @@ impl<'a> Place<'a> {
         names(&situation.members.iter().filter(is_holder).collect::<Vec<_>>())
     }
 
+    fn is_missing_external_volume(&self) -> bool {
+        let is_external = self.claim.kind == DataKind::DockerVolume && self.claim.must_exist;
+        let have_all_answered =
+            self.possible.iter().all(|member| member.engine() == EngineState::Answered);
+        is_external && self.best.is_none() && !self.possible.is_empty() && have_all_answered
+    }
+
     /// Says what is uncertain about data that the app uses for the first time.
     fn check_answers(&self, plan: &mut DataPlan) {
         let Self { situation, key, claim, best, .. } = *self;
@@ -250,6 +257,11 @@ impl<'a> Place<'a> {
             let possible = names(&self.possible);
             plan.refusals.push(format!(
                 "{key} is not on {possible}, and raptor does not create it: correct the path, or create it"
+            ));
+        } else if self.is_missing_external_volume() {
+            let possible = names(&self.possible);
+            plan.refusals.push(format!(
+                "the external volume {key} is not on {possible}: create it there, or remove `external` from the file"
             ));
         }
         let holders =

@@ -295,7 +295,15 @@ fn foreign_writer_stops_only_a_new_claim_that_is_not_external() {
     case.on(2).writers.push(container("old", &["shop_db:/x"]));
     case.assert_refused("the container old on m2 writes shop_db");
     case.spec.volumes.get_mut("db").unwrap().external = true;
+    case.spec.volumes.get_mut("db").unwrap().name = Some("shop_db".to_owned());
     case.plan();
+}
+
+#[test]
+fn external_volume_that_no_member_has_is_rejected() {
+    let mut case = Case::new(&["db:/db"]);
+    case.spec.volumes.get_mut("db").unwrap().external = true;
+    case.assert_refused("is not on m1, m2, m3");
 }
 
 #[test]

@@ -246,3 +246,10 @@ fn service_that_is_not_deployed_follows_a_written_file_but_no_folder() {
         assert_eq!(files.warnings.iter().any(|it| it.starts_with("b is replaced")), follows);
     }
 }
+
+#[test]
+fn first_deploy_does_not_claim_to_change_what_a_removed_app_may_have_left() {
+    let changes = Computer::new(&["app.db"]).deploy("'./app.db:/db'").changes;
+
+    assert_eq!(changes, FileChanges { offered: 1, ..FileChanges::default() });
+}
