@@ -15,7 +15,7 @@ use raptor_api::{
     ExecRequest, MeshView, MetricFamily, PlanRequest, Request, TerminalRequest, member_overview,
 };
 use raptor_machines::config::{ArtefactStore, Home};
-use raptor_model::{AppRecord, Member, NodeId, SecretKey, Selector, Status};
+use raptor_model::{AppRecord, Member, NodeId, SecretKey, Status};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
 use raptor_sys::task::spawn;
@@ -273,15 +273,9 @@ impl AgentContext {
             return Err(AgentError::NotFound(why));
         }
         members.retain(|member| request.on.matches(member));
-        let is_matched = !members.is_empty();
-        members.retain(|member| can_run(&request.on, member));
         if members.is_empty() {
             let on = request.on.to_string();
-            return Err(AgentError::NotFound(if is_matched {
-                format!("no member that matches {on:?} answers")
-            } else {
-                format!("no member matches {on:?}")
-            }));
+            return Err(AgentError::NotFound(format!("no member matches {on:?}")));
         }
         let (sender, receiver) = mpsc::channel(EXEC_QUEUE);
         let agent = self.clone();
@@ -436,12 +430,6 @@ impl AgentContext {
     }
 }
 
-/// True if a command for the members that `on` matches runs on this one. Members that do not answer are
-/// skipped, unless the user named them.
-fn can_run(on: &Selector, member: &Member) -> bool {
-    matches!(member.status, Status::Alive | Status::Suspect) || on.names_subject(member)
-}
-
 /// Reports failed members to `failed`, until nobody receives it. A connection alone takes half a minute to
 /// notice.
 async fn watch_failures(handle: AgentHandle, failed: watch::Sender<BTreeSet<NodeId>>) {
@@ -476,43 +464,5 @@ fn exec_event(member: &Member, event: ProcessEvent) -> ExecEvent {
             let reason = without_id(member, &reason);
             ExecEvent::Finished { node, exit_status: None, error: Some(reason) }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use raptor_api::member_overview::{AdmittedMember, ObservedMember};
-    use raptor_model::Timestamp;
-    use raptor_model::identity::testing::key;
-
-    use super::*;
-
-    #[test]
-    fn members_that_do_not_answer_are_skipped_unless_the_user_names_them() {
-        let runs = |on: &str, status| {
-            let admitted = AdmittedMember {
-                role: raptor_model::Role::Full,
-                name: "web-1".parse().unwrap(),
-                endpoints: Vec::new(),
-                added_at: Timestamp::default(),
-            };
-            let observed = ObservedMember { status: Some(status), ..ObservedMember::default() };
-            let dc = "default".parse().unwrap();
-            let member = member_overview::member(
-                key(1).node_id(),
-                &dc,
-                &admitted,
-                &observed,
-                &BTreeMap::new(),
-            );
-            can_run(&Selector::try_from(on.to_owned()).unwrap(), &member)
-        };
-        for on in ["", "zone!=a", "status=failed", "name!=web-2"] {
-            assert!(runs(on, Status::Alive) && runs(on, Status::Suspect), "{on}");
-            assert!(!runs(on, Status::Failed) && !runs(on, Status::Left), "{on}");
-        }
-        assert!(runs("web-1", Status::Failed) && runs("name=web-1,zone!=a", Status::Failed));
     }
 }

@@ -264,8 +264,11 @@ fn statuses(
     records: &AppRecords,
     reports: Option<&Reports>,
 ) -> Vec<AppStatus> {
-    let mut apps: Vec<_> =
-        records.iter().map(|(app, record)| status(app, record, reports)).collect();
+    let mut apps = Vec::new();
+    for (app, record) in records {
+        let deploy_age = agent.apps().deploy_arrivals.age(app, &record.desired);
+        apps.push(status(app, record, reports, deploy_age));
+    }
     for (app, report) in reports.into_iter().flatten() {
         if !records.contains_key(app) {
             apps.push(removing(app, report));
@@ -299,7 +302,12 @@ fn nodes(report: &AppReport) -> Vec<Name> {
 }
 
 /// `known` are the reports of the coordinator; none if it does not answer.
-fn status(app: &str, record: &AppRecord, known: Option<&Reports>) -> AppStatus {
+fn status(
+    app: &str,
+    record: &AppRecord,
+    known: Option<&Reports>,
+    deploy_age: Duration,
+) -> AppStatus {
     let empty = AppReport::default();
     let report = known.and_then(|reports| reports.get(app)).unwrap_or(&empty);
     let is_good = record.last_good.as_ref() == Some(record.desired.revision());
@@ -330,7 +338,12 @@ fn status(app: &str, record: &AppRecord, known: Option<&Reports>) -> AppStatus {
         services: if known.is_none() { unknown(record) } else { report.services.clone() },
         new_services: if state == AppState::Deploying { new_services(record) } else { [].into() },
         volumes: report.volumes.clone(),
-        problems: report.problems.iter().cloned().chain(unattended(app, record, report)).collect(),
+        problems: report
+            .problems
+            .iter()
+            .cloned()
+            .chain(unattended(app, record, report, deploy_age))
+            .collect(),
     }
 }
 
@@ -341,13 +354,12 @@ fn new_services(record: &AppRecord) -> BTreeSet<String> {
     names.filter(|name| !good.is_some_and(|good| good.services.contains_key(name))).collect()
 }
 
-/// A deploy that has not reached the coordinator.
-fn unattended(app: &str, record: &AppRecord, report: &AppReport) -> Option<Problem> {
+/// A deploy that has not reached the coordinator, although it reached this member `age` ago.
+fn unattended(app: &str, record: &AppRecord, report: &AppReport, age: Duration) -> Option<Problem> {
     // An attempt that this member does not know is a newer one.
     let is_behind = report.attempt != record.desired
         && (report.attempt.is_empty() || record.deploys.contains_key(&report.attempt));
-    let is_late = wall_clock().since(record.deploys.get(&record.desired)?.at) > PICK_UP_TIME;
-    (is_behind && is_late).then(|| {
+    (is_behind && age > PICK_UP_TIME).then(|| {
         let message =
             format!("nobody works on the deploy of {app}: the member that plans lacks it");
         let remedy = "look for a full disk, a wrong clock or a broken link in `raptor status`";
@@ -370,6 +382,7 @@ fn unknown(record: &AppRecord) -> Vec<ServiceReport> {
         hash_key: spec.hash_key.as_ref().map(ToString::to_string),
         unpublished: Vec::new(),
         engine_problems: BTreeSet::new(),
+        unreachable_nodes: BTreeSet::new(),
         note: "unknown".to_owned(),
         tasks: Vec::new(),
     };
@@ -510,17 +523,19 @@ mod tests {
 
     #[test]
     fn deploy_that_the_coordinator_lacks_for_long_is_a_problem() {
-        let is_unattended = |at: raptor_model::Timestamp, planned: &str| {
+        let is_unattended = |age: Duration, planned: &str| {
+            // The command began long ago, as after a slow upload.
+            let at = raptor_model::Timestamp::default();
             let deploy = raptor_model::Deploy { by: String::new(), at, replaces: None };
             let deploys = [("a".into(), deploy.clone()), ("b".into(), deploy)].into();
             let record = AppRecord { desired: "b".into(), deploys, ..AppRecord::default() };
             let report = AppReport { attempt: planned.into(), ..AppReport::default() };
-            unattended("shop", &record, &report).is_some()
+            unattended("shop", &record, &report, age).is_some()
         };
-        let long_ago = raptor_model::Timestamp::default();
+        let long_ago = 2 * PICK_UP_TIME;
         let found = ["", "a", "b", "newer"].map(|planned| is_unattended(long_ago, planned));
         assert_eq!(found, [true, true, false, false]);
-        assert!(!is_unattended(wall_clock(), "a"));
+        assert!(!is_unattended(Duration::ZERO, "a"));
     }
 
     #[tokio::test(start_paused = true)]

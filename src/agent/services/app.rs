@@ -313,6 +313,7 @@ impl KnownApp {
             hash_key: spec.hash_key.as_ref().map(ToString::to_string),
             unpublished,
             engine_problems: engine_problems(app, service, Some(spec), members),
+            unreachable_nodes: BTreeSet::new(),
             note: notes.join("; "),
             tasks,
         }
@@ -392,6 +393,7 @@ pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
         hash_key: None,
         unpublished: Vec::new(),
         engine_problems: engine_problems(app, service, None, members),
+        unreachable_nodes: BTreeSet::new(),
         note: String::new(),
         tasks,
     };

@@ -26,7 +26,7 @@ use raptor_model::{
     Revision, Status, Timestamp,
 };
 use raptor_planner::services::desired::owning_service;
-use raptor_planner::services::plan::{MemberViews, ProgramState, plan_all, with_load};
+use raptor_planner::services::plan::{MemberViews, MoveOutcome, ProgramState, plan_all, with_load};
 use raptor_planner::services::{AppView, ServicePlan, Step, TaskState, TaskView, Traffic};
 use raptor_planner::workers::Grant;
 use raptor_sys::clock::wall_clock;
@@ -48,8 +48,8 @@ use crate::services::jobs;
 use crate::services::known_task::Serials;
 use crate::services::member_link::{ClusterMember, MemberLink, Membership};
 use crate::services::member_trouble::{
-    firewall_warning, gateway_problem, name_member, note_full_members, privilege_warnings,
-    protection_warnings,
+    firewall_warning, gateway_problem, name_member, note_full_members, note_unreachable_members,
+    privilege_warnings, protection_warnings,
 };
 use crate::services::spare_images::SpareImages;
 use crate::services::worker_reports::{self, WorkerTasks};
@@ -188,6 +188,19 @@ impl Decisions {
         }
     }
 
+    fn end_move(&mut self, app: &str, service: &str, outcome: &MoveOutcome) {
+        let unset = |section| DocumentChange::Unset { path: app_path(app, &[section, service]) };
+        let mut changes = vec![unset("moves")];
+
+        if let MoveOutcome::Abandoned { reason } = outcome {
+            // The replicas may spread again. A command that waits for the move reads this as its failure.
+            changes.push(unset("moved"));
+            let text = format!("gave up moving {app}/{service}");
+            self.events.push((EventKind::Deploy, app.to_owned(), text, Some(reason.clone())));
+        }
+        self.add(format!("end the move of {app}/{service}"), changes);
+    }
+
     fn add_failure(&mut self, view: &AppView, attempt: &Attempt, reason: &str) {
         let app = &view.name;
         self.add(format!("{app} {attempt} is not ready"), failed(app, attempt, reason));
@@ -212,6 +225,7 @@ impl Coordinator {
         let mut term: Option<Term> = None;
         loop {
             let wanted = records.borrow_and_update().clone().unwrap_or_default();
+            self.apps.deploy_arrivals.note(&wanted);
             if wanted.is_empty() && !self.apps.has_had_apps() {
                 // Most clusters have no apps.
                 if records.changed().await.is_err() {
@@ -401,6 +415,9 @@ impl Coordinator {
         placed.extend(worker_reports::changed_slots((app, &known.record), steps, &grants, reports));
         decisions.add(format!("place {app}"), placed);
         decisions.add(format!("jobs of {app}"), jobs::changes(known, view, plan, wall_clock()));
+        for (service, outcome) in &plan.ended_moves {
+            decisions.end_move(app, service, outcome);
+        }
         for step in &plan.steps {
             tracing::info!(app = app.as_str(), ?step, "app: step");
             match step {
@@ -470,6 +487,7 @@ impl Coordinator {
                 report.problems.extend(members.values().filter_map(|it| firewall_warning(app, it)));
             }
             note_full_members(&mut report, plan, seen);
+            note_unreachable_members(&mut report, &term.known[name].record, seen, members);
             reports.insert(name.clone(), report);
         }
         self.apps.reports.send_if_modified(|known| {
@@ -831,6 +849,7 @@ fn interval(view: &AppView, plan: &ServicePlan) -> Duration {
         && (!plan.steps.is_empty()
             || !plan.job_runs.is_empty()
             || view.is_attempt()
+            || !view.moves.is_empty()
             || view.tasks.iter().any(TaskView::is_ending));
     if is_changing { BUSY_INTERVAL } else { IDLE_INTERVAL }
 }

@@ -31,6 +31,7 @@ use crate::controller::FleetObservation;
 use crate::secrets::Vault;
 use crate::services::app::KnownApp;
 use crate::services::copies::Gates;
+use crate::services::deploy_arrivals::DeployArrivals;
 use crate::services::gateway::{Gateway, Table};
 use crate::services::known_task::OwnTasks;
 use crate::services::logs::{AccessLogs, PreviousLogs};
@@ -76,6 +77,7 @@ pub struct AppsHandle {
     /// Of this member.
     pub(super) copies: Arc<watch::Sender<CopyReport>>,
     pub(crate) gates: Gates,
+    pub(crate) deploy_arrivals: DeployArrivals,
     pub(super) has_had_apps: Arc<AtomicBool>,
     pub(super) views: Arc<watch::Sender<AppViews>>,
     pub(super) own: Arc<watch::Sender<OwnTasks>>,

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use raptor_api::{AppReport, MemberReport, MemberTask, ReportedState};
 use raptor_model::exposure::Scope;
 use raptor_model::service::{PublishedPort, Runtime};
-use raptor_model::{AppSpec, Name, Problem, ProblemKind, Severity};
+use raptor_model::{AppRecord, AppSpec, Name, Problem, ProblemKind, Severity};
 use raptor_planner::services::{ServicePlan, Step};
 use raptor_sys::error::mentions_full_disk;
 
-use crate::services::app::KnownReport;
+use crate::services::app::{KnownReport, KnownReports};
 use crate::services::member_link::Membership;
 
 /// The report of the member `name`, whose tasks do not know where they run.
@@ -24,6 +24,29 @@ pub(super) fn name_member(report: &MemberReport, name: &Name) -> MemberReport {
         }
     }
     named
+}
+
+/// Names the members on which each service was last seen, and which do not report their tasks now.
+pub(super) fn note_unreachable_members(
+    report: &mut AppReport,
+    record: &AppRecord,
+    seen: &Membership,
+    reports: &KnownReports,
+) {
+    // The state of a job's run already says if its member is unreachable.
+    for service in report.services.iter_mut().filter(|service| service.job.is_none()) {
+        let last_seen_on = record.nodes.get(&service.service).into_iter().flatten();
+        service.unreachable_nodes = last_seen_on
+            .filter(|node| !reports.contains_key(node))
+            .filter_map(|node| Some(seen.members.get(node)?.name.clone()))
+            .collect();
+
+        if service.replicas == 0 && service.note.is_empty() && !service.unreachable_nodes.is_empty()
+        {
+            let names: Vec<&str> = service.unreachable_nodes.iter().map(Name::as_str).collect();
+            service.note = format!("may still run on {} (unreachable)", names.join(", "));
+        }
+    }
 }
 
 pub(super) fn gateway_problem(member: &KnownReport) -> Option<Problem> {

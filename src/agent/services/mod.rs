@@ -12,6 +12,7 @@ pub(crate) mod copies;
 mod copy_records;
 pub(crate) mod data_guard;
 mod data_records;
+mod deploy_arrivals;
 mod fetches;
 pub(crate) mod file_work;
 mod firewall;

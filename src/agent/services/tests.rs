@@ -693,3 +693,23 @@ async fn keys_of_a_global_service_belong_to_its_members() {
     let names: BTreeSet<_> = replicas(&cluster, 0).into_iter().map(|(name, _)| name).collect();
     assert_eq!(names, cluster.members.iter().map(|member| member.id.to_string()).collect());
 }
+
+#[tokio::test(start_paused = true)]
+async fn move_ends_without_its_command_and_pins_no_later_replica() {
+    let cluster = Cluster::start(2).await;
+    cluster.deploy("shop", web("one"));
+    pass(5).await;
+    let destination = cluster.members.iter().find(|member| member.states().is_empty()).unwrap();
+
+    cluster.edit(|apps| {
+        apps["shop"]["moves"]["main"] = json!(destination.id);
+        apps["shop"]["moved"]["main"] = json!(true);
+    });
+    pass(10).await;
+    assert_eq!(cluster.record("shop").nodes["main"], [destination.id].into());
+    assert!(cluster.record("shop").moves.is_empty());
+
+    cluster.edit(|apps| apps["shop"]["scale"]["main"] = json!(2));
+    pass(10).await;
+    assert_eq!(cluster.record("shop").nodes["main"].len(), 2);
+}

@@ -165,7 +165,8 @@ impl Report for AgentPlan {
 
 #[derive(Debug, Serialize)]
 struct Stopped {
-    stopped: String,
+    /// `None` if no agent was running.
+    stopped: Option<String>,
 }
 
 impl Report for Stopped {
@@ -228,11 +229,9 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         AgentCommand::Stop(AgentStopArguments { leave }) => {
             if globals.connect.is_some() {
                 stop_named(globals, leave).await?;
-            } else {
-                stop(&home, leave).await?;
-                note_local_members(globals, &home);
+                return Ok(Stopped { stopped: Some(place(globals)) }.into());
             }
-            Ok(Stopped { stopped: place(globals) }.into())
+            Ok(stop_own(globals, &home, leave).await?.into())
         }
         AgentCommand::Protect(AgentProtectArguments { end }) => {
             if end {
@@ -265,23 +264,38 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
     }
 }
 
-/// Tells the user that `agent stop` does not reach `local` members, each of which has its own home.
-fn note_local_members(globals: &GlobalOptions, home: &Home) {
+/// Stops the agent of this home, and reports whether there was one.
+async fn stop_own(globals: &GlobalOptions, home: &Home, leave: bool) -> Result<Stopped, CliError> {
+    let was_running = local::is_running(home.root())
+        || !matches!(client(globals)?.status().await, Err(ClientError::Unreachable { .. }));
+    stop(home, leave).await?;
+    if was_running {
+        return Ok(Stopped { stopped: Some(place(globals)) });
+    }
+
+    check_local_members(home)?;
+    globals.note_for_people("no agent was running");
+    Ok(Stopped { stopped: None })
+}
+
+/// Fails if the user probably meant the running `local` members, each of which has its own home.
+fn check_local_members(home: &Home) -> Result<(), CliError> {
     if home.identity_file().exists() {
-        return;
+        return Ok(());
     }
 
     // The homes are `machines/CLUSTER_ID/NAME`.
     let entries =
         WalkDir::new(home.machines_folder()).min_depth(2).max_depth(2).sort_by_file_name();
     let mut homes = entries.into_iter().flatten().map(|entry| Home::new(entry.path()));
-    if let Some(member) = homes.find(|member| member.identity_file().exists()) {
-        globals.note(&format!(
-            "nothing was stopped, because each local member has its own home. To stop a member, run for \
-             example `raptor --home {} agent stop`",
-            member.root().display()
-        ));
-    }
+    let Some(member) = homes.find(|member| local::is_running(member.root())) else { return Ok(()) };
+
+    let hint = format!(
+        "to stop a member, run for example `raptor --home {} agent stop`",
+        member.root().display()
+    );
+    Err(CliError::user("nothing was stopped, because each local member has its own home")
+        .with_hint(hint))
 }
 
 /// The agent that the command is about: the one that the user named, or that of this home.

@@ -92,7 +92,7 @@ impl Drained {
         let node = &self.node;
         if self.is_undone {
             format!("{node} may run services again; replicas spread to it in a minute")
-        } else if self.is_silent && self.moved.is_empty() {
+        } else if self.is_silent {
             format!("{node} gets no new services; what runs there goes on until its agent is back")
         } else if self.moved.is_empty() {
             format!("{node} has no services that could move")
@@ -163,6 +163,12 @@ pub async fn run(
         client.write(&request).await?;
         if !arguments.undo {
             drained.wait_for_others(&client, &bound, &interrupt).await?;
+            // The tasks of a member that has failed meanwhile are no longer listed, but have not stopped.
+            let members = client.members().await?;
+            drained.is_silent |= members.iter().any(|member| {
+                member.name == drained.node
+                    && matches!(member.status, Status::Failed | Status::Left)
+            });
         }
         if !arguments.undo && !arguments.leave_data {
             // The other members may have changed meanwhile.
@@ -190,7 +196,8 @@ impl Drained {
         match waiting.await? {
             Waited::Done(()) => Ok(()),
             Waited::Interrupted => Err(CliError::interrupted().with_hint(format!(
-                "services without data go on moving; `raptor drain {node} --undo` ends that"
+                "services without data go on moving; `raptor drain {node}` also moves those with data, and \
+                 `raptor drain {node} --undo` ends the drain"
             ))),
             Waited::TimedOut => Err(CliError::user(format!("{node} still runs {}", list(&left)))
                 .with_hint("`raptor services` shows what each service waits for")),
@@ -248,7 +255,7 @@ mod tests {
     #[test]
     fn member_that_does_not_answer_is_not_called_empty() {
         let drained = Drained {
-            moved: BTreeSet::new(),
+            moved: ["shop/web".to_owned()].into(),
             node: "web-1".parse().unwrap(),
             staying: BTreeSet::new(),
             data: DataMoves::default(),

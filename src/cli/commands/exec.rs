@@ -9,7 +9,7 @@ use raptor_api::deploy::records;
 use raptor_api::{ExecEvent, ExecRequest, JsonLines};
 use raptor_machines::config::error::nearest;
 use raptor_machines::ssh::shell::quote_all;
-use raptor_model::{EventKind, Selector, Status};
+use raptor_model::{EventKind, Selector};
 use serde::Serialize;
 
 use crate::cli::connect::{Connection, agent};
@@ -30,8 +30,10 @@ const INPUT_LENGTH_MAX: usize = 2 * 1024 * 1024;
 /// means that member, as with ssh; one that could be a mistyped member or a service is refused.
 ///
 /// Each line of output starts with the name of its member. A single argument with spaces is run by `sh`;
-/// otherwise the program is started directly. Failed members are skipped unless you name them. Standard
-/// input is only passed on with -i. The exit status is 3 if any run failed.
+/// otherwise the program is started directly. Standard input is only passed on with -i.
+///
+/// The exit status is 3 if any run failed, or if a selected member is unreachable. `--on status=alive` selects
+/// only the reachable members.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor exec -- uname -a
@@ -222,7 +224,7 @@ pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandRe
         let request = ExecRequest { on, argv, timeout_ms, input };
         let mut printer = ExecPrinter::new(globals.format.is_json());
         let work = async {
-            let status = stream(globals, &connection, request, &mut printer).await?;
+            let status = stream(&connection, request, &mut printer).await?;
             Ok((status, printer.failures()))
         };
         session.run_with_outcome(&connection.client, work).await.map(Outcome::Ended)
@@ -230,7 +232,6 @@ pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandRe
 }
 
 async fn stream(
-    globals: &GlobalOptions,
     connection: &Connection,
     request: ExecRequest,
     printer: &mut ExecPrinter,
@@ -248,7 +249,6 @@ async fn stream(
             .with_hint("`raptor members` lists all members"));
     }
     unless_closed(write(&printer.end()))?;
-    print_left_out(globals, connection, &on, printer).await;
     Ok(printer.exit_status())
 }
 
@@ -267,25 +267,6 @@ async fn print_events(
                 return Err(error.into());
             }
         }
-    }
-}
-
-/// Names the selected members that were skipped because they do not answer.
-async fn print_left_out(
-    globals: &GlobalOptions,
-    connection: &Connection,
-    on: &Selector,
-    printer: &ExecPrinter,
-) {
-    let members = connection.client.members().await.unwrap_or_default();
-    let failed = members.iter().filter(|member| {
-        matches!(member.status, Status::Failed | Status::Left)
-            && on.matches(*member)
-            && !printer.has_target(&member.name)
-    });
-    let names: Vec<&str> = failed.map(|member| member.name.as_str()).collect();
-    if !names.is_empty() {
-        globals.note(&format!("skipped, not reachable: {}", names.join(", ")));
     }
 }
 

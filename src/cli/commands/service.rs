@@ -32,6 +32,7 @@ use crate::cli::operations::apps::change::{
     restart, scale, start, stop,
 };
 use crate::cli::operations::apps::moves::DataMoves;
+use crate::cli::operations::apps::unreachable::Unconfirmed;
 use crate::cli::operations::apps::{
     CHANGE_TIMEOUT, CURRENT_APP, ServiceSelector, Waited, check_app, wait_until,
 };
@@ -44,6 +45,8 @@ use crate::cli::operations::volumes::{
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::progress::progress;
 use crate::cli::output::{self, AlwaysJson, Report, Table, Text, print};
+
+const LEFT_VOLUMES_HINT: &str = "`raptor volume ls` lists the volumes that a removed app has left, and `raptor volume rm` deletes them";
 
 /// Inspect services and change them
 #[derive(Debug, Subcommand)]
@@ -110,6 +113,8 @@ pub enum ServiceCommand {
   raptor service restart shop/web")]
     Restart(OneService),
     /// Stop a service; it stays stopped until `start`
+    ///
+    /// The exit status is 3 if the service may still run on a member that is unreachable.
     #[command(after_long_help = "Examples:
   raptor service stop shop/cron")]
     Stop(OneService),
@@ -144,6 +149,8 @@ pub enum ServiceCommand {
   raptor service certificates --root > root.pem")]
     Certificates(CertificatesArguments),
     /// Stop all services of an app and remove them; volumes stay
+    ///
+    /// The exit status is 3 if a service may still run on a member that is unreachable.
     #[command(after_long_help = "Examples:
   raptor service rm shop
   raptor service rm shop --volumes     also its data")]
@@ -257,7 +264,9 @@ pub async fn run(
             changer.roll_back(globals, app, revision).await
         }
         ServiceCommand::Rm { app, volumes } => {
-            check_app(&apps, &app)?;
+            check_app(&apps, &app).map_err(|error| {
+                if volumes { error.with_hint(LEFT_VOLUMES_HINT) } else { error }
+            })?;
             changer.remove(globals, app, volumes).await
         }
         _ => Ok(Outcome::ENDED),
@@ -321,12 +330,18 @@ impl Report for ServiceChanged {
             "{}: {} / {} ready",
             self.name, self.service.ready, self.service.replicas
         ));
+        self.unconfirmed.describe(&self.name, text);
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        self.unconfirmed.exit_status()
     }
 }
 
 impl Report for RolledBack {
     fn text(&self, text: &mut Text) {
         text.line(format!("{} {}: deployed", self.app, self.revision));
+        self.unconfirmed.describe(&self.app, text);
     }
 
     fn exit_status(&self) -> ExitStatus {
@@ -378,6 +393,8 @@ struct AppRemoved {
     /// One of its volumes that has been copied.
     #[serde(skip)]
     copied: Option<String>,
+    #[serde(flatten)]
+    unconfirmed: Unconfirmed,
 }
 
 impl Report for AppRemoved {
@@ -394,6 +411,11 @@ impl Report for AppRemoved {
             ),
             _ => format!("{app} is removed"),
         });
+        self.unconfirmed.describe(app, text);
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        self.unconfirmed.exit_status()
     }
 }
 
@@ -454,14 +476,8 @@ impl Changer {
             });
         let moved = app_path(&app.app, &["moved", &service.service]);
         write.request.changes.push(DocumentChange::Set { path: moved, value: json!(true) });
-        let path = app_path(&app.app, &["moves", &service.service]);
         Ok(Outcome::change(write.request.clone(), async move {
-            let moved = write.perform(&self.client, &self.interrupt).await;
-            // The request ends with the move, so that a later failure does not bring the service back.
-            let changes = vec![DocumentChange::Unset { path }];
-            let request = WriteRequest { note: format!("end the move of {name}"), changes };
-            self.client.write(&request).await?;
-            Ok(moved?.into())
+            Ok(write.perform_move(&self.client, member.node, &self.interrupt).await?.into())
         }))
     }
 
@@ -492,8 +508,8 @@ impl Changer {
         } else {
             (Vec::new(), OwnVolumes::Kept(own))
         };
-        let statuses =
-            client.apps().await?.into_iter().filter(|it| it.app == app).flat_map(|it| it.volumes);
+        let before = client.apps().await?.into_iter().find(|status| status.app == app);
+        let statuses = before.iter().flat_map(|status| status.volumes.clone());
         let copied = statuses.filter(|it| it.copied_at.is_some()).map(|it| it.volume).min();
         let mut changes = vec![DocumentChange::Unset { path: app_path(&app, &[]) }];
         changes.extend(leave_app_data(&document, &app));
@@ -525,20 +541,40 @@ impl Changer {
                 }
                 None
             };
-            match wait_until(&client, &interrupt, CHANGE_TIMEOUT, is_gone).await? {
-                Waited::Done(()) => {}
-                Waited::Interrupted => return Err(interrupted()),
-                Waited::TimedOut => {
-                    return Err(CliError::user(format!("the tasks of {app} do not end"))
-                        .with_hint(format!("`raptor service tasks {app}` lists them")));
+            let stopped = match wait_until(&client, &interrupt, CHANGE_TIMEOUT, is_gone).await {
+                Ok(Waited::Done(())) => Ok(()),
+                Ok(Waited::Interrupted) => Err(interrupted()),
+                Ok(Waited::TimedOut) => {
+                    Err(CliError::user(format!("the tasks of {app} do not end"))
+                        .with_hint(format!("`raptor service tasks {app}` lists them")))
                 }
+                Err(error) => Err(error),
+            };
+            stopped.map_err(|error| with_left_volumes(error, &app, &deleted))?;
+
+            for (index, volume) in deleted.iter().enumerate() {
+                let removed = remove_volume(&client, volume).await;
+                removed.map_err(|error| with_left_volumes(error, &app, &deleted[index..]))?;
             }
-            for volume in &deleted {
-                remove_volume(&client, volume).await?;
-            }
-            Ok(AppRemoved { removed: app, volumes, copied }.into())
+
+            let services = before.as_ref().map_or(&[][..], |status| &status.services);
+            let unconfirmed = Unconfirmed::find(&client, services).await?;
+            Ok(AppRemoved { removed: app, volumes, copied, unconfirmed }.into())
         }))
     }
+}
+
+/// Names the volumes that `service rm --volumes` has not deleted. The members never delete data by themselves.
+fn with_left_volumes(error: CliError, app: &str, left: &[VolumeReport]) -> CliError {
+    if left.is_empty() {
+        return error;
+    }
+    error
+        .with_detail(format!(
+            "{app} is removed, but these volumes were not deleted: {}",
+            describe(left)
+        ))
+        .with_hint(LEFT_VOLUMES_HINT)
 }
 
 #[derive(Debug, Args)]

@@ -14,6 +14,7 @@ use serde::{Serialize, Serializer};
 
 use crate::cli::connect::agent;
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::apps::unreachable::Unconfirmed;
 use crate::cli::operations::apps::{CURRENT_APP, ServiceSelector, list_apps};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text, print_line, printable};
@@ -25,8 +26,13 @@ use crate::cli::output::{self, Report, Table, Text, print_line, printable};
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor services
+  raptor services shop
   raptor services -o json")]
-pub struct ServicesArguments {}
+pub struct ServicesArguments {
+    /// List only this app or service, such as shop or shop/web
+    #[arg(value_name = "APP/SERVICE")]
+    pub target: Option<ServiceSelector>,
+}
 
 /// The apps; as JSON, one row for each service.
 #[derive(Debug)]
@@ -95,9 +101,17 @@ impl Report for Services {
     }
 }
 
-pub async fn services(globals: &GlobalOptions, _: ServicesArguments) -> CommandResult<'_> {
+pub async fn services(globals: &GlobalOptions, arguments: ServicesArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
-    Ok(Services(list_apps(&connection).await?).into())
+    let apps = list_apps(&connection).await?;
+    let Some(target) = arguments.target else { return Ok(Services(apps).into()) };
+
+    let (app, service) = target.find(&apps)?;
+    let mut chosen = app.clone();
+    if let Some(service) = service {
+        chosen.services = vec![service.clone()];
+    }
+    Ok(Services(vec![chosen]).into())
 }
 
 /// The members that run a service.
@@ -214,6 +228,9 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
     let client = agent::open(globals).await?.client;
     let apps = client.apps().await?;
     let (app, service) = arguments.target.find(&apps)?;
+    if let Some(warning) = Unconfirmed::find(&client, &[]).await?.warning() {
+        globals.note_for_people(&format!("warning: {warning}"));
+    }
     let request = LogsRequest {
         app: app.app.clone(),
         service: service.map(|service| service.service.clone()),

@@ -73,10 +73,6 @@ impl ExecPrinter {
         self.targets.is_empty()
     }
 
-    pub fn has_target(&self, node: &Name) -> bool {
-        self.targets.contains_key(node)
-    }
-
     /// 0 if all runs succeeded, otherwise 3.
     pub fn exit_status(&self) -> ExitStatus {
         if self.targets.values().all(|target| target.success == Some(true)) {

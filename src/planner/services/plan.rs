@@ -9,6 +9,7 @@ mod jobs;
 mod moves;
 mod one_off;
 mod placement;
+mod relocations;
 mod rollout;
 mod spares;
 mod standbys;
@@ -29,6 +30,7 @@ pub use moves::{DataMove, MovePlan, MovePlanner};
 pub use one_off::place_one_off;
 pub(crate) use placement::can_execute;
 pub use placement::{MemberView, MemberViews, successor};
+pub use relocations::MoveOutcome;
 pub use standbys::{choose_grantors, choose_standbys};
 pub use view::{
     AppView, Condition, EXIT_UNKNOWN, FetchState, FetchView, HostResource, JobKind, JobRuns, Need,
@@ -104,6 +106,9 @@ pub struct ServicePlan {
     /// The runs of jobs that begin or have changed. This, too, must be recorded first.
     #[serde(skip)]
     pub job_runs: JobRuns,
+    /// The entries of [`AppView::moves`] that must be removed from the document.
+    #[serde(skip)]
+    pub ended_moves: BTreeMap<String, MoveOutcome>,
     /// The services that have turned out to be jobs.
     pub observed_jobs: BTreeSet<String>,
     /// The services with several replicas on one member, of which another member could take one.
@@ -123,12 +128,17 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     if !changed_runs.is_empty() {
         view.to_mut().job_runs.extend(changed_runs.clone());
     }
+    let ended_moves = relocations::ended(&view, members);
+    for service in ended_moves.keys() {
+        view.to_mut().moves.remove(service);
+    }
     let view = &*view;
     let revision = view.target();
     let Some(services) = view.revisions.get(revision) else { return ServicePlan::default() };
     let mut plan = ServicePlan {
         revision: revision.clone(),
         job_runs: changed_runs,
+        ended_moves,
         is_complete: true,
         is_settled: true,
         ..ServicePlan::default()

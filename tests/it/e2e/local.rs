@@ -84,7 +84,7 @@ fn agent_stop_says_that_local_members_keep_running() {
     sandbox.spawn(1);
 
     let remedy = format!("`raptor --home {} agent stop`", sandbox.machine("local-1").display());
-    let run = sandbox.raptor(["agent", "stop"]).success();
+    let run = sandbox.raptor(["agent", "stop"]).run().status(1);
     run.stderr_contains("nothing was stopped").stderr_contains(&remedy);
     sandbox.wait_for_alive(1);
 }

@@ -12,6 +12,7 @@ mod routes;
 mod sealing;
 mod stopping;
 mod theft;
+mod unreachable;
 mod upgrade;
 mod volumes;
 mod workers;

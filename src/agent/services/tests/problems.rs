@@ -116,3 +116,15 @@ async fn server_without_ports_in_its_file_that_stops_listening_is_a_warning() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn age_of_a_deploy_counts_from_its_arrival() {
+    let cluster = running(web("one")).await;
+    pass(20).await;
+    cluster.deploy("shop", web("two"));
+    pass(3).await;
+
+    let age =
+        cluster.members[0].apps().deploy_arrivals.age("shop", &cluster.record("shop").desired);
+    assert_eq!(age.as_secs(), 3);
+}

@@ -4,12 +4,13 @@
 //! asks.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use raptor_api::deploy::{self, DeployResult, app_path};
 use raptor_api::jobs::trigger;
 use raptor_api::{ApiClient, AppStatus, DocumentChange, ServiceReport, WriteRequest};
 use raptor_model::{
-    AppRecord, Attempt, Deploy, EventKind, JobState, Progress, Revision, Timestamp,
+    AppRecord, Attempt, Deploy, EventKind, JobState, NodeId, Progress, Revision, Timestamp,
 };
 use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;
@@ -17,10 +18,13 @@ use serde_json::{Value, json};
 
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::unreachable::Unconfirmed;
 use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, exposure, follow, jobs, wait_until};
 use crate::cli::operations::journal::{self, AuditEvent, operator};
 
 const REPLICAS_MAX: u32 = 1_000;
+
+const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub type AppService<'s> = (&'s AppStatus, &'s ServiceReport);
 
@@ -37,6 +41,8 @@ pub struct ServiceWrite {
     /// The run of a job that it asks for.
     trigger: Option<Timestamp>,
     dropped_job: Option<ServiceReport>,
+    /// The service before the change.
+    before: ServiceReport,
     is_done: Box<dyn Fn(&ServiceReport) -> bool + Send + Sync>,
 }
 
@@ -67,6 +73,7 @@ impl ServiceWrite {
                 .is_some()
                 .then(|| service.clone())
                 .filter(|it| it.replicas == 0),
+            before: service.clone(),
             is_done: Box::new(is_done),
         }
     }
@@ -81,8 +88,53 @@ impl ServiceWrite {
         client: &ApiClient,
         interrupt: &Interrupt,
     ) -> Result<ServiceChanged, CliError> {
-        let name = format!("{}/{}", self.app, self.service);
         self.write(client).await?;
+        self.wait(client, interrupt).await
+    }
+
+    /// Like [`Self::perform`], for a move to `destination`.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the coordinator gives the move up, or if another move replaces it.
+    pub async fn perform_move(
+        &self,
+        client: &ApiClient,
+        destination: NodeId,
+        interrupt: &Interrupt,
+    ) -> Result<ServiceChanged, CliError> {
+        self.write(client).await?;
+        tokio::select! {
+            changed = self.wait(client, interrupt) => changed,
+            error = self.failure_of_move(client, destination) => Err(error),
+        }
+    }
+
+    /// Returns only if the move will not reach `destination`.
+    async fn failure_of_move(&self, client: &ApiClient, destination: NodeId) -> CliError {
+        loop {
+            tokio::time::sleep(MOVE_POLL_INTERVAL).await;
+            // `wait` deals with an agent that is away, and with an app that is removed.
+            let Ok(document) = client.document().await else { continue };
+            let Some(record) = deploy::records(&document).remove(&self.app) else { continue };
+
+            let has_failed = match record.moves.get(&self.service) {
+                Some(node) => *node != destination,
+                None => !record.moved.contains_key(&self.service),
+            };
+            if has_failed {
+                return CliError::user(format!("could not {}", self.request.note))
+                    .with_hint("`raptor events --kind deploy` says why, and `raptor services` shows where it runs");
+            }
+        }
+    }
+
+    async fn wait(
+        &self,
+        client: &ApiClient,
+        interrupt: &Interrupt,
+    ) -> Result<ServiceChanged, CliError> {
+        let name = format!("{}/{}", self.app, self.service);
         let mut last: Option<ServiceReport> = None;
         let waited = loop {
             let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
@@ -113,11 +165,18 @@ impl ServiceWrite {
         match waited {
             Waited::Done(service) => {
                 let service = service?;
-                match self.trigger.and_then(|at| jobs::outcome(&service, at)) {
-                    Some(Err(why)) => Err(CliError::user(format!("{}/{why}", self.app))
-                        .with_hint(format!("`raptor logs {name}` shows what it wrote"))),
-                    _ => Ok(ServiceChanged { name, service }),
+                if let Some(Err(why)) = self.trigger.and_then(|at| jobs::outcome(&service, at)) {
+                    return Err(CliError::user(format!("{}/{why}", self.app))
+                        .with_hint(format!("`raptor logs {name}` shows what it wrote")));
                 }
+
+                let stopped = if service.replicas == 0 {
+                    vec![self.before.clone(), service.clone()]
+                } else {
+                    Vec::new()
+                };
+                let unconfirmed = Unconfirmed::find(client, &stopped).await?;
+                Ok(ServiceChanged { name, service, unconfirmed })
             }
             Waited::Interrupted => Err(interrupted()),
             Waited::TimedOut => {
@@ -197,6 +256,8 @@ pub struct ServiceChanged {
     pub name: String,
     #[serde(flatten)]
     pub service: ServiceReport,
+    #[serde(flatten)]
+    pub unconfirmed: Unconfirmed,
 }
 
 /// The return of an app to an earlier revision.
@@ -212,6 +273,8 @@ pub struct RolledBack {
     pub app: String,
     pub result: DeployResult,
     pub revision: Revision,
+    #[serde(flatten)]
+    pub unconfirmed: Unconfirmed,
 }
 
 impl Rollback {
@@ -287,10 +350,12 @@ impl Rollback {
         if !outcome.result.is_given_up() {
             journal::record(client, vec![event.with_error(outcome.error.as_deref())]).await;
         }
-        match outcome.error {
-            Some(error) => Err(CliError::user(format!("{app} {revision}: {error}"))),
-            None => Ok(RolledBack { app, result: outcome.result, revision }),
+        if let Some(error) = outcome.error {
+            return Err(CliError::user(format!("{app} {revision}: {error}")));
         }
+
+        let unconfirmed = Unconfirmed::find(client, &[]).await?;
+        Ok(RolledBack { app, result: outcome.result, revision, unconfirmed })
     }
 }
 

@@ -38,6 +38,7 @@ use crate::cli::operations::apps::exposure::{self, Networks};
 use crate::cli::operations::apps::jobs::{unknown_outcomes, wait_for_jobs};
 use crate::cli::operations::apps::project_folder::{FileChanges, ProjectFolder};
 use crate::cli::operations::apps::survey::{find_data, wait_for_compose};
+use crate::cli::operations::apps::unreachable::Unconfirmed;
 use crate::cli::operations::apps::{LocalImage, pin_images, push_image};
 use crate::cli::operations::journal::{self, AuditEvent, operator};
 
@@ -176,6 +177,9 @@ impl Deployment {
         let mut writes = secrets.changes(globals, &connection, &document, &spec).await?;
 
         let members = client.members().await?;
+        if record.is_some() {
+            warnings.extend(Unconfirmed::new(&members, &[]).warning());
+        }
         let node = home_member(record.as_ref(), &members).unwrap_or(connection.status.node);
         let replaces = surveyed.last_good.clone();
         let by = Deploy { by: operator(), at: wall_clock(), replaces };

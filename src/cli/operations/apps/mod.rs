@@ -19,6 +19,7 @@ pub mod project_upload;
 pub mod readiness;
 mod secret_file;
 mod survey;
+pub mod unreachable;
 
 use std::str::FromStr;
 

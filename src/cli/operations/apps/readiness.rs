@@ -45,7 +45,12 @@ pub async fn unready_services(
         waited = waited => waited?,
         error = failure_of(client, node) => return Err(error),
     };
-    Ok(if matches!(waited, Waited::Interrupted) { Vec::new() } else { unready })
+    if matches!(waited, Waited::Interrupted) {
+        return Err(CliError::interrupted().with_hint(format!(
+            "{node} has the data; `raptor services` shows when the services are ready"
+        )));
+    }
+    Ok(unready)
 }
 
 /// Ends only if the member fails.

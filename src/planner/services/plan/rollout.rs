@@ -9,7 +9,7 @@ use raptor_model::service::FailureAction;
 use raptor_model::{Fingerprint, NodeId, Revision};
 
 use crate::services::plan::fetches::{FetchGate, Successor};
-use crate::services::plan::placement::{MemberView, MemberViews, Placer, member_of};
+use crate::services::plan::placement::{MemberViews, Placer, member_of};
 use crate::services::plan::view::{
     AppView, ProgramState, ServiceTarget, TaskState, TaskView, Traffic,
 };
@@ -289,10 +289,7 @@ impl<'a> Rollout<'a> {
             // It stays with its data, even on a drained member.
             return self.has_lost_data(task);
         }
-        if let Some(node) = self.view.moves.get(self.name)
-            && *node != task.node
-            && self.members.get(node).is_some_and(MemberView::is_open)
-        {
+        if self.view.moves.get(self.name).is_some_and(|node| *node != task.node) {
             return true;
         }
         if self.target.is_global {
@@ -417,10 +414,11 @@ impl<'a> Rollout<'a> {
             if self.can_start
                 && (budget > 0 || self.is_abandoned(task))
                 && (self.target.is_global || placer.place_of_data(self.target, task.slot).is_ok())
-                && self.may_make_way(task, *place, placer, gate)
             {
                 budget = budget.saturating_sub(1);
-                retired.push(*task);
+                if self.may_make_way(task, *place, placer, gate) {
+                    retired.push(*task);
+                }
             }
         }
         (starts, retired)

@@ -105,7 +105,7 @@ fn commands_avoid_a_member_that_has_lost_the_others() {
     }
     let run = site.sandbox.raptor(["--connect", &way, "prune", "--yes"]).success();
     run.stderr_contains("two stays: its agent answers this computer");
-    let run = site.sandbox.raptor(["exec", "--", "hostname"]).success();
+    let run = site.sandbox.raptor(["exec", "--on", "status=alive", "--", "hostname"]).success();
     assert!(run.stdout.contains("two") && run.stdout.contains("three"), "{run:?}");
     let run = site.sandbox.raptor(["prune", "--yes"]).success();
     run.stderr_contains("one stays: its agent answers this computer");

@@ -1,0 +1,113 @@
+//! Decides when the move of a service without data is over.
+//!
+//! `service move` only records the destination, and the coordinator removes that record. So a command that is killed
+//! cannot leave the service pinned to one member.
+
+use std::collections::BTreeMap;
+
+use raptor_model::NodeId;
+
+use crate::services::plan::placement::{MemberViews, Placer};
+use crate::services::plan::view::{AppView, FetchState, TaskView};
+
+/// How an entry of [`AppView::moves`] has ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MoveOutcome {
+    /// All replicas serve on the destination.
+    Arrived,
+    /// The destination cannot run all replicas. The reason is for people.
+    Abandoned { reason: String },
+}
+
+/// The moves that are over, by service.
+pub(super) fn ended(view: &AppView, members: &MemberViews) -> BTreeMap<String, MoveOutcome> {
+    let mut ended = BTreeMap::new();
+    for (service, destination) in &view.moves {
+        let outcome = match has_arrived(view, members, service, *destination) {
+            Ok(false) => continue,
+            Ok(true) => MoveOutcome::Arrived,
+            Err(reason) => MoveOutcome::Abandoned { reason },
+        };
+        ended.insert(service.clone(), outcome);
+    }
+    ended
+}
+
+/// The error says why the service will never arrive.
+fn has_arrived(
+    view: &AppView,
+    members: &MemberViews,
+    service: &str,
+    destination: NodeId,
+) -> Result<bool, String> {
+    let target = view.service(service).ok_or("the service has been removed")?;
+    if target.is_global || target.job.is_some() {
+        return Err("global services and jobs cannot move".to_owned());
+    }
+
+    let member = members.get(&destination).ok_or("the destination has left the cluster")?;
+    let name = &member.name;
+    if !member.is_alive {
+        return Err(format!("{name} is unreachable"));
+    }
+    if member.is_suspect {
+        return Ok(false);
+    }
+
+    let (there, elsewhere): (Vec<&TaskView>, Vec<&TaskView>) = view
+        .tasks
+        .iter()
+        .filter(|task| task.service == service && !task.is_ending())
+        .partition(|task| task.node == destination);
+    if let Some(task) = there.iter().find(|task| task.has_given_up(target)) {
+        return Err(format!("its task does not become ready on {name}: {}", task.problem));
+    }
+
+    let mut placer = Placer::new(view, members);
+    for slot in (1..=target.replicas).filter(|slot| there.iter().all(|task| task.slot != *slot)) {
+        if let Some(FetchState::Failed { reason }) = view.fetch_state(service, slot, destination) {
+            return Err(format!("{name} cannot prepare its task: {reason}"));
+        }
+        if placer.place((service, slot), target, &[]) != Ok(destination) {
+            return Err(format!(
+                "{name} is drained, or the service's placement, ports or memory do not fit there"
+            ));
+        }
+    }
+
+    let serving = there.iter().filter(|task| task.is_serving()).count();
+    Ok(elsewhere.is_empty() && serving >= target.replicas as usize)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::services::plan::placement::testing::{members, node};
+    use crate::services::plan::tests::{ready, starting, target, update};
+    use crate::services::plan::{Step, plan};
+
+    #[test]
+    fn move_that_cannot_succeed_is_abandoned_and_stops_no_working_task() {
+        let obstacles: [fn(&mut AppView, &mut MemberViews); 5] = [
+            |_, members| drop(members.remove(&node(2))),
+            |_, members| members.get_mut(&node(2)).unwrap().is_alive = false,
+            |_, members| members.get_mut(&node(2)).unwrap().is_drained = true,
+            |_, members| members.get_mut(&node(2)).unwrap().refuses_tasks = true,
+            |view, _| view.tasks.push(TaskView { node: node(2), restarts: 5, ..starting(1, "1") }),
+        ];
+        for (index, add_obstacle) in obstacles.into_iter().enumerate() {
+            let mut view = update(target(1, "1"), target(1, "1"), vec![ready(1, "1")]);
+            view.moves.insert("web".to_owned(), node(2));
+            let mut members = members(2);
+            assert!(plan(&view, &members).ended_moves.is_empty());
+
+            add_obstacle(&mut view, &mut members);
+            let plan = plan(&view, &members);
+            assert!(matches!(plan.ended_moves["web"], MoveOutcome::Abandoned { .. }), "{index}");
+            assert!(
+                !plan.steps.iter().filter_map(Step::node).any(|ordered| ordered == node(1)),
+                "{index}"
+            );
+        }
+    }
+}
