@@ -46,7 +46,8 @@ use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::progress::progress;
 use crate::cli::output::{self, AlwaysJson, Report, Table, Text, print};
 
-const LEFT_VOLUMES_HINT: &str = "`raptor volume ls` lists the volumes that a removed app has left, and `raptor volume rm` deletes them";
+const LEFT_VOLUMES_HINT: &str =
+    "`raptor volume ls` lists what a removed app has left, and `raptor volume rm` deletes it";
 
 /// Inspect services and change them
 #[derive(Debug, Subcommand)]

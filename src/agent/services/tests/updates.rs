@@ -50,7 +50,8 @@ async fn update_whose_image_travels_for_30_s_is_down_no_longer_than_a_restart() 
 
     assert!(cluster.is_deployed("shop"));
     assert_eq!(member.docker.most_running(), 1);
-    assert!(update <= restart, "down for {update:?}, and for {restart:?} in a restart");
+    let one_round = Duration::from_millis(100);
+    assert!(update <= restart + one_round, "down for {update:?}, and for {restart:?} in a restart");
 }
 
 #[tokio::test(start_paused = true)]

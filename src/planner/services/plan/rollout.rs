@@ -289,7 +289,11 @@ impl<'a> Rollout<'a> {
             // It stays with its data, even on a drained member.
             return self.has_lost_data(task);
         }
-        if self.view.moves.get(self.name).is_some_and(|node| *node != task.node) {
+        // A suspected destination gets no tasks, so the move waits for it.
+        if let Some(node) = self.view.moves.get(self.name)
+            && *node != task.node
+            && self.members.get(node).is_some_and(|member| !member.is_suspect)
+        {
             return true;
         }
         if self.target.is_global {
