@@ -21,6 +21,7 @@ use crate::services::handle::Orders;
 use crate::services::testing::{Call, Cluster, pass};
 
 mod problems;
+mod updates;
 mod workers;
 
 const NONE: [&str; 0] = [];
@@ -63,8 +64,7 @@ async fn running(service: ServiceSpec) -> Arc<Cluster> {
 #[tokio::test(start_paused = true)]
 async fn task_that_is_replaced_during_its_start_never_runs_beside_its_successor() {
     for (slow, started) in [
-        (Call::Fetch, &["one", "three"][..]),
-        (Call::Create, &["one", "three"]),
+        (Call::Create, &["one", "three"][..]),
         // The engine was told before the task was taken back.
         (Call::Start, &["one", "slow", "three"]),
     ] {
@@ -76,10 +76,8 @@ async fn task_that_is_replaced_during_its_start_never_runs_beside_its_successor(
         assert_eq!(member.states(), ["shop.main.1.2 starting"], "{slow:?}");
         cluster.deploy("shop", db("three"));
         pass(20).await;
-        // A pull is cancelled. What the engine has begun is reported until it is undone.
-        let expected =
-            if slow == Call::Fetch { "shop.main.1.3 starting" } else { "shop.main.1.2 stopping" };
-        assert_eq!(member.states(), [expected], "{slow:?}");
+        // What the engine has begun is reported until it is undone.
+        assert_eq!(member.states(), ["shop.main.1.2 stopping"], "{slow:?}");
         member.docker.hang(&[]);
         pass(5).await;
         assert_eq!(member.docker.started(), started, "{slow:?}");
@@ -210,7 +208,7 @@ async fn hanging_engine_holds_up_neither_processes_nor_the_gateway() {
     let member = &cluster.members[0];
     member.docker.hang(&Call::ALL);
     // Each of these waits for the engine: a listing, a stop and a start.
-    cluster.deploy("shop", db("two"));
+    cluster.deploy("shop", ServiceSpec { replicas: Replicas::Count(0), ..db("two") });
     cluster.deploy("blog", web("one"));
     pass(2).await;
     for word in ["one", "two"] {
@@ -460,15 +458,15 @@ async fn open_connections_do_not_hold_up_a_successor_that_waits() {
     for (service, is_awaited) in [(web as fn(&str) -> ServiceSpec, false), (db, true)] {
         let cluster = running(service("one")).await;
         let member = &cluster.members[0];
-        member.gateway.open.store(1, Ordering::Relaxed);
+        member.gateway.connections.store(1, Ordering::Relaxed);
         cluster.deploy("shop", service("two"));
-        pass(10).await;
+        pass(5).await;
         assert_eq!(
             member.states()[0],
             if is_awaited { "shop.main.1.2 ready" } else { "shop.main.1.1 draining" }
         );
         assert_eq!(member.gateway.ready(), ["shop.main.1.2".to_owned()].into());
-        pass(25).await;
+        pass(30).await;
         assert_eq!(member.docker.tasks(), ["shop.main.1.2"]);
     }
 }
@@ -687,4 +685,24 @@ async fn keys_of_a_global_service_belong_to_its_members() {
     assert_eq!(replicas(&cluster, 0), replicas(&cluster, 1));
     let names: BTreeSet<_> = replicas(&cluster, 0).into_iter().map(|(name, _)| name).collect();
     assert_eq!(names, cluster.members.iter().map(|member| member.id.to_string()).collect());
+}
+
+#[tokio::test(start_paused = true)]
+async fn move_ends_without_its_command_and_pins_no_later_replica() {
+    let cluster = Cluster::start(2).await;
+    cluster.deploy("shop", web("one"));
+    pass(5).await;
+    let destination = cluster.members.iter().find(|member| member.states().is_empty()).unwrap();
+
+    cluster.edit(|apps| {
+        apps["shop"]["moves"]["main"] = json!(destination.id);
+        apps["shop"]["moved"]["main"] = json!(true);
+    });
+    pass(10).await;
+    assert_eq!(cluster.record("shop").nodes["main"], [destination.id].into());
+    assert!(cluster.record("shop").moves.is_empty());
+
+    cluster.edit(|apps| apps["shop"]["scale"]["main"] = json!(2));
+    pass(10).await;
+    assert_eq!(cluster.record("shop").nodes["main"].len(), 2);
 }

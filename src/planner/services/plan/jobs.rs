@@ -8,6 +8,7 @@ use std::time::Duration;
 use raptor_model::service::FailureAction;
 use raptor_model::{JobRun, JobState, Timestamp};
 
+use crate::services::plan::fetches::FetchGate;
 use crate::services::plan::placement::{MemberViews, Placer};
 use crate::services::plan::rollout::{Rollout, retire};
 use crate::services::plan::view::{
@@ -135,13 +136,6 @@ pub(super) fn cancel_withdrawn(view: &AppView, plan: &mut ServicePlan) {
             plan.steps.push(Step::Cancel { task: task.id.clone(), node: task.node });
         }
     }
-
-    // A job that has become a server keeps its task, and would wait forever for a cancelled one.
-    for task in view.tasks.iter().filter(|task| task.program == ProgramState::Cancelled) {
-        if view.service(&task.service).is_some_and(|target| target.job.is_none()) {
-            plan.steps.extend(retire(task));
-        }
-    }
 }
 
 /// Finds the services whose tasks have all ended with status 0, although nothing said that they are jobs.
@@ -212,6 +206,7 @@ pub(super) fn plan<'a>(
     job: &Rollout<'a>,
     kind: JobKind,
     placer: &mut Placer<'a>,
+    gate: &mut FetchGate<'a>,
     plan: &mut ServicePlan,
 ) -> (bool, bool) {
     let (view, name) = (job.view, job.name);
@@ -244,7 +239,11 @@ pub(super) fn plan<'a>(
                 let reason = "waits until its last run has ended".to_owned();
                 plan.waiting.push(Waiting { service: name.to_owned(), reason });
             } else if job.can_start && !job.foreign.is_empty() {
-                plan.steps.extend(job.foreign.iter().copied().filter_map(retire));
+                for task in &job.foreign {
+                    if job.may_make_way(task, place, placer, gate) {
+                        plan.steps.extend(retire(task));
+                    }
+                }
             } else if job.can_start
                 && is_clear
                 && job.start(&[place], &[], placer, plan)
