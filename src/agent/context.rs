@@ -185,7 +185,9 @@ impl AgentContext {
 
     pub async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {
         let mut families = self.handle.ask(Command::Metrics).await?;
-        families.extend(self.controller.apps.metrics().await);
+        let computers = self.handle.ask(Command::Fleet).await?.computers;
+        let protects = |standby| !computers.is_shared(standby, self.me());
+        families.extend(self.controller.apps.metrics(protects).await);
         families.extend(certificates::metrics(&self.controller));
         families.extend(self.ring.metrics());
         families.extend(self.journal().metrics());

@@ -139,7 +139,7 @@ pub enum RecoveryForecast {
 pub fn trouble(member: &Member, outlook: RecoveryForecast) -> Option<Problem> {
     let (name, kind) = (&member.name, ProblemKind::Member);
     let failed = format!("{name} failed: no member can reach it");
-    let start = "`raptor agent start` on that machine starts its agent, `raptor prune` removes it";
+    let start = "`raptor agent start` on that machine starts its agent, `raptor prune` removes it unless it has data";
     let ping = |message: String, effect: &str| {
         Problem::with_command(kind, message, &format!("net ping {name}"), effect)
     };
@@ -147,8 +147,7 @@ pub fn trouble(member: &Member, outlook: RecoveryForecast) -> Option<Problem> {
         (Status::Alive, _) => return None,
         (Status::Failed | Status::Left, RecoveryForecast::Replaced) => {
             let message = format!("{name} failed, and has been replaced");
-            let remedy =
-                "nothing needs to be done; `raptor prune` removes its record and its machine";
+            let remedy = "`raptor prune` removes its record and its machine, unless it has data";
             Problem::new(kind, message, remedy).warning()
         }
         (_, RecoveryForecast::Restarts) => {

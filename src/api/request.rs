@@ -12,8 +12,10 @@ use hyper::Method;
 use raptor_model::lease::LeaseState;
 use raptor_model::snapshot::StoreReport;
 use raptor_model::{Event, EventKind, Member, NewEvent, NodeId, Timestamp};
+use raptor_planner::computers::Computers;
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
+use raptor_planner::services::evacuation::EvacuationPlan;
 use raptor_planner::services::plan::MovePlan;
 use raptor_planner::services::survey::{Inventory, MemberInventory, Survey};
 use raptor_planner::upgrade::UpgradeView;
@@ -29,10 +31,11 @@ use crate::bans::{
 use crate::one_off::{PlaceRun, RunPlace, RunRequest, RunUpdate, StartRun};
 use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
 use crate::snapshots::{
-    BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetStoreFile,
-    ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData, Moved,
-    OpenStore, PlanMoves, PutStoreFile, RecoverVolume, Recovery, RequestLease, RestoreSnapshots,
-    Restored, RevokeLease, SnapshotList, StoreCheck, StoreSession, TakeSnapshot, VolumesBackedUp,
+    BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetComputers,
+    GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData,
+    Moved, OpenStore, PlanEvacuation, PlanMoves, PutStoreFile, RecoverVolume, Recovery,
+    RequestLease, RestoreSnapshots, Restored, RevokeLease, SnapshotList, SnapshotReceipt,
+    StoreCheck, StoreSession, TakeSnapshot, VolumesBackedUp,
 };
 use crate::{
     AdmitRequest, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
@@ -150,10 +153,12 @@ routes! {
     GET    "/v1/volumes/backup"               ListBackedUpSnapshots => SnapshotList, UNLIMITED;
     POST   "/v1/volumes/backup/fetch"         FetchAppFiles => Vec<String>, UNLIMITED;
     POST   "/v1/volumes/recover"              RecoverVolume => Recovery, UNLIMITED;
+    GET    "/v1/computers"                    GetComputers => Computers, SLOW;
+    POST   "/v1/evacuations/plan"             PlanEvacuation => EvacuationPlan, SLOW;
     POST   "/v1/moves/plan"                   PlanMoves => MovePlan, SLOW;
     POST   "/v1/moves"                        MoveData => Moved, UNLIMITED;
     GET    "/v1/snapshots"                    ListSnapshots => SnapshotList, SLOW;
-    POST   "/v1/snapshots"                    TakeSnapshot => Vec<NodeId>, UNLIMITED;
+    POST   "/v1/snapshots"                    TakeSnapshot => SnapshotReceipt, UNLIMITED;
     DELETE "/v1/snapshots"                    ForgetSnapshot => (), UNLIMITED;
     POST   "/v1/snapshots/check"              CheckStore => StoreCheck, UNLIMITED;
     POST   "/v1/snapshots/restore"            RestoreSnapshots => Restored, UNLIMITED;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::lease::{Lease, LeaseAction};
-use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport};
+use raptor_model::snapshot::{LeftOut, Snapshot, SnapshotKind, StoreId, StoreReport};
 use raptor_model::{Name, NodeId, Timestamp};
 use raptor_planner::services::copies::RecoveryPlan;
 use raptor_planner::services::plan::DataMove;
@@ -25,13 +25,46 @@ pub struct SnapshotList {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListOwnSnapshots;
 
-/// Takes a snapshot of the volumes that `node` owns of an app. The answer names who keeps it.
+/// Takes a snapshot of the volumes that `node` owns of an app.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TakeSnapshot {
     pub node: NodeId,
     pub app: String,
     pub kind: SnapshotKind,
     pub name: String,
+    /// The volume that the operator has named. No size limit applies to it, and the request fails if the
+    /// snapshot cannot include it.
+    #[serde(default)]
+    pub required: Option<String>,
+}
+
+impl TakeSnapshot {
+    /// A request that requires no particular volume.
+    pub fn new(node: NodeId, app: &str, kind: SnapshotKind, name: &str) -> Self {
+        Self { node, app: app.to_owned(), kind, name: name.to_owned(), required: None }
+    }
+}
+
+/// The response to [`TakeSnapshot`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct SnapshotReceipt {
+    /// The members that have stored the snapshot.
+    pub holders: Vec<NodeId>,
+    /// The volumes that the snapshot lacks, by name.
+    pub left_out: BTreeMap<String, LeftOut>,
+}
+
+/// Asks which members share a computer.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetComputers;
+
+/// Asks which data must move before some members are removed, and which data would be lost.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct PlanEvacuation {
+    /// The members that go, including evicted members whose machines go.
+    pub leaving: BTreeMap<NodeId, Name>,
+    /// Those of them whose machines are destroyed, together with any members that run inside.
+    pub destroyed: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -194,6 +227,11 @@ pub enum PlanMoves {
     },
     Drain {
         source: NodeId,
+    },
+    /// Like `Drain`, but only `targets` may get the data.
+    Evacuate {
+        source: NodeId,
+        targets: BTreeSet<NodeId>,
     },
 }
 

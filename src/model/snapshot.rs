@@ -252,6 +252,17 @@ pub enum LeftOut {
     Unreadable,
 }
 
+impl fmt::Display for LeftOut {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::NotCreated => "no task has created it yet",
+            Self::Missing => "it is missing on its owner",
+            Self::TooLarge => "it has more than 10 GB, and its `x-raptor` does not set `copies`",
+            Self::Unreadable => "the agent of its owner is not root, and cannot read it",
+        })
+    }
+}
+
 /// How safe one volume of an app is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyStatus {
@@ -265,6 +276,12 @@ pub struct CopyStatus {
     /// The member with that copy. After a change it is no standby, until one has a newer copy.
     #[serde(default)]
     pub holder: Option<Name>,
+    /// The members on other computers than the owner's that have a copy, or are about to get one.
+    #[serde(default)]
+    pub protected_by: Vec<Name>,
+    /// The moment whose data would survive the loss of the owner's computer; none if nothing would.
+    #[serde(default)]
+    pub protected_at: Option<Timestamp>,
     pub every_ms: u64,
     pub is_late: bool,
     /// That of the last snapshot.

@@ -4,6 +4,7 @@
 //! It must stay pure: state and time come in as arguments, and a plan comes out as data.
 
 pub mod certificates;
+pub mod computers;
 pub mod machines;
 pub mod secret_recipients;
 pub mod services;

@@ -11,6 +11,7 @@ use raptor_model::{
     CreationLease, FleetLimits, Labels, Lifecycle, Machine, MachineRecords, Moment, Name, NodeId,
     RemovalMark, RequestId, ScalingRules, Status, Timestamp, Tombstones,
 };
+use raptor_planner::computers::Computers;
 use raptor_planner::machines::{DriverListing, FleetView, ListedMachine, SeenMember};
 use raptor_store::document::MemberRecord;
 use serde_json::Value;
@@ -52,6 +53,7 @@ pub struct FleetObservation {
     pub clocks: Vec<Timestamp>,
     /// What the members' own files let the cluster do there, as far as is known.
     pub accepts: BTreeMap<NodeId, AcceptConfig>,
+    pub computers: Computers,
 }
 
 impl FleetObservation {
@@ -362,6 +364,7 @@ mod tests {
         });
         let inputs = FleetObservation {
             accepts: BTreeMap::new(),
+            computers: Computers::default(),
             is_settled: true,
             refutation_time: Duration::ZERO,
             drained: BTreeSet::new(),

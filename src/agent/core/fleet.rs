@@ -23,6 +23,7 @@ use serde_json::{Value, json};
 
 use crate::controller::FleetObservation;
 use crate::controller::observer::{self, seen_member};
+use crate::core::computers::root_fact;
 use crate::core::membership::INSTANCE;
 use crate::core::problems::{PROBLEMS, Subsystem};
 use crate::core::versions::is_switching;
@@ -110,6 +111,8 @@ impl Core {
         let started_now = members.keys().filter(is_new).copied().collect();
         let records = self.fleet_records();
         let data = with_last_copies(records.data.clone(), &records.apps, &members);
+        let computers = self.computers();
+        let data = computers.with_nested_data(data);
         FleetObservation {
             me,
             machines: records.machines.clone(),
@@ -126,6 +129,7 @@ impl Core {
             full,
             clocks,
             accepts,
+            computers,
         }
     }
 
@@ -266,7 +270,7 @@ impl Core {
             .chain(self.module_facts())
             .chain(self.family_facts())
             .chain(self.accept_facts())
-            .chain([instance, self.upgrade_facts()])
+            .chain([instance, root_fact(), self.upgrade_facts()])
             .collect()
     }
 
@@ -290,7 +294,7 @@ pub(super) fn is_restarting(facts: &Facts) -> bool {
 }
 
 /// The compute types in a member's facts. Invalid facts count as none.
-fn drives_of(facts: &Facts) -> Option<BTreeMap<String, String>> {
+pub(super) fn drives_of(facts: &Facts) -> Option<BTreeMap<String, String>> {
     let drives = facts.rest.get(DRIVES)?.as_object()?;
     let pair = |(name, scope): (&String, &Value)| Some((name.clone(), scope.as_str()?.to_owned()));
     Some(drives.iter().filter_map(pair).collect())

@@ -4,6 +4,7 @@
 
 mod bans;
 mod commands;
+mod computers;
 pub(crate) mod diagnostics;
 pub(crate) mod document;
 pub(crate) mod endpoints;

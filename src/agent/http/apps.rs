@@ -233,7 +233,10 @@ async fn within<T>(
     timeout(limit, answer).await.unwrap_or_else(late)
 }
 
-async fn plan_moves(agent: AgentContext, request: PlanMoves) -> Result<MovePlan, AgentError> {
+pub(super) async fn plan_moves(
+    agent: AgentContext,
+    request: PlanMoves,
+) -> Result<MovePlan, AgentError> {
     retry_while_unavailable(|| async {
         match other_coordinator(&agent).await? {
             Some(node) => within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await,

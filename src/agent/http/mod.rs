@@ -3,6 +3,7 @@
 mod app_logs;
 mod apps;
 mod bans;
+mod evacuation;
 mod files;
 pub(crate) mod peers;
 pub mod server;

@@ -44,7 +44,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::handle::{Command, ReplySender};
-use crate::http::{apps, bans, files, peers, snapshots, volumes, watch};
+use crate::http::{apps, bans, evacuation, files, peers, snapshots, volumes, watch};
 use crate::net::tcp_forward::carry;
 use crate::net::udp_over_stream;
 use crate::{AgentContext, ring};
@@ -62,6 +62,7 @@ static ROUTER: LazyLock<Router> = LazyLock::new(|| {
         bans::routes,
         volumes::routes,
         snapshots::routes,
+        evacuation::routes,
         files::routes,
         watch::routes,
     ];

@@ -49,7 +49,7 @@ pub(super) fn changed_standbys(
     let mut grantors = BTreeMap::new();
     for group in &groups {
         let current = record.standbys.get(&group.owner).cloned().unwrap_or_default();
-        let chosen = choose_standbys((group, &current), view, members, &unfit);
+        let chosen = choose_standbys((group, &current), view, members, &unfit, &seen.computers);
         if chosen != current {
             changes.push(set(app, &["standbys", &group.owner.to_string()], json!(chosen)));
         }
@@ -120,7 +120,16 @@ pub(super) fn assess(
             },
         )
     });
-    copies::assess((app, record), &members.collect(), now)
+    let members = members.collect();
+    let (mut statuses, mut problems) = copies::assess((app, record), &members, now);
+    problems.extend(copies::assess_protection(
+        app,
+        record,
+        &members,
+        &seen.computers,
+        &mut statuses,
+    ));
+    (statuses, problems)
 }
 
 #[cfg(test)]
@@ -158,7 +167,7 @@ mod tests {
         }));
         let snapshot_holders = was_holder.then_some(node).into_iter().collect();
         let record = AppRecord { snapshot_holders, ..AppRecord::default() };
-        let seen = Membership { coordinator: None, members: [(node, member)].into() };
+        let seen = Membership { members: [(node, member)].into(), ..Membership::default() };
         let reports = [(node, KnownReport { name, report, age: Duration::ZERO })].into();
         changed_holders(("shop", &record), &seen, &reports).is_some() != was_holder
     }

@@ -268,7 +268,8 @@ impl AppsHandle {
     }
 
     /// The metrics of this member's tasks, and those of its cluster's routes in the computer's gateway.
-    pub async fn metrics(&self) -> Vec<MetricFamily> {
+    /// `protects` tells whether a standby is on another computer.
+    pub async fn metrics(&self, protects: impl Fn(NodeId) -> bool) -> Vec<MetricFamily> {
         let own = self.own.borrow().report(self.clock.now());
         if own.tasks.is_empty() && own.listeners.is_empty() {
             return Vec::new();
@@ -293,11 +294,12 @@ impl AppsHandle {
         let mut ages = MetricFamily::new(
             "raptor_volume_copy_age_seconds",
             MetricKind::Gauge,
-            "Age of the newest copy of an app's volumes; without one, the time waited for it.",
+            "Age of the newest copy of an app's volumes on another computer; without one, the time waited for it.",
         );
         let owned = self.copies.borrow().owned.clone();
         for (app, report) in &owned {
-            let newest = report.copied_at.values().max().or(report.since.values().min());
+            let copies = report.copied_at.iter().filter(|(standby, _)| protects(**standby));
+            let newest = copies.map(|(_, at)| at).max().or(report.since.values().min());
             let Some(newest) = newest else { continue };
             ages = ages.with(&[("app", app)], wall_clock().since(*newest).as_secs_f64());
         }

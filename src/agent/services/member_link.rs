@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use raptor_api::request::{GetLastLines, GetMemberReport, PerformActions};
 use raptor_api::{AgentError, MemberReport, PrefetchImage, TaskAction, WriteRequest};
 use raptor_model::{EventKind, Labels, Name, NodeId, Role, Status};
+use raptor_planner::computers::Computers;
 use raptor_planner::machines::fleet::assign::choose;
 use raptor_planner::services::plan::{MemberView, MemberViews};
 
@@ -35,6 +36,7 @@ pub(super) struct Membership {
     /// None until this member has had time to see who answers.
     pub(super) coordinator: Option<NodeId>,
     pub(super) members: BTreeMap<NodeId, ClusterMember>,
+    pub(super) computers: Computers,
 }
 
 #[derive(Debug, Clone)]
@@ -99,7 +101,11 @@ impl Membership {
             };
             members.insert(*node, member);
         }
-        Self { coordinator: coordinator(seen).filter(|_| seen.is_settled), members }
+        Self {
+            coordinator: coordinator(seen).filter(|_| seen.is_settled),
+            members,
+            computers: seen.computers.clone(),
+        }
     }
 
     pub(super) fn is_suspect(&self, node: NodeId) -> bool {

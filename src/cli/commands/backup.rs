@@ -116,7 +116,7 @@ pub async fn run(globals: &GlobalOptions, arguments: BackupArguments) -> Command
         }
         let targets = volume_targets(&document).into_iter().map(|(name, _)| name);
         let targets = targets.filter(|_| arguments.targets.is_empty()).collect();
-        let volumes = back_up(&connection.client, &groups(&document), targets).await;
+        let volumes = back_up(&connection.client, &groups(&document), None, targets).await;
         Ok(Backups { archives: outcomes, volumes }.into())
     }))
 }

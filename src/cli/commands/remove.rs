@@ -12,9 +12,9 @@ use crate::cli::connect::reconnect_members::warn_if_cut_off;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::copies::{copy_before_removal, warn_of_lost_snapshots};
 use crate::cli::operations::compute_types::destroy_leftovers;
 use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::evacuation::{Evacuation, current_orphans};
 use crate::cli::operations::eviction::{Eviction, evicted_text};
 use crate::cli::operations::machines;
 use crate::cli::operations::removal::{self, Removal};
@@ -22,11 +22,14 @@ use crate::cli::operations::theft::{Finding, LockedOut, Lockout};
 use crate::cli::operations::volumes::with_lost_data;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::progress::progress;
-use crate::cli::output::{Report, Text, parse_duration};
+use crate::cli::output::{Report, Text, parse_duration, print_message};
 
 /// Remove a member from the cluster, but keep its machine
 ///
 /// The other members stop accepting it. To destroy the machine, too, use `raptor destroy`.
+///
+/// Its volumes first move to members that stay. If any data would be lost, the command names it and stops,
+/// unless you add --force. --stolen acts at once, and takes no data from the member.
 ///
 /// With --stolen, raptor also lists what the member wrote and whom it admitted, and offers to undo each. It
 /// revokes tickets and SSH keys, and replaces its own keys and certificates. --yes undoes all that is listed;
@@ -39,6 +42,10 @@ use crate::cli::output::{Report, Text, parse_duration};
 pub struct EvictArguments {
     /// Member: name, id or unique prefix of an id
     pub node: String,
+
+    /// Evict it even if data cannot be moved; --yes does not imply this
+    #[arg(long)]
+    pub force: bool,
 
     /// Lock out whoever has its disk; repeat this if `raptor status` asks for it
     #[arg(long)]
@@ -136,8 +143,6 @@ async fn lock_out<'g>(
     let lines = plan.lines();
     Ok(Outcome::change(plan, async move {
         warn_if_cut_off(globals, lockout.connection());
-        warn_of_lost_snapshots(globals, &lockout.connection().client, &[lockout.node()].into())
-            .await;
         for offer in &lines[1..] {
             globals.note_for_people(offer);
         }
@@ -145,7 +150,13 @@ async fn lock_out<'g>(
             globals.note("the cluster was built through this member; `--since TIME` accepts your earlier work");
         }
         confirm(globals, &lines[0]).await?;
-        Ok(Box::pin(lockout.perform()).await?.into())
+        let client = lockout.connection().client.clone();
+        let locked_out = Box::pin(lockout.perform()).await?;
+        // The report must not be lost over a hint that `raptor status` gives as well.
+        for orphan in current_orphans(&client).await.iter().flatten() {
+            globals.note(&orphan.to_string());
+        }
+        Ok(locked_out.into())
     }))
 }
 
@@ -153,17 +164,15 @@ async fn lock_out<'g>(
 struct EvictPlan {
     cluster: Name,
     evict: String,
-    /// The data of services on that member.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    data: Vec<String>,
+    #[serde(flatten)]
+    evacuation: Evacuation,
+    #[serde(skip)]
+    lines: Vec<String>,
 }
 
 impl Report for EvictPlan {
     fn text(&self, text: &mut Text) {
-        text.line(with_lost_data(
-            format!("evict {} from {}", self.evict, self.cluster),
-            &self.data,
-        ));
+        text.line(self.lines.join("\n"));
     }
 }
 
@@ -185,17 +194,25 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
     }
     let connection = agent::open(globals).await?;
     // Check the name before asking for confirmation.
-    let eviction = Eviction::prepare(&connection, &node).await?;
-    let (cluster, data) = (connection.status.cluster.clone(), eviction.data(&connection).await?);
-    let question = with_lost_data(format!("evict {node} from {cluster}"), &data);
-    let plan = EvictPlan { cluster, evict: node.clone(), data };
+    let eviction = Eviction::prepare(globals, &connection, &node, arguments.force).await?;
+    let cluster = connection.status.cluster.clone();
+    let question = eviction.evacuation.question(format!("evict {node} from {cluster}"));
+    let lines = eviction.lines(&cluster);
+    let plan =
+        EvictPlan { cluster, evict: node.clone(), evacuation: eviction.evacuation.clone(), lines };
     Ok(Outcome::change(plan, async move {
         warn_if_cut_off(globals, &connection);
-        let leaving = [eviction.node()].into();
-        warn_of_lost_snapshots(globals, &connection.client, &leaving).await;
+        eviction.evacuation.check()?;
+        if !globals.yes {
+            for line in eviction.evacuation.lines() {
+                print_message(&line);
+            }
+        }
         confirm(globals, &question).await?;
-        copy_before_removal(globals, &connection.client, &leaving).await;
-        eviction.perform(globals, &connection).await?;
+
+        for orphan in eviction.perform(globals, &connection).await? {
+            globals.note(&orphan.to_string());
+        }
         Ok(Evicted { evicted: node }.into())
     }))
 }
@@ -205,14 +222,14 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
 /// A machine that you added with `raptor slave` is not destroyed. raptor is uninstalled from it over
 /// SSH, and what modules installed stays. If SSH does not work, run `raptor clean` on that machine.
 ///
-/// The plan and the question name the data of services on these machines. A volume with a copy on
-/// another member gets a last snapshot, and its services start there.
+/// Volumes first move to members that stay. If any data would be lost, the command names it and stops,
+/// unless you add --force. --all destroys the data, too.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor destroy web-1 web-2
   raptor destroy --all --yes
   raptor destroy --all --dry-run
-  raptor destroy --force web-1    forget it if it cannot be destroyed")]
+  raptor destroy --force web-1    even if it is unreachable, or its data cannot move")]
 pub struct DestroyArguments {
     /// Members: names, ids or unique prefixes of ids
     #[arg(value_name = "NODE", required_unless_present = "all", conflicts_with = "all")]
@@ -222,7 +239,7 @@ pub struct DestroyArguments {
     #[arg(long)]
     pub all: bool,
 
-    /// Forget machines that cannot be destroyed; they may still exist and cost money
+    /// Give up data that cannot be moved, and forget machines that cannot be destroyed (they may still cost money)
     #[arg(long)]
     pub force: bool,
 }
@@ -257,7 +274,7 @@ pub async fn destroy(
         }
         Err(error) => return clear_remains(error).await,
     };
-    Ok(machines::change(globals, plan, async move |plan| {
+    Ok(Outcome::change(removal.report(&plan), async move {
         match removal.perform(globals, &plan, interrupt).await {
             Ok(report) => Ok(report.into()),
             Err(error) => clear_remains(error).await,
@@ -268,6 +285,8 @@ pub async fn destroy(
 /// Remove failed and departed members, and machines that are not needed any more
 ///
 /// Members that were shut down have ten minutes to return (fleet.replace_stopped_after_ms).
+///
+/// If a machine may have data that exists nowhere else, the command names it and stops, unless you add --force.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor prune --dry-run
@@ -279,7 +298,7 @@ pub struct PruneArguments {
     #[arg(value_name = "NODE")]
     pub nodes: Vec<String>,
 
-    /// Also remove members that may return; if they still run, the cluster refuses them then
+    /// Also remove members that have data or may return; if they still run, the cluster refuses them then
     #[arg(long)]
     pub force: bool,
 }
@@ -299,7 +318,7 @@ pub async fn prune(
         }
     }
     let (removal, plan) = Removal::prune(globals, arguments.nodes, arguments.force).await?;
-    Ok(machines::change(globals, plan, async move |plan| {
+    Ok(Outcome::change(removal.report(&plan), async move {
         Ok(removal.perform(globals, &plan, interrupt).await?.into())
     }))
 }

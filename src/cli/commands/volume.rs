@@ -369,12 +369,8 @@ async fn forget(
 /// Who has the copy, the time whose writes a recovery would lose, the last pause, the traffic, when it fails
 /// over, and the age of the copy at each backup target.
 fn copy_cells(copy: &CopyStatus) -> [String; 6] {
-    let former = copy.holder.iter().filter(|name| !copy.standbys.contains(name));
-    let standbys: Vec<&str> = former.chain(&copy.standbys).map(Name::as_str).collect();
-    // A copy beside the data is lost with it.
-    let is_elsewhere = copy.standbys.iter().any(|name| Some(name) != copy.owner.as_ref());
-    let age =
-        copy.copied_at.filter(|_| is_elsewhere).map(|at| format_duration(wall_clock().since(at)));
+    let standbys: Vec<&str> = copy.protected_by.iter().map(Name::as_str).collect();
+    let age = copy.protected_at.map(|at| format_duration(wall_clock().since(at)));
     let backups = copy.backups.iter().map(|(target, at)| {
         let age = at.map(|at| format_duration(wall_clock().since(at)));
         format!("{target} {}", age.as_deref().unwrap_or("none"))
@@ -388,7 +384,7 @@ fn copy_cells(copy: &CopyStatus) -> [String; 6] {
     });
     let pause = Duration::from_millis(copy.pause_ms).as_secs_f64();
     [
-        standbys.join(","),
+        if standbys.is_empty() { "same computer".to_owned() } else { standbys.join(",") },
         age.unwrap_or_else(|| "all".to_owned()),
         copy.copied_at.map(|_| format!("{pause:.2}s")).unwrap_or_default(),
         copy.sent_bytes_per_day.map(bytes).unwrap_or_default(),

@@ -1,55 +1,66 @@
 //! Takes a member out of the cluster, and leaves its machine alone.
 
 use raptor_api::SshInfo;
-use raptor_api::deploy::records;
 use raptor_api::request::GetSshInfo;
-use raptor_machines::executor::machine_records::machines;
-use raptor_model::{EventKind, Member, Name, NodeId};
-use raptor_planner::services::volumes::data_by_member;
+use raptor_api::snapshots::PlanEvacuation;
+use raptor_model::{EventKind, Member, Name};
+use raptor_planner::services::evacuation::Orphan;
 
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::interrupt;
+use crate::cli::operations::evacuation::Evacuation;
 use crate::cli::operations::journal::{self, AuditEvent};
 
 pub struct Eviction {
     member: SshInfo,
     members: Vec<Member>,
+    pub evacuation: Evacuation,
 }
 
 impl Eviction {
-    /// `node` is a name, an id, or a unique prefix of an id.
-    pub async fn prepare(connection: &Connection, node: &str) -> Result<Self, CliError> {
+    /// `node` is a name, an id, or a unique prefix of an id. `force` accepts that data is lost.
+    pub async fn prepare(
+        globals: &GlobalOptions,
+        connection: &Connection,
+        node: &str,
+        force: bool,
+    ) -> Result<Self, CliError> {
         let member = connection.client.call(&GetSshInfo { node: node.to_owned() }).await?;
         let members = connection.client.members().await?;
         if members.len() == 1 {
             return Err(CliError::user(format!("{node} is the last member of the cluster"))
                 .with_hint("`raptor destroy --all` destroys the cluster"));
         }
-        Ok(Self { member, members })
+
+        let leaving = [(member.node, member.name.clone())].into();
+        let request = PlanEvacuation { leaving, ..PlanEvacuation::default() };
+        let evacuation = Evacuation::plan(globals, &connection.client, request, force).await?;
+        Ok(Self { member, members, evacuation })
     }
 
     pub fn name(&self) -> &Name {
         &self.member.name
     }
 
-    pub fn node(&self) -> NodeId {
-        self.member.node
+    /// The plan, as `--dry-run` and the web page show it.
+    pub fn lines(&self, cluster: &Name) -> Vec<String> {
+        let mut lines = self.evacuation.lines();
+        lines.push(format!("evict {} from {cluster}", self.name()));
+        lines
     }
 
-    /// The data of services that this member has, for people.
-    pub async fn data(&self, connection: &Connection) -> Result<Vec<String>, CliError> {
-        let document = connection.client.document().await?;
-        let mut data = data_by_member(&records(&document), &machines(&document));
-        Ok(data.remove(&self.member.node).into_iter().collect())
-    }
-
+    /// Moves the member's data away, and evicts it. Returns the volumes that the operator must recover.
+    ///
+    /// # Errors
+    /// Fails if the evacuation fails, or if the agent rejects the eviction.
     pub async fn perform(
         &self,
         globals: &GlobalOptions,
         connection: &Connection,
-    ) -> Result<(), CliError> {
-        let Self { member, members } = self;
+    ) -> Result<Vec<Orphan>, CliError> {
+        let Self { member, members, evacuation } = self;
         // An agent that evicts itself stops soon: maybe before the others have the change, or in the middle
         // of the next command.
         let other = if member.node == connection.status.node {
@@ -63,6 +74,9 @@ impl Eviction {
             is_member && status.document_updates > 0 && !status.may_be_cut_off()
         });
         let Connection { client, status, .. } = other.as_ref().unwrap_or(connection);
+        // Ctrl-C drops this future, which cancels a move as well.
+        let orphans = evacuation.clone().perform(globals, client, &interrupt().1).await?;
+
         let name = member.name.as_str();
         let event =
             |verb| vec![AuditEvent::new(EventKind::Machine, name, &format!("{verb} {name}"))];
@@ -73,7 +87,7 @@ impl Eviction {
             client.evict(&member.node.to_string()).await?;
             journal::record(client, event("evicted")).await;
         }
-        Ok(())
+        Ok(orphans)
     }
 }
 

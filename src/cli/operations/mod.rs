@@ -8,6 +8,7 @@ pub mod compute_types;
 pub mod confirm;
 pub mod copy_archive;
 pub mod doctor;
+pub mod evacuation;
 pub mod eviction;
 pub mod expiry;
 pub mod first_remote;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use raptor_api::error::chain;
+use raptor_api::snapshots::PlanEvacuation;
 use raptor_api::{ApiClient, DocumentChange, WriteRequest};
 use raptor_machines::compute::{SecretLookup, no_secrets};
 use raptor_machines::config::Home;
@@ -24,12 +25,12 @@ use serde::Serialize;
 
 use crate::cli::connect::reconnect_members::{others, warn_if_cut_off};
 use crate::cli::connect::{Connection, Context, Endpoint, SshEndpoint, agent, endpoint};
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::copies::{copy_before_removal, warn_of_lost_snapshots};
 use crate::cli::operations::cluster_snapshot::{ClusterSnapshot, forget_names};
 use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::evacuation::Evacuation;
 use crate::cli::operations::machines::{self, MachineResult, RunReport};
 use crate::cli::operations::volumes::with_lost_data;
 use crate::cli::operations::{DESTROY_CONCURRENT, expiry, user};
@@ -48,6 +49,26 @@ pub struct Removal {
     is_all: bool,
     /// True to forget the machines that cannot be destroyed.
     force: bool,
+    /// None if no member leaves, or if the data is meant to end too: with `destroy --all` and `--ttl`.
+    evacuation: Option<Evacuation>,
+}
+
+/// What `--dry-run` prints.
+#[derive(Debug, Serialize)]
+pub struct RemovalPlan {
+    #[serde(flatten)]
+    machines: Plan,
+    #[serde(flatten)]
+    evacuation: Option<Evacuation>,
+}
+
+impl Report for RemovalPlan {
+    fn text(&self, text: &mut Text) {
+        for line in self.evacuation.iter().flat_map(Evacuation::lines) {
+            text.line(line);
+        }
+        Report::text(&self.machines, text);
+    }
 }
 
 impl Removal {
@@ -57,8 +78,14 @@ impl Removal {
         request: &DestroyRequest,
         force: bool,
     ) -> Result<(Self, Plan), CliError> {
+        let is_all = matches!(request, DestroyRequest::All);
         let known = match agent::open_if_any(globals).await {
             Ok(connection) => read(globals, connection).await?,
+            Err(error) if !is_all && !force && error.kind() == ErrorKind::Remote => {
+                return Err(error.with_detail(
+                    "only a member knows which data the machines have; --force destroys them unchecked",
+                ));
+            }
             Err(error) => ClusterSnapshot::from_drivers(globals).await?.ok_or(error)?,
         };
         let hint = "`raptor members` lists all members; `raptor service rm APP` removes an app";
@@ -77,11 +104,12 @@ impl Removal {
         for leftover in remove::leftovers(&plan, &known.world, has_modules) {
             globals.note(&leftover);
         }
-        let is_all = matches!(request, DestroyRequest::All);
         if let Some(connection) = known.connection.as_ref().filter(|_| !is_all) {
             warn_if_cut_off(globals, connection);
         }
-        Ok((Self { known, uninstalls: true, is_all, force }, plan))
+        let evacuation =
+            if is_all { None } else { plan_evacuation(globals, &known, &plan, force).await? };
+        Ok((Self { known, uninstalls: true, is_all, force, evacuation }, plan))
     }
 
     /// Plans the end of those `machines` that the cluster still has. Fails if no member answers.
@@ -95,7 +123,7 @@ impl Removal {
         let left = machines.iter().filter(|id| known.world.machines.contains_key(id));
         let request = DestroyRequest::Named(left.map(ToString::to_string).collect());
         let plan = remove::plan_destroy(&request, &known.world).map_err(|error| user(&error))?;
-        Ok((Self { known, uninstalls: true, is_all: false, force: false }, plan))
+        Ok((Self { known, uninstalls: true, is_all: false, force: false, evacuation: None }, plan))
     }
 
     pub fn is_throwaway(&self) -> bool {
@@ -122,10 +150,19 @@ impl Removal {
         for why in &pruned.kept {
             globals.note(why);
         }
-        Ok((Self { known, uninstalls: false, is_all: false, force: false }, pruned.plan))
+        let evacuation = plan_evacuation(globals, &known, &pruned.plan, force).await?;
+        Ok((
+            Self { known, uninstalls: false, is_all: false, force: false, evacuation },
+            pruned.plan,
+        ))
     }
 
-    /// Evicts members and destroys machines, after a confirmation.
+    /// Adds what happens to the data to the steps of `plan`.
+    pub fn report(&self, plan: &Plan) -> RemovalPlan {
+        RemovalPlan { machines: plan.clone(), evacuation: self.evacuation.clone() }
+    }
+
+    /// Moves data away, evicts members and destroys machines, after a confirmation.
     pub async fn perform(
         self,
         globals: &GlobalOptions,
@@ -133,19 +170,34 @@ impl Removal {
         interrupt: Interrupt,
     ) -> Result<RunReport, CliError> {
         let known = &self.known;
-        self.confirm_and_copy(globals, plan).await?;
+        if plan.steps.is_empty() {
+            globals.note("nothing to do");
+            return Ok(Vec::new().into());
+        }
+        if let Some(evacuation) = &self.evacuation {
+            evacuation.check()?;
+        }
+        if !globals.yes {
+            self.confirm(globals, plan).await?;
+        }
+
         let settings = ExecutorSettings {
             concurrent: DESTROY_CONCURRENT,
             force: self.force,
             ..machines::settings(globals, known)
         };
-        let executor = machines::executor(globals, known, settings, interrupt)?;
+        let executor = machines::executor(globals, known, settings, interrupt.clone())?;
         let Some(cluster) = known.cluster_id else {
             return Err(CliError::user("there is no cluster to remove machines from"));
         };
         let other = known.other_member(globals, plan).await;
         let asked = other.as_ref().or(known.connection.as_ref());
         let client = asked.map(|connection| connection.client.clone());
+        let orphans = match self.evacuation.clone().zip(client.as_ref()) {
+            Some((evacuation, client)) => evacuation.perform(globals, client, &interrupt).await?,
+            None => Vec::new(),
+        };
+
         // After an interrupted `destroy --all` the fleet is still paused.
         let has_rules = !known.config.rules.is_empty() || known.config.fleet.paused;
         if let Some(client) = client.as_ref().filter(|_| self.is_all && has_rules) {
@@ -169,6 +221,9 @@ impl Removal {
         let unreached = known.forget(globals, plan, &outcomes);
         let verbs = if self.uninstalls { ["destroyed", "evicted"] } else { ["pruned"; 2] };
         machines::record_outcomes(recorder.as_ref(), verbs, &outcomes).await;
+        for orphan in orphans {
+            globals.note(&orphan.to_string());
+        }
         let mut results: Vec<MachineResult> = outcomes.into_iter().map(Into::into).collect();
         let forgets = self.force && self.is_all;
         results.extend(
@@ -180,32 +235,19 @@ impl Removal {
         Ok(results.into())
     }
 
-    async fn confirm_and_copy(&self, globals: &GlobalOptions, plan: &Plan) -> Result<(), CliError> {
-        let evicted = plan.steps.iter().filter_map(|step| match step.action {
-            PlanAction::Evict { node, .. } => Some(node),
-            _ => None,
-        });
-        let leaving = evicted.collect();
-        let staying = self.known.connection.as_ref().filter(|_| !self.known.ends_with(plan));
-        if let Some(Connection { client, .. }) = staying {
-            warn_of_lost_snapshots(globals, client, &leaving).await;
-        }
-        if !globals.yes {
-            self.confirm(globals, plan).await?;
-        }
-        if let Some(Connection { client, .. }) = staying {
-            copy_before_removal(globals, client, &leaving).await;
-        }
-        Ok(())
-    }
-
     async fn confirm(&self, globals: &GlobalOptions, plan: &Plan) -> Result<(), CliError> {
+        for line in self.evacuation.iter().flat_map(Evacuation::lines) {
+            print_message(&line);
+        }
         print_message(plan.to_string().trim_end());
         let question = match plan.steps.len() {
             1 => "run this step".to_owned(),
             count => format!("run these {count} steps"),
         };
-        let question = with_lost_data(question, &self.known.world.lost_data(plan));
+        let question = match &self.evacuation {
+            Some(evacuation) => evacuation.question(question),
+            None => with_lost_data(question, &self.known.world.lost_data(plan)),
+        };
         confirm(globals, &question).await?;
         // The answer may have taken hours. A machine that the plan lacks would be forgotten with its cluster,
         // and a member that has died meanwhile could not record what is destroyed.
@@ -216,6 +258,38 @@ impl Removal {
             .with_hint("run the command again for a new plan"));
         }
         Ok(())
+    }
+}
+
+/// Returns `None` if no machine of `plan` is known to have been a member.
+async fn plan_evacuation(
+    globals: &GlobalOptions,
+    known: &ClusterSnapshot,
+    plan: &Plan,
+    force: bool,
+) -> Result<Option<Evacuation>, CliError> {
+    let mut request = PlanEvacuation::default();
+    for step in &plan.steps {
+        let (node, name) = match &step.action {
+            PlanAction::Evict { node, name } => (Some(*node), name),
+            PlanAction::Destroy { request_id, name, .. }
+            | PlanAction::Forget { request_id, name, .. } => {
+                (known.world.machines.get(request_id).and_then(|machine| machine.node), name)
+            }
+            _ => continue,
+        };
+        let Some(node) = node else { continue };
+        request.leaving.insert(node, name.clone());
+        if matches!(step.action, PlanAction::Destroy { .. }) {
+            request.destroyed.insert(node);
+        }
+    }
+
+    match &known.connection {
+        Some(connection) if !request.leaving.is_empty() => {
+            Ok(Some(Evacuation::plan(globals, &connection.client, request, force).await?))
+        }
+        _ => Ok(None),
     }
 }
 
@@ -239,7 +313,7 @@ fn prune_hint(error: &remove::PruneError) -> String {
     let names: Vec<&str> = missed.iter().map(Name::as_str).collect();
     format!(
         "`raptor --connect USER@HOST prune` asks another member; `raptor prune --force {}` removes them \
-         anyway: if they run, this cluster goes on without them",
+         anyway, with any data that they have: if they run, this cluster goes on without them",
         names.join(" ")
     )
 }

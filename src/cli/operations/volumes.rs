@@ -156,7 +156,7 @@ pub fn with_lost_data(text: String, data: &[String]) -> String {
         return text;
     }
     format!(
-        "{text}, and give up data ({}); only a volume that has a copy on a member that stays starts again, \
+        "{text}, and give up data ({}); only a volume that has a copy on a member that stays can be recovered, \
          without its latest writes",
         data.join("; ")
     )

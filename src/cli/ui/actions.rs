@@ -36,6 +36,7 @@ pub enum Action {
     Note { text: String },
     Pause,
     Resume,
+    PlanEviction { member: String },
     Evict { member: String, confirm: String },
     Restart { app: String, service: String },
     Scale { app: String, service: String, replicas: u32 },
@@ -73,8 +74,13 @@ pub async fn perform(
         }
         Action::Pause => set_paused(globals, connection, true).await,
         Action::Resume => set_paused(globals, connection, false).await,
+        Action::PlanEviction { member } => {
+            let eviction = Eviction::prepare(globals, connection, &member, false).await?;
+            eviction.evacuation.check()?;
+            Ok(Done { message: String::new(), lines: eviction.lines(&connection.status.cluster) })
+        }
         Action::Evict { member, confirm } => {
-            let eviction = Eviction::prepare(connection, &member).await?;
+            let eviction = Eviction::prepare(globals, connection, &member, false).await?;
             let name = eviction.name();
             if confirm != name.as_str() {
                 return Err(CliError::user(format!(

@@ -1,6 +1,7 @@
 //! Copies of volumes: which are made, which snapshots stay, how safe each is, and what a recovery does.
 
 mod failover;
+mod protection;
 mod recovery;
 mod retention;
 mod status;
@@ -22,6 +23,7 @@ pub use failover::{
     SilentOwner, asked_failover, failover, is_fresh, lease_terms, may_fail_over, needs_lease,
     plan_failover, shared_volume, tenure,
 };
+pub use protection::{assess_protection, protecting_standbys};
 pub use recovery::{RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption};
 pub use retention::{Retention, retain};
 pub use status::{CopyMember, assess};

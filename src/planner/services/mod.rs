@@ -4,6 +4,7 @@ pub mod build_platform;
 pub mod changes;
 pub mod copies;
 pub mod desired;
+pub mod evacuation;
 pub mod exposure;
 pub mod lease;
 pub mod plan;

@@ -3,6 +3,8 @@
 mod failover;
 mod moves;
 mod offsite;
+mod removal;
+mod requested;
 
 use std::fs;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
@@ -75,9 +77,7 @@ volumes: {{data: {{x-raptor: {{{settings}}}}}}}
             if copy["copied_at"].is_string() { Ok(copy) } else { Err(copy) }
         });
         let (owner, standby) = (text(&copy["owner"]), text(&copy["standbys"][0]));
-        if members > 1 {
-            deployed.stderr_contains(&format!("copies {VOLUME} from {owner} to {standby}, every"));
-        }
+        deployed.stderr_contains(&format!("no standby on another computer for {VOLUME}"));
         Self { shop, owner, standby }
     }
 
@@ -240,12 +240,11 @@ fn volume_of_a_dead_member_is_recovered_and_its_newer_writes_become_a_fork() {
         if is_copied && copy["forks"][0].is_null() { Ok(()) } else { Err(copy) }
     });
 
-    // Nobody waits for a member that a person has destroyed. The old files there are saved first.
+    // A named snapshot stops `destroy`. With --force the volume still moves, and the old files are saved first.
     fs::write(new.join("second"), "write").unwrap();
-    sandbox
-        .raptor(["destroy", standby, "--yes"])
-        .success()
-        .stderr_contains("on no other member: manual-");
+    let destroy = || sandbox.raptor(["destroy", standby, "--yes"]).limit(2 * LIMIT);
+    destroy().run().status(1).stderr_contains("the snapshot manual-");
+    destroy().args(["--force"]).success().stderr_contains("giving up the snapshot manual-");
     wait_until(LIMIT, "the service on the last member", || {
         let row = app.shop.service("db");
         if row["ready"] == 1 && row["nodes"][0] == owner.as_str() { Ok(()) } else { Err(row) }

@@ -26,7 +26,7 @@ const PAGE_ROUTES: [&str; 6] = [
 ];
 
 #[derive(Clone)]
-struct Client {
+pub(super) struct Client {
     address: String,
     host: String,
     token: String,
@@ -39,7 +39,7 @@ impl Client {
         (Self { address: address.into(), host: address.into(), token: String::new() }, secret)
     }
 
-    fn log_in(link: &str) -> Self {
+    pub(super) fn log_in(link: &str) -> Self {
         let (client, secret) = Self::of(link);
         let token = text(&client.json("POST /login", &json!({"secret": secret}), 200)["token"]);
         Self { token, ..client }
@@ -67,7 +67,7 @@ impl Client {
     }
 
     #[track_caller]
-    fn json(&self, request: &str, body: &Value, expected: u16) -> Value {
+    pub(super) fn json(&self, request: &str, body: &Value, expected: u16) -> Value {
         let (status, mut reader) = self.send(request, body);
         assert!(expected == 200 || status != 200, "{request} {body} is not refused");
         let mut answer = String::new();
@@ -77,11 +77,11 @@ impl Client {
     }
 
     #[track_caller]
-    fn act(&self, action: &Value, expected: u16) -> String {
+    pub(super) fn act(&self, action: &Value, expected: u16) -> String {
         text(&self.json("POST /api/action", action, expected)["message"])
     }
 
-    fn follow(&self, path: &str) -> Tab {
+    pub(super) fn follow(&self, path: &str) -> Tab {
         let (status, reader) = self.send(&format!("GET {path}"), &Value::Null);
         assert_eq!(status, 200, "{path}");
         let tab = Tab { stream: reader.get_ref().try_clone().unwrap(), lines: Arc::default() };
@@ -96,7 +96,7 @@ impl Client {
     }
 }
 
-struct Tab {
+pub(super) struct Tab {
     stream: TcpStream,
     lines: Arc<Mutex<Vec<Value>>>,
 }
@@ -116,7 +116,7 @@ impl Tab {
     }
 
     /// The member that answers.
-    fn wait_for_member(&self, other_than: &str) -> String {
+    pub(super) fn wait_for_member(&self, other_than: &str) -> String {
         let is_other = |now: &Value| now["state"] == "connected" && now["member"] != other_than;
         text(&self.wait("connection", is_other)["member"])
     }

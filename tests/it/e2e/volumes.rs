@@ -103,9 +103,10 @@ fn second_copy_is_listed_and_only_a_person_gives_up_the_first() {
     let sandbox = &shop.sandbox;
     let is_first = volume(sandbox, "local-1").is_some();
     let [old, new] = if is_first { ["local-1", "local-2"] } else { ["local-2", "local-1"] };
+    let step = format!("move shop/db with shop_data from {old} to {new}");
     for command in ["destroy", "evict"] {
-        sandbox.raptor([command, old, "--dry-run"]).success().stdout_contains("shop_data of shop");
-        sandbox.raptor([command, old]).run().status(1).stderr_contains("give up data");
+        sandbox.raptor([command, old, "--dry-run"]).success().stdout_contains(&step);
+        sandbox.raptor([command, old]).run().status(1).stderr_contains(&step);
     }
 
     fs::create_dir_all(sandbox.machine(new).join("volumes/shop_data")).unwrap();

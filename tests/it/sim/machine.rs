@@ -13,6 +13,7 @@ use raptor_model::{
     Genesis, MachineRecords, Moment, Name, NodeId, SecretKey, SecretRecords, Status, Timestamp,
     Tombstones,
 };
+use raptor_planner::computers::Computers;
 use raptor_planner::machines::{FleetExecutor, FleetPlan, SeenMember, UnknownHolders};
 use raptor_store::document::{Batch, Document};
 
@@ -232,6 +233,7 @@ impl Agent {
         };
         FleetObservation {
             accepts: [].into(),
+            computers: Computers::default(),
             is_settled: true,
             refutation_time: Duration::ZERO,
             data: BTreeMap::new(),

@@ -101,13 +101,7 @@ impl Copies {
 
 /// Runs as long as the agent.
 pub(super) async fn run(agent: &AgentContext) {
-    tokio::join!(
-        owner::run(agent),
-        stores::run(agent),
-        recovery::follow_evictions(agent),
-        failover::run(agent),
-        offsite::run(agent)
-    );
+    tokio::join!(owner::run(agent), stores::run(agent), failover::run(agent), offsite::run(agent));
 }
 
 fn records(agent: &AgentContext) -> Arc<AppRecords> {

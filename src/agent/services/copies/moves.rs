@@ -64,7 +64,9 @@ impl AppsHandle {
         for (name, record) in apps {
             let is_concerned = match request {
                 PlanMoves::Service { app, .. } => app == name,
-                PlanMoves::Drain { source } => record.volumes.values().any(|it| it == source),
+                PlanMoves::Drain { source } | PlanMoves::Evacuate { source, .. } => {
+                    record.volumes.values().any(|it| it == source)
+                }
             };
             let view = match views.get(name).filter(|view| view.desired == record.desired) {
                 _ if !is_concerned => continue,
@@ -81,6 +83,9 @@ impl AppsHandle {
             {
                 member.is_drained = false;
             }
+            if let PlanMoves::Evacuate { source, targets } = request {
+                members.retain(|node, _| node == source || targets.contains(node));
+            }
             let members = &members;
             let planner = MovePlanner {
                 apps,
@@ -91,7 +96,9 @@ impl AppsHandle {
                 PlanMoves::Service { service, target, .. } => {
                     planner.move_service(service, *target, &mut plan);
                 }
-                PlanMoves::Drain { source } => planner.drain(*source, &mut plan),
+                PlanMoves::Drain { source } | PlanMoves::Evacuate { source, .. } => {
+                    planner.drain(*source, &mut plan);
+                }
             }
         }
         Ok(plan)

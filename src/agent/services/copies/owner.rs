@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use raptor_api::snapshots::{SessionOutcome, TakeSnapshot};
+use raptor_api::snapshots::{SessionOutcome, SnapshotReceipt, TakeSnapshot};
 use raptor_api::{AgentError, VolumeDriver};
 use raptor_model::snapshot::{
     LeftOut, OwnerReport, Snapshot, SnapshotKind, StoreId, UNASKED_SIZE_MAX,
@@ -56,6 +56,8 @@ pub(super) struct SnapshotPlan<'a> {
     pub(super) known_contents: &'a BTreeSet<String>,
     /// When the tasks stopped, if they have. The snapshot has the data of that moment.
     pub(super) stopped_at: Option<Instant>,
+    /// See [`TakeSnapshot::required`].
+    pub(super) required: Option<&'a str>,
 }
 
 #[derive(Default)]
@@ -81,7 +83,16 @@ impl<'a> SnapshotPlan<'a> {
             pause_max: Duration::ZERO,
             known_contents: &NONE,
             stopped_at: None,
+            required: None,
         }
+    }
+
+    /// The size in bytes above which a volume is left out. There is no limit if somebody has asked for the copy.
+    fn size_max(&self, volume: &AppVolume) -> Option<u64> {
+        let is_asked = !self.kind.is_of_live_data()
+            || self.required == Some(volume.name.as_str())
+            || policy(self.record, volume).copies.is_some();
+        (!is_asked).then_some(UNASKED_SIZE_MAX)
     }
 
     /// The volumes that can be copied, and why the others cannot.
@@ -108,13 +119,18 @@ impl<'a> SnapshotPlan<'a> {
                     LeftOut::Unreadable
                 }
                 Some(folder) => {
-                    let is_asked = !is_live || policy(self.record, volume).copies.is_some();
-                    let size_max = (!is_asked).then_some(UNASKED_SIZE_MAX);
+                    let size_max = self.size_max(volume);
                     sources.push(SourceVolume { name: name.clone(), folder, size_max });
                     continue;
                 }
             };
             left_out.insert(name.clone(), why);
+        }
+        if let Some(name) = self.required
+            && sources.iter().all(|source| source.name != name)
+        {
+            let why = left_out.get(name).unwrap_or(&LeftOut::Missing);
+            return Err(AgentError::Conflict(format!("cannot take a snapshot of {name}: {why}")));
         }
         Ok((sources, left_out))
     }
@@ -253,8 +269,8 @@ pub(super) fn note_checked(
 /// Takes a snapshot that a person or a deploy asks for, on each standby.
 pub(crate) async fn take_now(
     agent: &AgentContext,
-    TakeSnapshot { app, kind, name, .. }: &TakeSnapshot,
-) -> Result<Vec<NodeId>, AgentError> {
+    TakeSnapshot { app, kind, name, required, .. }: &TakeSnapshot,
+) -> Result<SnapshotReceipt, AgentError> {
     let _alone = agent.copies().work.lock(app).await;
     let apps = records(agent);
     let found =
@@ -263,8 +279,13 @@ pub(crate) async fn take_now(
         AgentError::Conflict(format!("this member has no volume of {app} that is copied"))
     })?;
     let (kind, pause_max) = (*kind, group.pause_max());
-    let plan =
-        SnapshotPlan { kind, name, pause_max, ..SnapshotPlan::new(app, record, &group.volumes) };
+    let plan = SnapshotPlan {
+        kind,
+        name,
+        pause_max,
+        required: required.as_deref(),
+        ..SnapshotPlan::new(app, record, &group.volumes)
+    };
     let mut rounds = BTreeMap::new();
     // A second try costs less than a snapshot that lies only beside its data.
     for standby in standbys(agent, record).repeat(2) {
@@ -278,11 +299,24 @@ pub(crate) async fn take_now(
     if rounds.is_empty() {
         rounds.insert(agent.me(), plan.take(agent, agent.me()).await?);
     }
-    if rounds.values().all(|round| round.age.is_none()) {
+
+    let mut receipt = SnapshotReceipt::default();
+    for (holder, round) in rounds {
+        if round.age.is_some() {
+            receipt.holders.push(holder);
+        }
+        receipt.left_out.extend(round.left_out);
+    }
+    if let Some((name, why)) =
+        required.as_ref().and_then(|name| receipt.left_out.get_key_value(name))
+    {
+        return Err(AgentError::Conflict(format!("the snapshot lacks {name}: {why}")));
+    }
+    if receipt.holders.is_empty() {
         let why = format!("no volume of {app} can be copied; `raptor status` says why");
         return Err(AgentError::Conflict(why));
     }
-    Ok(rounds.into_keys().collect())
+    Ok(receipt)
 }
 
 /// Keeps a [`Schedule`] for each app that has or has had data here, as long as the agent runs.
@@ -521,5 +555,30 @@ impl Schedule {
             agent.journal().record(EventKind::Volume, app, text, None);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volume_that_an_operator_names_has_no_size_limit() {
+        let volume = |name: &str| AppVolume {
+            app: "shop".to_owned(),
+            services: Vec::new(),
+            key: String::new(),
+            name: name.to_owned(),
+            is_container: false,
+            is_external: false,
+            node: None,
+            placed_by: BTreeSet::new(),
+        };
+        let record = AppRecord::default();
+        let plan =
+            SnapshotPlan { required: Some("media"), ..SnapshotPlan::new("shop", &record, &[]) };
+
+        assert_eq!(plan.size_max(&volume("media")), None);
+        assert_eq!(plan.size_max(&volume("other")), Some(UNASKED_SIZE_MAX));
     }
 }

@@ -1,7 +1,6 @@
 //! Recovers the volumes of a dead member. Any full member does it: it lets the new owner unpack the
 //! copies, and then writes the new generation, which the services follow.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,6 @@ use raptor_api::snapshots::{
 use raptor_api::{AgentError, DocumentChange, VolumeDriver, VolumeRequest, WriteRequest};
 use raptor_model::lease::Tenure;
 use raptor_model::snapshot::{Generation, Snapshot, StoreReport};
-use raptor_model::time::backoff;
 use raptor_model::{AppRecord, AppRecords, EventKind, MemberAttributes, NodeId, Status};
 use raptor_planner::services::copies::{
     RecoveryPlan, accept_later_owners, is_granted, plan_recovery, plan_resumption, tenure,
@@ -23,7 +21,7 @@ use raptor_planner::services::copies::{
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use raptor_planner::workers::Grants;
 use raptor_sys::clock::wall_clock;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::AgentContext;
 use crate::controller::FleetObservation;
@@ -32,10 +30,6 @@ use crate::services::copies::{offsite, records};
 use crate::services::member_link::MemberLink as _;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long a volume's owner must have been evicted. `destroy --all` is over by then, or the standby is gone.
-const EVICTION_DELAY: Duration = Duration::from_secs(5);
-const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 /// Takes a member's word only for itself, and that of a worker only for the volumes that it may have.
 pub(in crate::services) fn check_stores(
@@ -90,8 +84,6 @@ pub(super) struct PreparedRecovery {
     /// That of the previous owner.
     pub(super) tenure: Tenure,
     seen: FleetObservation,
-    /// The members that have not listed their copies.
-    silent: Vec<NodeId>,
 }
 
 pub(super) async fn prepare(
@@ -128,24 +120,13 @@ pub(super) async fn prepare(
         }
     }
     let plan = plan(agent, request, (&apps, &members), &list.stores).await?;
-    let silent = seen
-        .members
-        .keys()
-        .copied()
-        .filter(|node| members.iter().all(|it| it.id != *node))
-        .collect();
-    Ok(PreparedRecovery {
-        tenure: tenure(&apps[&plan.app], plan.previous_owner),
-        plan,
-        seen,
-        silent,
-    })
+    Ok(PreparedRecovery { tenure: tenure(&apps[&plan.app], plan.previous_owner), plan, seen })
 }
 
 /// Writes the new generations. Until then, nothing of a recovery counts.
 pub(super) async fn commit(
     agent: &AgentContext,
-    PreparedRecovery { plan, tenure, seen, .. }: PreparedRecovery,
+    PreparedRecovery { plan, tenure, seen }: PreparedRecovery,
     restored: Restored,
 ) -> Result<Recovery, AgentError> {
     let (app, owner) = (&plan.app, &plan.owner_name);
@@ -289,50 +270,4 @@ fn generations(
         changes.extend(set_owner((app, record), service, plan.owner, ""));
     }
     Ok(changes)
-}
-
-/// A former standby's copy may be days old. Only a person may take that while the standby is silent.
-async fn recover_orphan(agent: &AgentContext, volume: String) -> Result<Recovery, AgentError> {
-    let prepared =
-        prepare(agent, &RecoverVolume { volume, target: None, is_dry_run: false, from: None })
-            .await?;
-    let (plan, apps) = (&prepared.plan, records(agent));
-    if apps.get(&plan.app).is_some_and(|record| plan.passes_over_standby(record, &prepared.silent))
-    {
-        return Err(AgentError::Unavailable("its standby does not answer".to_owned()));
-    }
-    let restored = unpack(agent, plan, None).await?;
-    commit(agent, prepared, restored).await
-}
-
-/// Recovers the volumes of members that a person has destroyed or evicted: there is nothing to wait for.
-/// Only the coordinator has reports.
-pub(super) async fn follow_evictions(agent: &AgentContext) {
-    let mut reports = agent.apps().reports.subscribe();
-    let mut due = BTreeMap::<String, (Instant, u32)>::new();
-    loop {
-        let known = reports.borrow_and_update().clone().unwrap_or_default();
-        let mut orphans: Vec<_> = known.values().flat_map(|report| &report.volumes).collect();
-        orphans.retain(|status| status.owner.is_none() && status.copied_at.is_some());
-        due.retain(|name, _| orphans.iter().any(|status| status.volume == *name));
-        if orphans.is_empty() && reports.changed().await.is_err() {
-            return;
-        }
-        for volume in orphans.into_iter().map(|status| status.volume.clone()) {
-            let (at, tries) =
-                due.entry(volume.clone()).or_insert((Instant::now() + EVICTION_DELAY, 0));
-            if *at <= Instant::now() {
-                if let Err(error) = recover_orphan(agent, volume).await {
-                    tracing::warn!(%error, "a volume of an evicted member is not recovered");
-                }
-                (*at, *tries) = (
-                    Instant::now() + backoff(EVICTION_DELAY, RETRY_INTERVAL_MAX, *tries),
-                    *tries + 1,
-                );
-            }
-        }
-        if !due.is_empty() {
-            sleep(EVICTION_DELAY / 5).await;
-        }
-    }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use raptor_api::ApiClient;
 use raptor_api::deploy::records;
 use raptor_api::snapshots::{
-    BackUpVolumes, FetchAppFiles, RecoverVolume, Recovery, VolumesBackedUp,
+    BackUpVolumes, FetchAppFiles, RecoverVolume, Recovery, TakeSnapshot, VolumesBackedUp,
 };
 use raptor_machines::config::usable::of_document;
 use raptor_model::snapshot::SnapshotKind;
@@ -24,7 +24,7 @@ use crate::cli::connect::Connection;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::copies::take;
+use crate::cli::operations::apps::copies::{omissions, take};
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::throwaway;
 use crate::cli::outcome::{CommandResult, Outcome};
@@ -80,16 +80,24 @@ impl Report for Vec<VolumeBackup> {
     }
 }
 
-/// Takes a snapshot of each group, and then brings the targets up to date.
+/// Takes a snapshot of each group, and then brings the targets up to date. `required` is the volume that
+/// the operator has named.
 pub async fn back_up(
     client: &ApiClient,
     groups: &[VolumeGroup],
+    required: Option<&str>,
     targets: Vec<String>,
 ) -> Vec<VolumeBackup> {
     let (mut unsaved, mut backups) = (Vec::new(), Vec::new());
     for group in groups.iter().filter(|_| !targets.is_empty()) {
-        let failure = take(client, group, SnapshotKind::Scheduled, "").await.err();
-        unsaved.extend(failure.map(|why| format!("{} has got no new snapshot: {why}", group.app)));
+        let request = TakeSnapshot {
+            required: required.map(str::to_owned),
+            ..TakeSnapshot::new(group.owner, &group.app, SnapshotKind::Scheduled, "")
+        };
+        match take(client, &request).await {
+            Ok(receipt) => unsaved.extend(omissions(group, &receipt)),
+            Err(why) => unsaved.push(format!("{} has got no new snapshot: {why}", group.app)),
+        }
     }
     for target in targets {
         let request = BackUpVolumes { target: target.clone() };
@@ -128,10 +136,10 @@ pub(super) async fn back_up_volume(
         ));
     }
     let groups = super::snapshots::groups_with(&document, &volume)?;
-    Ok(Outcome::change(VolumePlan { plan: "back up volume", volume }, async move {
+    Ok(Outcome::change(VolumePlan { plan: "back up volume", volume: volume.clone() }, async move {
         let (client, cluster) = (&connection.client, connection.status.cluster_id);
         throwaway::keep_key(globals, client, &document, cluster).await?;
-        Ok(back_up(client, &groups, targets).await.into())
+        Ok(back_up(client, &groups, Some(&volume), targets).await.into())
     }))
 }
 

@@ -7,8 +7,9 @@ use raptor_api::AppImage;
 use raptor_api::deploy::records;
 use raptor_api::request::ListImages;
 use raptor_api::snapshots::{
-    CheckStore, FetchAppFiles, ForgetSnapshot, ListBackedUpSnapshots, ListSnapshots, RecoverVolume,
-    Recovery, RestoreMode, RestoreSnapshots, Restored, StoreCheck, TakeSnapshot, VolumeRestore,
+    CheckStore, FetchAppFiles, ForgetSnapshot, GetComputers, ListBackedUpSnapshots, ListSnapshots,
+    RecoverVolume, Recovery, RestoreMode, RestoreSnapshots, Restored, StoreCheck, TakeSnapshot,
+    VolumeRestore,
 };
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{CopyStatus, Snapshot, SnapshotKind, StoreId, is_plain_name};
@@ -27,6 +28,7 @@ use crate::cli::connect::Connection;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::copies::omissions;
 use crate::cli::operations::apps::readiness::unready_services;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::journal::{self, AuditEvent};
@@ -254,13 +256,19 @@ pub(super) async fn take(
         VolumePlan { plan: "take a snapshot of", volume: volume.clone() },
         async move {
             let (members, mut holders) = (connection.client.members().await?, Vec::new());
+            let computers = connection.client.call(&GetComputers).await?;
             for group in groups {
-                let (node, kind) = (group.owner, SnapshotKind::Manual);
-                let request = TakeSnapshot { node, app: group.app, kind, name: name.clone() };
-                let kept = announced("the snapshot", connection.client.call(&request)).await?;
-                if kept == [node] && members.len() > 1 {
+                let request = TakeSnapshot {
+                    required: Some(volume.clone()),
+                    ..TakeSnapshot::new(group.owner, &group.app, SnapshotKind::Manual, &name)
+                };
+                let receipt = announced("the snapshot", connection.client.call(&request)).await?;
+                warn(globals, &omissions(&group, &receipt));
+
+                let kept = receipt.holders;
+                if kept.iter().all(|holder| computers.is_shared(*holder, group.owner)) {
                     globals.note(
-                        "warning: no other member has taken the snapshot; `raptor status` says why",
+                        "warning: no other computer has the snapshot; `raptor status` says why",
                     );
                 }
                 holders.extend(

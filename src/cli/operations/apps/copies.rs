@@ -1,30 +1,24 @@
-//! What a deploy and the removal of members do and say about the copies of an app's volumes.
+//! What a deploy does and says about the copies of an app's volumes.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_api::ApiClient;
 use raptor_api::deploy::{records, running_spec};
-use raptor_api::snapshots::{ListSnapshots, TakeSnapshot};
-use raptor_model::display::abridged_list;
-use raptor_model::snapshot::{SnapshotKind, StoreReport};
-use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, Progress, ServiceSpec, Status};
+use raptor_api::snapshots::{GetComputers, SnapshotReceipt, TakeSnapshot};
+use raptor_model::snapshot::SnapshotKind;
+use raptor_model::{AppRecord, AppSpec, NodeId, Progress, ServiceSpec};
 use raptor_planner::services::copies::{
-    VolumeGroup, asked_failover, copied_data, failover, volume_groups,
+    VolumeGroup, asked_failover, copied_data, failover, protecting_standbys, volume_groups,
 };
 use raptor_sys::wait::announced;
 use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::cli::error::CliError;
-use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::format_duration;
 
 /// A first copy may take hours, and must not hold up a deploy.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
-
-const LIST_TIMEOUT: Duration = Duration::from_secs(3);
-const NAMES_MAX: usize = 5;
 
 /// The snapshot from before a deploy.
 #[derive(Debug, Serialize)]
@@ -75,10 +69,15 @@ pub(super) async fn save_data(
     let (name, mut volumes) = (format!("before-deploy-{}", spec.revision()), Vec::new());
     let mut commands = Vec::new();
     for group in volume_groups(&spec.name, record) {
-        let taken = take(client, &group, SnapshotKind::BeforeDeploy, &name).await;
-        let names: Vec<String> = group.volumes.into_iter().map(|volume| volume.name).collect();
-        match taken {
-            Ok(()) => {
+        let request = TakeSnapshot::new(group.owner, &group.app, SnapshotKind::BeforeDeploy, &name);
+        let mut names: Vec<String> =
+            group.volumes.iter().map(|volume| volume.name.clone()).collect();
+        match take(client, &request).await {
+            Ok(receipt) => {
+                for omission in omissions(&group, &receipt) {
+                    progress.warn(&omission);
+                }
+                names.retain(|name| !receipt.left_out.contains_key(name));
                 let all = if names.len() > 1 { " --all" } else { "" };
                 let command = |first| format!("raptor volume restore {first} --at {name}{all}");
                 commands.extend(names.first().map(command));
@@ -110,17 +109,23 @@ pub(super) async fn announce(
     for group in volume_groups(app, &record) {
         let names = group.volumes.iter().map(|it| &it.name).filter(|it| !known.contains(it));
         let names = names.map(String::as_str).collect::<Vec<_>>().join(", ");
-        let standbys = record.standbys.get(&group.owner).into_iter().flatten();
-        let others: Vec<&str> =
-            standbys.filter(|it| **it != group.owner).filter_map(name).collect();
-        let place = match others.join(", ") {
-            _ if names.is_empty() => continue,
-            others if others.is_empty() => "another member as soon as there is one".to_owned(),
-            others => others,
-        };
-        let (owner, every) =
-            (name(&group.owner).unwrap_or_default(), format_duration(group.interval()));
-        lines.push(format!("raptor copies {names} from {owner} to {place}, every {every}"));
+        if names.is_empty() {
+            continue;
+        }
+
+        let computers = client.call(&GetComputers).await?;
+        let standbys = protecting_standbys(&record, group.owner, &computers);
+        let standbys = standbys.iter().filter_map(name).collect::<Vec<_>>().join(", ");
+        let owner = name(&group.owner).unwrap_or_default();
+        let every = format_duration(group.interval());
+        lines.push(if standbys.is_empty() {
+            format!(
+                "warning: there is no standby on another computer for {names}. raptor takes a snapshot every \
+                 {every}, but the snapshots would be lost with the computer of {owner}"
+            )
+        } else {
+            format!("raptor copies {names} from {owner} to {standbys}, every {every}")
+        });
     }
     if !lines.is_empty() {
         lines.push(
@@ -155,120 +160,21 @@ pub(super) async fn announce(
     Ok(lines)
 }
 
-/// Warns of the named snapshots that only `leaving` members keep.
-pub async fn warn_of_lost_snapshots(
-    globals: &GlobalOptions,
-    client: &ApiClient,
-    leaving: &BTreeSet<NodeId>,
-) {
-    // A removal must work in a cluster that is in trouble.
-    let (list, document) = tokio::join!(
-        timeout(LIST_TIMEOUT, client.call(&ListSnapshots)),
-        timeout(LIST_TIMEOUT, client.document())
-    );
-    let stores = list.into_iter().flatten().next().unwrap_or_default().stores;
-    let apps = document.into_iter().flatten().next().map(|it| records(&it)).unwrap_or_default();
-    for warning in lost_snapshots(&apps, &stores, leaving) {
-        globals.note(&format!("warning: {warning}"));
-    }
+/// One sentence for each volume of `group` that a new snapshot lacks.
+pub fn omissions(group: &VolumeGroup, receipt: &SnapshotReceipt) -> Vec<String> {
+    let names = group.volumes.iter().map(|volume| &volume.name);
+    let left_out = names.filter_map(|name| receipt.left_out.get_key_value(name));
+    left_out.map(|(name, why)| format!("the new snapshot lacks {name}: {why}")).collect()
 }
 
-/// `stores` are those of the members that have answered in time. For the others, the document tells.
-fn lost_snapshots(
-    apps: &AppRecords,
-    stores: &[StoreReport],
-    leaving: &BTreeSet<NodeId>,
-) -> Vec<String> {
-    let held = |is_leaving: bool| -> BTreeSet<String> {
-        let stores = stores.iter().filter(|it| leaving.contains(&it.holder) == is_leaving);
-        let all = stores.flat_map(|store| store.snapshots.iter().map(move |it| (store, it)));
-        all.filter(|(_, snapshot)| !snapshot.name.is_empty())
-            .map(|(store, snapshot)| format!("{} of {}", snapshot.name, store.id.app))
-            .collect()
-    };
-    let names = abridged_list(held(true).difference(&held(false)), NAMES_MAX);
-    let mut warnings = Vec::new();
-    if !names.is_empty() {
-        warnings.push(format!(
-            "these snapshots are on no other member: {names}. `raptor volume restore VOLUME --at NAME --as \
-             NEW --node OTHER` saves one"
-        ));
-    }
-    let is_unlisted = |node: &NodeId| stores.iter().all(|store| store.holder != *node);
-    let unknown =
-        apps.iter().filter(|(_, it)| it.snapshot_holders.intersection(leaving).any(is_unlisted));
-    let unknown = abridged_list(unknown.map(|(app, _)| app), NAMES_MAX);
-    if !unknown.is_empty() {
-        warnings.push(format!(
-            "named snapshots of {unknown} go with it, and may be on no other member; `raptor volume history \
-             VOLUME` lists those that can be reached"
-        ));
-    }
-    warnings
-}
-
-/// Takes a last snapshot on those of the `leaving` members that answer. Their services start from it.
-pub async fn copy_before_removal(
-    globals: &GlobalOptions,
-    client: &ApiClient,
-    leaving: &BTreeSet<NodeId>,
-) {
-    let Ok((document, members)) = tokio::try_join!(client.document(), client.members()) else {
-        return;
-    };
-    let answers =
-        |node: NodeId| members.iter().any(|it| it.id == node && it.status == Status::Alive);
-    for (app, record) in &records(&document) {
-        for group in volume_groups(app, record) {
-            let mut standbys = record.standbys.get(&group.owner).into_iter().flatten();
-            if leaving.contains(&group.owner)
-                && answers(group.owner)
-                && standbys.any(|node| !leaving.contains(node))
-                && let Err(why) = take(client, &group, SnapshotKind::Scheduled, "").await
-            {
-                globals.note(&format!("warning: {app} gets no last snapshot: {why}"));
-            }
-        }
-    }
-}
-
-/// The error is for people.
-pub async fn take(
-    client: &ApiClient,
-    group: &VolumeGroup,
-    kind: SnapshotKind,
-    name: &str,
-) -> Result<(), String> {
-    let request =
-        TakeSnapshot { node: group.owner, app: group.app.clone(), kind, name: name.to_owned() };
-    match timeout(SNAPSHOT_TIMEOUT, announced("a snapshot", client.call(&request))).await {
-        Ok(taken) => taken.map(drop).map_err(|error| error.to_string()),
+/// Takes a snapshot as one step of a larger command.
+///
+/// # Errors
+/// Returns the cause as text. Unless the request names a volume, it times out after a minute.
+pub async fn take(client: &ApiClient, request: &TakeSnapshot) -> Result<SnapshotReceipt, String> {
+    let limit = if request.required.is_some() { Duration::MAX } else { SNAPSHOT_TIMEOUT };
+    match timeout(limit, announced("a snapshot", client.call(request))).await {
+        Ok(taken) => taken.map_err(|error| error.to_string()),
         Err(_) => Err("it takes longer than a minute".to_owned()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use raptor_model::identity::testing::key;
-    use raptor_model::snapshot::{Snapshot, StoreId};
-
-    use super::*;
-
-    #[test]
-    fn removal_warns_of_named_snapshots_also_if_their_member_is_silent() {
-        let [leaves, stays] = [1, 2].map(|number| key(number).node_id());
-        let record = AppRecord { snapshot_holders: [leaves].into(), ..AppRecord::default() };
-        let apps = [("shop".to_owned(), record)].into();
-        let store = |holder| StoreReport {
-            id: StoreId { app: "shop".to_owned(), owner: stays },
-            holder,
-            snapshots: vec![Snapshot { name: "monday".to_owned(), ..Snapshot::default() }],
-            notice: None,
-        };
-        let warnings =
-            |stores: &[StoreReport]| lost_snapshots(&apps, stores, &[leaves].into()).concat();
-        assert!(warnings(&[store(leaves)]).contains("on no other member: monday of shop"));
-        assert!(warnings(&[]).contains("named snapshots of shop"));
-        assert_eq!(warnings(&[store(leaves), store(stays)]), "");
     }
 }

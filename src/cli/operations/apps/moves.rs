@@ -62,6 +62,12 @@ impl Report for DataMoves {
     }
 }
 
+impl From<DataMove> for SizedMove {
+    fn from(plan: DataMove) -> Self {
+        Self { plan, size_bytes: None, moved: None }
+    }
+}
+
 impl SizedMove {
     /// As `APP/SERVICE`.
     pub fn services(&self) -> BTreeSet<String> {

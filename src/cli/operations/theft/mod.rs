@@ -152,10 +152,6 @@ impl<'g> Lockout<'g> {
         })
     }
 
-    pub fn node(&self) -> NodeId {
-        self.node
-    }
-
     /// The data of services that the member has, for people.
     pub fn data(&self) -> Vec<String> {
         let mut data = data_by_member(&records(&self.document), &machines(&self.document));

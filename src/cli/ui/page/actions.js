@@ -8,6 +8,7 @@ import { CloseButton, Command, Dialog, Failure, prose } from "./widgets.js";
 
 // An action has `label`, `title`, and `words` and `request` as functions of what was typed into its `field`.
 // One with an `effect` waits until the user has read that and agreed.
+// One with a `plan` sends that request first, and shows the command's own plan, or why the command would stop.
 
 export const ping = (member) => ({
   label: "Ping",
@@ -30,6 +31,7 @@ export const evict = (member) => ({
   isDangerous: true,
   field: { label: `Type ${member} to confirm`, value: "", isValid: (text) => text === member },
   words: () => `evict ${quote(member)}`,
+  plan: { action: "plan_eviction", member },
   request: (confirm) => ({ action: "evict", member, confirm }),
 });
 
@@ -91,8 +93,18 @@ export function ActionButton({ action }) {
     >${action.label}${action.effect && "…"}</button>`;
 }
 
+/** `{lines, error}`. Both are missing until the server has responded. */
+function usePlan(request) {
+  const [plan, setPlan] = useState(request ? {} : { lines: [] });
+  useEffect(() => {
+    if (request) call("/api/action", request).then(setPlan, (error) => setPlan({ error }));
+  }, []);
+  return plan;
+}
+
 function ActionForm({ action }) {
   const { field, effect } = action;
+  const plan = usePlan(action.plan);
   const [text, setText] = useState(field?.value);
   const [{ isRunning, answer, error }, setProgress] = useState({});
   async function perform(event) {
@@ -111,13 +123,18 @@ function ActionForm({ action }) {
         value=${text} onInput=${(event) => setText(event.target.value)}
       />
     </label>`;
+  const isReady = plan.lines && (!field || field.isValid(text));
   const submit = effect && !answer && html`
-    <button class="primary ${action.isDangerous ? "danger" : ""}" disabled=${field && !field.isValid(text)}>
+    <button class="primary ${action.isDangerous ? "danger" : ""}" disabled=${!isReady}>
       ${action.label}
     </button>`;
   return html`
     <form onSubmit=${perform}>
       ${effect && html`<p>${effect}</p>`}
+      <div aria-live="polite" hidden=${!action.plan || Boolean(answer)}>
+        ${!plan.lines && !plan.error && html`<p class="muted">Checking its data…</p>`}
+        ${plan.lines?.length > 0 && html`<pre>${plan.lines.join("\n")}</pre>`}
+      </div>
       ${input}
       <${Command} words=${action.words(text)} />
       <div role="status" class="result">
@@ -125,7 +142,7 @@ function ActionForm({ action }) {
         ${answer && html`<p>${prose(answer.message)}</p>`}
         ${answer?.lines.length > 0 && html`<pre>${answer.lines.join("\n")}</pre>`}
       </div>
-      <${Failure} error=${error} />
+      <${Failure} error=${error ?? plan.error} />
       <div class="buttons end">
         <${CloseButton} text=${effect && !answer && !isRunning ? "Cancel" : "Close"} />${submit}
       </div>

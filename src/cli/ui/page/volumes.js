@@ -6,11 +6,11 @@ import { isLive, members } from "./store.js";
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { Age, Card, Command, Empty, Failure, MemberLink, State, Table } from "./widgets.js";
 
-function copyState({ copied_at, is_late }, others) {
+function copyState({ copied_at, protected_at, protected_by, is_late }) {
   if (is_late) return "late";
   // Snapshots beside the data are lost with it.
-  if (copied_at && others.length === 0) return "local";
-  return copied_at ? "copied" : "pending";
+  if (copied_at && protected_by.length === 0) return "local";
+  return protected_at ? "copied" : "pending";
 }
 
 function Failover({ failover }) {
@@ -22,22 +22,20 @@ function Failover({ failover }) {
 }
 
 function volumeRow(copy) {
-  const { volume, owner, standbys, copied_at, pause_ms, sent_bytes_per_day, forks } = copy;
-  // After a change, the copy is on a former standby for a while.
-  const others = [...new Set([copy.holder, ...standbys])].filter((name) => name && name !== owner);
-  const links = others.map((name) => html`<div><${MemberLink} name=${name} /></div>`);
+  const { volume, owner, protected_by, protected_at, copied_at, pause_ms, sent_bytes_per_day, forks } = copy;
+  const links = protected_by.map((name) => html`<div><${MemberLink} name=${name} /></div>`);
   const backups = Object.entries(copy.backups ?? {}).map(([target, time]) =>
     html`<div>${target}: ${time ? html`<${Age} time=${time} />` : "none"}</div>`);
   return html`
     <tr key=${volume}>
       <th scope="row">${volume}</th>
       <td class="wrap">
-        <${State} state=${copyState(copy, others)} />
+        <${State} state=${copyState(copy)} />
         ${forks.map((name) => html`<div class="muted small">fork <code>${name}</code></div>`)}
       </td>
       <td><${MemberLink} name=${owner} /></td>
-      <td>${links.length > 0 ? links : "no other member"}</td>
-      <td class="number"><${Age} time=${copied_at} /></td>
+      <td>${links.length > 0 ? links : "no other computer"}</td>
+      <td class="number"><${Age} time=${protected_at} /></td>
       <td class="number">${copied_at ? `${pause_ms} ms` : "–"}</td>
       <td class="number">${bytes(sent_bytes_per_day)}</td>
       <td><${Failover} failover=${copy.failover} /></td>

@@ -184,7 +184,7 @@ pub(super) fn mark_dead(builder: &mut PlanBuilder<'_>) {
             let name = unit.name;
             let message = format!(
                 "{name} is down and has data ({data}), so it stays: start it again, or \
-                 `raptor destroy {name}` deletes both"
+                 `raptor destroy --force {name}` deletes both"
             );
             builder.wait(None, BlockReason::HasData, message);
             continue;

@@ -302,7 +302,7 @@ fn retire(
         _ if kept == 0 => {}
         (_, Some((machine, data))) => {
             let message = format!(
-                "{kept} too many, but {machine} has data ({data}): `raptor destroy {machine}` deletes both"
+                "{kept} too many, but {machine} has data ({data}): `raptor destroy {machine}` moves the data first"
             );
             builder.wait(Some(name), BlockReason::HasData, message);
         }

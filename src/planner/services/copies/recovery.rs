@@ -27,16 +27,6 @@ pub struct RecoveryPlan {
     pub is_resumption: bool,
 }
 
-impl RecoveryPlan {
-    /// Whether it takes the copy of a member that is no standby, while a standby is `silent`.
-    pub fn passes_over_standby(&self, record: &AppRecord, silent: &[NodeId]) -> bool {
-        let Some(standbys) = record.standbys.get(&self.previous_owner) else { return false };
-        let mut holders = self.volumes.iter().filter_map(|it| Some(it.copy.as_ref()?.1));
-        standbys.iter().any(|node| silent.contains(node))
-            && holders.any(|it| !standbys.contains(&it))
-    }
-}
-
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveredVolume {
     pub name: String,

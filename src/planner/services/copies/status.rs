@@ -81,14 +81,6 @@ impl<'a> Assessment<'a> {
                 is_late |= self.check_standby(group, own, *standby);
             }
             self.check_left_out(group, own);
-            let others = standbys.iter().filter(|node| **node != group.owner).count();
-            // The user of one machine knows that it is one.
-            if !standbys.is_empty() && others < group.copies() && self.members.len() > 1 {
-                let (volumes, wanted) = (names(&group.volumes), group.copies());
-                let message =
-                    format!("{volumes}: {others} of {wanted} copies are on other members");
-                self.add(message, "add a member or bring one back, or lower `copies`", true);
-            }
         }
         self.check_gaps(group);
         let failover = self.check_failover(group);
@@ -111,6 +103,8 @@ impl<'a> Assessment<'a> {
                     .collect(),
                 copied_at: copy.filter(|(_, it)| !it.is_damaged).map(|(_, it)| it.current_at),
                 holder: copy.and_then(|(it, _)| Some(self.members.get(&it.holder)?.name.clone())),
+                protected_by: Vec::new(),
+                protected_at: None,
                 every_ms: millis(group.interval()),
                 is_late: is_late || left_out.is_some_and(|why| *why != LeftOut::NotCreated),
                 pause_ms: own.map_or(0, |own| own.pause_ms),

@@ -8,6 +8,7 @@ use raptor_model::{MemberAttributes, Name, Role, ServiceSpec, Timestamp};
 use serde_json::json;
 
 use super::*;
+use crate::computers::Computers;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -214,11 +215,6 @@ fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
     assert!(plan(3, Some(4), &stores, false).unwrap_err().contains("worker"));
     assert!(plan(3, None, &[], false).unwrap_err().contains("no member that answers has a copy"));
     assert!(plan(4, None, &stores, false).unwrap_err().contains("on m1, which answers"));
-    let passes_over = |holder, silent: &[NodeId]| {
-        let found = plan(3, None, &[store((1, holder), vec![snapshot(4, 0)])], false);
-        found.unwrap().passes_over_standby(&shop(), silent)
-    };
-    assert!(passes_over(3, &[node(2)]) && !passes_over(3, &[]) && !passes_over(2, &[node(3)]));
     let in_place = plan(4, None, &stores, true).unwrap();
     assert_eq!((in_place.owner, in_place.volumes.len(), in_place.stranded.len()), (node(1), 1, 0));
 }
@@ -302,6 +298,31 @@ fn status_says_how_old_the_copy_really_is() {
     ] {
         let found = problems(own, snapshots, minute);
         assert!(found.len() == 1 && found[0].contains(expected), "{found:?}");
+    }
+}
+
+#[test]
+fn copy_on_the_computer_of_the_owner_is_no_protection() {
+    let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
+    let report =
+        CopyReport { stores: vec![store((1, 2), vec![snapshot(4, 0)])], ..CopyReport::default() };
+    let members = BTreeMap::from([
+        (node(1), CopyMember { name: &names[0], report: None, silent_since: None }),
+        (node(2), CopyMember { name: &names[1], report: Some(&report), silent_since: None }),
+    ]);
+    let (mut statuses, _) = assess(("shop", &shop()), &members, at(5));
+    let mut computers = Computers::default();
+
+    assert_eq!(assess_protection("shop", &shop(), &members, &computers, &mut statuses), []);
+    assert_eq!(statuses[0].protected_at, Some(at(4)));
+    assert_eq!(statuses[0].protected_by, names[1..]);
+
+    computers.join(node(1), node(2));
+    let alone = AppRecord { standbys: [(node(1), [node(1)].into())].into(), ..shop() };
+    for record in [shop(), alone] {
+        let warnings = assess_protection("shop", &record, &members, &computers, &mut statuses);
+        assert!(warnings[0].to_string().contains("no standby on another computer"));
+        assert!(statuses[0].protected_at.is_none() && statuses[0].protected_by.is_empty());
     }
 }
 

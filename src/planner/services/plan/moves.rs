@@ -209,7 +209,7 @@ impl<'a> MovePlanner<'a> {
         Err(match (refusal, wanted) {
             (Some(why), Some(_)) => why,
             (Some(why), None) => format!("no other member can take it: {why}"),
-            (None, _) => "there is no other full member".to_owned(),
+            (None, _) => "no other full member is available".to_owned(),
         })
     }
 
@@ -373,6 +373,6 @@ mod tests {
         assert!(
             planned(&shop, &members, Some("db"))[0].ends_with("is not where the file places it")
         );
-        assert!(planned(&shop, &members, None)[0].ends_with("there is no other full member"));
+        assert!(planned(&shop, &members, None)[0].ends_with("no other full member is available"));
     }
 }

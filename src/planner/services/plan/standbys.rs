@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use raptor_model::NodeId;
 use raptor_model::lease::Grantors;
 
+use crate::computers::Computers;
 use crate::services::copies::VolumeGroup;
 use crate::services::plan::placement::{MemberView, MemberViews};
 use crate::services::plan::view::{AppView, ServiceTarget};
@@ -19,6 +20,7 @@ pub fn choose_standbys(
     view: &AppView,
     members: &MemberViews,
     unfit: &BTreeSet<NodeId>,
+    computers: &Computers,
 ) -> BTreeSet<NodeId> {
     let Some(owner) = members.get(&group.owner).filter(|owner| owner.is_alive) else {
         return current.clone();
@@ -35,7 +37,11 @@ pub fn choose_standbys(
     });
     candidates.sort_by_key(|(node, member)| {
         (
-            (unfit.contains(node) || member.is_full, member.is_drained, !fits(**node, member)),
+            unfit.contains(node) || member.is_full,
+            // A copy on the owner's computer is lost together with the volume.
+            computers.is_shared(**node, group.owner),
+            member.is_drained,
+            !fits(**node, member),
             !current.contains(node),
             !member.has_docker && targets.iter().any(|target| target.needs_docker),
             member.architecture != owner.architecture,
@@ -140,7 +146,13 @@ mod tests {
         change: impl Fn(u64, &mut MemberView, &mut ServiceTarget),
     ) -> Vec<u64> {
         let (group, view, members) = cluster(count, change);
-        let chosen = choose_standbys((&group, &nodes(current)), &view, &members, &nodes(unfit));
+        let chosen = choose_standbys(
+            (&group, &nodes(current)),
+            &view,
+            &members,
+            &nodes(unfit),
+            &Computers::default(),
+        );
         (1..=count).filter(|number| chosen.contains(&node(*number))).collect()
     }
 
@@ -162,6 +174,20 @@ mod tests {
         assert_eq!(choose(worker, None, &[]), pair(None));
         let pinned = cluster(3, |_, _, target| target.placement.members = ["m1".to_owned()].into());
         assert_eq!(choose(pinned, pair(Some(3)), &[]), None);
+    }
+
+    #[test]
+    fn another_computer_replaces_the_standby_even_if_it_cannot_run_the_app() {
+        let (group, view, members) = cluster(3, |_, _, target| {
+            target.placement.members = ["m1".to_owned(), "m2".to_owned()].into();
+        });
+        let mut computers = Computers::default();
+        computers.join(node(1), node(2));
+
+        let chosen =
+            choose_standbys((&group, &nodes(&[2])), &view, &members, &nodes(&[]), &computers);
+
+        assert_eq!(chosen, nodes(&[3]));
     }
 
     #[test]

@@ -96,7 +96,7 @@ fn log_is_live_and_plain_text(shop: &Shop, browser: &Browser) {
 
 fn new_snapshot_appears(shop: &Shop, browser: &Browser) {
     browser.wait_for("[aria-label=Volumes] .state", "local");
-    browser.wait_for("[aria-label=Volumes]", "no other member");
+    browser.wait_for("[aria-label=Volumes]", "no other computer");
     shop.sandbox.raptor(["volume", "snapshot", "shop_archive", "monday"]).success();
     browser.wait_for("[aria-label=Snapshots] th", "monday");
     browser.wait_for("[aria-label=Snapshots] a", "local-1");

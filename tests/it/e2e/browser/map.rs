@@ -164,6 +164,7 @@ fn evict_needs_the_name_of_the_member(sandbox: &Sandbox, browser: &Browser, ui: 
     browser.open(&ui.page("members/local-4"));
     browser.click("Evict local-4");
     assert_eq!(plan_of_dialog(sandbox, browser), "evict local-4 from default");
+    browser.wait_for("dialog pre", "evict local-4 from default");
     browser.wait_for_count("dialog input:focus", 1);
     browser.press(&format!("local-3{ENTER}"));
     browser.wait_for_all("dialog button:disabled", &["Evict"]);

@@ -33,7 +33,7 @@ impl Counter {
         });
     }
 
-    fn wait_for_staged(&self, is_there: bool) {
+    pub(super) fn wait_for_staged(&self, is_there: bool) {
         let staged = self.folder(&self.standby).with_added_extension("raptor-unpacking");
         wait_until(LIMIT, "the staged volume", || {
             (staged.exists() == is_there).then_some(()).ok_or(!is_there)

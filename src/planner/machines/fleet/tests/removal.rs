@@ -201,7 +201,7 @@ fn stopped_machine_with_data_is_replaced_and_left_to_a_person() {
     assert_eq!(requested(&story), 1);
     story.add(4);
     let waiting = "waiting: local-3 is down and has data (shop_db of shop), so it stays: start it \
-                   again, or `raptor destroy local-3` deletes both";
+                   again, or `raptor destroy --force local-3` deletes both";
     assert_eq!(unasked(&story), [waiting]);
     // It returns, and is the newest.
     story.record(3).lifecycle.stopped_at = None;

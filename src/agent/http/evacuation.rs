@@ -1,0 +1,132 @@
+//! Asks the members what they hold, so that the planner can decide what a removal would lose.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raptor_api::request::ListOwnVolumes;
+use raptor_api::snapshots::{GetComputers, PlanEvacuation, PlanMoves};
+use raptor_api::{AgentError, VolumeReport};
+use raptor_model::{Name, NodeId};
+use raptor_planner::services::evacuation::{Departure, EvacuationPlan, FoundVolume, VolumeListing};
+use tokio::time::timeout;
+
+use crate::AgentContext;
+use crate::controller::FleetObservation;
+use crate::core::workers::worker_refusal;
+use crate::handle::Command;
+use crate::http::apps::plan_moves;
+use crate::http::server::Routes;
+use crate::services::copies::list_all;
+
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The endings of the volumes that raptor makes for itself. If services write to a project directory, the
+/// document names it.
+const WORKING_SUFFIXES: [&str; 3] = [".raptor-unpacking", ".restoring", ".project"];
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes.json(plan).json(|agent, GetComputers| async move {
+        Ok(agent.handle().ask(Command::Fleet).await?.computers)
+    })
+}
+
+async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<EvacuationPlan, AgentError> {
+    let seen = agent.handle().ask(Command::Fleet).await?;
+    if let Some(me) = seen.members.get(&agent.me()).filter(|me| me.role.is_worker()) {
+        return Err(worker_refusal(&me.name));
+    }
+
+    let snapshots = list_all(&agent).await?;
+    let mut departure = Departure { leaving: leaving(&request, &seen), ..Departure::default() };
+    let mut sources = BTreeSet::new();
+    let mut targets = BTreeSet::new();
+    for (node, member) in &seen.members {
+        if snapshots.silent.contains(&member.name) {
+            continue;
+        }
+        departure.reachable.insert(*node);
+        // A worker's claim to have some data, or to have none, must not decide anything.
+        if member.role.is_worker() {
+            continue;
+        }
+        if departure.leaving.contains_key(node) {
+            sources.insert(*node);
+        } else {
+            targets.insert(*node);
+        }
+    }
+    departure.stores = snapshots.stores;
+    departure.stores.retain(|store| {
+        departure.leaving.contains_key(&store.holder) || targets.contains(&store.holder)
+    });
+
+    // A listing measures every volume, so the other members are asked only if something is at stake.
+    departure.volumes = list_volumes(&agent, &sources).await;
+    if departure.volumes.values().any(|listing| !listing.found.is_empty())
+        || departure.stores.iter().any(|store| sources.contains(&store.holder))
+    {
+        departure.volumes.extend(list_volumes(&agent, &targets).await);
+    }
+
+    // The document is read last, because data may have arrived while the members were being asked.
+    departure.apps.clone_from(&*agent.handle().ask(Command::Apps).await?);
+    departure.machines = agent.handle().ask(Command::Fleet).await?.machines;
+    let drains = reachable_owners(&departure).into_iter().map(|source| {
+        let targets =
+            targets.iter().copied().filter(|target| departure.outlasts(*target, source)).collect();
+        let planning = plan_moves(agent.clone(), PlanMoves::Evacuate { source, targets });
+        async move { (source, planning.await.map_err(|error| error.to_string())) }
+    });
+    departure.drains = join_all(drains).await.into_iter().collect();
+    Ok(departure.plan())
+}
+
+/// The requested members, and those that run inside a machine that is destroyed.
+fn leaving(request: &PlanEvacuation, seen: &FleetObservation) -> BTreeMap<NodeId, Name> {
+    let mut leaving = request.leaving.clone();
+    let nested: BTreeSet<NodeId> =
+        request.destroyed.iter().flat_map(|host| seen.computers.nested_in(*host)).collect();
+    for machine in seen.machines.values() {
+        if let Some(node) = machine.node.filter(|node| nested.contains(node)) {
+            leaving.insert(node, machine.name.clone());
+        }
+    }
+    leaving
+}
+
+fn reachable_owners(departure: &Departure) -> BTreeSet<NodeId> {
+    let owners = departure.apps.values().flat_map(|record| record.volumes.values().copied());
+    owners
+        .filter(|owner| {
+            departure.leaving.contains_key(owner) && departure.reachable.contains(owner)
+        })
+        .collect()
+}
+
+/// Leaves out the members that do not respond. The plan relies on the document for those.
+async fn list_volumes(
+    agent: &AgentContext,
+    nodes: &BTreeSet<NodeId>,
+) -> BTreeMap<NodeId, VolumeListing> {
+    let requests = nodes.iter().map(|node| async move {
+        let reports = timeout(LIST_TIMEOUT, agent.call(*node, &ListOwnVolumes)).await.ok()?.ok()?;
+        Some((*node, listing(reports)))
+    });
+    join_all(requests).await.into_iter().flatten().collect()
+}
+
+fn listing(reports: Vec<VolumeReport>) -> VolumeListing {
+    let is_complete = reports.iter().all(|report| !report.name.is_empty());
+    let mut listing = VolumeListing { is_complete, ..VolumeListing::default() };
+    for VolumeReport { name, engine, size_bytes, is_missing, .. } in reports {
+        if is_missing {
+            listing.missing.insert(name);
+        } else if !name.is_empty() {
+            let is_disposable = size_bytes == Some(0)
+                || WORKING_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
+            listing.found.push(FoundVolume { name, engine, is_disposable });
+        }
+    }
+    listing
+}

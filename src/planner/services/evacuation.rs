@@ -1,0 +1,415 @@
+//! Decides what happens to data when members are removed. `destroy`, `evict` and `prune` share this plan.
+//!
+//! Everything that a leaving member holds either moves to a member that stays, exists on such a member
+//! already, or is a [`Loss`]. What cannot be checked counts as a loss.
+
+mod loss;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use raptor_model::snapshot::{Generation, Snapshot, SnapshotKind, StoreReport};
+use raptor_model::{AppRecord, AppRecords, MachineRecord, MachineRecords, Name, NodeId};
+use serde::{Deserialize, Serialize};
+
+use crate::services::copies::{latest_copy, volume_groups};
+use crate::services::plan::{DataMove, MovePlan};
+use crate::services::volumes::{AppVolume, MODULE_DATA, app_data, data_name, volumes_of};
+
+pub use loss::{Loss, LossReason};
+
+/// What the removal of some members means for the cluster's data.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EvacuationPlan {
+    /// The moves that must finish before any member is removed.
+    pub moves: Vec<DataMove>,
+    /// What is given up even after those moves. Only `--force` accepts a loss.
+    pub losses: Vec<Loss>,
+    /// The volumes that would have to start again from an older copy if the members were removed right now.
+    pub orphans: Vec<Orphan>,
+}
+
+impl EvacuationPlan {
+    /// Whether the members can be removed right now without giving up any data.
+    pub fn is_complete(&self) -> bool {
+        self.moves.is_empty() && self.losses.is_empty()
+    }
+}
+
+/// The copied volumes of one app whose owner is removed. Its `Display` names the command that recovers them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Orphan {
+    pub app: String,
+    pub owner: NodeId,
+    /// One of the volumes. Its recovery takes the others along.
+    pub volume: String,
+}
+
+impl fmt::Display for Orphan {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { app, volume, .. } = self;
+        write!(
+            formatter,
+            "{app} waits for its data: `raptor volume recover {volume}` starts it from the latest copy"
+        )
+    }
+}
+
+/// Finds the volumes whose owner is gone, and that have a standby or a copy in `stores` that is not gone.
+pub fn orphans(
+    apps: &AppRecords,
+    stores: &[StoreReport],
+    is_gone: impl Fn(NodeId) -> bool,
+) -> Vec<Orphan> {
+    let mut orphans = Vec::new();
+    for (app, record) in apps {
+        for group in volume_groups(app, record).iter().filter(|group| is_gone(group.owner)) {
+            let mut standbys = record.standbys.get(&group.owner).into_iter().flatten();
+            let has_standby = standbys.any(|standby| !is_gone(*standby));
+            let copied = group.volumes.iter().find(|volume| {
+                let remaining = stores.iter().filter(|store| !is_gone(store.holder));
+                latest_copy(record, volume, remaining).is_some()
+            });
+
+            if let Some(volume) = copied.or(group.volumes.first().filter(|_| has_standby)) {
+                orphans.push(Orphan {
+                    app: app.clone(),
+                    owner: group.owner,
+                    volume: volume.name.clone(),
+                });
+            }
+        }
+    }
+    orphans
+}
+
+/// The volumes that one member has found on its disks.
+#[derive(Debug, Clone, Default)]
+pub struct VolumeListing {
+    pub found: Vec<FoundVolume>,
+    /// The volumes that an app expects on the member, but that were deleted or replaced.
+    pub missing: BTreeSet<String>,
+    /// False if there may be more volumes, because the member's Docker engine did not respond.
+    pub is_complete: bool,
+}
+
+#[derive(Debug, Clone)]
+pub struct FoundVolume {
+    pub name: String,
+    /// The id of the Docker engine that keeps the volume. Members on one computer may share an engine.
+    pub engine: Option<String>,
+    /// True if the volume is empty, or is a working directory of raptor.
+    pub is_disposable: bool,
+}
+
+/// Everything that the plan is based on.
+#[derive(Debug, Clone, Default)]
+pub struct Departure {
+    /// The members that go, including evicted members whose machines go.
+    pub leaving: BTreeMap<NodeId, Name>,
+    pub apps: AppRecords,
+    pub machines: MachineRecords,
+    /// The members that have listed their stores.
+    pub reachable: BTreeSet<NodeId>,
+    pub stores: Vec<StoreReport>,
+    pub volumes: BTreeMap<NodeId, VolumeListing>,
+    /// For each reachable owner that leaves, how it can be drained, or why that could not be planned.
+    pub drains: BTreeMap<NodeId, Result<MovePlan, String>>,
+}
+
+impl Departure {
+    pub fn plan(&self) -> EvacuationPlan {
+        let mut losses = BTreeSet::new();
+        for (node, name) in &self.leaving {
+            let mut member =
+                LeavingMember { departure: self, node: *node, name, losses: &mut losses };
+            member.check_owned_data();
+            member.check_unused_data();
+            member.check_last_copies();
+            member.check_named_snapshots();
+        }
+
+        EvacuationPlan {
+            moves: self.moves().cloned().collect(),
+            losses: losses.into_iter().collect(),
+            orphans: orphans(&self.apps, &self.stores, |node| !self.stays(node)),
+        }
+    }
+
+    /// Whether `target` will exist long enough to take the data of `source`. Another command may be removing
+    /// it, or it may have a lifetime while `source` has none.
+    pub fn outlasts(&self, target: NodeId, source: NodeId) -> bool {
+        let lifecycle = |node| {
+            let machine = self.machines.values().find(|machine| machine.node == Some(node))?;
+            Some(&machine.lifecycle)
+        };
+        let expires =
+            |node| lifecycle(node).is_some_and(|lifecycle| lifecycle.expires_at.is_some());
+        let is_being_removed =
+            lifecycle(target).is_some_and(|lifecycle| lifecycle.ending().is_some());
+        !is_being_removed && (expires(source) || !expires(target))
+    }
+
+    fn stays(&self, node: NodeId) -> bool {
+        !self.leaving.contains_key(&node)
+    }
+
+    fn moves(&self) -> impl Iterator<Item = &DataMove> {
+        let moves = self.drains.values().flatten().flat_map(|drain| &drain.moves);
+        moves.filter(|planned| self.stays(planned.target))
+    }
+
+    fn is_moved(&self, app: &str, source: NodeId, volume: &str) -> bool {
+        self.moves().any(|planned| {
+            planned.app == app && planned.source == source && planned.volumes.contains(volume)
+        })
+    }
+
+    fn staying_stores(&self) -> impl Iterator<Item = &StoreReport> {
+        self.stores.iter().filter(|store| self.stays(store.holder))
+    }
+
+    /// The undamaged snapshots that `owner` has taken of `app`, and that remain after the removal.
+    fn staying_snapshots(&self, app: &str, owner: NodeId) -> impl Iterator<Item = &Snapshot> {
+        self.staying_stores()
+            .filter(move |store| store.id.app == app && store.id.owner == owner)
+            .flat_map(|store| &store.snapshots)
+            .filter(|snapshot| !snapshot.is_damaged)
+    }
+
+    /// Whether the files of a volume are known to be on its owner.
+    fn has_original(&self, owner: NodeId, volume: &str) -> bool {
+        self.reachable.contains(&owner)
+            && self.volumes.get(&owner).is_none_or(|listing| !listing.missing.contains(volume))
+    }
+}
+
+/// Collects the losses of one member.
+struct LeavingMember<'a> {
+    departure: &'a Departure,
+    node: NodeId,
+    name: &'a Name,
+    losses: &'a mut BTreeSet<Loss>,
+}
+
+impl<'a> LeavingMember<'a> {
+    fn lose(&mut self, app: Option<&str>, data: &str, reason: LossReason) {
+        self.losses.insert(Loss {
+            member: self.name.clone(),
+            app: app.map(str::to_owned),
+            data: data.to_owned(),
+            reason,
+        });
+    }
+
+    fn is_reachable(&self) -> bool {
+        self.departure.reachable.contains(&self.node)
+    }
+
+    fn machines(&self) -> impl Iterator<Item = &'a MachineRecord> + use<'a> {
+        let node = self.node;
+        self.departure.machines.values().filter(move |machine| machine.node == Some(node))
+    }
+
+    fn owned_data(&self, app: &str, record: &AppRecord) -> Vec<String> {
+        let owned = app_data(app, record).into_iter().filter(|(owner, _)| *owner == self.node);
+        owned.map(|(_, name)| name).collect()
+    }
+
+    /// Checks the data that apps and modules have on the member now.
+    fn check_owned_data(&mut self) {
+        for (app, record) in &self.departure.apps {
+            for name in self.owned_data(app, record) {
+                if !self.departure.is_moved(app, self.node, &name) {
+                    self.lose(Some(app), &name, self.why_not_moved(app, record, &name));
+                }
+            }
+        }
+
+        for machine in self.machines() {
+            if let Some(module) = machine.rest.get(MODULE_DATA).and_then(|module| module.as_str()) {
+                let why = "raptor does not manage the data of modules".to_owned();
+                self.lose(Some(module), "volumes", LossReason::Unmovable { why });
+            }
+        }
+    }
+
+    fn why_not_moved(&self, app: &str, record: &AppRecord, name: &str) -> LossReason {
+        let unmovable = |why: &str| LossReason::Unmovable { why: why.to_owned() };
+        if !self.is_reachable() {
+            return LossReason::Unreachable;
+        }
+        if name.starts_with('/') {
+            return unmovable("it is a directory of the machine");
+        }
+        if record.unreadable.is_some() {
+            return unmovable("this version of raptor cannot read its app");
+        }
+
+        let volumes = volumes_of(app, record);
+        let is_meant = |volume: &&AppVolume| volume.name == name && volume.node == Some(self.node);
+        let Some(volume) = volumes.iter().find(is_meant) else {
+            return LossReason::Unused;
+        };
+        if volume.placed_by.is_empty() {
+            return unmovable("a global service has separate data on each member");
+        }
+
+        let why = match self.departure.drains.get(&self.node) {
+            Some(Ok(drain)) => volume
+                .services
+                .iter()
+                .find_map(|service| drain.staying.get(&format!("{app}/{service}"))),
+            Some(Err(why)) => Some(why),
+            None => None,
+        };
+        unmovable(why.map_or("no service takes it to a member that stays", String::as_str))
+    }
+
+    /// Checks the files that no app uses: those of removed apps, of a former owner, and of `restore --as`.
+    fn check_unused_data(&mut self) {
+        let departure = self.departure;
+        let listing = departure.volumes.get(&self.node);
+        let mut unused = BTreeMap::<String, Option<&str>>::new();
+        for volume in listing.iter().flat_map(|listing| &listing.found) {
+            if !volume.is_disposable {
+                unused.insert(volume.name.clone(), None);
+            }
+        }
+        for (name, app) in self.machines().flat_map(|machine| &machine.lifecycle.left_data) {
+            unused.insert(name.clone(), Some(app));
+        }
+
+        for (app, record) in &departure.apps {
+            for (name, generation) in self.last_generations(app, record) {
+                // A member that joined by itself has no machine record that could name its old files.
+                let may_have_files = unused.remove(&name).is_some() || self.machines().count() == 0;
+                if may_have_files && !self.are_old_writes_safe(app, &name, generation) {
+                    self.lose(Some(app), &name, LossReason::FormerOwner);
+                }
+            }
+            for name in self.owned_data(app, record) {
+                unused.remove(&name);
+            }
+        }
+
+        for (name, app) in unused {
+            if !self.is_on_shared_engine(&name) {
+                let reason =
+                    if self.is_reachable() { LossReason::Unused } else { LossReason::Unreachable };
+                self.lose(app, &name, reason);
+            }
+        }
+    }
+
+    /// For each volume that the member no longer owns, the last generation that involved the member.
+    fn last_generations(&self, app: &str, record: &'a AppRecord) -> Vec<(String, &'a Generation)> {
+        let mut found = Vec::new();
+        for (key, generations) in &record.generations {
+            // Of a move and a concurrent recovery, the recovery is the one that leaves writes behind.
+            let last = generations
+                .values()
+                .filter(|generation| {
+                    [generation.owner, generation.previous_owner].contains(&self.node)
+                })
+                .max_by_key(|generation| (generation.epoch, !generation.is_move));
+            if let Some(last) = last
+                && record.volumes.get(key) != Some(&self.node)
+            {
+                found.push((data_name(app, key), last));
+            }
+        }
+        found
+    }
+
+    /// Whether a former owner has handed its writes over, has saved them as a fork, or has no files left.
+    fn are_old_writes_safe(&self, app: &str, name: &str, last: &Generation) -> bool {
+        let is_handed_over = last.previous_owner == self.node
+            && (last.is_move || last.content == Generation::SAME_VOLUME);
+        let is_forked = self.departure.staying_snapshots(app, self.node).any(|snapshot| {
+            snapshot.kind == SnapshotKind::Fork
+                && snapshot.volumes.get(name).is_some_and(|volume| volume.epoch >= last.epoch)
+        });
+        let is_deleted = !name.starts_with('/')
+            && self.departure.volumes.get(&self.node).is_some_and(|listing| {
+                listing.is_complete && listing.found.iter().all(|volume| volume.name != name)
+            });
+        is_handed_over || is_forked || is_deleted
+    }
+
+    /// Whether a member that stays has the very same Docker volume.
+    fn is_on_shared_engine(&self, name: &str) -> bool {
+        let engine = |node: &NodeId| {
+            let found = &self.departure.volumes.get(node)?.found;
+            found.iter().find(|volume| volume.name == name)?.engine.as_ref()
+        };
+        let own = engine(&self.node);
+        let mut staying = self.departure.volumes.keys().filter(|node| self.departure.stays(**node));
+        own.is_some() && staying.any(|node| engine(node) == own)
+    }
+
+    /// Checks the copies of volumes whose owner is unreachable, is gone, or has lost the files.
+    fn check_last_copies(&mut self) {
+        for (app, record) in &self.departure.apps {
+            for group in volume_groups(app, record) {
+                for volume in &group.volumes {
+                    if !self.departure.has_original(group.owner, &volume.name)
+                        && self.may_have_last_copy(record, group.owner, volume)
+                    {
+                        self.lose(Some(app), &volume.name, LossReason::LastCopy);
+                    }
+                }
+            }
+        }
+    }
+
+    fn may_have_last_copy(&self, record: &AppRecord, owner: NodeId, volume: &AppVolume) -> bool {
+        let departure = self.departure;
+        if !self.is_reachable() {
+            return self.node != owner
+                && record
+                    .standbys
+                    .get(&owner)
+                    .is_some_and(|standbys| standbys.contains(&self.node));
+        }
+
+        let content = |stores: Vec<&'a StoreReport>| {
+            let (_, snapshot) = latest_copy(record, volume, stores)?;
+            Some((&snapshot.volumes.get(&volume.name)?.content, snapshot.is_damaged))
+        };
+        let own = departure.stores.iter().filter(|store| store.holder == self.node);
+        let with_member = content(own.chain(departure.staying_stores()).collect());
+        let without_member = content(departure.staying_stores().collect());
+        with_member != without_member
+    }
+
+    /// Checks the snapshots that only an operator may delete, including forks.
+    fn check_named_snapshots(&mut self) {
+        let departure = self.departure;
+        let node = self.node;
+        if !self.is_reachable() {
+            for (app, record) in &departure.apps {
+                if record.snapshot_holders.contains(&node) {
+                    self.lose(Some(app), "named snapshots", LossReason::Unreachable);
+                }
+            }
+        }
+
+        for store in departure.stores.iter().filter(|store| store.holder == node) {
+            let app = &store.id.app;
+            for snapshot in store.snapshots.iter().filter(|snapshot| !snapshot.kind.expires()) {
+                let is_elsewhere = |volume: &String| {
+                    departure.staying_snapshots(app, store.id.owner).any(|other| {
+                        other.name == snapshot.name && other.volumes.contains_key(volume)
+                    })
+                };
+                for volume in snapshot.volumes.keys().filter(|volume| !is_elsewhere(volume)) {
+                    let snapshot = snapshot.label().to_owned();
+                    self.lose(Some(app), volume, LossReason::OnlySnapshot { snapshot });
+                }
+            }
+        }
+    }
+}

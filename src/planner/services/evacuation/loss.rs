@@ -1,0 +1,79 @@
+//! Data that a removal would give up, and how to keep it.
+
+use std::fmt;
+
+use raptor_model::Name;
+use serde::{Deserialize, Serialize};
+
+/// One piece of data that may exist only on a leaving member.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Loss {
+    pub member: Name,
+    /// The app or module that the data belongs to, if that is known.
+    pub app: Option<String>,
+    /// Usually the name of a volume, or an absolute path.
+    pub data: String,
+    #[serde(flatten)]
+    pub reason: LossReason,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(tag = "reason", rename_all = "snake_case")]
+pub enum LossReason {
+    /// The member does not respond, or was evicted.
+    Unreachable,
+    /// The data is in use, and no move can take it away.
+    Unmovable { why: String },
+    /// No service uses the data, so no move includes it.
+    Unused,
+    /// The volume was recovered elsewhere, and the member's later writes are not known to be saved.
+    FormerOwner,
+    /// The original is unavailable, and no member that stays is known to have an equally recent copy.
+    LastCopy,
+    /// A named snapshot or a fork is on no member that stays.
+    OnlySnapshot { snapshot: String },
+}
+
+impl Loss {
+    /// Names the data and its place, such as `shop_db of shop on web-1`.
+    pub fn subject(&self) -> String {
+        let Self { member, app, data, reason } = self;
+        let part = match reason {
+            LossReason::FormerOwner => "the old files of ".to_owned(),
+            LossReason::LastCopy => "the copy of ".to_owned(),
+            LossReason::OnlySnapshot { snapshot } => format!("the snapshot {snapshot} of "),
+            _ => String::new(),
+        };
+        let of_app = app.as_ref().map(|app| format!(" of {app}")).unwrap_or_default();
+        format!("{part}{data}{of_app} on {member}")
+    }
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { member, reason, .. } = self;
+        write!(formatter, "{}: ", self.subject())?;
+
+        match reason {
+            LossReason::Unreachable => {
+                write!(formatter, "{member} is unreachable, so nothing can be saved until it is back")
+            }
+            LossReason::Unmovable { why } => write!(formatter, "it cannot move: {why}"),
+            LossReason::Unused => formatter.write_str(
+                "no service uses it, so it does not move; save it with `raptor cp`, then run `raptor volume rm`",
+            ),
+            LossReason::FormerOwner => write!(
+                formatter,
+                "they may have writes that the recovered volume lacks; once {member} is back and \
+                 `raptor status` shows no problem, `raptor volume rm` deletes them"
+            ),
+            LossReason::LastCopy => formatter.write_str(
+                "the volume is unavailable, and this may be its newest copy; run `raptor volume recover` first",
+            ),
+            LossReason::OnlySnapshot { .. } => formatter.write_str(
+"it is on no member that stays; save it with `raptor volume restore \
+                 --as`, then run `raptor volume forget`"
+            ),
+        }
+    }
+}

@@ -1,0 +1,235 @@
+use raptor_model::RequestId;
+use raptor_model::Timestamp;
+use raptor_model::identity::testing::key;
+use raptor_model::snapshot::{SnapshotVolume, StoreId};
+use serde_json::{Value, json};
+
+use super::*;
+
+const OWNER: u64 = 1;
+const STANDBY: u64 = 2;
+const THIRD: u64 = 3;
+const VOLUME: &str = "shop_db";
+
+fn node(number: u64) -> NodeId {
+    key(number).node_id()
+}
+
+fn name(number: u64) -> Name {
+    format!("m{number}").parse().unwrap()
+}
+
+fn snapshot(time: u64) -> Snapshot {
+    let volume =
+        SnapshotVolume { content: time.to_string(), epoch: 1, ..SnapshotVolume::default() };
+    Snapshot {
+        current_at: Timestamp::from_millis(time),
+        volumes: [(VOLUME.to_owned(), volume)].into(),
+        ..Snapshot::default()
+    }
+}
+
+/// Three reachable members, and one volume with a copy on its standby.
+fn removing(leaving: &[u64]) -> Departure {
+    let mount = json!({"target": "/db", "source": {"type": "volume", "name": "db"}});
+    let spec =
+        json!({"name": "shop", "services": {"db": {"mounts": [mount]}}, "volumes": {"db": {}}});
+    let record = AppRecord {
+        desired: "a".into(),
+        revisions: [("a".into(), spec.to_string().into())].into(),
+        volumes: [(VOLUME.to_owned(), node(OWNER))].into(),
+        standbys: [(node(OWNER), [node(STANDBY)].into())].into(),
+        ..AppRecord::default()
+    };
+    let departure = Departure {
+        leaving: leaving.iter().map(|number| (node(*number), name(*number))).collect(),
+        apps: [("shop".to_owned(), record)].into(),
+        reachable: [OWNER, STANDBY, THIRD].map(node).into(),
+        ..Departure::default()
+    };
+    departure.with_snapshot(STANDBY, snapshot(5))
+}
+
+impl Departure {
+    fn shop(&mut self) -> &mut AppRecord {
+        self.apps.get_mut("shop").unwrap()
+    }
+
+    fn with_snapshot(mut self, holder: u64, snapshot: Snapshot) -> Self {
+        let id = StoreId { app: "shop".to_owned(), owner: node(OWNER) };
+        self.stores.push(StoreReport {
+            id,
+            holder: node(holder),
+            snapshots: vec![snapshot],
+            notice: None,
+        });
+        self
+    }
+
+    fn with_unreachable(mut self, number: u64) -> Self {
+        self.reachable.remove(&node(number));
+        self.stores.retain(|store| store.holder != node(number));
+        self
+    }
+
+    fn with_move_to(mut self, target: u64) -> Self {
+        let planned = DataMove {
+            app: "shop".to_owned(),
+            attempt: "a".into(),
+            source: node(OWNER),
+            source_name: name(OWNER),
+            target: node(target),
+            target_name: name(target),
+            services: ["db".to_owned()].into(),
+            keys: [VOLUME.to_owned()].into(),
+            volumes: [VOLUME.to_owned()].into(),
+        };
+        self.drains
+            .insert(node(OWNER), Ok(MovePlan { moves: vec![planned], ..MovePlan::default() }));
+        self
+    }
+
+    /// Gives the first owner a machine record with one more field.
+    fn with_machine(mut self, field: &str, value: &Value) -> Self {
+        let machine = json!({
+            "name": "m1", "compute_type": "local", "server_type": "", "node": node(OWNER),
+            "created_at": Timestamp::default(), field: value,
+        });
+        self.machines
+            .insert(RequestId::from_bytes([1; 10]), serde_json::from_value(machine).unwrap());
+        self
+    }
+
+    fn with_volume(mut self, number: u64, name: &str, engine: &str) -> Self {
+        let volume = FoundVolume {
+            name: name.to_owned(),
+            engine: Some(engine.to_owned()),
+            is_disposable: false,
+        };
+        self.volumes.entry(node(number)).or_default().found.push(volume);
+        self
+    }
+
+    fn with_standby_as_owner(mut self, is_move: bool) -> Self {
+        let generation = json!({"epoch": 1, "owner": node(STANDBY), "previous_owner": node(OWNER), "is_move": is_move});
+        let generations = serde_json::from_value(json!({"1": generation})).unwrap();
+        self.shop().generations.insert(VOLUME.to_owned(), generations);
+        self.shop().volumes.insert(VOLUME.to_owned(), node(STANDBY));
+        self
+    }
+
+    fn reasons(&self) -> Vec<LossReason> {
+        self.plan().losses.into_iter().map(|loss| loss.reason).collect()
+    }
+}
+
+#[test]
+fn reachable_owner_moves_its_data_only_to_a_member_that_stays() {
+    assert!(removing(&[STANDBY, THIRD]).plan().is_complete());
+
+    let plan = removing(&[OWNER, STANDBY]).with_move_to(THIRD).plan();
+    assert!(plan.losses.is_empty() && !plan.is_complete());
+
+    let plan = removing(&[OWNER, STANDBY]).with_move_to(STANDBY).plan();
+    assert!(plan.moves.is_empty() && plan.orphans.is_empty());
+    assert_eq!(plan.losses[0].data, VOLUME);
+}
+
+#[test]
+fn copy_does_not_make_an_unreachable_owner_dispensable() {
+    let departure = removing(&[OWNER]).with_unreachable(OWNER);
+
+    assert_eq!(departure.reasons(), [LossReason::Unreachable]);
+    assert!(departure.plan().orphans[0].to_string().contains("`raptor volume recover shop_db`"));
+}
+
+#[test]
+fn data_that_cannot_move_is_named_with_the_cause() {
+    let why = "m1 is a worker".to_owned();
+    let refused =
+        MovePlan { staying: [("shop/db".to_owned(), why.clone())].into(), moves: Vec::new() };
+    for drain in [Ok(refused), Err(why.clone())] {
+        let departure = Departure { drains: [(node(OWNER), drain)].into(), ..removing(&[OWNER]) };
+        assert_eq!(departure.reasons(), [LossReason::Unmovable { why: why.clone() }]);
+    }
+
+    let mut departure =
+        removing(&[OWNER]).with_move_to(THIRD).with_machine(MODULE_DATA, &json!("swarm"));
+    departure.shop().volumes.insert("/srv".to_owned(), node(OWNER));
+    departure.shop().volumes.insert("shop_dropped".to_owned(), node(OWNER));
+    departure.shop().global_volumes.insert("shop_logs".to_owned(), [node(OWNER)].into());
+    let lost: Vec<String> = departure.plan().losses.into_iter().map(|loss| loss.data).collect();
+    assert_eq!(lost, ["/srv", "shop_dropped", "shop_logs", "volumes"]);
+}
+
+#[test]
+fn newest_copy_of_an_unavailable_volume_is_a_loss() {
+    let dead_owner = || removing(&[STANDBY]).with_unreachable(OWNER);
+    let mut deleted = removing(&[STANDBY]);
+    deleted.volumes.entry(node(OWNER)).or_default().missing.insert(VOLUME.to_owned());
+
+    for departure in [
+        dead_owner(),
+        dead_owner().with_unreachable(STANDBY),
+        dead_owner().with_snapshot(THIRD, snapshot(4)),
+        dead_owner().with_snapshot(THIRD, Snapshot { is_damaged: true, ..snapshot(5) }),
+        deleted,
+    ] {
+        assert_eq!(departure.reasons(), [LossReason::LastCopy]);
+    }
+    assert_eq!(dead_owner().with_snapshot(THIRD, snapshot(5)).reasons(), []);
+}
+
+#[test]
+fn forks_and_named_snapshots_must_exist_on_a_member_that_stays() {
+    for kind in [SnapshotKind::Fork, SnapshotKind::Manual, SnapshotKind::BeforeRestore] {
+        let named = Snapshot { kind, name: "monday".to_owned(), ..snapshot(3) };
+        let departure = removing(&[STANDBY]).with_snapshot(STANDBY, named.clone());
+        assert_eq!(
+            departure.reasons(),
+            [LossReason::OnlySnapshot { snapshot: named.name.clone() }]
+        );
+        assert_eq!(departure.with_snapshot(THIRD, named).reasons(), []);
+    }
+
+    let mut departure = removing(&[STANDBY]).with_unreachable(STANDBY);
+    assert_eq!(departure.reasons(), []);
+    departure.shop().snapshot_holders.insert(node(STANDBY));
+    assert_eq!(departure.reasons(), [LossReason::Unreachable]);
+}
+
+#[test]
+fn former_owner_stays_until_its_writes_are_saved() {
+    let left = json!({VOLUME: "shop"});
+    let recovered = || removing(&[OWNER]).with_standby_as_owner(false);
+    let recorded = || recovered().with_machine("left_data", &left);
+    assert_eq!(recovered().with_unreachable(OWNER).reasons(), [LossReason::FormerOwner]);
+    assert_eq!(recorded().with_unreachable(OWNER).reasons(), [LossReason::FormerOwner]);
+    assert_eq!(recorded().reasons(), [LossReason::FormerOwner]);
+
+    let fork = Snapshot { kind: SnapshotKind::Fork, ..snapshot(9) };
+    assert_eq!(recorded().with_snapshot(STANDBY, fork).reasons(), []);
+
+    // A move keeps the old files of a volume with `copies: 0`.
+    let moved = removing(&[OWNER]).with_standby_as_owner(true).with_volume(OWNER, VOLUME, "a");
+    assert_eq!(moved.reasons(), []);
+}
+
+#[test]
+fn volume_without_an_app_is_a_loss_unless_its_engine_stays() {
+    let mut removed_app = removing(&[OWNER]).with_machine("left_data", &json!({VOLUME: "shop"}));
+    removed_app.apps.clear();
+    assert_eq!(removed_app.reasons(), [LossReason::Unused]);
+
+    let unpacked = || removing(&[THIRD]).with_volume(THIRD, "old_db", "a");
+    assert_eq!(unpacked().with_volume(OWNER, "old_db", "b").reasons(), [LossReason::Unused]);
+    assert_eq!(unpacked().with_volume(OWNER, "old_db", "a").reasons(), []);
+}
+
+#[test]
+fn machine_with_a_lifetime_takes_no_data_from_a_permanent_machine() {
+    let departure = removing(&[]).with_machine("expires_at", &json!(Timestamp::default()));
+
+    assert!(!departure.outlasts(node(OWNER), node(THIRD)));
+    assert!(departure.outlasts(node(THIRD), node(OWNER)));
+}

@@ -1,0 +1,173 @@
+//! `destroy`, `evict` and `prune` of members that hold data.
+
+use std::fs;
+
+use raptor_sys::file_lock::wait_for_folder;
+use serde_json::json;
+
+use crate::e2e::copies::{Counter, LIMIT, VOLUME};
+use crate::e2e::ui::Client;
+use crate::support::run::Invocation;
+use crate::support::wait::{stays, wait_until};
+
+const RECOVER: &str = "`raptor volume recover shop_data`";
+
+impl Counter {
+    fn remove(&self, words: &[&str]) -> Invocation {
+        self.shop.sandbox.raptor(words).args(["--yes"]).limit(2 * LIMIT)
+    }
+
+    fn third_member(&self) -> &'static str {
+        let mut names = ["local-1", "local-2", "local-3"].into_iter();
+        names.find(|name| *name != self.owner && *name != self.standby).unwrap()
+    }
+
+    /// Adds a file that no snapshot has.
+    fn write_uncopied_file(&self) {
+        fs::write(self.folder(&self.owner).join("newer"), "write").unwrap();
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn destroy_loses_no_write_while_the_standby_is_down() {
+    let app = Counter::deploy(3, "pause: 30s");
+    let sandbox = &app.shop.sandbox;
+    let standby_home = sandbox.machine(&app.standby);
+    sandbox.raptor(["--home", standby_home.to_str().unwrap(), "agent", "stop"]).success();
+    app.write_uncopied_file();
+
+    app.remove(&["destroy", &app.owner]).success();
+
+    assert!(app.folder(app.third_member()).join("newer").exists());
+    app.wait_until_it_counts_on(app.third_member());
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn stopped_service_outlives_its_owner_and_its_standby() {
+    let app = Counter::deploy(3, "pause: 30s");
+    let sandbox = &app.shop.sandbox;
+    let third = app.third_member();
+    sandbox.raptor(["service", "stop", "shop/db"]).success();
+    app.write_uncopied_file();
+
+    app.remove(&["destroy", &app.owner, &app.standby, third])
+        .run()
+        .status(1)
+        .stderr_contains(VOLUME);
+    app.remove(&["destroy", &app.owner, &app.standby]).success();
+
+    assert!(app.folder(third).join("newer").exists());
+    sandbox.raptor(["service", "start", "shop/db"]).success();
+    app.wait_until_it_counts_on(third);
+
+    sandbox.raptor(["service", "rm", "shop"]).success();
+    app.remove(&["destroy", third]).run().status(1).stderr_contains("no service uses it");
+    sandbox.kill_machine(third);
+    app.remove(&["destroy", third]).run().status(1).stderr_contains("--force");
+    app.remove(&["destroy", "--all"]).success();
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn dead_owner_goes_only_by_force_and_only_an_operator_recovers_its_volume() {
+    let app = Counter::deploy(3, "pause: 30s");
+    let sandbox = &app.shop.sandbox;
+    app.cut_power();
+    sandbox.wait_for_status(app.third_member(), &app.owner, "failed");
+
+    let data = format!("{VOLUME} of shop on {}", app.owner);
+    for words in [&["prune"][..], &["destroy", &app.owner], &["evict", &app.owner]] {
+        app.remove(words).args(["--dry-run"]).success().stdout_contains(&data);
+        app.remove(words).run().status(1).stderr_contains(&data).stderr_contains("--force");
+    }
+    app.remove(&["destroy", &app.standby]).run().status(1).stderr_contains("newest copy");
+
+    app.remove(&["evict", "--force", &app.owner]).success().stderr_contains(RECOVER);
+    app.wait_for_problem("its member has left the cluster");
+    stays(LIMIT / 6, "the standby without the volume", || {
+        if app.folder(&app.standby).exists() { Err("it was recovered") } else { Ok(()) }
+    });
+    app.volume("recover", &[]).success();
+    assert_eq!(app.shop.service("db")["nodes"][0], app.standby.as_str());
+
+    app.remove(&["destroy", &app.owner]).run().status(1).stderr_contains("the old files of");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn stolen_owner_is_evicted_without_its_data() {
+    let app = Counter::deploy(2, "pause: 30s");
+    app.write_uncopied_file();
+
+    app.remove(&["evict", "--stolen", &app.owner, "--since", "1ms"])
+        .success()
+        .stderr_contains(RECOVER);
+    app.volume("recover", &[]).success();
+
+    assert!(!app.folder(&app.standby).join("newer").exists());
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn destroy_removes_nothing_if_it_is_killed_or_data_appears_during_its_move() {
+    let app = Counter::deploy(2, "pause: 30s");
+    let sandbox = &app.shop.sandbox;
+    let scratch = sandbox.machine(&app.standby).join("services/copies/shop");
+    fs::create_dir_all(&scratch).unwrap();
+
+    let lock = wait_for_folder(&scratch).unwrap();
+    let command = app.remove(&["destroy", &app.owner]).start();
+    app.wait_for_staged(true);
+    drop(command);
+    wait_until(LIMIT, "the end of the move", || {
+        let events = sandbox.raptor(["events", "--kind", "volume"]).success().stdout;
+        if events.contains("could not move") { Ok(()) } else { Err(events) }
+    });
+    drop(lock);
+    app.wait_for_staged(false);
+    app.wait_until_it_counts_on(&app.owner);
+
+    let lock = wait_for_folder(&scratch).unwrap();
+    let command = app.remove(&["destroy", &app.owner]).start();
+    app.wait_for_staged(true);
+    let latecomer = app.folder(&app.owner).with_file_name("latecomer");
+    fs::create_dir(&latecomer).unwrap();
+    fs::write(latecomer.join("file"), "write").unwrap();
+    drop(lock);
+    command.finish(2 * LIMIT).status(1).stderr_contains("latecomer");
+    sandbox.wait_for_alive(2);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn page_follows_the_plan_of_the_command_for_a_volume_without_copies() {
+    let app = Counter::deploy(2, "pause: 30s");
+    let sandbox = &app.shop.sandbox;
+    let file = sandbox.path().join("shop/compose.yaml");
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("pause: 30s", "copies: 0"))
+        .unwrap();
+    app.shop.deploy(&[]).success();
+    app.write_uncopied_file();
+    let mut ui = sandbox.raptor(["ui", "--no-browser", "--port", "0"]).start();
+    let user = Client::log_in(&ui.lines(1)[0]);
+    user.follow("/api/watch").wait_for_member("");
+    let plan = json!({"action": "plan_eviction", "member": app.owner});
+    let evict = json!({"action": "evict", "member": app.owner, "confirm": app.owner});
+
+    let unused = app.folder(&app.owner).with_file_name("unused");
+    fs::create_dir(&unused).unwrap();
+    fs::write(unused.join("file"), "write").unwrap();
+    for action in [&plan, &evict] {
+        assert!(user.act(action, 400).contains(&format!("unused on {}", app.owner)));
+    }
+    fs::remove_dir_all(unused).unwrap();
+
+    let printed = app.remove(&["evict", &app.owner, "--dry-run"]).success().stdout;
+    let printed: Vec<&str> = printed.lines().collect();
+    assert_eq!(user.json("POST /api/action", &plan, 200)["lines"], json!(printed));
+    user.act(&evict, 200);
+    assert!(app.folder(&app.standby).join("newer").exists());
+    app.remove(&["destroy", &app.owner]).success();
+}

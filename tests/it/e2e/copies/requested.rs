@@ -1,0 +1,43 @@
+//! What the commands say about the snapshots that an operator asks for.
+
+use std::fs;
+
+use crate::e2e::copies::LIMIT;
+use crate::e2e::services::Shop;
+use crate::support::wait::wait_until;
+
+const COMPOSE: &str = "services:
+  db:
+    provider: {type: process, options: {command: sleep 1000}}
+    environment: [RAPTOR_TEST_SANDBOX]
+    volumes: ['db:db', 'media:media']
+volumes: {db: {}, media: {}}
+";
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn snapshot_commands_claim_no_volume_and_no_protection_that_is_not_there() {
+    let shop = Shop::new(2);
+    let sandbox = &shop.sandbox;
+    shop.write("compose.yaml", COMPOSE);
+    shop.deploy(&[]).success();
+    let snapshot = |volume, name| sandbox.raptor(["volume", "snapshot", volume, name]);
+
+    snapshot("shop_media", "whole").success().stderr_contains("no other computer has the snapshot");
+    wait_until(LIMIT, "the warning", || {
+        let status = sandbox.raptor(["status"]).run().stdout;
+        if status.contains("no standby on another computer") { Ok(()) } else { Err(status) }
+    });
+    sandbox.raptor(["volume", "ls"]).success().stdout_contains("same computer  all");
+
+    let owner = sandbox.machine(shop.service("db")["nodes"][0].as_str().unwrap());
+    fs::remove_dir_all(owner.join("volumes/shop_media")).unwrap();
+    snapshot("shop_media", "partial").run().status(1).stderr_contains("shop_media: it is missing");
+    snapshot("shop_db", "partial").success().stderr_contains("lacks shop_media");
+
+    // The target gets an older snapshot of the volume, which must not pass for a new one.
+    let target = serde_json::json!({"url": sandbox.path().join("copies"), "volumes": true});
+    sandbox.raptor(["config", "set", "backup.targets.nas", &target.to_string()]).success();
+    let backup = sandbox.raptor(["volume", "backup", "shop_media"]).run();
+    backup.status(1).stderr_contains("shop_media: it is missing");
+}
