@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::deploy::records;
+use raptor_api::deploy::records_with_removed;
 use raptor_machines::compute::{self, SecretLookup};
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
@@ -62,7 +62,7 @@ impl ClusterSnapshot {
                 machines: trust::machine_records(globals, &document),
                 members: members.iter().map(|member| known_member(member, now)).collect(),
                 executor: Some(connection.status.node),
-                data: data_by_member(&records(&document), &machines(&document)),
+                data: data_by_member(&records_with_removed(&document), &machines(&document)),
             },
             document: Some(document),
             connection: Some(connection),

@@ -1,6 +1,7 @@
 //! Copies of volumes: which are made, which snapshots stay, how safe each is, and what a recovery does.
 
 mod failover;
+mod protection;
 mod recovery;
 mod retention;
 mod status;
@@ -26,6 +27,7 @@ pub use failover::{
 pub use recovery::{
     RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption, snapshot_origin,
 };
+pub use protection::{assess_protection, protecting_standbys};
 pub use retention::{Retention, retain};
 pub use status::{CopyMember, assess};
 pub use workers::{UploadRefusal, WorkerUpload, holders_for_workers};

@@ -106,7 +106,6 @@ pub(super) async fn run(agent: &AgentContext) {
         owner::run(agent),
         stores::rekey::run(agent),
         stores::run(agent),
-        recovery::follow_evictions(agent),
         failover::run(agent),
         offsite::run(agent)
     );

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raptor_api::deploy::records;
+use raptor_api::deploy::records_with_removed;
 use raptor_api::request::GetAuthorship;
 use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::cluster_key;
@@ -186,13 +186,9 @@ impl<'g> Lockout<'g> {
         })
     }
 
-    pub fn node(&self) -> NodeId {
-        self.node
-    }
-
     /// The data of services that the member has, for people.
     pub fn data(&self) -> Vec<String> {
-        let mut data = data_by_member(&records(&self.document), &machines(&self.document));
+        let mut data = data_by_member(&records_with_removed(&self.document), &machines(&self.document));
         data.remove(&self.node).into_iter().collect()
     }
 
