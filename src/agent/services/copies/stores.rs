@@ -398,7 +398,7 @@ impl Stores {
         let Some(_alone) = self.exclusive(store).await else { return Ok(()) };
         let (now, folder) = (wall_clock(), self.path(store, "repository"));
         let (needed, is_short_of_room) = (needed(agent, store).await?, is_short_of_room(&folder));
-        let retention = Retention { now, needed, is_short_of_room };
+        let retention = Retention { now, needed };
         let catalog = self.change(store, |catalog| Ok(catalog.expire(&retention).clone())).await?;
         let since_check = now.since(catalog.checked_at);
         let since_prune = now.since(catalog.pruned_at);
@@ -496,15 +496,7 @@ impl Catalog {
 
     fn expire(&mut self, retention: &Retention) -> &Self {
         let count = self.snapshots.len();
-        retain(&mut self.snapshots, &Retention { is_short_of_room: false, ..retention.clone() });
-        // First a prune shows how much room the expired ones give back.
-        if retention.is_short_of_room && self.expired == 0 && self.snapshots.len() == count {
-            retain(&mut self.snapshots, retention);
-            if self.snapshots.len() < count {
-                let notice = "the oldest were deleted, because the disk was nearly full".to_owned();
-                self.notice = Some((retention.now, notice));
-            }
-        }
+        retain(&mut self.snapshots, retention);
         self.expired += count - self.snapshots.len();
         self
     }

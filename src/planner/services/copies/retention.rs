@@ -23,8 +23,6 @@ pub struct Retention {
     pub now: Timestamp,
     /// The volumes for which this store has or may have the latest copy.
     pub needed: BTreeSet<String>,
-    /// Drops the older half of the history.
-    pub is_short_of_room: bool,
 }
 
 /// Removes the snapshots that expire. Only a person deletes forks, manual snapshots and what a restore saved.
@@ -50,9 +48,6 @@ pub fn retain(snapshots: &mut Vec<Snapshot>, retention: &Retention) {
     let shrunk =
         live.windows(2).filter(|pair| is_recent(pair[1].1) && has_shrunk(pair[1].1, pair[0].1));
     kept.extend(shrunk.take(SHRUNK_MAX).flatten().map(|(index, _)| *index));
-    if retention.is_short_of_room {
-        kept = kept.iter().skip(kept.len().div_ceil(2)).copied().collect();
-    }
     // The latest of each volume, also if it is missing from later ones. A damaged one does not count.
     let mut covered = BTreeSet::new();
     for (index, snapshot) in newest_first().filter(|(_, it)| it.kind.is_of_live_data()) {

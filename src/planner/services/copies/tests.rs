@@ -345,7 +345,6 @@ fn history_thins_out_and_keeps_what_a_person_must_decide_on() {
         snapshots.into_iter().map(|snapshot| snapshot.id).collect::<Vec<_>>()
     };
     assert_eq!(ids(&|it| it.now = at(1_000_000)).len(), snapshots.len());
-    assert_eq!(ids(&|it| it.is_short_of_room = true), ["0", "1", "28795"]);
     assert_eq!(
         ids(&|it| (it.needed, it.now) = ([].into(), at(28_795 + 7 * 1440 - 1))),
         ["0", "1", "28795"]
@@ -361,7 +360,7 @@ fn last_snapshot_of_a_missing_volume_is_not_pushed_out_by_the_others() {
     };
     let mut snapshots: Vec<_> = [snapshot(0, 0)].into_iter().chain((1..20).map(without)).collect();
     let needed = ["shop_db".to_owned(), "other".to_owned()].into();
-    retain(&mut snapshots, &Retention { now: at(20), needed, is_short_of_room: false });
+    retain(&mut snapshots, &Retention { now: at(20), needed });
     assert_eq!((snapshots.len(), snapshots[0].id.as_str()), (7, "0"));
 }
 
@@ -373,10 +372,7 @@ fn last_snapshot_before_a_volume_was_emptied_stays_for_a_week() {
         let volumes =
             [("shop_db".to_owned(), SnapshotVolume { size_bytes, ..SnapshotVolume::default() })];
         snapshots.push(Snapshot { volumes: volumes.into(), ..snapshot(minute, 0) });
-        retain(
-            &mut snapshots,
-            &Retention { now: at(minute), needed: needed.clone(), is_short_of_room: false },
-        );
+        retain(&mut snapshots, &Retention { now: at(minute), needed: needed.clone() });
         assert_eq!(
             snapshots.iter().any(|it| it.id == "2"),
             (2..2 + 7 * 1440).contains(&minute),
