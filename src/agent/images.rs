@@ -1,5 +1,5 @@
 //! The images of apps on this member. They come from registries, from a person's computer and from other
-//! members, and go a day after no app needs them.
+//! members, and go a day after no app needs them, or at once if the disk is short of space.
 //!
 //! Only images that raptor has fetched are removed. The login of a registry is the secret `registry-HOST`,
 //! with `USER:PASSWORD`.
@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -65,6 +65,15 @@ const STORED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 /// Time between two searches for what can go.
 const CLEAN_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
+/// Time between two checks of the engine's disk, while there are images that could go.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The engine's disk is short of space if less than a fifth of it is free, and less than this.
+const AMPLE_BYTES: u64 = 20 << 30;
+
+/// The engine needs about this many times the size of the compressed layers to load an image.
+const LOAD_FACTOR: u64 = 5;
+
 const EXPORTS_MAX: usize = 64;
 
 #[derive(Clone)]
@@ -75,6 +84,7 @@ pub struct Images {
 struct Shared {
     me: NodeId,
     docker: DockerImages,
+    docker_root: OnceLock<PathBuf>,
     /// Layers and configurations on their way.
     store: ArtefactStore,
     fetched: FetchedImages,
@@ -156,6 +166,7 @@ impl Images {
         let shared = Shared {
             me,
             docker: DockerImages::new(DOCKER),
+            docker_root: OnceLock::new(),
             fetched: FetchedImages::read(store.folder()),
             store,
             client,
@@ -179,7 +190,41 @@ impl Images {
     }
 
     pub(crate) async fn docker_root(&self) -> Option<PathBuf> {
-        self.shared.docker.root().await
+        if let Some(root) = self.shared.docker_root.get() {
+            return Some(root.clone());
+        }
+        let root = self.shared.docker.root().await?;
+        Some(self.shared.docker_root.get_or_init(|| root).clone())
+    }
+
+    /// Removes the images that no kept revision needs, if the engine's disk would be short of space after
+    /// loading layers of `incoming_bytes`.
+    async fn free_images(&self, incoming_bytes: u64) {
+        let Shared { fetched, docker, handle, .. } = &*self.shared;
+        if fetched.is_empty() {
+            return;
+        }
+        let Ok(apps) = handle.ask(Command::Apps).await else { return };
+        let needed = app_images(&apps, true).into_keys().collect();
+
+        for name in fetched.dispensable(&needed, wall_clock()) {
+            let Some(root) = self.docker_root().await else { return };
+            // A disk that the agent's sandbox hides counts as short.
+            if let Some((free, size)) = disks::space(&root).await
+                && free.saturating_sub(incoming_bytes.saturating_mul(LOAD_FACTOR))
+                    >= AMPLE_BYTES.min(size / 5)
+            {
+                return;
+            }
+            // The regular cleaning reports an image that cannot be removed.
+            if matches!(docker.remove(&name).await, Ok(true)) {
+                tracing::info!(
+                    image = name,
+                    "an image that no app needs was removed to free space"
+                );
+                fetched.forget(&name);
+            }
+        }
     }
 
     /// Removes the copies of layers that are older than `age`, but for `kept`. The engine has its own.
@@ -199,6 +244,7 @@ impl Images {
         for blob in content.blobs().filter(|blob| store.find(&blob.sha256).is_none()) {
             needed = needed.saturating_add(blob.bytes);
         }
+        self.free_images(needed).await;
         let Some(home) = store.folder().parent() else { return Ok(()) };
         // Once for the files, and once for the engine.
         if disks::space(home).await.is_none_or(|(free, _)| free / 2 >= needed) {
@@ -220,6 +266,8 @@ impl Images {
         for image in images {
             // Without an engine there are none.
             if let Ok(Some(here)) = self.shared.docker.find(image).await {
+                // A deploy that finds its image here does not send it.
+                self.shared.fetched.reserve(&here.name, wall_clock());
                 found.push(report(image, &here));
             }
         }
@@ -376,7 +424,14 @@ impl Images {
         let layers = content.layers.iter().map(file).collect();
         let tag = ImageReference::parse(&content.image).copy_tag();
         let tag = tag.unwrap_or_else(|| content.image.clone());
-        self.shared.docker.load(tag, config, layers).await.map_err(failed)?;
+        if let Err(cause) = self.shared.docker.load(tag, config, layers).await {
+            let why = chain(&cause);
+            if !mentions_full_disk(&why) {
+                return Err(failed(cause));
+            }
+            let name = self.shared.handle.ask(Command::Status).await?.name;
+            return Err(AgentError::Conflict(format!("{name} cannot load the image: {why}")));
+        }
         match self.shared.docker.find(&content.image).await.map_err(failed)? {
             Some(image) => self.shared.fetched.note(&image.name, wall_clock()),
             None => {
@@ -410,10 +465,13 @@ impl Images {
         Ok(needed.into_iter().map(row).collect())
     }
 
-    /// Removes what nobody has needed for a day, as long as the agent runs.
+    /// Removes unneeded images and layers, as long as the agent runs.
     pub async fn clean(self) {
         loop {
-            sleep(CLEAN_INTERVAL).await;
+            for _ in 0..CLEAN_INTERVAL.as_secs() / SPACE_CHECK_INTERVAL.as_secs() {
+                sleep(SPACE_CHECK_INTERVAL).await;
+                self.free_images(0).await;
+            }
             if let Err(error) = self.clean_once(wall_clock()).await {
                 tracing::warn!(%error, "unneeded images cannot be removed");
             }
@@ -520,21 +578,42 @@ type LastNeeded = BTreeMap<String, Timestamp>;
 struct FetchedImages {
     path: PathBuf,
     known: Mutex<LastNeeded>,
+    /// When each image arrived or was asked for that no revision has named since. Its deploy may be running.
+    reserved: Mutex<BTreeMap<String, Timestamp>>,
 }
 
 impl FetchedImages {
     fn read(folder: &Path) -> Self {
         let path = folder.join("fetched.json");
         let known = std::fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        Self { path, known: Mutex::new(known.unwrap_or_default()) }
+        Self { path, known: Mutex::new(known.unwrap_or_default()), reserved: Mutex::default() }
     }
 
     /// Notes an image. One without a digest in its name could be somebody else's, too, and stays.
     fn note(&self, name: &str, now: Timestamp) {
         let parsed = ImageReference::parse(name);
         if parsed.digest.is_some() || parsed.tag.is_some_and(|tag| tag.starts_with("sha256-")) {
+            lock(&self.reserved).insert(name.to_owned(), now);
             self.change(|known| known.insert(name.to_owned(), now));
         }
+    }
+
+    fn reserve(&self, name: &str, now: Timestamp) {
+        let is_known = lock(&self.known).contains_key(name);
+        if is_known {
+            lock(&self.reserved).insert(name.to_owned(), now);
+        }
+    }
+
+    /// The images that can go at once if space is short, when apps need those in `needed`.
+    fn dispensable(&self, needed: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
+        let needed: BTreeSet<String> = engine_names(needed).collect();
+        let mut names: Vec<String> = lock(&self.known).keys().cloned().collect();
+
+        let mut reserved = lock(&self.reserved);
+        reserved.retain(|name, at| !needed.contains(name) && now.since(*at) < IN_USE_FOR);
+        names.retain(|name| !needed.contains(name) && !reserved.contains_key(name));
+        names
     }
 
     fn forget(&self, name: &str) {
@@ -564,11 +643,15 @@ impl FetchedImages {
     }
 }
 
-fn unneeded(known: &mut LastNeeded, needed: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
-    let names = needed.iter().flat_map(|image| {
+/// All names that the engine may have for these images.
+fn engine_names(images: &BTreeSet<String>) -> impl Iterator<Item = String> {
+    images.iter().flat_map(|image| {
         ImageReference::parse(image).copy_tag().into_iter().chain([image.clone()])
-    });
-    for name in names {
+    })
+}
+
+fn unneeded(known: &mut LastNeeded, needed: &BTreeSet<String>, now: Timestamp) -> Vec<String> {
+    for name in engine_names(needed) {
         if let Some(last) = known.get_mut(&name) {
             *last = now;
         }
@@ -910,6 +993,22 @@ mod tests {
         );
         assert_eq!(policy_of(&apps, "old"), PullPolicy::Never);
         assert_eq!(policy_of(&apps, "other"), PullPolicy::Missing);
+    }
+
+    #[test]
+    fn image_is_dispensable_after_its_last_revision_but_not_before_its_first() {
+        let folder = tempfile::tempdir().unwrap();
+        let images = FetchedImages::read(folder.path());
+        let now = Timestamp::from_millis(0);
+        let nothing = BTreeSet::new();
+
+        images.note("a:sha256-0a", now);
+        assert!(images.dispensable(&nothing, now).is_empty());
+        assert!(images.dispensable(&["a:1@sha256:0a".to_owned()].into(), now).is_empty());
+        assert_eq!(images.dispensable(&nothing, now), ["a:sha256-0a"]);
+
+        images.reserve("a:sha256-0a", now);
+        assert!(images.dispensable(&nothing, now).is_empty());
     }
 
     #[test]
