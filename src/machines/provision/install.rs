@@ -62,6 +62,8 @@ pub fn prune(keep: &[&str]) -> String {
 pub(super) const ANSWERS: &str = "\"$program\" --home \"$home\" agent status -o json \
                                   >\"$work/status\" 2>\"$work/out\" </dev/null 8>&-";
 
+pub(super) const PLACE_SNAPSHOTS: &str = include_str!("place_snapshots.sh");
+
 /// Key of the value with which a script reports why the agent does not start.
 pub(super) const FAULT: &str = "fault";
 
@@ -124,6 +126,7 @@ impl AgentSetup<'_> {
                 composer.write_file(&file.path, file.mode, &file.text);
             }
         }
+        composer.add(PLACE_SNAPSHOTS);
         composer.add(&self.service.prepare);
         composer.add(&format!("if [ -n \"$changed\" ] || ! {ANSWERS}; then"));
         composer.add(&self.revive_at_the_end());
@@ -314,6 +317,8 @@ pub fn uninstall_script(layout: &InstallPaths) -> String {
          [ -e {home}/contexts.json ] || rm -f {known}\n\
          rm -rf {all}\n\
          [ \"$(ls -A {vagrant})\" != .vagrant-home ] || rm -rf {vagrant}\n\
+         case $(readlink {home}/snapshots) in */raptor-snapshots)\n\
+         rmdir \"$(readlink {home}/snapshots)\" && rm {home}/snapshots ;; esac\n\
          rmdir {home} {journal}\n\
          }} >/dev/null 2>&1 </dev/null\n\
          case $(readlink {command} 2>/dev/null) in {library}/*) printf '{LEFT}%s\\n' {command} ;; esac\n\

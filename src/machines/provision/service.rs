@@ -116,6 +116,8 @@ fn systemd(layout: &InstallPaths) -> Service {
          # Programs of users run in their own units, so the sandbox only limits the agent.\n\
          Environment=RAPTOR_RUN_THROUGH=systemd\n\
          ReadWritePaths=-{home}\n\
+         # This may be a link to a larger disk.\n\
+         ReadWritePaths=-{home}/snapshots\n\
          # For the secrets of tasks, which outlive the agent.\n\
          RuntimeDirectory=raptor\n\
          RuntimeDirectoryPreserve=yes\n\

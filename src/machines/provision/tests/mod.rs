@@ -245,3 +245,25 @@ async fn headless_module_is_applied_once_and_can_be_rolled_back() {
         assert_eq!(hosts().lines().count(), 2);
     }
 }
+
+#[test]
+fn snapshots_go_to_dockers_disk_only_if_it_is_much_larger_and_there_are_none_yet() {
+    let is_linked = |docker_size: u32, setup: &str| {
+        let root = tempfile::tempdir().unwrap();
+        let script = format!(
+            "set -eu; root=$PWD home=$PWD/home; mkdir home docker; {setup}
+            timeout() {{ echo /docker; }}
+            df() {{ echo; case $2 in */docker) echo a {docker_size} 0 ;; *) echo b 100 0 ;; esac; }}
+            {}",
+            super::install::PLACE_SNAPSHOTS
+        );
+        let status =
+            std::process::Command::new("sh").args(["-c", &script]).current_dir(&root).status();
+        assert!(status.unwrap().success());
+        let target = root.path().join("home/snapshots").canonicalize();
+        target.is_ok_and(|target| target.ends_with("docker/raptor-snapshots"))
+    };
+    assert!(is_linked(1000, ""));
+    assert!(!is_linked(150, ""));
+    assert!(!is_linked(1000, "mkdir home/snapshots"));
+}
