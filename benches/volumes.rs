@@ -1,12 +1,15 @@
 //! Copies of volumes, with a database of 300 MB: the pause, the copier's memory, the bytes of a round
-//! beside restic and rsync, a recovery, and moves between two hosts (only these with `--moves`). It needs
-//! root, and the programs `restic` and `rsync`.
+//! beside restic and rsync, a recovery, and moves between two hosts (only these with `--moves`). Also a million
+//! files and a sparse file of 100 GB (only these with `--sizes`; a tenth of the files with `--small`).
+//! It needs root, and the programs `restic` and `rsync`.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
 mod support;
 
 use std::collections::BTreeSet;
+use std::io::Read as _;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -34,6 +37,13 @@ struct Bank {
 }
 
 fn main() {
+    if !is_asked("--moves") {
+        many_files();
+        sparse_file();
+    }
+    if is_asked("--sizes") {
+        return;
+    }
     moves();
     if is_asked("--moves") {
         return;
@@ -157,6 +167,92 @@ volumes: {{db: {{x-raptor: {{every: 1h, pause: 10s}}}}}}
     }
 }
 
+fn many_files() {
+    let count = if is_asked("--small") { 100_000 } else { 1_000_000 };
+    measure_volume(
+        &format!("{count} quiet files and a busy log"),
+        "echo line >>data/busy",
+        |volume| {
+            for number in 0..count {
+                let directory = volume.join((number / 1000).to_string());
+                fs::create_dir_all(&directory).unwrap();
+                fs::write(directory.join(format!("photo-{number}.jpg")), number.to_string())
+                    .unwrap();
+            }
+        },
+    );
+}
+
+fn sparse_file() {
+    measure_volume("a busy sparse file of 100 GB", "date 1<>data/busy", |volume| {
+        let file = fs::File::options().write(true).open(volume.join("busy")).unwrap();
+        file.set_len(100_000_000_000).unwrap();
+        let mut random = fs::File::open("/dev/urandom").unwrap();
+        let mut extent = vec![0; 100_000];
+        for number in 0..1000 {
+            random.read_exact(&mut extent).unwrap();
+            file.write_all_at(&extent, number * 100_000_000).unwrap();
+        }
+    });
+}
+
+/// Takes snapshots with the default settings, while a task runs the command `write` three times a second.
+fn measure_volume(title: &str, write: &str, fill: impl FnOnce(&Path)) {
+    const COMPOSE_FILE: &str = "name: sizes
+services:
+  writer:
+    provider: {type: process, options: {command: sh write.sh, files: [write.sh]}}
+    volumes: ['data:data']
+volumes: {data: {}}
+";
+    let user = User::new();
+    let machines = user.spawn_local(2);
+    let project = tempfile::tempdir().unwrap();
+    fs::write(project.path().join("compose.yaml"), COMPOSE_FILE).unwrap();
+    fs::write(project.path().join("write.sh"), format!("while sleep 0.3; do {write}; done"))
+        .unwrap();
+    run(user.raptor(&["deploy"]).current_dir(&project));
+
+    let listed = run(&mut user.raptor(&["volume", "ls", "-o", "json"]));
+    let rows: Vec<Value> = serde_json::from_slice(&listed.stdout).unwrap();
+    let row = rows.iter().find(|row| row["name"] == "sizes_data").unwrap();
+    let volume = row["path"].as_str().unwrap();
+    until(LIMIT, "the first write", || Path::new(volume).join("busy").exists());
+    fill(Path::new(volume));
+
+    let snapshot = |name: &str| {
+        time(|| drop(run(&mut user.raptor(&["volume", "snapshot", "sizes_data", name]))))
+    };
+    let (first, first_peak) = with_peak_memory(|| snapshot("first"));
+    let (rounds, later_peak) = with_peak_memory(|| {
+        Samples::from(
+            (0..COUNT).map(|number| snapshot(&format!("round-{number}"))).collect::<Vec<_>>(),
+        )
+    });
+
+    let list = machines[0].api().get("/v1/snapshots").unwrap();
+    let snapshots = list["stores"][0]["snapshots"].as_array().unwrap();
+    let pause_ms = snapshots.iter().filter_map(|taken| taken["pause_ms"].as_u64()).max().unwrap();
+    // The command tries again after a failure, so only the log shows one.
+    let failures: usize =
+        machines.iter().map(|machine| machine.log().matches("a snapshot has failed").count()).sum();
+    let peak = first_peak.max(later_peak);
+    println!("{title}:");
+    println!("  failed rounds: {failures}  {}", verdict(failures == 0, "0"));
+    println!("  longest pause: {pause_ms} ms  {}", verdict(pause_ms < 1000, "1 s"));
+    println!("  copier: at most {peak:.0} MB  {}", verdict(peak < 250.0, "250 MB"));
+    println!("  first snapshot: {first:.1?}; later rounds: {:.1?}", rounds.median());
+
+    let repository = project.path().join("restic");
+    restic(&repository, &["init"]);
+    for round in ["first", "second"] {
+        let backup = || time(|| restic(&repository, &["backup", volume]));
+        let (took, peak) = with_peak_memory_of(&["backup", volume], backup);
+        println!("  restic's {round} snapshot, without a pause: {took:.1?}, at most {peak:.0} MB");
+    }
+    run(&mut user.raptor(&["service", "rm", "sizes", "--volumes"]));
+}
+
 const ENGINE: &str = "RUN apt-get -qq update \
  && apt-get -qq install -y --no-install-recommends docker.io iptables \
  && { command -v docker || apt-get -qq install -y --no-install-recommends docker-cli; }";
@@ -270,6 +366,11 @@ fn moves() {
 
 /// Also returns the most resident memory that a copier has had meanwhile, in MB.
 fn with_peak_memory<T: Send>(work: impl FnOnce() -> T + Send) -> (T, f64) {
+    with_peak_memory_of(&["agent", "task", "copy"], work)
+}
+
+/// The same for the processes with these arguments.
+fn with_peak_memory_of<T: Send>(arguments: &[&str], work: impl FnOnce() -> T + Send) -> (T, f64) {
     let peak_of = |pid: u32| {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
@@ -278,8 +379,7 @@ fn with_peak_memory<T: Send>(work: impl FnOnce() -> T + Send) -> (T, f64) {
     thread::scope(|scope| {
         let (working, mut peak) = (scope.spawn(work), 0.0);
         while !working.is_finished() {
-            let copiers = processes_with(&["agent", "task", "copy"]);
-            peak = copiers.into_iter().filter_map(peak_of).fold(peak, f64::max);
+            peak = processes_with(arguments).into_iter().filter_map(peak_of).fold(peak, f64::max);
             thread::sleep(Duration::from_millis(200));
         }
         (working.join().unwrap(), peak)

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::lease::{Lease, LeaseAction};
-use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport};
+use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport, StoreSpace};
 use raptor_model::{Name, NodeId, Timestamp};
 use raptor_planner::services::copies::RecoveryPlan;
 use raptor_planner::services::plan::DataMove;
@@ -228,6 +228,8 @@ pub struct StoreSession {
     pub password: String,
     /// The latest snapshot that is whole.
     pub latest: Option<Snapshot>,
+    /// What an upload may add. `None` if the disk does not report its size.
+    pub space: Option<StoreSpace>,
 }
 
 /// `kind` is `config`, `key`, `index`, `snapshot` or `pack`. The answer has the id and the size of each.

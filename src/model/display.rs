@@ -17,6 +17,16 @@ pub fn printable_prefix(text: &str, length_max: usize) -> String {
     text.chars().filter(|character| !character.is_control()).take(length_max).collect()
 }
 
+/// A size for messages, rounded to a whole number of decimal units: `110 MB`.
+pub fn decimal_size(bytes: u64) -> String {
+    for (name, unit) in [("GB", 1_000_000_000), ("MB", 1_000_000), ("kB", 1_000)] {
+        if bytes >= 10 * unit {
+            return format!("{} {name}", bytes.saturating_add(unit / 2) / unit);
+        }
+    }
+    format!("{bytes} bytes")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::display::{decimal_size, printable_prefix};
 use crate::identity::NodeId;
 use crate::lease::{FailoverStatus, LeaseReport};
 use crate::name::Name;
@@ -183,6 +184,7 @@ impl Snapshot {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SnapshotVolume {
+    /// Holes do not count, and a file with several names counts once.
     pub size_bytes: u64,
     /// A hash of its names, owners, modes and bytes, but not of its times. It is the same in all stores.
     pub content: String,
@@ -233,6 +235,9 @@ pub struct OwnerReport {
     pub errors: BTreeMap<NodeId, String>,
     /// By name, the volumes that it leaves out.
     pub left_out: BTreeMap<String, LeftOut>,
+    /// When each present or recent standby last had too little space for one of the volumes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub too_small: BTreeMap<NodeId, Timestamp>,
     /// Why it cannot save the writes that it has made to a volume which another member owns now.
     pub fork_error: Option<String>,
     pub pause_ms: u64,
@@ -240,7 +245,7 @@ pub struct OwnerReport {
     pub sent_bytes_per_day: Option<u64>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LeftOut {
     /// No task has needed it yet.
@@ -250,6 +255,66 @@ pub enum LeftOut {
     TooLarge,
     /// Only root reads the volumes of the Docker engine.
     Unreadable,
+    /// Its changes need more space than the store's member has, so nothing of it was sent.
+    DoesNotFit {
+        needed_bytes: u64,
+        free_bytes: u64,
+    },
+    /// Its files could not be read or staged.
+    Failed {
+        cause: String,
+    },
+    /// The snapshot has the volume, except for paths like this one that are too long, too deep or too large.
+    Incomplete {
+        path: String,
+    },
+}
+
+impl fmt::Display for LeftOut {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text: &str = match self {
+            Self::NotCreated => "no task has created it yet",
+            Self::Missing => "it is missing on its owner",
+            Self::TooLarge => "it has more than 10 GB, and its `x-raptor` does not set `copies`",
+            Self::Unreadable => "the agent of its owner is not root, and cannot read it",
+            Self::DoesNotFit { needed_bytes, free_bytes } => &format!(
+                "it needs about {}, and its standby has {} for snapshots",
+                decimal_size(*needed_bytes),
+                decimal_size(*free_bytes)
+            ),
+            // These texts come from another member, and a container chooses the paths in them.
+            Self::Failed { cause } => &printable_prefix(cause, 400),
+            Self::Incomplete { path } => &format!(
+                "it has paths that are too long, too deep or too large for a snapshot, starting with {}",
+                printable_prefix(path, 100)
+            ),
+        };
+        formatter.write_str(text)
+    }
+}
+
+/// How many bytes uploads may add to the stores of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreSpace {
+    /// The free space of its disk, less the reserve.
+    pub free_bytes: u64,
+    /// The part of that which only small uploads may use, so that one large volume cannot crowd out the rest.
+    pub headroom_bytes: u64,
+}
+
+impl StoreSpace {
+    /// The bytes that an upload of this size may use.
+    pub fn available_for(self, upload_bytes: u64) -> u64 {
+        if upload_bytes <= self.headroom_bytes / 16 {
+            self.free_bytes
+        } else {
+            self.free_bytes.saturating_sub(self.headroom_bytes)
+        }
+    }
+
+    pub fn fits(self, upload_bytes: u64) -> bool {
+        upload_bytes <= self.available_for(upload_bytes)
+    }
 }
 
 /// How safe one volume of an app is.

@@ -4,39 +4,44 @@
 //! the writers pause, and only the blocks that differ since are copied again. All other files are in the
 //! store already. If a pass finds no change, nobody has to pause.
 
-use std::collections::HashMap;
-use std::fs::{self, File};
-use std::io::{self, Read as _};
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
-use raptor_sys::files::open_or_create;
-use raptor_sys::os::{syncfs, times_mapped_writes};
+use raptor_sys::os::syncfs;
 use rustic_core::jiff::Timestamp;
-use rustic_core::repofile::Node;
 
-use crate::error::{SnapshotError, shown};
-use crate::files::id_of;
-use crate::listing::{Listing, Stamp, Volumes, is_gone, plain_node};
-use crate::room::Room;
-use crate::store::CHUNK_SIZE;
+use crate::chunks::FILE_LENGTH_MAX;
+use crate::error::{Failure, SnapshotError, shown};
+use crate::inventory::{Directory, Entry, Inventory, ReadNode, State};
+use crate::listing::{Stamp, VolumeRoot, is_gone, plain_node};
+use crate::shadow::Shadow;
+use crate::watch::{Watch, open_inodes};
 
 /// A write sets a file's time before it changes the bytes, and some file systems count whole seconds. So a
 /// file that has changed this recently may change again under the same time.
-const SETTLING_TIME: Duration = Duration::from_millis(1100);
+pub(crate) const SETTLING_TIME: Duration = Duration::from_millis(1100);
 
-/// One copies, the next repeats what had not settled, and the third can find no change.
-const PASSES_BEFORE_PAUSE: usize = 3;
+/// After the first pass, one repeats what had not settled, and the next can find no change.
+const REPEATED_PASSES: usize = 2;
 
 /// With more changed files, flushing the whole file system is cheaper than flushing each.
 const SINGLE_FLUSHES_MAX: usize = 200;
+
+/// With fewer files, looking at all of them is as fast as listing the open files of the writers.
+pub(crate) const WATCHED_FILES_MIN: usize = 10_000;
 
 /// Stops and continues the programs that write the volumes.
 pub trait Writers {
     /// Returns when none of them runs. They go on by themselves after their limit.
     fn pause(&mut self) -> Result<(), SnapshotError>;
+
+    /// The ids of all paused processes. If they are unknown, the pause has to look at every file.
+    fn paused_processes(&self) -> Option<BTreeSet<i32>> {
+        None
+    }
 
     fn resume(&mut self) -> Result<Pause, SnapshotError>;
 }
@@ -48,189 +53,205 @@ pub enum Pause {
     Expired,
 }
 
-pub(crate) struct Entry {
-    pub(crate) node: Node,
-    /// Whether any later write changes the file's stamp.
-    pub(crate) is_settled: bool,
-    /// Whether the shadow has its content. Otherwise the parent snapshot has.
-    pub(crate) is_in_shadow: bool,
+/// When the volumes were as the snapshot shows them.
+pub(crate) struct Moment {
+    pub(crate) at: Instant,
+    pub(crate) pause: Duration,
 }
 
+/// Captures every entry that the store lacks, so that all entries are of one moment.
+pub(crate) fn capture(
+    volumes: &mut [Inventory],
+    writers: &mut dyn Writers,
+) -> Result<Moment, Failure> {
+    let watches: Vec<Option<Watch>> = volumes.iter().map(watch).collect();
+    let is_watched = watches.iter().any(Option::is_some);
+    let mut capture = Capture { volumes, watches };
+    let no_inodes = BTreeSet::new();
+
+    // This pass compares with a moment long ago, and may have seen half of a change since.
+    capture.pass(Phase::Running, None)?;
+    if capture.volumes.iter().any(|volume| volume.count(|entry| !entry.is_settled()) > 0) {
+        std::thread::sleep(SETTLING_TIME);
+    }
+
+    for _ in 0..REPEATED_PASSES {
+        // The watches can show that a volume is busy. Only a look at every file shows that it is not.
+        if is_watched && capture.pass(Phase::Running, Some(&no_inodes))? {
+            continue;
+        }
+        let at = Instant::now();
+        if !capture.pass(Phase::Running, None)? {
+            return Ok(Moment { at, pause: Duration::ZERO });
+        }
+    }
+
+    writers.pause()?;
+    let at = Instant::now();
+    // The open files are listed before the events are read, so a file that is closed in between is in both.
+    let processes = if is_watched { writers.paused_processes() } else { None };
+    let open = processes.as_ref().and_then(open_inodes);
+    let passed = capture.pass(Phase::Halted, open.as_ref());
+    let needed_seconds = at.elapsed().as_secs_f64();
+
+    match writers.resume()? {
+        Pause::Lasted(pause) => passed.map(|_| Moment { at, pause }),
+        Pause::Expired => Err(SnapshotError::PauseTooShort { needed_seconds }.into()),
+    }
+}
+
+fn watch(volume: &Inventory) -> Option<Watch> {
+    if !volume.trusts_times || volume.count(|_| true) < WATCHED_FILES_MIN {
+        return None;
+    }
+    // Without a watch, the pause only takes longer.
+    Watch::start(&volume.root.handle).ok()
+}
+
+/// What the writers do while files are read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Pass {
-    /// Notes the files, whose content is then read where it is.
-    Draft,
+pub(crate) enum Phase {
     Running,
-    Paused,
-    /// Like a draft, after the writers have ended.
-    Stopped,
+    /// They are paused or stopped, so no file may change.
+    Halted,
 }
 
-impl Pass {
-    pub(crate) fn uses_shadow(self) -> bool {
-        matches!(self, Self::Running | Self::Paused)
-    }
+struct Capture<'a> {
+    volumes: &'a mut [Inventory],
+    /// One for each volume.
+    watches: Vec<Option<Watch>>,
+}
 
-    /// Whether no file may change during it.
-    fn is_last(self) -> bool {
-        matches!(self, Self::Paused | Self::Stopped)
+impl Capture<'_> {
+    /// Brings the entries and the shadow up to date, and returns whether anything was out of date.
+    ///
+    /// `unreported` has the inodes that may have changed without an event. If it is `None`, any may have.
+    fn pass(&mut self, phase: Phase, unreported: Option<&BTreeSet<u64>>) -> Result<bool, Failure> {
+        let mut has_changed = false;
+        for (volume, watch) in self.volumes.iter_mut().zip(&self.watches) {
+            let mut changes = watch.as_ref().and_then(Watch::take_changes);
+            match (&mut changes, unreported) {
+                (Some(changes), Some(inodes)) => changes.inodes.extend(inodes),
+                _ => changes = None,
+            }
+            let differences = volume.scan(changes.as_ref()).map_err(Failure::of(&volume.name))?;
+            has_changed |= differences.first.is_some() || differences.unread > 0;
+
+            let reader =
+                NodeReader::new(&volume.root, phase, volume.trusts_times, differences.unread);
+            copy_changed(&mut volume.tree, Path::new(""), &reader, &mut volume.shadow)
+                .map_err(Failure::of(&volume.name))?;
+        }
+        Ok(has_changed)
     }
 }
 
-pub(crate) struct Capture<'a> {
-    volumes: &'a Volumes,
-    shadow: &'a Path,
-    room: Room,
-    /// False if a program can change a file without changing its times.
-    pub(crate) trusts_times: bool,
-    pub(crate) entries: HashMap<PathBuf, Entry>,
-    blocks: (Vec<u8>, Vec<u8>),
+fn copy_changed(
+    directory: &mut Directory,
+    path: &Path,
+    reader: &NodeReader<'_>,
+    shadow: &mut Shadow,
+) -> Result<(), SnapshotError> {
+    for entry in &mut directory.entries {
+        if let Some(inner) = &mut entry.directory {
+            copy_changed(inner, &path.join(&*entry.name), reader, shadow)?;
+        }
+        if !matches!(entry.state, State::Changed) {
+            continue;
+        }
+
+        let path = path.join(&*entry.name);
+        let Some(OpenNode { read, file }) = reader.open(&path, entry)? else { continue };
+        if let Some(file) = file {
+            shadow.copy(&path, &file, read.node.meta.size)?;
+            let after = rustix::fs::fstat(&file).map_err(SnapshotError::file("read", &path))?;
+            if Stamp::from(&after).fingerprint() != entry.fingerprint {
+                reader.tolerate_change(&path)?;
+                continue;
+            }
+        }
+        entry.state = State::Captured(Box::new(read));
+    }
+    Ok(())
 }
 
-/// Where the shadow has the file `path` of a volume.
-pub(crate) fn shadow_file(shadow: &Path, path: &Path) -> PathBuf {
-    shadow.join(id_of(path.as_os_str().as_bytes()))
+pub(crate) struct OpenNode {
+    pub(crate) read: ReadNode,
+    /// Set for a regular file that is not empty.
+    pub(crate) file: Option<File>,
 }
 
-impl<'a> Capture<'a> {
-    pub(crate) fn new(volumes: &'a Volumes, shadow: &'a Path) -> Self {
-        Self {
-            volumes,
-            shadow,
-            room: Room::on(shadow),
-            trusts_times: volumes.0.values().all(times_mapped_writes),
-            entries: HashMap::new(),
-            blocks: (Vec::with_capacity(CHUNK_SIZE), vec![0; CHUNK_SIZE]),
+/// Opens changed files, and decides whether they have settled.
+pub(crate) struct NodeReader<'a> {
+    root: &'a VolumeRoot,
+    phase: Phase,
+    may_settle: bool,
+    started: Timestamp,
+    is_flushed: bool,
+}
+
+impl<'a> NodeReader<'a> {
+    /// `count` is the number of files that will be read. They must have been scanned before this call.
+    pub(crate) fn new(
+        root: &'a VolumeRoot,
+        phase: Phase,
+        trusts_times: bool,
+        count: usize,
+    ) -> Self {
+        // Settling needs a flush, which halted writers should not have to wait for.
+        let may_settle = trusts_times && phase == Phase::Running;
+        let started = Timestamp::now();
+        let is_flushed = may_settle && count > SINGLE_FLUSHES_MAX && syncfs(&root.handle).is_ok();
+        Self { root, phase, may_settle, started, is_flushed }
+    }
+
+    /// Handles a file that has changed since the scan. That is an error unless the writers are running.
+    pub(crate) fn tolerate_change(&self, path: &Path) -> Result<(), SnapshotError> {
+        match self.phase {
+            Phase::Running => Ok(()),
+            Phase::Halted => Err(SnapshotError::Unpaused(shown(path))),
         }
     }
 
-    pub(crate) fn is_known(&self, path: &Path, stamp: Stamp) -> bool {
-        let entry = self.entries.get(path).filter(|entry| entry.is_settled && self.trusts_times);
-        entry.is_some_and(|entry| Stamp::from(&entry.node) == stamp)
-    }
-
-    /// Makes the entries those of one moment. Returns that moment, and how long the writers have paused.
-    pub(crate) fn run(
-        &mut self,
-        writers: &mut dyn Writers,
-    ) -> Result<(Instant, Duration), SnapshotError> {
-        for number in 1..=PASSES_BEFORE_PAUSE {
-            let started = Instant::now();
-            // The first pass compares with a moment long ago, and may have seen half of a change since.
-            if self.pass(Pass::Running)? == 0 && number > 1 {
-                return Ok((started, Duration::ZERO));
-            }
-            if number == 1 && self.entries.values().any(|entry| !entry.is_settled) {
-                std::thread::sleep(SETTLING_TIME);
-            }
-        }
-        writers.pause()?;
-        let started = Instant::now();
-        let (passed, needed) = (self.pass(Pass::Paused), started.elapsed());
-        match writers.resume()? {
-            Pause::Lasted(pause) => passed.map(|_| (started, pause)),
-            Pause::Expired => {
-                Err(SnapshotError::PauseTooShort { needed_seconds: needed.as_secs_f64() })
-            }
-        }
-    }
-
-    /// Brings the entries up to date, and returns how many were not.
-    pub(crate) fn pass(&mut self, pass: Pass) -> Result<usize, SnapshotError> {
-        let (started, listing) = (Timestamp::now(), self.volumes.walk()?);
-        let (known, changed): (Listing, Listing) =
-            listing.into_iter().partition(|(path, stamp)| self.is_known(path, *stamp));
-        let mut count = changed.len();
-        if known.len() < self.entries.len() {
-            let mut before = std::mem::take(&mut self.entries);
-            self.entries = known.iter().filter_map(|(path, _)| before.remove_entry(path)).collect();
-            count += before.len();
-        }
-        let is_flushed = !pass.is_last()
-            && changed.len() > SINGLE_FLUSHES_MAX
-            && self.volumes.0.values().all(|folder| syncfs(folder).is_ok());
-        for (path, stamp) in changed {
-            let is_old = |stamp: Stamp| {
-                started.as_nanosecond().abs_diff(stamp.changed) >= SETTLING_TIME.as_nanos()
-            };
-            // A program writes to a mapped page unnoticed until the page has been flushed.
-            let may_settle = !pass.is_last() && is_old(stamp);
-            match self.read(&path, stamp, pass, may_settle && !is_flushed) {
-                Ok(Some(node)) => {
-                    let is_settled = may_settle && Stamp::from(&node) == stamp;
-                    let is_in_shadow = pass.uses_shadow() && node.is_file();
-                    self.entries.insert(path, Entry { node, is_settled, is_in_shadow });
-                }
-                Ok(None) if pass.is_last() => {
-                    return Err(SnapshotError::Unpaused(shown(&path)));
-                }
-                Ok(None) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(count)
-    }
-
-    /// None if the file is gone, or has changed in a pause.
-    fn read(
-        &mut self,
+    /// Returns `None` if a running writer has removed the file since the scan.
+    pub(crate) fn open(
+        &self,
         path: &Path,
-        stamp: Stamp,
-        pass: Pass,
-        must_flush: bool,
-    ) -> Result<Option<Node>, SnapshotError> {
-        let look = || {
-            if !stamp.kind.is_file() && !stamp.kind.is_dir() {
-                return Ok((self.volumes.special_node(path)?, None));
-            }
-            let file = self.volumes.open(path)?;
-            if must_flush && stamp.kind.is_file() {
-                file.sync_data()?;
-            }
-            Ok((plain_node(path, &file)?, Some(file)))
+        entry: &Entry,
+    ) -> Result<Option<OpenNode>, SnapshotError> {
+        let opened = match self.try_open(path, entry) {
+            Err(error) if is_gone(&error) => None,
+            opened => opened.map_err(SnapshotError::file("read", path))?,
         };
-        let looked: io::Result<_> = look();
-        let (node, file) = match looked {
-            Err(error) if is_gone(&error) => return Ok(None),
-            looked => looked.map_err(SnapshotError::file("read", path))?,
-        };
-        let Some(file) = file.filter(|_| node.is_file() && pass.uses_shadow()) else {
-            return Ok(Some(node));
-        };
-        self.copy(path, &file, node.meta.size)?;
-        let after = rustix::fs::fstat(&file).map_err(SnapshotError::file("read", path))?;
-        Ok(Some(node).filter(|_| pass != Pass::Paused || Stamp::from(&after) == stamp))
+        if opened.is_none() {
+            self.tolerate_change(path)?;
+        }
+        Ok(opened)
     }
 
-    /// Writes only the blocks that differ, which spares the disk and keeps holes.
-    fn copy(&mut self, path: &Path, file: &File, size: u64) -> Result<(), SnapshotError> {
-        let place = shadow_file(self.shadow, path);
-        let failed = || SnapshotError::file("write", &place);
-        let copy = open_or_create(&place).map_err(failed())?;
-        copy.set_len(size).and_then(|()| copy.set_modified(SystemTime::now())).map_err(failed())?;
-        let (new, old) = &mut self.blocks;
-        for offset in (0..size).step_by(CHUNK_SIZE) {
-            new.clear();
-            let read = file.take((size - offset).min(CHUNK_SIZE as u64)).read_to_end(new);
-            let old = &mut old[..read.map_err(SnapshotError::file("read", path))?];
-            copy.read_exact_at(old, offset).map_err(failed())?;
-            if new != old {
-                self.room.take(new.len())?;
-                copy.write_all_at(new, offset).map_err(failed())?;
-            }
+    fn try_open(&self, path: &Path, entry: &Entry) -> io::Result<Option<OpenNode>> {
+        let mut file = None;
+        let node = if entry.kind.is_file() || entry.kind.is_dir() {
+            plain_node(path, file.insert(self.root.open(path)?))?
+        } else {
+            self.root.special_node(path)?
+        };
+        let stamp = Stamp::from(&node);
+        if stamp.kind != entry.kind || stamp.size > FILE_LENGTH_MAX {
+            return Ok(None);
         }
-        Ok(())
-    }
-}
 
-/// Removes the files below `folder` that nobody has written for `age`. All of them can be made again.
-pub(crate) fn remove_older(folder: &Path, age: Duration) {
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-        let Ok(found) = entry.metadata() else { continue };
-        if found.is_dir() {
-            remove_older(&entry.path(), age);
-        } else if found.modified().is_ok_and(|at| !at.elapsed().is_ok_and(|since| since < age)) {
-            let _ = fs::remove_file(entry.path());
+        let is_old =
+            self.started.as_nanosecond().abs_diff(stamp.changed) >= SETTLING_TIME.as_nanos();
+        let is_settled = self.may_settle && is_old && stamp.fingerprint() == entry.fingerprint;
+        let file = file.filter(|_| stamp.size > 0);
+        // A program writes to a mapped page unnoticed until the page has been flushed.
+        if is_settled
+            && !self.is_flushed
+            && let Some(file) = &file
+        {
+            file.sync_data()?;
         }
+        Ok(Some(OpenNode { read: ReadNode { node, is_settled }, file }))
     }
 }

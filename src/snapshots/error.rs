@@ -1,7 +1,8 @@
+use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
-use raptor_model::display::printable_prefix;
+use raptor_model::display::{decimal_size, printable_prefix};
 use rustic_core::RusticError;
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +16,18 @@ pub enum SnapshotError {
     File { step: String, path: String, cause: String },
     #[error("the disk with {0} has too little room")]
     NoRoom(String),
+    #[error(
+        "the upload needs about {}, and the receiving member has {} for snapshots",
+        decimal_size(*needed_bytes),
+        decimal_size(*free_bytes)
+    )]
+    DoesNotFit { needed_bytes: u64, free_bytes: u64 },
+    #[error(
+        "the directory {0} holds too much for a snapshot; spread its files over subdirectories"
+    )]
+    ExceedsFormat(String),
+    #[error("{0} was deleted meanwhile")]
+    Deleted(String),
     #[error(
         "it needs a pause of {needed_seconds:.1} s; set a longer `pause` in the volume's `x-raptor`"
     )]
@@ -34,6 +47,14 @@ pub(crate) fn shown(path: &Path) -> String {
 }
 
 impl SnapshotError {
+    pub(crate) fn damaged(cause: impl Display) -> Self {
+        Self::Damaged(printable_prefix(&cause.to_string(), TEXT_LENGTH_MAX))
+    }
+
+    pub(crate) fn encoding(cause: impl Display) -> Self {
+        Self::Unavailable(format!("cannot prepare the upload: {cause}"))
+    }
+
     pub(crate) fn file<E: Into<io::Error>>(step: &str, path: &Path) -> impl FnOnce(E) -> Self {
         move |error| Self::File {
             step: step.to_owned(),
@@ -46,5 +67,31 @@ impl SnapshotError {
 impl From<Box<RusticError>> for SnapshotError {
     fn from(error: Box<RusticError>) -> Self {
         Self::Damaged(printable_prefix(&error.display_log(), TEXT_LENGTH_MAX))
+    }
+}
+
+/// Why an attempt to take a snapshot has failed.
+pub(crate) struct Failure {
+    /// The volume whose size or content is the cause. The other volumes can be copied without it.
+    pub(crate) volume: Option<String>,
+    pub(crate) error: SnapshotError,
+}
+
+impl Failure {
+    /// Wraps an error that occurred during work on `volume`.
+    pub(crate) fn of(volume: &str) -> impl FnOnce(SnapshotError) -> Self {
+        move |error| match error {
+            SnapshotError::File { .. }
+            | SnapshotError::NoRoom(_)
+            | SnapshotError::DoesNotFit { .. }
+            | SnapshotError::ExceedsFormat(_) => Self { volume: Some(volume.to_owned()), error },
+            _ => error.into(),
+        }
+    }
+}
+
+impl From<SnapshotError> for Failure {
+    fn from(error: SnapshotError) -> Self {
+        Self { volume: None, error }
     }
 }

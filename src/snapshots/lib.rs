@@ -1,23 +1,32 @@
-//! Takes snapshots of folders and unpacks them. A store is a restic repository, written by `rustic_core`.
+//! Takes snapshots of folders and unpacks them. A store is a restic repository.
 //!
 //! Everything here blocks, and `rustic_core` may panic on damaged data: the agent calls [`Store`] only in a
 //! process of its own. This crate knows neither members nor containers.
 
+mod archive;
+mod cache;
 mod capture;
+mod chunks;
 mod error;
 mod files;
+mod fit;
+mod inventory;
 mod listing;
 mod maintenance;
+mod packs;
 mod room;
+mod shadow;
 mod store;
 #[cfg(test)]
 mod tests;
+mod tree_blob;
 mod unpack;
 mod upload;
+mod watch;
 
 pub use capture::{Pause, Writers};
 pub use error::SnapshotError;
 pub use files::{FileKind, StoreFiles, StoreFolder};
-pub use room::is_short_of_room;
+pub use room::{data_bytes, is_short_of_room, store_space};
 pub use store::Store;
 pub use upload::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot, take};

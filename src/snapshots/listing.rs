@@ -1,33 +1,32 @@
-//! Lists the files of volumes, and turns them into restic's nodes and back.
+//! Opens the files of volumes, and turns them into restic's nodes and back.
 //!
 //! Root reads a volume while a container changes it. So no path is resolved as a whole: a folder that has
 //! become a link would lead to the machine's files. `rustic_core`'s own walker does that, and its look-up of
 //! users' names crashes a static program.
 
-use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
+use std::hash::{DefaultHasher, Hasher as _};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
-use data_encoding::{BASE64, HEXLOWER};
+use data_encoding::BASE64;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{Metadata, Node, NodeType};
 use rustic_core::{IndexedTree, Repository, TreeId};
 use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Mode, OFlags, Stat, fgetxattr, flistxattr, flistxattr_query,
-    fstat, openat, readlinkat, statat,
+    AtFlags, CWD, FileType, Mode, OFlags, Stat, fgetxattr, flistxattr, flistxattr_query, fstat,
+    openat, readlinkat, statat,
 };
 use rustix::io::Errno;
 use serde_json::json;
-use sha2::{Digest, Sha256};
 
 use crate::error::{SnapshotError, shown};
 
 /// With the folder that it is unpacked into, a longer path would exceed the kernel's limit.
-const PATH_LENGTH_MAX: usize = 3500;
+pub(crate) const PATH_LENGTH_MAX: usize = 3500;
 
 /// The kernel's limit for the names of a file's extended attributes, and for each value.
 const ATTRIBUTE_SIZE_MAX: usize = 64 * 1024;
@@ -35,7 +34,8 @@ const ATTRIBUTE_SIZE_MAX: usize = 64 * 1024;
 /// Setuid, setgid and sticky: each bit of Unix, and that of Go's `FileMode`, which restic stores.
 const SPECIAL_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 
-const FOLDER_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+pub(crate) const FOLDER_FLAGS: OFlags =
+    OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// What tells that a file has not changed. Times are nanoseconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,57 +81,57 @@ impl From<&Node> for Stamp {
     }
 }
 
-/// Paths begin with the name of their volume. They are in restic's order: by name, each folder before its
-/// content.
-pub(crate) type Listing = Vec<(PathBuf, Stamp)>;
+impl Stamp {
+    /// A hash of the stamp, which takes an eighth of its memory.
+    pub(crate) fn fingerprint(self) -> u64 {
+        // A node cannot hold a time after the year 9999, but must have the same fingerprint as its file.
+        let modified =
+            Timestamp::from_nanosecond(self.modified).map_or(0, Timestamp::as_nanosecond);
 
-pub(crate) fn digest<'a>(listing: impl Iterator<Item = (&'a PathBuf, Stamp)>) -> String {
-    let mut hash = Sha256::new();
-    for (path, Stamp { size, modified, changed, inode, .. }) in listing {
-        hash.update(path.as_os_str().as_bytes());
-        hash.update([0]);
-        for number in [size.into(), modified, changed, inode.into()] {
-            hash.update(i128::to_le_bytes(number));
-        }
+        let mut hasher = DefaultHasher::new();
+        hasher.write_u64(self.kind.as_raw_mode().into());
+        hasher.write_u64(self.size);
+        hasher.write_u64(self.inode);
+        hasher.write_i128(modified);
+        hasher.write_i128(self.changed);
+        hasher.finish()
     }
-    HEXLOWER.encode(&hash.finalize())
 }
 
-/// The open top folders, by the name of their volume.
-pub(crate) struct Volumes(pub(crate) BTreeMap<OsString, OwnedFd>);
+/// The open top directory of a volume. The paths of its files begin with the volume's name.
+pub(crate) struct VolumeRoot {
+    pub(crate) handle: OwnedFd,
+    path: PathBuf,
+}
 
 /// True if the file was removed or replaced since its folder was read.
 pub(crate) fn is_gone(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP))
 }
 
-impl Volumes {
-    pub(crate) fn add(&mut self, name: &str, folder: &Path) -> Result<(), SnapshotError> {
-        let opened = openat(CWD, folder, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
-        self.0.insert(name.into(), opened.map_err(SnapshotError::file("read", folder))?);
-        Ok(())
+impl VolumeRoot {
+    pub(crate) fn new(path: &Path) -> Result<Self, SnapshotError> {
+        let opened = openat(CWD, path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+        Ok(Self {
+            handle: opened.map_err(SnapshotError::file("read", path))?,
+            path: path.to_owned(),
+        })
     }
 
-    /// False if the volume `name` has been deleted or moved since it was opened.
-    pub(crate) fn is_at(&self, name: &str, folder: &Path) -> bool {
-        let id = |stat: Stat| (stat.st_dev, stat.st_ino);
-        let is_same = |open| Ok::<_, Errno>(id(fstat(open)?) == id(rustix::fs::stat(folder)?));
-        self.0.get(OsStr::new(name)).is_none_or(|open| is_same(open) == Ok(true))
-    }
-
-    pub(crate) fn walk(&self) -> Result<Listing, SnapshotError> {
-        let mut listing = Listing::new();
-        for (name, folder) in &self.0 {
-            walk(folder, Path::new(name), &mut listing)?;
+    /// False if the volume has been deleted or moved since it was opened.
+    pub(crate) fn is_in_place(&self) -> bool {
+        match (fstat(&self.handle), rustix::fs::stat(&self.path)) {
+            (Ok(open), Ok(named)) => open.st_dev == named.st_dev && open.st_ino == named.st_ino,
+            _ => false,
         }
-        Ok(listing)
     }
 
     /// The folder that has `path`, and its name there.
     fn locate<'a>(&self, path: &'a Path) -> io::Result<(OwnedFd, &'a OsStr)> {
         let mut names = path.iter();
-        let top = names.next().and_then(|name| self.0.get(name)).ok_or(Errno::NOENT)?;
-        let (mut folder, last) = (top.try_clone()?, names.next_back().unwrap_or(OsStr::new(".")));
+        let _volume = names.next();
+        let last = names.next_back().unwrap_or(OsStr::new("."));
+        let mut folder = self.handle.try_clone()?;
         for name in names {
             folder = openat(&folder, name, FOLDER_FLAGS, Mode::empty())?;
         }
@@ -174,40 +174,6 @@ impl Volumes {
     }
 }
 
-fn walk(folder: &OwnedFd, path: &Path, listing: &mut Listing) -> Result<(), SnapshotError> {
-    let read = || -> Result<_, Errno> {
-        let entries = Dir::read_from(folder)?.map(|entry| Ok(entry?.file_name().to_owned()));
-        Ok((fstat(folder)?, entries.collect::<Result<Vec<_>, Errno>>()?))
-    };
-    let (stat, mut names) = match read() {
-        Err(Errno::NOENT) => return Ok(()),
-        read => read.map_err(SnapshotError::file("read", path))?,
-    };
-    listing.push((path.to_owned(), Stamp::from(&stat)));
-    names.sort_unstable();
-    for name in names.iter().filter(|name| !matches!(name.to_bytes(), b"." | b"..")) {
-        let path = path.join(OsStr::from_bytes(name.to_bytes()));
-        let look = || -> io::Result<_> {
-            if path.as_os_str().len() > PATH_LENGTH_MAX {
-                return Err(Errno::NAMETOOLONG.into());
-            }
-            let stamp = Stamp::from(&statat(folder, name, AtFlags::SYMLINK_NOFOLLOW)?);
-            let inner =
-                stamp.kind.is_dir().then(|| openat(folder, name, FOLDER_FLAGS, Mode::empty()));
-            Ok((stamp, inner.transpose()?))
-        };
-        match look() {
-            Ok((_, Some(inner))) => walk(&inner, &path, listing)?,
-            // A socket means nothing without its program.
-            Ok((stamp, None)) if stamp.kind.is_socket() => {}
-            Ok((stamp, None)) => listing.push((path, stamp)),
-            Err(error) if is_gone(&error) => {}
-            Err(error) => return Err(SnapshotError::file("read", &path)(error)),
-        }
-    }
-    Ok(())
-}
-
 /// The node of an open file or folder.
 pub(crate) fn plain_node(path: &Path, file: &File) -> io::Result<Node> {
     let stat = fstat(file)?;
@@ -230,7 +196,11 @@ fn attributes(file: impl AsFd) -> io::Result<Vec<serde_json::Value>> {
     names.sort_unstable();
     let mut found = Vec::new();
     for name in names {
-        let length = fgetxattr(&file, name, &mut value[..])?;
+        let length = match fgetxattr(&file, name, &mut value[..]) {
+            // A writer has removed it since. That changes the file's stamp, so the file is read again.
+            Err(Errno::NODATA) => continue,
+            length => length?,
+        };
         let (name, value) = (String::from_utf8_lossy(name), BASE64.encode(&value[..length]));
         found.push(json!({"name": name, "value": value}));
     }

@@ -15,12 +15,13 @@ use rustic_core::{
     RepositoryBackends, RepositoryOptions, RusticError, RusticResult, WriteBackend,
 };
 
+use crate::cache::Cache;
 use crate::error::SnapshotError;
 use crate::files::{FileKind, StoreFiles, id_of};
 
 /// Databases change single pages, so small chunks at fixed places send a sixth of what restic's own do.
 pub(crate) const CHUNK_SIZE: usize = 64 * 1024;
-const PACK_SIZE: u32 = 4 << 20;
+pub(crate) const PACK_SIZE: u32 = 4 << 20;
 
 /// An irreducible polynomial for restic's chunker, which the format requires and fixed chunks do not use.
 const POLYNOMIAL: u64 = 0x003D_A335_8B4D_C173;
@@ -39,9 +40,11 @@ impl Store {
     /// Touches no file yet. Without a `cache` folder, each folder of a snapshot costs a request.
     pub fn new(files: impl StoreFiles, password: &str, cache: Option<&Path>) -> Self {
         let mut options = RepositoryOptions::default();
-        (options.no_cache, options.cache_dir) = (cache.is_none(), cache.map(Path::to_owned));
+        // The cache of `rustic_core` trusts files that a power cut has truncated.
+        options.no_cache = true;
         let backend = Backend {
             files: Box::new(files),
+            cache: cache.map(Cache::new),
             last_pack: Mutex::default(),
             failure: Mutex::default(),
         };
@@ -59,6 +62,10 @@ impl Store {
         lock(&self.backend.failure)
             .take()
             .map_or(result, |why| Err(SnapshotError::Unavailable(why)))
+    }
+
+    pub(crate) fn backend(&self) -> Arc<Backend> {
+        Arc::clone(&self.backend)
     }
 
     fn unopened(&self) -> Result<Repository<()>, SnapshotError> {
@@ -111,14 +118,37 @@ fn key_file(key: &MasterKey, password: &str) -> io::Result<Vec<u8>> {
     })?)
 }
 
-struct Backend {
+pub(crate) struct Backend {
     files: Box<dyn StoreFiles>,
+    cache: Option<Cache>,
     /// Packs are read whole: a request for each chunk would take a round trip for 64 KiB.
     last_pack: Mutex<Option<(Id, Bytes)>>,
     failure: Mutex<Option<String>>,
 }
 
 impl Backend {
+    pub(crate) fn write(
+        &self,
+        kind: FileType,
+        id: &Id,
+        is_cached: bool,
+        content: Bytes,
+    ) -> RusticResult<()> {
+        if is_cached && let Some(cache) = &self.cache {
+            cache.insert(id, &content);
+        }
+        self.note(self.files.write(kind.into(), &id.to_hex(), content))
+    }
+
+    /// Reads a file from the store itself, and adds it to `cache`.
+    fn fetch(&self, kind: FileType, id: &Id, cache: Option<&Cache>) -> RusticResult<Bytes> {
+        let content = self.note(self.files.read(kind.into(), &id.to_hex()))?;
+        if let Some(cache) = cache {
+            cache.insert(id, &content);
+        }
+        Ok(content)
+    }
+
     fn note<T>(&self, result: io::Result<T>) -> RusticResult<T> {
         result.map_err(|error| {
             if error.kind() != ErrorKind::NotFound {
@@ -144,21 +174,30 @@ impl ReadBackend for Backend {
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
-        self.note(self.files.read(kind.into(), &id.to_hex()))
+        let cache = self.cache.as_ref().filter(|_| kind == FileType::Index);
+        match cache.and_then(|cache| cache.read(id, 0, None)) {
+            Some(content) => Ok(content),
+            None => self.fetch(kind, id, cache),
+        }
     }
 
     fn read_partial(
         &self,
         kind: FileType,
         id: &Id,
-        _is_cacheable: bool,
+        is_cacheable: bool,
         offset: u32,
         length: u32,
     ) -> RusticResult<Bytes> {
+        let cache = self.cache.as_ref().filter(|_| is_cacheable);
+        if let Some(content) = cache.and_then(|cache| cache.read(id, offset, Some(length))) {
+            return Ok(content);
+        }
+
         let mut last = lock(&self.last_pack);
         let pack = match last.take().filter(|(known, _)| known == id) {
             Some((_, pack)) => pack,
-            None => self.read_full(kind, id)?,
+            None => self.fetch(kind, id, cache)?,
         };
         *last = Some((*id, pack.clone()));
         let (start, end) = (offset as usize, (offset as usize).saturating_add(length as usize));
@@ -179,10 +218,10 @@ impl WriteBackend for Backend {
         &self,
         kind: FileType,
         id: &Id,
-        _is_cacheable: bool,
+        is_cacheable: bool,
         content: BytesList,
     ) -> RusticResult<()> {
-        self.note(self.files.write(kind.into(), &id.to_hex(), content.into_vec().concat().into()))
+        self.write(kind, id, is_cacheable, content.into_vec().concat().into())
     }
 
     fn remove(&self, kind: FileType, id: &Id, _is_cacheable: bool) -> RusticResult<()> {

@@ -1,5 +1,7 @@
 //! Snapshots of real folders. The traps are those of `rustic_core` 0.13 (decision 40).
 
+mod sizes;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
@@ -14,7 +16,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raptor_model::snapshot::Snapshot;
+use raptor_model::snapshot::{LeftOut, Snapshot};
 use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile};
 use rustic_core::{BackupOptions, ReadSource, ReadSourceEntry, RusticResult};
 use rustix::fs::{FileType, XattrFlags, getxattr, setxattr};
@@ -22,7 +24,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::files::id_of;
-use crate::listing::Volumes;
+use crate::inventory::Inventory;
 
 const PASSWORD: &str = "password";
 
@@ -119,6 +121,8 @@ impl Fixture {
             host: "a".into(),
             tag: "test".into(),
             consistency: Consistency::Pause,
+            space: None,
+            may_leave_out: false,
         }
     }
 
@@ -151,6 +155,10 @@ impl Fixture {
                 drop(stop);
                 thread.join().unwrap();
                 self.1.pause()
+            }
+
+            fn paused_processes(&self) -> Option<BTreeSet<i32>> {
+                self.1.paused_processes()
             }
 
             fn resume(&mut self) -> Result<Pause, SnapshotError> {
@@ -304,7 +312,10 @@ fn volume_above_its_limit_is_left_out() {
     let mut request = fixture.request();
     request.sources[0].size_max = Some(4);
     let taken = take(&fixture.store(), &request, &mut program(|| {})).unwrap();
-    assert_eq!((taken.snapshot, taken.too_large), (None, ["db".to_owned()].into()));
+    assert_eq!(
+        (taken.snapshot, taken.left_out),
+        (None, [("db".to_owned(), LeftOut::TooLarge)].into())
+    );
 }
 
 #[test]
@@ -350,10 +361,10 @@ fn volume_that_is_deleted_meanwhile_gets_no_empty_snapshot() {
 fn folder_that_has_become_a_link_is_not_followed() {
     let fixture = Fixture::new();
     symlink("/etc", fixture.volume.join("folder")).unwrap();
-    let mut volumes = Volumes([].into());
-    volumes.add("db", &fixture.volume).unwrap();
-    assert!(volumes.open(Path::new("db/folder/passwd")).is_err());
-    assert_eq!(volumes.walk().unwrap().len(), 2);
+    let request = fixture.request();
+    let volume = Inventory::open(&request.sources[0], &request.scratch).unwrap();
+    assert!(volume.root.open(Path::new("db/folder/passwd")).is_err());
+    assert_eq!(volume.count(|_| true), 2);
 }
 
 #[test]

@@ -21,6 +21,7 @@ use rustix::fs::{
     AtFlags, CWD, Timespec, Timestamps, XattrFlags, lremovexattr, lsetxattr, utimensat,
 };
 
+use crate::chunks::{is_zero, next_extent};
 use crate::error::SnapshotError;
 use crate::files::id_of;
 use crate::listing::{Stamp, read_tree, unix_mode};
@@ -31,6 +32,9 @@ const WARNINGS_MAX: usize = 5;
 
 /// They decrypt and check chunks, while the services wait for their data.
 const THREADS_MAX: usize = 4;
+
+/// Files are filled in batches of about this many files and chunks, which limits the memory.
+const BATCH_SIZE: usize = if cfg!(test) { 100 } else { 50_000 };
 
 /// A chunk, and where it belongs. They are sorted so that each pack is read once.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -60,7 +64,10 @@ struct Unpacking<'a> {
     repository: &'a Repository<IndexedFullStatus>,
     room: Room,
     present: HashMap<PathBuf, Present>,
+    /// The files and links of the current batch.
     created: Nodes,
+    /// These are finished last, because creating a file changes its directory.
+    directories: Nodes,
     pieces: Vec<Piece>,
     /// By device and inode, the first name of each file that has several.
     linked: HashMap<(u64, u64), PathBuf>,
@@ -99,20 +106,31 @@ impl Store {
             let repository = repository.to_indexed()?;
             let mut unpacking = Unpacking {
                 repository: &repository,
-                room: Room::on(folder),
+                room: Room::for_restore(folder),
                 present: [(folder.to_owned(), Present::Folder)].into(),
                 created: Vec::new(),
+                directories: Vec::new(),
                 pieces: Vec::new(),
                 linked: HashMap::new(),
                 warnings: Vec::new(),
             };
-            let new = list(&repository, snapshot, volume, folder)?;
             if let Some(base) = base {
+                let new = list(&repository, snapshot, volume, folder)?;
                 unpacking.reuse(list(&repository, base, volume, folder)?, &new)?;
             }
-            new.into_iter().try_for_each(|(path, node)| unpacking.create(path, node))?;
+            visit_nodes(&repository, snapshot, volume, folder, |path, node| {
+                if unpacking.created.len() + unpacking.pieces.len() >= BATCH_SIZE {
+                    unpacking.write_content()?;
+                    unpacking.finish();
+                }
+                unpacking.create(path, node)
+            })?;
             unpacking.write_content()?;
-            Ok(unpacking.finish())
+            unpacking.finish();
+
+            unpacking.created = std::mem::take(&mut unpacking.directories);
+            unpacking.finish();
+            Ok(unpacking.warnings)
         })?;
         syncfs(&opened).map_err(|errno| failed()(errno.into()))?;
         Ok(warnings)
@@ -126,19 +144,48 @@ fn list(
     volume: &str,
     folder: &Path,
 ) -> Result<Nodes, SnapshotError> {
+    let mut nodes = Nodes::new();
+    visit_nodes(repository, snapshot, volume, folder, |path, node| {
+        nodes.push((path, node));
+        Ok(())
+    })?;
+    Ok(nodes)
+}
+
+/// Calls `visit` with each node of a volume and its path in `folder`, each directory before its content.
+fn visit_nodes(
+    repository: &Repository<IndexedFullStatus>,
+    snapshot: &str,
+    volume: &str,
+    folder: &Path,
+    mut visit: impl FnMut(PathBuf, Node) -> Result<(), SnapshotError>,
+) -> Result<(), SnapshotError> {
     let root = repository.get_snapshot_from_str(snapshot, |_| true)?.tree;
     let top = repository.node_from_path(root, Path::new(volume))?;
     let tree = top.subtree.filter(|_| top.is_dir());
     let tree = tree.ok_or_else(|| SnapshotError::Damaged(format!("{volume} is no folder")))?;
-    let (mut nodes, mut firsts) = (vec![(folder.to_owned(), top)], HashMap::new());
+    visit(folder.to_owned(), top)?;
+    let mut firsts = HashMap::new();
     read_tree(repository, (tree, Path::new(volume)), &mut |path, node| {
         // In a draft, the names of one file may differ in content. They all get that of the first.
-        let first = link_identity(&node).map(|it| *firsts.entry(it).or_insert(nodes.len()));
-        let node = first.and_then(|index| nodes.get(index)).map_or(node, |it| it.1.clone());
-        nodes.push((folder.join(path.strip_prefix(volume).unwrap_or(&path)), node));
-        Ok(())
-    })?;
-    Ok(nodes)
+        let node = match link_identity(&node) {
+            Some(identity) => firsts.entry(identity).or_insert(node).clone(),
+            None => node,
+        };
+        visit(folder.join(path.strip_prefix(volume).unwrap_or(&path)), node)
+    })
+}
+
+/// Writes `zeros` at `offset`, but only where the file has data, so that its holes stay holes.
+fn clear(file: &File, zeros: &[u8], offset: u64) -> io::Result<()> {
+    let mut rest = offset..offset + zeros.len() as u64;
+    while !rest.is_empty() {
+        let extent = next_extent(file, rest.clone());
+        let length = usize::try_from(extent.end - extent.start).map_err(io::Error::other)?;
+        file.write_all_at(&zeros[..length], extent.start)?;
+        rest.start = extent.end;
+    }
+    Ok(())
 }
 
 /// The device and the inode of a file that has several names.
@@ -209,7 +256,7 @@ impl Unpacking<'_> {
         let old_chunks = match self.present.remove(&path) {
             Some(Present::Same) => return Ok(()),
             Some(Present::Folder) => {
-                self.created.push((path, node));
+                self.directories.push((path, node));
                 return Ok(());
             }
             Some(Present::File(chunks)) => Some(chunks),
@@ -242,7 +289,11 @@ impl Unpacking<'_> {
             NodeType::Socket => return Ok(()),
         };
         created.map_err(SnapshotError::file("create", &path))?;
-        self.created.push((path, node));
+        if node.is_dir() {
+            self.directories.push((path, node));
+        } else {
+            self.created.push((path, node));
+        }
         Ok(())
     }
 
@@ -277,12 +328,18 @@ impl Unpacking<'_> {
                 return Err(SnapshotError::Damaged(why.to_owned()));
             };
             // Zeros stay holes.
-            let is_hole = bytes.iter().all(|byte| *byte == 0);
+            let is_hole = is_zero(&bytes);
             for Piece { file, offset, .. } in same.iter().filter(|it| it.overwrites || !is_hole) {
-                lock(&room).take(bytes.len())?;
+                lock(&room).take(if is_hole { 0 } else { bytes.len() })?;
                 let path = &created[*file].0;
                 let opened = OpenOptions::new().write(true).open(path);
-                let written = opened.and_then(|file| file.write_all_at(&bytes, *offset));
+                let written = opened.and_then(|file| {
+                    if is_hole {
+                        clear(&file, &bytes, *offset)
+                    } else {
+                        file.write_all_at(&bytes, *offset)
+                    }
+                });
                 written.map_err(SnapshotError::file("write", path))?;
             }
             Ok(())
@@ -300,11 +357,12 @@ impl Unpacking<'_> {
                     .try_for_each(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic)))
             })?;
         }
+        self.pieces.clear();
         Ok(())
     }
 
     /// The owner comes first: setting it clears setuid bits and capabilities.
-    fn finish(mut self) -> Vec<String> {
+    fn finish(&mut self) {
         while let Some((path, node)) = self.created.pop() {
             if let Err(error) = lchown(&path, node.meta.uid, node.meta.gid) {
                 self.warn("set the owner of", &path, error);
@@ -331,7 +389,6 @@ impl Unpacking<'_> {
                 self.warn("set the time of", &path, errno.into());
             }
         }
-        self.warnings
     }
 
     fn warn(&mut self, step: &str, path: &Path, error: io::Error) {

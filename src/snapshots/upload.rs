@@ -1,35 +1,31 @@
 //! Takes a snapshot of some volumes, and writes it into a store.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{self, Read};
-use std::os::unix::ffi::OsStrExt as _;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::slice;
 use std::time::{Duration, Instant};
 
-use data_encoding::HEXLOWER;
-use raptor_model::snapshot::{Snapshot, SnapshotVolume};
+use raptor_model::snapshot::{LeftOut, Snapshot, SnapshotVolume, StoreSpace};
 use raptor_model::time::millis;
 use raptor_sys::files::create_folder;
-use raptor_sys::sync::lock;
-use rustic_core::jiff::Timestamp;
-use rustic_core::repofile::{Node, SnapshotFile};
-use rustic_core::{
-    BackupOptions, IndexedIdsStatus, ReadSource, ReadSourceEntry, Repository, RusticResult,
-};
+use rustic_core::repofile::SnapshotFile;
+use rustic_core::{Id, OpenStatus, Repository};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
-use sha2::{Digest, Sha256};
 
-use crate::capture::{Capture, Entry, Pass, Writers, remove_older, shadow_file};
-use crate::error::{SnapshotError, shown};
-use crate::listing::{Listing, Stamp, Volumes, digest, read_tree};
+use crate::archive::{archive, compare};
+use crate::capture::{Moment, Phase, SETTLING_TIME, Writers, capture};
+use crate::error::{Failure, SnapshotError, shown};
+use crate::fit::check_fit;
+use crate::inventory::{Inventory, listing_hash};
+use crate::packs::Packs;
+use crate::shadow::{ShadowPlaces, remove_older};
 use crate::store::Store;
 
 /// More new data than this goes ahead as a draft, so that the shadow needs room only for busy files.
 const DRAFT_BYTES_MIN: u64 = 32 << 20;
-const DRAFT_FILES_MIN: usize = 1000;
+
+/// Each changed file counts as at least this much, so that about a thousand small files cause a draft, too.
+const DRAFT_BYTES_PER_FILE: u64 = 32 << 10;
 
 /// How long a file stays in the shadow after its last change, and in the cache after it was fetched.
 const SHADOW_TIME: Duration = Duration::from_secs(3600);
@@ -39,7 +35,7 @@ const CACHE_TIME: Duration = Duration::from_secs(24 * 3600);
 pub struct SourceVolume {
     pub name: String,
     pub folder: PathBuf,
-    /// It is left out if its files have more bytes.
+    /// It is left out if its files have more bytes, not counting holes.
     pub size_max: Option<u64>,
 }
 
@@ -64,6 +60,10 @@ pub struct SnapshotRequest {
     pub parent: Option<String>,
     /// If the files still have this [`Snapshot::listing`], the store is not even opened.
     pub unless_listing: Option<String>,
+    /// What the upload may add to the store. `None` if that is unknown.
+    pub space: Option<StoreSpace>,
+    /// Whether a volume that cannot be copied is left out. Otherwise it fails the whole snapshot.
+    pub may_leave_out: bool,
     /// What restic shows as the snapshot's host and tag.
     pub host: String,
     pub tag: String,
@@ -71,298 +71,216 @@ pub struct SnapshotRequest {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct TakenSnapshot {
-    /// None if nothing has changed, or all volumes are too large. It has no kind, name or times yet.
+    /// None if nothing has changed, or all volumes are left out. It has no kind, name or times yet.
     pub snapshot: Option<Snapshot>,
     /// How long ago the volumes were as in the snapshot.
     pub age: Duration,
-    pub too_large: BTreeSet<String>,
+    /// By name, the volumes that the snapshot lacks in whole or in part.
+    pub left_out: BTreeMap<String, LeftOut>,
 }
 
+/// Takes a snapshot in which all volumes are of the same moment.
+///
+/// # Errors
+///
+/// Fails if the store is unavailable or damaged, if the writers cannot be paused for long enough, or if a
+/// volume cannot be copied and [`SnapshotRequest::may_leave_out`] is false.
 pub fn take(
     store: &Store,
     request: &SnapshotRequest,
     writers: &mut dyn Writers,
 ) -> Result<TakenSnapshot, SnapshotError> {
-    let shadow = request.scratch.join("shadow");
-    create_folder(&shadow).map_err(|it| SnapshotError::file("create", &shadow)(it.source))?;
-    let taken = take_with(store, request, &shadow, writers);
-    let is_full = matches!(taken, Err(SnapshotError::NoRoom(_)));
-    remove_older(&shadow, if is_full { Duration::ZERO } else { SHADOW_TIME });
-    let is_suspect = matches!(taken, Err(SnapshotError::Damaged(_)));
-    remove_older(
-        &request.scratch.join("cache"),
-        if is_suspect { Duration::ZERO } else { CACHE_TIME },
-    );
+    let taken = take_what_can_be_copied(store, request, writers);
+
+    for source in &request.sources {
+        ShadowPlaces::new(&request.scratch, &source.name, &source.folder).remove_older(SHADOW_TIME);
+    }
+    remove_older(&request.scratch.join("cache"), CACHE_TIME);
     taken
 }
 
-fn take_with(
+/// Starts again without each volume that fails, so that the other volumes still get their copy.
+fn take_what_can_be_copied(
     store: &Store,
     request: &SnapshotRequest,
-    shadow: &Path,
     writers: &mut dyn Writers,
 ) -> Result<TakenSnapshot, SnapshotError> {
-    let started = Instant::now();
-    let (volumes, mut listing, too_large) = open_volumes(&request.sources)?;
-    let volumes = Arc::new(volumes);
-    let mut capture = Capture::new(&volumes, shadow);
-    let found = capture.trusts_times.then(|| digest(listing.iter().map(|(path, it)| (path, *it))));
-    if listing.is_empty() || (found.is_some() && found == request.unless_listing) {
-        return Ok(TakenSnapshot { snapshot: None, age: started.elapsed(), too_large });
-    }
-    store.with(|repository| {
-        let mut upload = Upload { request, volumes: &volumes, shadow, parent: None, sent_bytes: 0 };
-        let mut repository = repository.to_indexed_ids()?;
-        if let Some(id) = &request.parent {
-            let parent = repository.get_snapshots(&[id])?.pop();
-            upload.continue_from(&repository, parent, &mut capture)?;
-        }
-        let (pass, (moment, pause)) = if request.consistency == Consistency::Pause {
-            if needs_draft(std::mem::take(&mut listing), &capture, shadow) {
-                capture.pass(Pass::Draft)?;
-                let draft = upload.archive(&repository, &mut capture, Pass::Draft)?.0;
-                repository = repository.drop_index().to_indexed_ids()?;
-                upload.continue_from(&repository, Some(draft), &mut capture)?;
+    let mut sources: Vec<&SourceVolume> = request.sources.iter().collect();
+    sources.sort_by_key(|source| &source.name);
+    sources.dedup_by_key(|source| source.name.clone());
+
+    let mut left_out = BTreeMap::new();
+    loop {
+        let Failure { volume, error } = match take_all(store, request, &sources, writers) {
+            Ok(mut taken) => {
+                taken.left_out.append(&mut left_out);
+                return Ok(taken);
             }
-            (Pass::Paused, capture.run(writers)?)
-        } else {
-            let is_draft = request.consistency == Consistency::Draft;
-            let pass = if is_draft { Pass::Draft } else { Pass::Stopped };
-            capture.pass(pass)?;
-            (pass, (started, Duration::ZERO))
+            Err(failure) => failure,
         };
-        let (file, digest, count) = upload.archive(&repository, &mut capture, pass)?;
-        if pass == Pass::Stopped {
-            check_unchanged(&listing, &volumes.walk()?)?;
+        let Some(index) = sources.iter().position(|source| Some(&source.name) == volume.as_ref())
+        else {
+            return Err(error);
+        };
+
+        let source = sources.remove(index);
+        if matches!(error, SnapshotError::NoRoom(_)) {
+            ShadowPlaces::new(&request.scratch, &source.name, &source.folder)
+                .remove_older(Duration::ZERO);
+        }
+        let why = match error {
+            _ if !request.may_leave_out => return Err(error),
+            SnapshotError::DoesNotFit { needed_bytes, free_bytes } => {
+                LeftOut::DoesNotFit { needed_bytes, free_bytes }
+            }
+            _ => LeftOut::Failed { cause: error.to_string() },
+        };
+        left_out.insert(source.name.clone(), why);
+    }
+}
+
+fn take_all(
+    store: &Store,
+    request: &SnapshotRequest,
+    sources: &[&SourceVolume],
+    writers: &mut dyn Writers,
+) -> Result<TakenSnapshot, Failure> {
+    let mut moment = Moment { at: Instant::now(), pause: Duration::ZERO };
+    let mut taken = TakenSnapshot::default();
+    let mut volumes = Vec::new();
+    for source in sources {
+        let volume =
+            Inventory::open(source, &request.scratch).map_err(Failure::of(&source.name))?;
+        if source.size_max.is_some_and(|limit| volume.size_bytes() > limit) {
+            taken.left_out.insert(volume.name, LeftOut::TooLarge);
+        } else {
+            volumes.push(volume);
+        }
+    }
+
+    let is_unchanged =
+        request.unless_listing.is_some() && listing_hash(&volumes) == request.unless_listing;
+    if !volumes.is_empty() && !is_unchanged {
+        let mut upload = |repository| -> Result<Snapshot, Failure> {
+            let mut packs = Packs::open(&repository, store.backend())?;
+            prepare(request, &repository, &mut volumes, &mut packs)?;
+            if request.consistency == Consistency::Pause {
+                for volume in &mut volumes {
+                    send_drafts(volume, &mut packs)?;
+                }
+                moment = capture(&mut volumes, writers)?;
+            }
+
+            let id = write_snapshot(request, &mut volumes, &mut packs)?;
+            Ok(Snapshot {
+                id: id.to_hex().to_string(),
+                sent_bytes: packs.sent_bytes,
+                pause_ms: millis(moment.pause),
+                ..summarise(&volumes)
+            })
+        };
+        taken.snapshot = Some(store.with(|repository| Ok(upload(repository)))??);
+    }
+
+    for volume in volumes {
+        if let Some(path) = volume.skipped {
+            taken.left_out.insert(volume.name, LeftOut::Incomplete { path: shown(&path) });
+        }
+    }
+    taken.age = moment.at.elapsed();
+    Ok(taken)
+}
+
+/// Finds out what the store has already, and checks that the rest fits.
+fn prepare(
+    request: &SnapshotRequest,
+    repository: &Repository<OpenStatus>,
+    volumes: &mut [Inventory],
+    packs: &mut Packs,
+) -> Result<(), Failure> {
+    if let Some(id) = &request.parent
+        && let Some(parent) = repository.get_snapshots(&[id]).map_err(SnapshotError::from)?.pop()
+    {
+        for volume in volumes.iter_mut().filter(|volume| volume.trusts_times) {
+            compare(&mut volume.tree, *parent.tree, packs)?;
+        }
+    }
+
+    let Some(space) = request.space else { return Ok(()) };
+    let cache = request.scratch.join("cache");
+    // The notes only save time.
+    let _ = create_folder(&cache);
+    check_fit(volumes, space, packs, &cache.join(format!("fit-{}", repository.config().id)))
+}
+
+/// Uploads changed files straight from the volume, as long as that halves what the shadow has to take.
+fn send_drafts(volume: &mut Inventory, packs: &mut Packs) -> Result<(), Failure> {
+    let mut previous_backlog = u64::MAX;
+    while volume.trusts_times {
+        let mut backlog = 0_u64;
+        volume.tree.for_each(Path::new(""), &mut |directory, entry| {
+            let is_in_shadow = || volume.shadow.file(&directory.join(&*entry.name)).exists();
+            if !entry.is_settled() {
+                let is_large = entry.data_bytes > DRAFT_BYTES_PER_FILE && !is_in_shadow();
+                let bytes = if is_large { entry.data_bytes } else { DRAFT_BYTES_PER_FILE };
+                backlog = backlog.saturating_add(bytes);
+            }
+        });
+        if backlog <= DRAFT_BYTES_MIN || backlog > previous_backlog / 2 {
+            break;
+        }
+        previous_backlog = backlog;
+
+        // Only the files that have settled are taken from a draft.
+        std::thread::sleep(SETTLING_TIME);
+        archive(slice::from_mut(volume), Phase::Running, packs)?;
+        volume.scan(None).map_err(Failure::of(&volume.name))?;
+    }
+    Ok(())
+}
+
+fn write_snapshot(
+    request: &SnapshotRequest,
+    volumes: &mut [Inventory],
+    packs: &mut Packs,
+) -> Result<Id, Failure> {
+    let is_draft = request.consistency == Consistency::Draft;
+    let tree = archive(volumes, if is_draft { Phase::Running } else { Phase::Halted }, packs)?;
+
+    let mut file = SnapshotFile {
+        hostname: request.host.clone(),
+        tree: tree.into(),
+        ..SnapshotFile::default()
+    };
+    file.tags.add(if is_draft { "draft" } else { &request.tag }.to_owned());
+    for volume in volumes {
+        if request.consistency == Consistency::Stopped
+            && let Some(path) = volume.scan(None)?.first
+        {
+            return Err(SnapshotError::Unpaused(shown(&path)).into());
         }
         // Otherwise what is left of it would be the latest copy.
-        if let Some(gone) = request.sources.iter().find(|it| !volumes.is_at(&it.name, &it.folder)) {
-            return Err(SnapshotError::Unavailable(format!("{} was deleted meanwhile", gone.name)));
+        if !volume.root.is_in_place() {
+            return Err(SnapshotError::Deleted(volume.name.clone()).into());
         }
-        let summary = (pass != Pass::Draft)
-            .then(|| summarise(&repository.drop_index().to_indexed_ids()?, &file, count));
-        let snapshot = Snapshot {
-            id: file.id.to_hex().to_string(),
-            volumes: summary.transpose()?.unwrap_or_default(),
-            listing: digest,
-            sent_bytes: upload.sent_bytes,
-            pause_ms: millis(pause),
-            ..Snapshot::default()
+        file.paths.add(format!("/{}", volume.name));
+    }
+    Ok(packs.save_snapshot(&file)?)
+}
+
+/// Describes volumes that have been archived.
+fn summarise(volumes: &[Inventory]) -> Snapshot {
+    let mut snapshot = Snapshot::default();
+    for volume in volumes {
+        let summary = SnapshotVolume {
+            size_bytes: volume.size_bytes(),
+            content: volume.content_hash(),
+            ..SnapshotVolume::default()
         };
-        Ok(TakenSnapshot { snapshot: Some(snapshot), age: moment.elapsed(), too_large })
-    })
-}
-
-fn check_unchanged(before: &Listing, after: &Listing) -> Result<(), SnapshotError> {
-    let same = before.iter().zip(after).take_while(|(one, other)| one == other).count();
-    let changed = after.get(same).or(before.get(same));
-    changed.map_or(Ok(()), |(path, _)| Err(SnapshotError::Unpaused(shown(path))))
-}
-
-/// Also returns the names of those that are too large.
-fn open_volumes(
-    sources: &[SourceVolume],
-) -> Result<(Volumes, Listing, BTreeSet<String>), SnapshotError> {
-    let (mut volumes, mut too_large) = (Volumes(BTreeMap::new()), BTreeSet::new());
-    for source in sources {
-        volumes.add(&source.name, &source.folder)?;
+        snapshot.volumes.insert(volume.name.clone(), summary);
     }
-    let mut listing = volumes.walk()?;
-    for SourceVolume { name, size_max, .. } in sources {
-        let own = listing.iter().filter(|(path, _)| path.starts_with(name));
-        let size = own.fold(0, |size: u64, (_, stamp)| size.saturating_add(stamp.size));
-        if size_max.is_some_and(|most| size > most) {
-            listing.retain(|(path, _)| !path.starts_with(name));
-            volumes.0.remove(std::ffi::OsStr::new(name));
-            too_large.insert(name.clone());
-        }
+    if volumes.iter().all(|volume| volume.count(|entry| !entry.is_settled()) == 0) {
+        snapshot.listing = listing_hash(volumes);
     }
-    Ok((volumes, listing, too_large))
-}
-
-fn needs_draft(mut listing: Listing, capture: &Capture<'_>, shadow: &Path) -> bool {
-    listing.retain(|(path, stamp)| {
-        stamp.size > 0 && !capture.is_known(path, *stamp) && !shadow_file(shadow, path).exists()
-    });
-    let bytes = listing.iter().fold(0, |sum: u64, (_, stamp)| sum.saturating_add(stamp.size));
-    capture.trusts_times && (bytes > DRAFT_BYTES_MIN || listing.len() > DRAFT_FILES_MIN)
-}
-
-struct Upload<'a> {
-    request: &'a SnapshotRequest,
-    volumes: &'a Arc<Volumes>,
-    shadow: &'a Path,
-    parent: Option<SnapshotFile>,
-    sent_bytes: u64,
-}
-
-impl Upload<'_> {
-    /// Makes the files of `parent` the ones that `capture` knows.
-    fn continue_from(
-        &mut self,
-        repository: &Repository<IndexedIdsStatus>,
-        parent: Option<SnapshotFile>,
-        capture: &mut Capture<'_>,
-    ) -> Result<(), SnapshotError> {
-        self.parent = parent;
-        let Some(parent) = &self.parent else { return Ok(()) };
-        read_tree(repository, (parent.tree, Path::new("")), &mut |path, node| {
-            let node = Node { content: None, subtree: None, ..node };
-            capture.entries.insert(path, Entry { node, is_settled: true, is_in_shadow: false });
-            Ok(())
-        })
-    }
-
-    /// Writes the entries of `capture`. Returns the snapshot, its [`Snapshot::listing`], and their number.
-    fn archive(
-        &mut self,
-        repository: &Repository<IndexedIdsStatus>,
-        capture: &mut Capture<'_>,
-        pass: Pass,
-    ) -> Result<(SnapshotFile, Option<String>, usize), SnapshotError> {
-        let mut entries: Vec<_> = std::mem::take(&mut capture.entries).into_iter().collect();
-        entries.sort_unstable_by(|one, other| one.0.cmp(&other.0));
-        let (now, count) = (Timestamp::now(), entries.len());
-        let listing = (entries.iter().all(|(_, entry)| entry.is_settled) && capture.trusts_times)
-            .then(|| digest(entries.iter().map(|(path, it)| (path, Stamp::from(&it.node)))));
-        for (_, entry) in entries.iter_mut().filter(|it| !(it.1.is_settled && capture.trusts_times))
-        {
-            // No restore sets this time. It equals no other, so the file is read now and the next time.
-            entry.node.meta.ctime = Some(now);
-        }
-        let files = Files {
-            entries: Mutex::new(entries),
-            live: (!pass.uses_shadow()).then(|| Arc::clone(self.volumes)),
-            shadow: self.shadow.to_owned(),
-            failure: Arc::default(),
-        };
-        let mut options = BackupOptions::default();
-        options.no_scan = true;
-        options.parent_opts.force = self.parent.is_none();
-        options.parent_opts.parents.extend(self.parent.iter().map(|it| it.id.to_hex().to_string()));
-        // Version 0.13 has this the wrong way round: only with it are inodes compared.
-        options.parent_opts.ignore_inode = true;
-        let mut file =
-            SnapshotFile { hostname: self.request.host.clone(), ..SnapshotFile::default() };
-        file.tags.add(if pass == Pass::Draft { "draft" } else { &self.request.tag }.to_owned());
-        let paths: Vec<PathBuf> = self.volumes.0.keys().map(|it| Path::new("/").join(it)).collect();
-        let file = repository.archive(&options, &files, file, &paths)?;
-        self.sent_bytes += file.summary.as_ref().map_or(0, |summary| summary.data_added_packed);
-        // `rustic_core` leaves out a file that it cannot read, and reports success.
-        let failure = lock(&files.failure).take().filter(|_| pass != Pass::Draft);
-        failure.map_or(Ok((file, listing, count)), Err)
-    }
-}
-
-/// Reads a new snapshot back, which must have `count` entries.
-fn summarise(
-    repository: &Repository<IndexedIdsStatus>,
-    snapshot: &SnapshotFile,
-    mut count: usize,
-) -> Result<BTreeMap<String, SnapshotVolume>, SnapshotError> {
-    let mut found = BTreeMap::<String, (u64, Sha256)>::new();
-    read_tree(repository, (snapshot.tree, Path::new("")), &mut |path, node| {
-        let name = path.iter().next().unwrap_or_default().to_string_lossy().into_owned();
-        let (size, hash) = found.entry(name).or_default();
-        let Node { node_type, meta, content, .. } = &node;
-        let facts =
-            json!([node_type, meta.mode, meta.uid, meta.gid, meta.extended_attributes, content]);
-        hash.update([path.as_os_str().as_bytes(), b"\0", facts.to_string().as_bytes()].concat());
-        *size = size.saturating_add(meta.size);
-        count = count.wrapping_sub(1);
-        Ok(())
-    })?;
-    if count != 0 {
-        return Err(SnapshotError::Damaged("the new snapshot lacks files".to_owned()));
-    }
-    let volume = |(name, (size_bytes, hash)): (String, (u64, Sha256))| {
-        let content = HEXLOWER.encode(&hash.finalize()[..16]);
-        (name, SnapshotVolume { size_bytes, content, ..SnapshotVolume::default() })
-    };
-    Ok(found.into_iter().map(volume).collect())
-}
-
-/// The entries of a snapshot, as `rustic_core` reads them.
-struct Files {
-    entries: Mutex<Vec<(PathBuf, Entry)>>,
-    /// Set if the files are read where they are.
-    live: Option<Arc<Volumes>>,
-    shadow: PathBuf,
-    failure: Arc<Mutex<Option<SnapshotError>>>,
-}
-
-impl ReadSource for Files {
-    type Open = LazyFile;
-    type Iter = Box<dyn Iterator<Item = RusticResult<ReadSourceEntry<LazyFile>>> + Send>;
-
-    fn size(&self) -> RusticResult<Option<u64>> {
-        Ok(None)
-    }
-
-    fn entries(&self) -> Self::Iter {
-        let (live, shadow, failure) =
-            (self.live.clone(), self.shadow.clone(), self.failure.clone());
-        Box::new(std::mem::take(&mut *lock(&self.entries)).into_iter().map(move |(path, entry)| {
-            let origin = match &live {
-                Some(volumes) => Origin::Live(Arc::clone(volumes)),
-                None if entry.is_in_shadow => Origin::Shadow(shadow_file(&shadow, &path)),
-                None => Origin::Parent,
-            };
-            let (left, failure) = (entry.node.meta.size, Arc::clone(&failure));
-            let open = Some(LazyFile { path: path.clone(), origin, left, failure });
-            Ok(ReadSourceEntry { path: Path::new("/").join(path), node: entry.node, open })
-        }))
-    }
-}
-
-enum Origin {
-    Live(Arc<Volumes>),
-    Shadow(PathBuf),
-    Parent,
-    Open(File),
-}
-
-/// Most files are unchanged, and are never opened.
-struct LazyFile {
-    path: PathBuf,
-    origin: Origin,
-    left: u64,
-    failure: Arc<Mutex<Option<SnapshotError>>>,
-}
-
-impl LazyFile {
-    fn read_next(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let file = match &self.origin {
-            _ if self.left == 0 || buffer.is_empty() => return Ok(0),
-            Origin::Open(file) => {
-                let length = file.take(self.left).read(buffer)?;
-                self.left -= length as u64;
-                return if length == 0 {
-                    Err(io::ErrorKind::UnexpectedEof.into())
-                } else {
-                    Ok(length)
-                };
-            }
-            Origin::Live(volumes) => volumes.open(&self.path)?,
-            Origin::Shadow(place) => File::open(place)?,
-            Origin::Parent => return Err(io::ErrorKind::NotFound.into()),
-        };
-        self.origin = Origin::Open(file);
-        self.read_next(buffer)
-    }
-}
-
-impl Read for LazyFile {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.read_next(buffer).map_err(|error| {
-            let kind = error.kind();
-            lock(&self.failure).get_or_insert(match self.origin {
-                Origin::Parent => {
-                    SnapshotError::Damaged("data of the last snapshot is lost".into())
-                }
-                _ => SnapshotError::file("read", &self.path)(error),
-            });
-            kind.into()
-        })
-    }
+    snapshot
 }

@@ -63,6 +63,28 @@ impl Freezer {
         self.0.join("freezer.state").exists() && !self.is_frozen()
     }
 
+    /// The ids of its processes, including those in nested groups.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a group cannot be read, for example because its container has exited.
+    pub fn processes(&self) -> io::Result<Vec<i32>> {
+        let mut processes = Vec::new();
+        let mut groups = vec![self.0.clone()];
+        while let Some(group) = groups.pop() {
+            for line in fs::read_to_string(group.join("cgroup.procs"))?.lines() {
+                processes.push(line.parse().map_err(io::Error::other)?);
+            }
+            for entry in fs::read_dir(&group)? {
+                let entry = entry?;
+                if entry.file_type()?.is_dir() {
+                    groups.push(entry.path());
+                }
+            }
+        }
+        Ok(processes)
+    }
+
     /// True after its container has ended.
     pub fn is_gone(&self) -> bool {
         !self.0.exists()

@@ -12,7 +12,8 @@ NSENTER_TESTS="e2e::hosts::address_change:: e2e::hosts::dns:: e2e::hosts::failov
 
 # For each requirement, the prefixes of the names of the ignored tests that need it.
 declare -A NEEDED_BY=(
-    [root]="cli::file_ownership:: e2e::hosts::compose:: e2e::hosts::service_keys::
+    [root]="tests::sizes::watched
+        cli::file_ownership:: e2e::hosts::compose:: e2e::hosts::service_keys::
         e2e::hosts::services::project_folder:: e2e::hosts::services::volume_keeps e2e::namespaces:: $NSENTER_TESTS"
     [namespaces]="e2e::namespaces::"
     [ipv6]="socket::tests:: net::tcp_forward::tests::"
@@ -40,7 +41,7 @@ declare -A NEEDED_BY=(
     [nginx]="e2e::namespaces::caches::"
     [npm]="e2e::browser::accessibility::"
     [pebble]="e2e::namespaces::certificates::"
-    [perl]="e2e::"
+    [perl]="e2e:: tests::sizes::watched"
     [ping]="e2e::namespaces::external:: e2e::namespaces::interface::"
     [pkill]="ssh::tests::connecting::"
     [restic]="e2e::copies::snapshots_of e2e::copies::idle e2e::copies::offsite:: e2e::hosts::copies::databases"

@@ -102,6 +102,7 @@ fn store_routes(routes: Routes) -> Routes {
             }
             let content = to_bytes(http.into_body(), StoreFolder::FILE_SIZE_MAX).await;
             let content = content.map_err(|error| AgentError::Unavailable(error.to_string()))?;
+            stores.count_received(&session, content.len());
             let files = stores.files(&agent, &session, true)?;
             Ok(Json(blocking(move || files.write(kind, &id, content)).await?).into_response())
         })

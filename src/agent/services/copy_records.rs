@@ -49,6 +49,14 @@ pub(super) fn changed_standbys(
     let mut grantors = BTreeMap::new();
     for group in &groups {
         let current = record.standbys.get(&group.owner).cloned().unwrap_or_default();
+        let mut unfit = unfit.clone();
+        // A worker must not choose its standby, or fill the document's history by changing its mind.
+        if seen.members.get(&group.owner).is_some_and(|owner| !owner.role.is_worker())
+            && let Some(known) = reports.get(&group.owner)
+            && let Some(own) = known.report.copies.owned.get(app)
+        {
+            unfit.extend(own.too_small.keys());
+        }
         let chosen = choose_standbys((group, &current), view, members, &unfit);
         if chosen != current {
             changes.push(set(app, &["standbys", &group.owner.to_string()], json!(chosen)));

@@ -1,6 +1,6 @@
 //! The volumes of this member: folders for processes, and those of the Docker engine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
@@ -14,6 +14,7 @@ use raptor_model::sealed::SEALED_REFERENCE;
 use raptor_model::snapshot::is_plain_name;
 use raptor_model::{AppRecords, ClusterId, NodeId};
 use raptor_planner::services::volumes::{AppVolume, app_volumes, restore_marker};
+use raptor_snapshots::data_bytes;
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::{FileError, create_folder, sync_folder};
@@ -432,12 +433,16 @@ async fn engine_volumes() -> Result<(Option<String>, Vec<EngineVolume>), DockerE
     Ok((id, listed.and_then(|listed| listed.volumes).unwrap_or_default()))
 }
 
-/// The bytes of all files in a folder. None if they cannot be read, or are too many to count.
+/// The bytes of all files in a folder, without holes and with hard links counted once. None if they cannot
+/// be read, or are too many to count.
 pub(super) fn size(folder: &Path) -> Option<u64> {
     let mut size = 0;
+    let mut inodes = BTreeSet::new();
     for (count, entry) in walkdir::WalkDir::new(folder).into_iter().enumerate() {
         let metadata = entry.ok()?.metadata().ok()?;
-        size += if metadata.is_file() { metadata.len() } else { 0 };
+        if metadata.is_file() && (metadata.nlink() == 1 || inodes.insert(metadata.ino())) {
+            size += data_bytes(metadata.len(), metadata.blocks());
+        }
         if count > FILES_MAX {
             return None;
         }
@@ -512,6 +517,8 @@ mod tests {
         fs::create_dir(folder.path().join("a")).unwrap();
         fs::write(folder.path().join("a/b"), "four").unwrap();
         fs::write(folder.path().join("c"), "five!").unwrap();
+        fs::hard_link(folder.path().join("c"), folder.path().join("link")).unwrap();
+        File::create(folder.path().join("hole")).unwrap().set_len(1 << 30).unwrap();
         assert_eq!(size(folder.path()), Some(9));
         assert_eq!(size(&folder.path().join("none")), None);
     }

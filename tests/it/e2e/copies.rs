@@ -3,6 +3,7 @@
 mod failover;
 mod moves;
 mod offsite;
+mod sizes;
 
 use std::fs;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};

@@ -16,6 +16,7 @@ use quinn::{Connection, RecvStream, SendStream};
 use raptor_api::compression::{FRAME_SIZE_MAX, decompress};
 use raptor_api::one_off::StartRun;
 use raptor_api::request::GetOwnLogs;
+use raptor_api::snapshots::{GetStoreFile, ListStoreFiles};
 use raptor_api::transport::{Body, RawRequest, RawResponse};
 use raptor_api::{
     AgentError, ApiClient, ClientError, Duplex, MeshView, TerminalRequest, Transport,
@@ -25,6 +26,7 @@ use raptor_mesh::stream::endpoint::Lane;
 use raptor_mesh::stream::frame::{read_frame, write_frame};
 use raptor_mesh::{KeepAlive, StreamEndpoint};
 use raptor_model::NodeId;
+use raptor_snapshots::StoreFolder;
 use raptor_store::document::{Batch, BatchReceiver, frames};
 use raptor_sys::task::{spawn, spawn_blocking};
 use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf, join};
@@ -357,10 +359,13 @@ async fn send_over(
     let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(failed)?;
     spawn(connection.with_upgrades());
     let is_stream = request.is::<GetOwnLogs>() || request.is::<StartRun>();
+    // Whatever a store has accepted must be readable again.
+    let is_of_store = request.is::<GetStoreFile>() || request.is::<ListStoreFiles>();
+    let size_max = if is_of_store { StoreFolder::FILE_SIZE_MAX } else { BODY_SIZE_MAX };
     let response = sender.send_request(request.into_http()?).await.map_err(failed)?;
     // A faulty member must not fill this one's memory. Only these are passed on as they come.
     let is_unlimited = is_stream && response.status().is_success();
-    let limit = if is_unlimited { usize::MAX } else { BODY_SIZE_MAX };
+    let limit = if is_unlimited { usize::MAX } else { size_max };
     Ok(response.map(|body| Body::wrap(Limited::new(body, limit))))
 }
 
@@ -444,6 +449,12 @@ mod tests {
         let request = RawRequest::new(request).unwrap();
         let response = send_over(Box::new(near), key(1).node_id(), request).await.unwrap();
         response.into_body().collect().await.is_ok()
+    }
+
+    #[tokio::test]
+    async fn large_file_of_a_store_can_be_read_back() {
+        let file = GetStoreFile { session: "a".into(), kind: "pack".into(), id: "b".into() };
+        assert!(is_read(&file, "200 OK", BODY_SIZE_MAX + 1).await);
     }
 
     #[tokio::test]

@@ -163,6 +163,9 @@ impl Job {
     }
 }
 
+/// Held by a thread of the copier from its request until the response.
+static TURN: Mutex<()> = Mutex::new(());
+
 /// The copier's end of the pipes.
 struct Agent;
 
@@ -183,7 +186,6 @@ impl Agent {
     }
 
     fn call<T: DeserializeOwned>(call: &CopierRequest, content: &[u8]) -> io::Result<(T, Bytes)> {
-        static TURN: Mutex<()> = Mutex::new(());
         let _turn = lock(&TURN);
         Self::send(call, content)?;
         match Self::receive::<Result<T, AgentError>>()? {
@@ -228,6 +230,10 @@ impl Writers for GuardedWriters<'_> {
             self.guard = Some(PauseGuard::pause(writers, self.limit, self.scratch)?);
         }
         Ok(())
+    }
+
+    fn paused_processes(&self) -> Option<BTreeSet<i32>> {
+        self.guard.as_ref()?.processes.clone()
     }
 
     fn resume(&mut self) -> Result<Pause, SnapshotError> {
@@ -281,5 +287,10 @@ pub fn serve_copier() -> io::Result<()> {
         std::process::exit(1);
     }));
     let (job, _) = Agent::receive()?;
-    Agent::send(&CopierRequest::Done(perform(job)), &[])
+    let result = perform(job);
+
+    // After an error, another thread may still wait for a response. If this process exited first, the agent
+    // would fail to write that response, and would never read the error.
+    let _turn = lock(&TURN);
+    Agent::send(&CopierRequest::Done(result), &[])
 }

@@ -114,6 +114,8 @@ pub(super) fn note_in(scratch: &Path) -> PathBuf {
 pub(super) struct PauseGuard {
     child: Child,
     answers: BufReader<ChildStdout>,
+    /// All paused processes, if the guard could list them.
+    pub(super) processes: Option<BTreeSet<i32>>,
 }
 
 impl PauseGuard {
@@ -131,10 +133,10 @@ impl PauseGuard {
             let pipes = child.stdin.as_mut().zip(child.stdout.take());
             let (input, answers) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
             input.write_all((serde_json::to_string(&request)? + "\n").as_bytes())?;
-            Ok(Self { child, answers: BufReader::new(answers) })
+            Ok(Self { child, answers: BufReader::new(answers), processes: None })
         };
         let mut guard = start().map_err(|error: io::Error| failed(&error.to_string()))?;
-        guard.answer::<()>()?;
+        guard.processes = guard.answer()?;
         Ok(guard)
     }
 
@@ -196,7 +198,7 @@ pub fn serve_guard() -> io::Result<()> {
     let started = Instant::now();
     let left = || limit.saturating_sub(started.elapsed());
     let paused = halt.pause(left).map_err(|error| error.to_string());
-    say(json!(paused));
+    say(json!(paused.as_ref().map(|()| halt.all_processes())));
     let is_in_time = paused.is_ok() && input_end.recv_timeout(left()).is_ok();
     let has_held = halt.containers.iter().all(Freezer::is_frozen);
     halt.resume()?;
@@ -253,6 +255,15 @@ impl Halt {
         let errors: Vec<io::Error> = self.containers.iter().filter_map(thaw).collect();
         signal(&self.processes(), Signal::CONT);
         errors.into_iter().next().map_or(Ok(()), Err)
+    }
+
+    /// Includes the processes of the containers. Returns `None` if those cannot be listed.
+    fn all_processes(&self) -> Option<BTreeSet<i32>> {
+        let mut processes = self.processes();
+        for container in &self.containers {
+            processes.extend(container.processes().ok()?);
+        }
+        Some(processes)
     }
 
     fn processes(&self) -> BTreeSet<i32> {

@@ -8,6 +8,7 @@ mod gate;
 mod guard;
 mod moves;
 pub(crate) mod offsite;
+mod omissions;
 mod owner;
 mod recovery;
 mod restore;
@@ -44,7 +45,7 @@ pub(crate) use recovery::{list_all, recover};
 pub(crate) use restore::restore;
 pub(crate) use stores::Stores;
 
-/// Each takes up to 100 MB. With fewer, two first copies of large apps would hold up all others.
+/// Most take under 100 MB. With fewer, two first copies of large apps would hold up all others.
 const SCHEDULED_COPIERS_MAX: usize = 3;
 
 pub(crate) struct Copies {

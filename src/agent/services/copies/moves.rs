@@ -215,6 +215,7 @@ impl Transfer<'_> {
                     )
                 }
                 LeftOut::Unreadable => format!("only root reads {name}, and the agent is not root"),
+                why => format!("cannot move {name}: {why}"),
             }));
         }
         Ok(sources.into_iter().map(|source| SourceVolume { size_max: None, ..source }).collect())
@@ -232,12 +233,18 @@ impl Transfer<'_> {
             scratch: self.agent.copies().scratch(&self.plan.app),
             parent: self.parent.take().map(|snapshot| snapshot.id),
             unless_listing: None,
+            space: self.session.store.space,
+            may_leave_out: false,
             host: self.plan.source_name.to_string(),
             tag: "move".to_owned(),
         };
         let password = self.session.store.password.clone();
         let job = Job::Take { password, request, pause_max: Duration::ZERO };
-        self.parent = self.session.run::<TakenSnapshot>(job).await?.snapshot;
+        let taken: TakenSnapshot = self.session.run(job).await?;
+        if let Some((name, why)) = taken.left_out.first_key_value() {
+            return Err(AgentError::Conflict(format!("cannot move {name}: {why}")));
+        }
+        self.parent = taken.snapshot;
         let Some(snapshot) = &self.parent else { return Ok(Vec::new()) };
         self.moved.sent_bytes += snapshot.sent_bytes;
         let sent = self.volumes.iter().filter(|it| sources.iter().any(|s| s.name == it.name));

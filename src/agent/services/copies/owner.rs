@@ -30,6 +30,7 @@ use crate::AgentContext;
 use crate::handle::Command;
 use crate::services::copies::copier::Job;
 use crate::services::copies::guard::check_unwritten;
+use crate::services::copies::omissions::Omissions;
 use crate::services::copies::restore::{clean_up, tasks_with};
 use crate::services::copies::session::{Session, resume_writers};
 use crate::services::copies::{blocking, records, unavailable};
@@ -144,14 +145,28 @@ impl<'a> SnapshotPlan<'a> {
             scratch: agent.copies().scratch(self.app),
             parent: latest.as_ref().map(|snapshot| snapshot.id.clone()),
             unless_listing: latest.as_ref().filter(is_same).and_then(|it| it.listing.clone()),
+            space: session.store.space,
+            may_leave_out: self.kind.is_of_live_data() && self.stopped_at.is_none(),
             host: agent.handle().ask(Command::Status).await?.name.to_string(),
             tag: if self.name.is_empty() { "scheduled" } else { self.name }.to_owned(),
         };
         let (password, count) = (session.store.password.clone(), sources.len());
         (session.sources, session.closes_gate) =
             (sources, self.kind != SnapshotKind::BeforeRestore);
-        let TakenSnapshot { snapshot, age, too_large } =
+        let TakenSnapshot { snapshot, age, left_out: omitted } =
             session.run(Job::Take { password, request, pause_max: self.pause_max }).await?;
+        let absent = omitted.values().filter(|why| !matches!(why, LeftOut::Incomplete { .. }));
+        let has_volumes = absent.count() < count;
+        // An error lets the caller try another member's store.
+        if !has_volumes
+            && self.kind != SnapshotKind::Scheduled
+            && let Some((name, why)) = omitted.iter().find(|(_, why)| **why != LeftOut::TooLarge)
+        {
+            return Err(AgentError::Unavailable(format!(
+                "cannot take a snapshot of {name}: {why}"
+            )));
+        }
+
         let age = self.stopped_at.map_or(age, |at| at.elapsed());
         let pause_ms = snapshot.as_ref().map_or(0, |snapshot| snapshot.pause_ms);
         let outcome = match (snapshot, latest) {
@@ -164,12 +179,10 @@ impl<'a> SnapshotPlan<'a> {
                 let new = Snapshot { kind: self.kind, name: self.name.to_owned(), ..new };
                 SessionOutcome::Added { snapshot: Box::new(self.describe(new)), age }
             }
-            (None, Some(latest)) if too_large.len() < count => {
-                SessionOutcome::Unchanged { id: latest.id, age }
-            }
+            (None, Some(latest)) if has_volumes => SessionOutcome::Unchanged { id: latest.id, age },
             (None, _) => SessionOutcome::Nothing,
         };
-        left_out.extend(too_large.into_iter().map(|name| (name, LeftOut::TooLarge)));
+        left_out.extend(omitted);
         let is_added = matches!(outcome, SessionOutcome::Added { .. });
         let age = (!matches!(outcome, SessionOutcome::Nothing)).then_some(age);
         let sent_bytes_per_day = session.close(outcome).await?;
@@ -335,6 +348,7 @@ struct Schedule {
     agent: AgentContext,
     app: String,
     report: OwnerReport,
+    omissions: Omissions,
     /// By standby, when its next snapshot is due, and how many in a row have failed.
     due: BTreeMap<NodeId, (Instant, u32)>,
     /// When one of these changes, a snapshot is due soon.
@@ -349,6 +363,7 @@ impl Schedule {
             agent: agent.clone(),
             app: app.to_owned(),
             report: OwnerReport::default(),
+            omissions: Omissions::default(),
             due: BTreeMap::new(),
             basis: None,
             fork_due: (Instant::now(), 0),
@@ -438,7 +453,7 @@ impl Schedule {
                 report.copied_at.extend(round.age.map(|age| (standby, wall_clock().before(age))));
                 (report.pause_ms, report.sent_bytes_per_day) =
                     (round.pause_ms, round.sent_bytes_per_day);
-                report.left_out = round.left_out;
+                self.omissions.record(report, standby, round.left_out, wall_clock());
                 // `status` should soon tell that a volume is there again.
                 let is_awaited =
                     |why: &LeftOut| matches!(why, LeftOut::NotCreated | LeftOut::Missing);

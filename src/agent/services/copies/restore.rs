@@ -3,7 +3,7 @@
 //! Each is unpacked beside its volume while the tasks run. Then these stop, what is there is saved, and the
 //! folders are exchanged. If the agent dies at any point, a volume has its old data or the new.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -162,7 +162,7 @@ async fn restore_with(
         restored.warnings.extend(unpacked?);
     }
     if request.mode != RestoreMode::Stage {
-        restored.saved_as = replace(agent, request).await?;
+        replace(agent, request, &mut restored).await?;
     } else if !request.volumes.is_empty() {
         let staged = Staged { volumes: request.volumes.clone(), at: Instant::now() };
         lock(&agent.copies().staged).insert(app.clone(), staged);
@@ -207,7 +207,8 @@ async fn remove_unused(
         }
     }
     let known = own.apps.get(app).map(superseded_contents).unwrap_or_default();
-    let saved_as = save(agent, own, (app, &unused), &known).await?;
+    let Saved { name: saved_as, unsaved } = save(agent, own, (app, &unused), &known).await?;
+    unused.retain(|volume| !unsaved.contains_key(&volume.name));
     if let Some(name) = &saved_as {
         let text = format!("kept the files that a move of {app} replaces as {name}");
         agent.journal().record(EventKind::Volume, app, text, None);
@@ -325,11 +326,12 @@ async fn check_replaceable(
     })
 }
 
-/// Returns the name of the snapshot with what was there, if there was anything.
+/// Exchanges the volumes for the staged ones, and notes in `restored` where their previous data is.
 async fn replace(
     agent: &AgentContext,
     request: &RestoreSnapshots,
-) -> Result<Option<String>, AgentError> {
+    restored: &mut Restored,
+) -> Result<(), AgentError> {
     // The unpacking may have taken hours.
     let own = OwnVolumes::of(agent).await?;
     check(&own, request).await?;
@@ -344,17 +346,43 @@ async fn replace(
         closed.push(agent.apps().gates.close(app).await);
     }
     stop_tasks(agent, &uses).await?;
-    let saved_as = save(agent, &own, (&request.app, &request.volumes), &BTreeSet::new()).await?;
+    let saved = save(agent, &own, (&request.app, &request.volumes), &BTreeSet::new()).await?;
+    restored.saved_as = saved.name;
     for volume in &request.volumes {
         // Only a project folder is in use on several members, each with other paths.
         let is_shared = request.mode == RestoreMode::TakeOver && !uses_of(volume).is_empty();
         let parts: Vec<String> =
             volume.keys.iter().filter(|_| is_shared).map(|it| location(it)).collect();
         if parts.is_empty() || volume.keys.iter().all(|key| key.starts_with('.')) {
-            own.replace((driver(volume), &volume.name), &staged(volume), &parts).await?;
+            let mut new = staged(volume);
+            if let Some(why) = saved.unsaved.get(&volume.name) {
+                new = restage_permanently(&own, volume).await?;
+                let text = format!(
+                    "the previous data of {} is kept as the volume {new}, because it cannot be saved as a \
+                     snapshot: {why}",
+                    volume.name
+                );
+                agent.journal().record(EventKind::Volume, &request.app, text.clone(), None);
+                restored.warnings.push(text);
+            }
+            own.replace((driver(volume), &volume.name), &new, &parts).await?;
         }
     }
-    Ok(saved_as)
+    Ok(())
+}
+
+/// Moves the unpacked files into a volume that is never cleaned up, and returns its name. The exchange then
+/// leaves the previous data there, so that it is not deleted even if the agent dies.
+async fn restage_permanently(
+    own: &OwnVolumes,
+    volume: &VolumeRestore,
+) -> Result<String, AgentError> {
+    let name = format!("{:.96}.before-restore-{}", volume.name, wall_clock().compact());
+    if own.find(driver(volume), &name).await?.is_some() {
+        return Err(AgentError::Conflict(format!("the volume {name} exists already; try again")));
+    }
+    own.replace((driver(volume), &name), &staged(volume), &[]).await?;
+    Ok(name)
 }
 
 /// This member's tasks of the services that use these volumes.
@@ -384,13 +412,22 @@ pub(super) async fn stop_tasks(agent: &AgentContext, uses: &[AppVolume]) -> Resu
     timeout(STOP_TIMEOUT, stop).await.unwrap_or_else(late)
 }
 
-/// Returns the name of the snapshot; none if there was nothing, or only `known_contents`.
+#[derive(Default)]
+struct Saved {
+    /// The name of the snapshot; none if there was nothing, only known contents, or an error.
+    name: Option<String>,
+    /// The volumes whose files must be kept because no snapshot has all of them, each with the reason.
+    unsaved: BTreeMap<String, String>,
+}
+
+/// Takes a snapshot of volumes that are about to be replaced. Their size or content never makes this fail,
+/// because a broken or hacked app could then block its own restore.
 async fn save(
     agent: &AgentContext,
     own: &OwnVolumes,
     (app, volumes): (&str, &[VolumeRestore]),
     known_contents: &BTreeSet<String>,
-) -> Result<Option<String>, AgentError> {
+) -> Result<Saved, AgentError> {
     let name = format!("before-restore-{}", wall_clock().compact());
     let volume = |volume: &VolumeRestore| AppVolume {
         app: app.to_owned(),
@@ -413,10 +450,26 @@ async fn save(
     let unsaved = |why: &str| {
         AgentError::Unavailable(format!("nothing is replaced, because it cannot be saved: {why}"))
     };
-    let taken = plan.take_anywhere(agent, standbys(agent, &record)).await;
-    let (_, round) = taken.map_err(|error| unsaved(&error.to_string()))?;
-    if round.left_out.values().any(|why| *why != LeftOut::NotCreated) {
+    let (sources, left_out) = plan.sources(agent).await?;
+    if left_out.values().any(|why| *why != LeftOut::NotCreated) {
         return Err(unsaved("only root reads the volumes of Docker"));
     }
-    Ok(round.is_added.then_some(name))
+
+    let mut saved = Saved::default();
+    match plan.take_anywhere(agent, standbys(agent, &record)).await {
+        Ok((_, mut round)) => {
+            round.left_out.retain(|_, why| *why != LeftOut::NotCreated);
+            saved
+                .unsaved
+                .extend(round.left_out.into_iter().map(|(name, why)| (name, why.to_string())));
+            saved.name = round.is_added.then_some(name);
+        }
+        Err(error) => {
+            check_unwritten(agent, &sources).await.map_err(|error| unsaved(&error.to_string()))?;
+            saved
+                .unsaved
+                .extend(sources.into_iter().map(|source| (source.name, error.to_string())));
+        }
+    }
+    Ok(saved)
 }

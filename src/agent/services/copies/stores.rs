@@ -19,7 +19,7 @@ use raptor_model::time::millis;
 use raptor_model::{EventKind, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{Retention, is_granted, retain, volume_groups};
 use raptor_runtime::NamedLocks;
-use raptor_snapshots::{StoreFolder, is_short_of_room};
+use raptor_snapshots::{StoreFolder, is_short_of_room, store_space};
 use raptor_sys::clock::{random, wall_clock};
 use raptor_sys::files::{create_folder, sync_folder, write_atomic};
 use raptor_sys::sync::lock;
@@ -74,6 +74,7 @@ struct OpenSession {
     store: StoreId,
     caller: Caller,
     used_at: Instant,
+    received_bytes: u64,
 }
 
 pub(crate) struct Stores {
@@ -173,7 +174,7 @@ impl Stores {
             }
             *snapshots = told;
         }
-        let is_short = is_short_of_room(agent.copies().home.root());
+        let is_short = is_short_of_room(&self.folder);
         agent.apps().copies.send_if_modified(|report| {
             let is_first = !replace(&mut report.is_complete, true);
             let is_new = is_first || report.stores != stores || report.is_short_of_room != is_short;
@@ -211,9 +212,11 @@ impl Stores {
             return Err(AgentError::Unavailable("too many sessions use the store".to_owned()));
         }
         let (id, caller) = (random_text()?, agent.caller());
-        lock(&self.sessions)
-            .insert(id.clone(), OpenSession { store, caller, used_at: Instant::now() });
-        Ok(StoreSession { id, password, latest })
+        lock(&self.sessions).insert(
+            id.clone(),
+            OpenSession { store, caller, used_at: Instant::now(), received_bytes: 0 },
+        );
+        Ok(StoreSession { id, password, latest, space: store_space(&self.folder) })
     }
 
     /// Makes way for a new store if this one has lost its catalog or its password. Returns a notice then.
@@ -292,6 +295,12 @@ impl Stores {
         Ok(StoreFolder(folder))
     }
 
+    pub(crate) fn count_received(&self, session: &str, bytes: usize) {
+        if let Some(open) = lock(&self.sessions).get_mut(session) {
+            open.received_bytes += bytes as u64;
+        }
+    }
+
     /// Returns the bytes that the store gets in a day.
     pub(crate) async fn close(
         &self,
@@ -308,7 +317,16 @@ impl Stores {
                 return Err(AgentError::Forbidden("this worker has no such volume".to_owned()));
             }
         }
-        let closed = self.change(&store, |catalog| catalog.close(outcome, wall_clock())).await;
+        let received_bytes =
+            lock(&self.sessions).get(session).map_or(0, |open| open.received_bytes);
+        let close = |catalog: &mut Catalog| {
+            // An upload that adds no snapshot has used the link all the same.
+            if received_bytes > 0 && !matches!(outcome, SessionOutcome::Added { .. }) {
+                catalog.traffic.push((wall_clock(), received_bytes));
+            }
+            catalog.close(outcome, wall_clock())
+        };
+        let closed = self.change(&store, close).await;
         lock(&self.sessions).remove(session);
         self.publish(agent).await;
         self.changed.notify_one();

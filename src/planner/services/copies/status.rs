@@ -4,7 +4,7 @@ mod failover;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::display::{abridged_list, printable_prefix};
+use raptor_model::display::{abridged_list, decimal_size, printable_prefix};
 use raptor_model::snapshot::{
     CopyReport, CopyStatus, LeftOut, OwnerReport, Snapshot, SnapshotKind, StoreReport,
 };
@@ -263,6 +263,27 @@ impl<'a> Assessment<'a> {
                 (Some(LeftOut::Unreadable), _) => {
                     let message = format!("{name} is not copied: the agent of {owner} is not root");
                     self.add(message, "run raptor as root there, or set `copies: 0`", true);
+                }
+                (Some(LeftOut::DoesNotFit { needed_bytes, free_bytes }), _) => {
+                    let small = own.too_small.keys().rfind(|node| own.since.contains_key(node));
+                    let standby = small.map_or("its last standby", |node| self.name(*node));
+                    let message = format!(
+                        "{name} is not copied: it needs about {}, and {standby} has {} for snapshots",
+                        decimal_size(*needed_bytes),
+                        decimal_size(*free_bytes)
+                    );
+                    let remedy = "free space there (`raptor volume forget` deletes a snapshot), link \
+                                  `snapshots` in its raptor home to a larger disk, or add a member";
+                    self.add(message, remedy, false);
+                }
+                (Some(why @ LeftOut::Failed { .. }), _) => {
+                    let remedy =
+                        format!("fix that on {owner}, or set `copies: 0` in its `x-raptor`");
+                    self.add(format!("{name} is not copied: {why}"), remedy, false);
+                }
+                (Some(why @ LeftOut::Incomplete { .. }), _) => {
+                    let remedy = format!("move or delete those paths on {owner}");
+                    self.add(format!("{name} is only partly copied: {why}"), remedy, false);
                 }
                 (Some(LeftOut::NotCreated) | None, _) => {}
             }

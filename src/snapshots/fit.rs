@@ -1,0 +1,188 @@
+//! Checks that an upload fits into its store before anything is sent.
+//!
+//! Usually all changed files would fit as they are. Only if they would not are they read, to find out what is
+//! left after deduplication and compression.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime};
+
+use raptor_model::snapshot::StoreSpace;
+use rustic_core::Id;
+use serde::{Deserialize, Serialize};
+
+use crate::archive::needs_new_tree;
+use crate::chunks::{Chunk, Chunks};
+use crate::error::{Failure, SnapshotError, shown};
+use crate::inventory::{Directory, Inventory, State};
+use crate::packs::{Packs, hash_of, short_id};
+use crate::store::CHUNK_SIZE;
+use crate::tree_blob::TREE_SIZE_MAX;
+
+/// Typical compressed sizes in a tree, in bytes: of a node, and of the id of each of its chunks.
+const NODE_BYTES: u64 = 20;
+const CHUNK_ID_BYTES: u64 = 35;
+
+/// What encryption, the pack's header and the index add to each chunk.
+const CHUNK_OVERHEAD: u64 = 130;
+
+/// A rejection is reused for this many times as long as its measurement took.
+const REUSE_FACTOR: u32 = 50;
+
+/// How many bytes a volume would add to a store.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Measurement {
+    /// What was counted before the measurement ended, which it does once the volume cannot fit.
+    counted: u64,
+    /// The same, plus the size of the files that were not read.
+    estimate: u64,
+    /// The volume's [`Demand::upper_bound`] at that time.
+    upper_bound: u64,
+    at: SystemTime,
+    valid_for: Duration,
+}
+
+impl Measurement {
+    /// False if the volume has shrunk or the free space has grown enough to measure again.
+    fn still_rejects(&self, upper_bound: u64, space: StoreSpace) -> bool {
+        let shrunk_by = self.upper_bound.saturating_sub(upper_bound);
+        self.at.elapsed().is_ok_and(|age| age < self.valid_for)
+            && !space.fits(self.counted.saturating_sub(shrunk_by))
+    }
+}
+
+/// What the inventory alone tells about an upload, in bytes.
+#[derive(Default)]
+struct Demand {
+    trees: u64,
+    changed_files: u64,
+}
+
+impl Demand {
+    fn upper_bound(&self) -> u64 {
+        self.trees.saturating_add(self.changed_files)
+    }
+
+    /// Returns whether the directory gets a new tree.
+    fn add(&mut self, directory: &Directory, path: &Path) -> Result<bool, SnapshotError> {
+        let mut is_rewritten = needs_new_tree(directory);
+        let mut tree_bytes = CHUNK_OVERHEAD;
+        for entry in &directory.entries {
+            let chunks = entry.data_bytes.div_ceil(CHUNK_SIZE as u64);
+            tree_bytes += NODE_BYTES + chunks * CHUNK_ID_BYTES;
+            if matches!(entry.state, State::Changed) {
+                let bytes = entry.data_bytes + chunks * CHUNK_OVERHEAD;
+                self.changed_files = self.changed_files.saturating_add(bytes);
+            }
+            if let Some(inner) = &entry.directory {
+                is_rewritten |= self.add(inner, &path.join(&*entry.name))?;
+            }
+        }
+
+        if tree_bytes > TREE_SIZE_MAX as u64 {
+            return Err(SnapshotError::ExceedsFormat(shown(path)));
+        }
+        if is_rewritten {
+            self.trees += tree_bytes;
+        }
+        Ok(is_rewritten)
+    }
+}
+
+/// Fails for the volume that needs the most, unless all fit. Measurements are remembered in files whose
+/// names start with `notes`.
+pub(crate) fn check_fit(
+    volumes: &[Inventory],
+    space: StoreSpace,
+    packs: &mut Packs,
+    notes: &Path,
+) -> Result<(), Failure> {
+    let mut demands = Vec::new();
+    for volume in volumes {
+        let mut demand = Demand::default();
+        demand.add(&volume.tree, Path::new("")).map_err(Failure::of(&volume.name))?;
+        demands.push(demand);
+    }
+    if space.fits(demands.iter().map(Demand::upper_bound).fold(0, u64::saturating_add)) {
+        return Ok(());
+    }
+
+    let mut needs = Vec::new();
+    for (volume, demand) in volumes.iter().zip(&demands) {
+        let note = notes.with_added_extension(&volume.name);
+        let measurement = match read_note(&note) {
+            Some(earlier) if earlier.still_rejects(demand.upper_bound(), space) => earlier,
+            _ => measure(volume, demand, space, packs),
+        };
+        if let Ok(json) = serde_json::to_vec(&measurement) {
+            // Without the note, the next snapshot measures again.
+            let _ = fs::write(note, json);
+        }
+        needs.push(measurement.estimate);
+    }
+
+    let total = needs.iter().copied().fold(0, u64::saturating_add);
+    match volumes.iter().zip(needs).max_by_key(|(_, needed)| *needed) {
+        Some((volume, needed_bytes)) if !space.fits(total) => {
+            let free_bytes = space.available_for(total).saturating_sub(total - needed_bytes);
+            Err(Failure::of(&volume.name)(SnapshotError::DoesNotFit { needed_bytes, free_bytes }))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn read_note(path: &Path) -> Option<Measurement> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
+}
+
+fn measure(
+    volume: &Inventory,
+    demand: &Demand,
+    space: StoreSpace,
+    packs: &mut Packs,
+) -> Measurement {
+    let started = Instant::now();
+    // The margin keeps a rejection valid while the free space varies a little.
+    let limit = space.free_bytes.saturating_add(space.free_bytes / 8);
+    let mut counted = demand.trees;
+    let mut unread = 0_u64;
+    let mut seen = BTreeSet::new();
+
+    volume.tree.for_each(Path::new(""), &mut |directory, entry| {
+        if !matches!(entry.state, State::Changed) || entry.data_bytes == 0 {
+            return;
+        }
+
+        // A file that cannot be read adds nothing here. The upload reports it.
+        let mut rest = entry.data_bytes;
+        if counted <= limit
+            && let Ok(file) = volume.root.open(&directory.join(&*entry.name))
+            && let Ok(metadata) = file.metadata()
+        {
+            let mut chunks = Chunks::new(&file, metadata.len());
+            while counted <= limit
+                && let Ok(Some(chunk)) = chunks.next_chunk()
+            {
+                let Chunk::Data(data) = chunk else { continue };
+                rest = rest.saturating_sub(data.len() as u64);
+                let id = Id::new(hash_of(data));
+                if !packs.has_chunk(id) && seen.insert(short_id(id)) {
+                    let length = packs.compress(data).map_or(data.len(), |packed| packed.len());
+                    counted += length as u64 + CHUNK_OVERHEAD;
+                }
+            }
+        }
+        if counted > limit {
+            unread = unread.saturating_add(rest);
+        }
+    });
+
+    Measurement {
+        counted,
+        estimate: counted.saturating_add(unread),
+        upper_bound: demand.upper_bound(),
+        at: SystemTime::now(),
+        valid_for: started.elapsed() * REUSE_FACTOR,
+    }
+}

@@ -1,0 +1,393 @@
+//! What a snapshot in progress knows about each file of a volume.
+//!
+//! A volume can have millions of files, so an entry holds only what is needed to notice a change: about 100
+//! bytes with its name. The other metadata of an unchanged file stays in the store.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::io;
+use std::mem::take;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+use data_encoding::HEXLOWER;
+use raptor_sys::os::times_mapped_writes;
+use rustic_core::Id;
+use rustic_core::repofile::Node;
+use rustix::fs::{AtFlags, Dir, FileType, Mode, Stat, fstat, openat, statat};
+use sha2::{Digest as _, Sha256};
+
+use crate::chunks::FILE_LENGTH_MAX;
+use crate::error::SnapshotError;
+use crate::listing::{FOLDER_FLAGS, PATH_LENGTH_MAX, Stamp, VolumeRoot, is_gone};
+use crate::room::data_bytes;
+use crate::shadow::{Shadow, ShadowPlaces};
+use crate::upload::SourceVolume;
+use crate::watch::Changes;
+
+/// Each level of directories costs a file descriptor and some stack.
+const DEPTH_MAX: usize = 128;
+
+pub(crate) struct Inventory {
+    pub(crate) name: String,
+    pub(crate) root: VolumeRoot,
+    pub(crate) shadow: Shadow,
+    /// The volume's part of the snapshot's root. Its only entry is the volume's top directory.
+    pub(crate) tree: Directory,
+    /// False if a program can change a file without changing its times.
+    pub(crate) trusts_times: bool,
+    /// True if another file system is mounted inside the volume. A watch covers only one.
+    has_mounts: bool,
+    /// One of the paths that a snapshot cannot hold, if there are any.
+    pub(crate) skipped: Option<PathBuf>,
+}
+
+#[derive(Default)]
+pub(crate) struct Directory {
+    /// Sorted by name.
+    pub(crate) entries: Vec<Entry>,
+    /// The tree with the nodes of the entries that are [`State::Stored`].
+    pub(crate) stored: Option<Id>,
+    /// Whether that tree may have nodes whose entries are gone.
+    pub(crate) has_removals: bool,
+    /// A hash of that tree's nodes, without their times and their subtrees.
+    pub(crate) content_hash: [u8; 32],
+}
+
+pub(crate) struct Entry {
+    pub(crate) name: Box<OsStr>,
+    /// `Unknown` between the listing of its name and the first look at it.
+    pub(crate) kind: FileType,
+    inode: u64,
+    /// See [`Stamp::fingerprint`].
+    pub(crate) fingerprint: u64,
+    /// See [`data_bytes`].
+    pub(crate) data_bytes: u64,
+    has_other_names: bool,
+    /// Whether the running scan has to look at it.
+    is_marked: bool,
+    pub(crate) state: State,
+    pub(crate) directory: Option<Box<Directory>>,
+}
+
+pub(crate) enum State {
+    /// It has to be read.
+    Changed,
+    /// The store has its node and its content, and any write will change its fingerprint.
+    Stored,
+    /// The shadow has its content.
+    Captured(Box<ReadNode>),
+}
+
+pub(crate) struct ReadNode {
+    pub(crate) node: Node,
+    /// Whether any later write will change the file's fingerprint.
+    pub(crate) is_settled: bool,
+}
+
+/// What a scan has found.
+#[derive(Default)]
+pub(crate) struct Differences {
+    /// The first path that was added, removed or modified since the previous scan.
+    pub(crate) first: Option<PathBuf>,
+    /// How many entries are [`State::Changed`] now.
+    pub(crate) unread: usize,
+}
+
+impl Entry {
+    fn new(name: &OsStr) -> Self {
+        Self {
+            name: name.into(),
+            kind: FileType::Unknown,
+            inode: 0,
+            fingerprint: 0,
+            data_bytes: 0,
+            has_other_names: false,
+            is_marked: true,
+            state: State::Changed,
+            directory: None,
+        }
+    }
+
+    /// Whether what was read of it stays valid as long as its fingerprint is the same.
+    pub(crate) fn is_settled(&self) -> bool {
+        match &self.state {
+            State::Changed => false,
+            State::Stored => true,
+            State::Captured(read) => read.is_settled,
+        }
+    }
+}
+
+impl Directory {
+    /// Calls `visit` with each entry at any depth, and the path of the directory that contains the entry.
+    pub(crate) fn for_each(&self, path: &Path, visit: &mut impl FnMut(&Path, &Entry)) {
+        for entry in &self.entries {
+            visit(path, entry);
+            if let Some(directory) = &entry.directory {
+                directory.for_each(&path.join(&*entry.name), visit);
+            }
+        }
+    }
+
+    /// Marks the entries that may have changed, and the directories above them. Returns whether there are any.
+    fn mark(&mut self, inodes: &[u64]) -> bool {
+        let mut has_marks = false;
+        for entry in &mut self.entries {
+            entry.is_marked = !entry.is_settled() || inodes.binary_search(&entry.inode).is_ok();
+            if let Some(directory) = &mut entry.directory {
+                entry.is_marked |= directory.mark(inodes);
+            }
+            has_marks |= entry.is_marked;
+        }
+        has_marks
+    }
+
+    /// Marks the entries with the names that have changed, or without `changes`, with all names that the
+    /// directory has now. New names get new entries.
+    fn mark_names(
+        &mut self,
+        handle: &OwnedFd,
+        inode: u64,
+        changes: Option<&Changes>,
+    ) -> io::Result<()> {
+        let known = self.entries.len();
+        let mut mark = |name: &OsStr| match self.entries[..known]
+            .binary_search_by(|entry| (*entry.name).cmp(name))
+        {
+            Ok(index) => self.entries[index].is_marked = true,
+            Err(_) if name == "." || name == ".." => {}
+            Err(_) => self.entries.push(Entry::new(name)),
+        };
+        if let Some(changes) = changes {
+            for name in changes.names.get(&inode).into_iter().flatten() {
+                mark(name);
+            }
+        } else {
+            for listed in Dir::read_from(handle)? {
+                mark(OsStr::from_bytes(listed?.file_name().to_bytes()));
+            }
+        }
+
+        if self.entries.len() > known {
+            // The first sort needs no memory, and the second only merges two sorted runs.
+            self.entries[known..].sort_unstable_by(|one, other| one.name.cmp(&other.name));
+            self.entries.sort_by(|one, other| one.name.cmp(&other.name));
+            // A name that is replaced during the listing can appear twice.
+            self.entries.dedup_by(|one, other| one.name == other.name);
+            self.entries.shrink_to_fit();
+        }
+        Ok(())
+    }
+}
+
+impl Inventory {
+    /// Lists all files of a volume. They all start as [`State::Changed`].
+    pub(crate) fn open(source: &SourceVolume, scratch: &Path) -> Result<Self, SnapshotError> {
+        let root = VolumeRoot::new(&source.folder)?;
+        let mut inventory = Self {
+            name: source.name.clone(),
+            trusts_times: times_mapped_writes(&root.handle),
+            root,
+            shadow: ShadowPlaces::new(scratch, &source.name, &source.folder).open()?,
+            tree: Directory {
+                entries: vec![Entry::new(source.name.as_ref())],
+                ..Directory::default()
+            },
+            has_mounts: false,
+            skipped: None,
+        };
+        inventory.scan(None)?;
+        Ok(inventory)
+    }
+
+    /// Brings the entries up to date. With `changes`, it skips the settled entries that are not among them.
+    pub(crate) fn scan(&mut self, changes: Option<&Changes>) -> Result<Differences, SnapshotError> {
+        let changes = changes.filter(|_| !self.has_mounts);
+        if let Some(changes) = changes {
+            self.tree.mark(&changes.inodes.iter().copied().collect::<Vec<_>>());
+        } else {
+            self.skipped = None;
+        }
+
+        let path = PathBuf::from(&self.name);
+        let mut scan = Scan {
+            top: fstat(&self.root.handle).map_err(SnapshotError::file("read", &path))?,
+            path,
+            depth: 0,
+            differences: Differences::default(),
+            has_mounts: &mut self.has_mounts,
+            skipped: &mut self.skipped,
+        };
+        for top in &mut self.tree.entries {
+            match scan.update(&self.root.handle, top, changes) {
+                Ok(_) => {}
+                Err(error) if is_gone(&error) => {
+                    return Err(SnapshotError::Deleted(self.name.clone()));
+                }
+                Err(error) => return Err(SnapshotError::file("read", &scan.path)(error)),
+            }
+        }
+        Ok(scan.differences)
+    }
+
+    pub(crate) fn count(&self, is_counted: impl Fn(&Entry) -> bool) -> usize {
+        let mut count = 0;
+        self.tree.for_each(Path::new(""), &mut |_, entry| count += usize::from(is_counted(entry)));
+        count
+    }
+
+    /// The bytes of all files. As with `du`, holes do not count, and a file with several names counts once.
+    pub(crate) fn size_bytes(&self) -> u64 {
+        let mut linked = BTreeSet::new();
+        let mut size = 0_u64;
+        self.tree.for_each(Path::new(""), &mut |_, entry| {
+            if !entry.has_other_names || linked.insert(entry.inode) {
+                size = size.saturating_add(entry.data_bytes);
+            }
+        });
+        size
+    }
+
+    /// See [`raptor_model::snapshot::SnapshotVolume::content`]. It is valid once the volume is archived.
+    pub(crate) fn content_hash(&self) -> String {
+        let mut hash = Sha256::new_with_prefix(self.tree.content_hash);
+        self.tree.for_each(Path::new(""), &mut |_, entry| {
+            if let Some(directory) = &entry.directory {
+                hash.update(directory.content_hash);
+            }
+        });
+        HEXLOWER.encode(&hash.finalize()[..16])
+    }
+}
+
+/// See [`raptor_model::snapshot::Snapshot::listing`].
+pub(crate) fn listing_hash(volumes: &[Inventory]) -> Option<String> {
+    let mut hash = Sha256::new();
+    for volume in volumes {
+        if !volume.trusts_times {
+            return None;
+        }
+        volume.tree.for_each(Path::new(""), &mut |directory, entry| {
+            for part in [directory.as_os_str().as_bytes(), b"/", entry.name.as_bytes(), b"\0"] {
+                hash.update(part);
+            }
+            hash.update(entry.fingerprint.to_le_bytes());
+        });
+    }
+    Some(HEXLOWER.encode(&hash.finalize()))
+}
+
+struct Scan<'a> {
+    top: Stat,
+    /// The path of the current entry. After an error, it is the path that caused the error.
+    path: PathBuf,
+    depth: usize,
+    differences: Differences,
+    has_mounts: &'a mut bool,
+    skipped: &'a mut Option<PathBuf>,
+}
+
+impl Scan<'_> {
+    fn note_difference(&mut self) {
+        self.differences.first.get_or_insert_with(|| self.path.clone());
+    }
+
+    /// Updates an entry of the directory `parent`. Returns false if it does not belong in a snapshot.
+    fn update(
+        &mut self,
+        parent: &OwnedFd,
+        entry: &mut Entry,
+        mut changes: Option<&Changes>,
+    ) -> io::Result<bool> {
+        let name = if self.depth == 0 { OsStr::new(".") } else { &*entry.name };
+        let mut stat = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        let mut handle = None;
+        if FileType::from_raw_mode(stat.st_mode).is_dir() {
+            // Another directory may have taken the name since.
+            stat = fstat(handle.insert(openat(parent, name, FOLDER_FLAGS, Mode::empty())?))?;
+        }
+
+        let stamp = Stamp::from(&stat);
+        // A socket means nothing without its program.
+        if stamp.kind.is_socket() {
+            return Ok(false);
+        }
+        if self.depth > DEPTH_MAX
+            || self.path.as_os_str().len() > PATH_LENGTH_MAX
+            || stamp.size > FILE_LENGTH_MAX
+        {
+            self.skipped.get_or_insert_with(|| self.path.clone());
+            return Ok(false);
+        }
+        *self.has_mounts |= stat.st_dev != self.top.st_dev;
+
+        // No event tells what is in a directory that was moved here.
+        if entry.inode != stamp.inode || entry.kind != stamp.kind {
+            changes = None;
+        }
+        self.record(entry, &stat);
+
+        if let Some(handle) = handle {
+            let directory = entry.directory.get_or_insert_default();
+            directory.mark_names(&handle, stamp.inode, changes)?;
+            self.update_marked(&handle, directory, changes)?;
+        } else {
+            entry.directory = None;
+        }
+        Ok(true)
+    }
+
+    fn record(&mut self, entry: &mut Entry, stat: &Stat) {
+        let stamp = Stamp::from(stat);
+        let fingerprint = stamp.fingerprint();
+        if entry.fingerprint != fingerprint {
+            self.note_difference();
+        }
+        if entry.fingerprint != fingerprint || !entry.is_settled() {
+            entry.state = State::Changed;
+            self.differences.unread += 1;
+        }
+
+        entry.kind = stamp.kind;
+        entry.inode = stamp.inode;
+        entry.fingerprint = fingerprint;
+        entry.data_bytes =
+            data_bytes(stamp.size, u64::try_from(i128::from(stat.st_blocks)).unwrap_or(0));
+        entry.has_other_names = stamp.kind.is_file() && stat.st_nlink > 1;
+    }
+
+    fn update_marked(
+        &mut self,
+        handle: &OwnedFd,
+        directory: &mut Directory,
+        changes: Option<&Changes>,
+    ) -> io::Result<()> {
+        self.depth += 1;
+        for entry in &mut directory.entries {
+            let is_marked = take(&mut entry.is_marked);
+            if !is_marked && changes.is_some() {
+                continue;
+            }
+
+            // After a complete listing, an entry without a mark no longer exists.
+            self.path.push(&*entry.name);
+            let is_kept = is_marked
+                && match self.update(handle, entry, changes) {
+                    Err(error) if is_gone(&error) => false,
+                    updated => updated?,
+                };
+            if !is_kept && entry.kind != FileType::Unknown {
+                entry.kind = FileType::Unknown;
+                directory.has_removals = true;
+                self.note_difference();
+            }
+            self.path.pop();
+        }
+        self.depth -= 1;
+
+        directory.entries.retain(|entry| entry.kind != FileType::Unknown);
+        Ok(())
+    }
+}

@@ -1,0 +1,121 @@
+//! Reads and writes restic's trees, the listings of directories, one node at a time.
+//!
+//! The tree of a directory with a million files is 300 MB of JSON, so only its compressed form is ever in
+//! memory. Each node is on a line of its own, which is still the JSON that restic expects.
+
+use std::io::{BufRead, Write as _};
+use std::path::Path;
+
+use rustic_core::Id;
+use rustic_core::repofile::Node;
+use sha2::{Digest as _, Sha256};
+
+use crate::error::{SnapshotError, shown};
+use crate::files::StoreFolder;
+use crate::packs::{Blob, COMPRESSION_LEVEL, Packs};
+use crate::store::PACK_SIZE;
+
+const FIRST_LINE: &[u8] = b"{\"nodes\":[\n";
+const LAST_LINE: &[u8] = b"]}\n";
+
+/// The limit for a compressed tree, in bytes. A tree cannot be split, and may share its pack with others.
+pub(crate) const TREE_SIZE_MAX: usize = StoreFolder::FILE_SIZE_MAX - 2 * PACK_SIZE as usize;
+
+/// The limit for its JSON, which a restore and a prune hold in memory.
+const JSON_SIZE_MAX: usize = 1 << 30;
+
+/// JSON is compressed in portions of this size. Most trees are smaller, and need no encoder of their own.
+const BUFFER_SIZE: usize = 256 << 10;
+
+pub(crate) struct TreeReader {
+    /// `None` after the last node.
+    json: Option<Box<dyn BufRead>>,
+    line: Vec<u8>,
+}
+
+impl TreeReader {
+    /// Returns `None` for a tree that [`TreeWriter`] did not write, such as a repaired tree.
+    pub(crate) fn open(packs: &Packs, id: Id) -> Result<Option<Self>, SnapshotError> {
+        let mut json = packs.read_tree(id)?;
+        let mut line = vec![0; FIRST_LINE.len()];
+        json.read_exact(&mut line).map_err(SnapshotError::damaged)?;
+        if line != FIRST_LINE {
+            return Ok(None);
+        }
+        Ok(Some(Self { json: Some(json), line }))
+    }
+
+    pub(crate) fn next_node(&mut self) -> Result<Option<Node>, SnapshotError> {
+        let Some(json) = &mut self.json else { return Ok(None) };
+        self.line.clear();
+        json.read_until(b'\n', &mut self.line).map_err(SnapshotError::damaged)?;
+        if self.line == LAST_LINE {
+            self.json = None;
+            return Ok(None);
+        }
+
+        let node = self.line.strip_prefix(b",").unwrap_or(&self.line);
+        serde_json::from_slice(node).map(Some).map_err(SnapshotError::damaged)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct TreeWriter {
+    buffer: Vec<u8>,
+    has_nodes: bool,
+    /// These three cover the JSON that has left the buffer.
+    encoder: Option<zstd::Encoder<'static, Vec<u8>>>,
+    hash: Sha256,
+    length: usize,
+}
+
+impl TreeWriter {
+    /// Adds the next node of `directory`, in the order of their names.
+    pub(crate) fn add(&mut self, directory: &Path, node: &Node) -> Result<(), SnapshotError> {
+        self.buffer.extend_from_slice(if self.has_nodes { b"," } else { FIRST_LINE });
+        self.has_nodes = true;
+        serde_json::to_writer(&mut self.buffer, node).map_err(SnapshotError::encoding)?;
+        self.buffer.push(b'\n');
+        if self.buffer.len() < BUFFER_SIZE {
+            return Ok(());
+        }
+
+        let mut encoder = match self.encoder.take() {
+            Some(encoder) => encoder,
+            None => zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)
+                .map_err(SnapshotError::encoding)?,
+        };
+        encoder.write_all(&self.buffer).map_err(SnapshotError::encoding)?;
+        self.hash.update(&self.buffer);
+        self.length += self.buffer.len();
+        self.buffer.clear();
+
+        if encoder.get_ref().len() > TREE_SIZE_MAX || self.length > JSON_SIZE_MAX {
+            return Err(SnapshotError::ExceedsFormat(shown(directory)));
+        }
+        self.encoder = Some(encoder);
+        Ok(())
+    }
+
+    /// Adds the tree to the store, and returns its id.
+    pub(crate) fn finish(mut self, packs: &mut Packs) -> Result<Id, SnapshotError> {
+        if !self.has_nodes {
+            self.buffer.extend_from_slice(FIRST_LINE);
+        }
+        self.buffer.extend_from_slice(LAST_LINE);
+        self.hash.update(&self.buffer);
+
+        let compressed = match self.encoder {
+            Some(mut encoder) => {
+                encoder.write_all(&self.buffer).map_err(SnapshotError::encoding)?;
+                encoder.finish().map_err(SnapshotError::encoding)?
+            }
+            None => packs.compress(&self.buffer)?,
+        };
+        packs.add_tree(Blob {
+            hash: self.hash.finalize().into(),
+            uncompressed_length: self.length + self.buffer.len(),
+            compressed,
+        })
+    }
+}
