@@ -24,10 +24,10 @@ pub use failover::{
     SilentOwner, asked_failover, failover, is_fresh, keep_tasks_until_release, lease_terms,
     may_fail_over, needs_lease, plan_failover, shared_volume, tenure,
 };
+pub use protection::{assess_protection, protecting_standbys};
 pub use recovery::{
     RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption, snapshot_origin,
 };
-pub use protection::{assess_protection, protecting_standbys};
 pub use retention::{Retention, retain};
 pub use status::{CopyMember, assess};
 pub use workers::{UploadRefusal, WorkerUpload, holders_for_workers};

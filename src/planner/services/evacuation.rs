@@ -10,13 +10,13 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use raptor_model::volume_history::VolumeHistory;
 use raptor_model::snapshot::{Snapshot, StoreReport};
+use raptor_model::volume_history::VolumeHistory;
 use raptor_model::{AppRecord, AppRecords, MachineRecord, MachineRecords, Name, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::services::forks::leftovers;
 use crate::services::copies::{latest_copy, volume_groups};
+use crate::services::forks::leftovers;
 use crate::services::plan::{DataMove, MovePlan};
 use crate::services::volumes::{AppVolume, MODULE_DATA, app_data, data_name, volumes_of};
 
@@ -318,7 +318,8 @@ impl<'a> LeavingMember<'a> {
                 let is_unchecked = leftovers
                     .iter()
                     .any(|leftover| leftover.key == key && leftover.generation.owner == self.node);
-                if (is_unchecked || self.may_have_only_fork(record, history)) && !self.lacks(&name) {
+                if (is_unchecked || self.may_have_only_fork(record, history)) && !self.lacks(&name)
+                {
                     self.lose(Some(app), &name, LossReason::FormerOwner);
                 }
             }

@@ -5,9 +5,10 @@ mod failover;
 mod history;
 mod moves;
 mod offsite;
-mod workers;
 mod removal;
 mod requested;
+mod sizes;
+mod workers;
 
 use std::fs;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};

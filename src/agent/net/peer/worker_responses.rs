@@ -145,8 +145,9 @@ fn rule_for(request: &RawRequest) -> Option<Rule> {
         bound::<GetMemberReport>(request, bind_report),
         bound::<PerformActions>(request, bind_report),
         bound::<ListOwnVolumes>(request, bind_volumes),
-        bound::<TakeSnapshot>(request, |worker, holders| {
-            holders.retain(|holder| *holder != worker.member.id);
+        bound::<TakeSnapshot>(request, |worker, receipt| {
+            receipt.left_out.retain(|name, _| is_valid_name(name));
+            receipt.holders.retain(|holder| *holder != worker.member.id);
         }),
         // A worker has no veto. It still protects its own addresses and logins from the ban.
         bound::<CheckBans>(request, |_, check| check.refused.clear()),
@@ -260,6 +261,7 @@ fn bind_report(worker: &Worker, report: &mut MemberReport) {
     };
     report.listeners.retain(|listener| is_granted(&listener.name));
     report.blocked_ports.retain(|port| is_granted(&port.service));
+    report.fetches.retain(|fetch| worker.grant.runs(&fetch.order.app, &fetch.order.service));
 
     // A worker is never a standby or a grantor.
     report.copies.stores.clear();

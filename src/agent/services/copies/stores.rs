@@ -23,7 +23,7 @@ use raptor_planner::services::copies::{Retention, retain, volume_group};
 use raptor_planner::services::forks::{ForkedUntil, StoreReview};
 use raptor_planner::services::volumes::data_name;
 use raptor_runtime::NamedLocks;
-use raptor_snapshots::{StoreFolder, is_short_of_room};
+use raptor_snapshots::{StoreFolder, is_short_of_room, store_space};
 use raptor_sys::clock::{random, wall_clock};
 use raptor_sys::files::{create_folder, sync_folder, write_atomic};
 use raptor_sys::sync::lock;
@@ -85,6 +85,7 @@ struct OpenSession {
     is_read_only: bool,
     opened_at: Instant,
     used_at: Instant,
+    received_bytes: u64,
 }
 
 pub(crate) struct Stores {
@@ -189,7 +190,7 @@ impl Stores {
             }
             *snapshots = told;
         }
-        let is_short = is_short_of_room(agent.copies().home.root());
+        let is_short = is_short_of_room(&self.folder);
         agent.apps().copies.send_if_modified(|report| {
             let is_first = !replace(&mut report.is_complete, true);
             let is_new = is_first || report.stores != stores || report.is_short_of_room != is_short;
@@ -220,9 +221,16 @@ impl Stores {
         let (id, caller) = (random_text()?, agent.caller());
         let is_read_only = matches!(caller, Caller::Worker(_)) && !may_create;
         let now = Instant::now();
-        let session = OpenSession { store, caller, is_read_only, opened_at: now, used_at: now };
+        let session = OpenSession {
+            store,
+            caller,
+            is_read_only,
+            opened_at: now,
+            used_at: now,
+            received_bytes: 0,
+        };
         lock(&self.sessions).insert(id.clone(), session);
-        Ok(StoreSession { id, password, latest })
+        Ok(StoreSession { id, password, latest, space: store_space(&self.folder) })
     }
 
     /// Makes way for a new store if this one has lost its catalog or its password. Returns a notice then.
@@ -312,6 +320,12 @@ impl Stores {
         Ok(StoreFolder(folder))
     }
 
+    pub(crate) fn count_received(&self, session: &str, bytes: usize) {
+        if let Some(open) = lock(&self.sessions).get_mut(session) {
+            open.received_bytes += bytes as u64;
+        }
+    }
+
     /// Returns the bytes that the store gets in a day.
     pub(crate) async fn close(
         &self,
@@ -319,10 +333,14 @@ impl Stores {
         session: &str,
         mut outcome: SessionOutcome,
     ) -> Result<Option<u64>, AgentError> {
-        let OpenSession { store, opened_at, .. } = self.renew(agent, session)?;
+        let OpenSession { store, opened_at, received_bytes, .. } = self.renew(agent, session)?;
         let close = |catalog: &mut Catalog| {
             let age = opened_at.elapsed();
             worker_access::check_outcome(agent, &store, &catalog.snapshots, age, &mut outcome)?;
+            // An upload that adds no snapshot has used the link all the same.
+            if received_bytes > 0 && !matches!(outcome, SessionOutcome::Added { .. }) {
+                catalog.traffic.push((wall_clock(), received_bytes));
+            }
             catalog.close(outcome, wall_clock())
         };
         let closed = self.change(&store, close).await;
@@ -449,7 +467,7 @@ impl Stores {
         let Some(_alone) = self.exclusive(store).await else { return Ok(()) };
         let (now, folder) = (wall_clock(), self.path(store, "repository"));
         let is_short_of_room = is_short_of_room(&folder);
-        let retention = Retention { now, needed, is_short_of_room };
+        let retention = Retention { now, needed };
         let catalog = self.change(store, |catalog| Ok(catalog.expire(&retention).clone())).await?;
         let since_check = now.since(catalog.checked_at);
         let since_prune = now.since(catalog.pruned_at);
@@ -547,15 +565,7 @@ impl Catalog {
 
     fn expire(&mut self, retention: &Retention) -> &Self {
         let count = self.snapshots.len();
-        retain(&mut self.snapshots, &Retention { is_short_of_room: false, ..retention.clone() });
-        // First a prune shows how much room the expired ones give back.
-        if retention.is_short_of_room && self.expired == 0 && self.snapshots.len() == count {
-            retain(&mut self.snapshots, retention);
-            if self.snapshots.len() < count {
-                let notice = "the oldest were deleted, because the disk was nearly full".to_owned();
-                self.notice = Some((retention.now, notice));
-            }
-        }
+        retain(&mut self.snapshots, retention);
         self.expired += count - self.snapshots.len();
         self
     }

@@ -188,7 +188,8 @@ impl<'g> Lockout<'g> {
 
     /// The data of services that the member has, for people.
     pub fn data(&self) -> Vec<String> {
-        let mut data = data_by_member(&records_with_removed(&self.document), &machines(&self.document));
+        let mut data =
+            data_by_member(&records_with_removed(&self.document), &machines(&self.document));
         data.remove(&self.node).into_iter().collect()
     }
 

@@ -1,7 +1,8 @@
 use raptor_model::RequestId;
 use raptor_model::Timestamp;
 use raptor_model::identity::testing::key;
-use raptor_model::snapshot::{SnapshotVolume, StoreId};
+use raptor_model::snapshot::{SnapshotKind, SnapshotVolume, StoreId};
+use raptor_model::volume_history::{ForkCheck, Generation, Origin};
 use serde_json::{Value, json};
 
 use super::*;
@@ -111,9 +112,21 @@ impl Departure {
     }
 
     fn with_standby_as_owner(mut self, is_move: bool) -> Self {
-        let generation = json!({"epoch": 1, "owner": node(STANDBY), "previous_owner": node(OWNER), "is_move": is_move});
-        let generations = serde_json::from_value(json!({"1": generation})).unwrap();
-        self.shop().generations.insert(VOLUME.to_owned(), generations);
+        let first = Generation {
+            epoch: 0,
+            owner: node(OWNER),
+            previous_owner: None,
+            origin: Origin::Unrelated,
+            app_removed_at: None,
+        };
+        let mut second = Generation { epoch: 1, owner: node(STANDBY), ..first.clone() };
+        if is_move {
+            second.origin = Origin::Move { parent: first.id(), content: String::new() };
+        }
+
+        let history = self.shop().data.histories.entry(VOLUME.to_owned()).or_default();
+        history.generations =
+            [first, second].map(|generation| (generation.id(), generation)).into();
         self.shop().volumes.insert(VOLUME.to_owned(), node(STANDBY));
         self
     }
@@ -167,8 +180,11 @@ fn newest_copy_of_an_unavailable_volume_is_a_loss() {
     let dead_owner = || removing(&[STANDBY]).with_unreachable(OWNER);
     let mut deleted = removing(&[STANDBY]);
     deleted.volumes.entry(node(OWNER)).or_default().missing.insert(VOLUME.to_owned());
+    let mut removed_app = dead_owner();
+    removed_app.shop().desired = "".into();
 
     for departure in [
+        removed_app,
         dead_owner(),
         dead_owner().with_unreachable(STANDBY),
         dead_owner().with_snapshot(THIRD, snapshot(4)),
@@ -207,8 +223,13 @@ fn former_owner_stays_until_its_writes_are_saved() {
     assert_eq!(recorded().with_unreachable(OWNER).reasons(), [LossReason::FormerOwner]);
     assert_eq!(recorded().reasons(), [LossReason::FormerOwner]);
 
-    let fork = Snapshot { kind: SnapshotKind::Fork, ..snapshot(9) };
-    assert_eq!(recorded().with_snapshot(STANDBY, fork).reasons(), []);
+    let mut forked = recorded();
+    let check = ForkCheck { compared_with: Generation::id_of(1, node(STANDBY)), had_files: true };
+    let history = forked.shop().data.histories.get_mut(VOLUME).unwrap();
+    history.checks.insert(Generation::id_of(0, node(OWNER)), check);
+    forked.shop().snapshot_holders.insert(node(THIRD));
+    assert_eq!(forked.reasons(), []);
+    assert_eq!(forked.with_unreachable(THIRD).reasons(), [LossReason::FormerOwner]);
 
     // A move keeps the old files of a volume with `copies: 0`.
     let moved = removing(&[OWNER]).with_standby_as_owner(true).with_volume(OWNER, VOLUME, "a");

@@ -164,7 +164,9 @@ async fn worker_cannot_claim_to_share_a_volume_or_to_keep_a_snapshot() {
     assert!(restored.saved_as.is_none() && restored.shared.is_empty(), "{restored:?}");
 
     let take = json!({"node": node, "app": "shop", "kind": "manual", "name": "s1"});
-    assert_eq!(ask(parse::<TakeSnapshot>(&take).unwrap(), json!([node])).await, []);
+    let lie = json!({"holders": [node], "left_out": {"a b": "missing"}});
+    let receipt = ask(parse::<TakeSnapshot>(&take).unwrap(), lie).await;
+    assert!(receipt.holders.is_empty() && receipt.left_out.is_empty());
 }
 
 #[tokio::test]
