@@ -272,9 +272,12 @@ fn cancelled_task_is_stopped_if_its_service_has_become_a_server() {
     for services in world.view.revisions.values_mut() {
         services.get_mut("job").unwrap().job = None;
     }
-    world.round(true);
+    world.view.tasks.clone_from(&world.tasks);
+    let steps = crate::services::plan(&world.view, &world.members).steps;
 
-    assert!(world.job().is_none());
+    let cancelled = world.job().unwrap();
+    let stop = Step::Stop { task: cancelled.id.clone(), node: cancelled.node };
+    assert!(steps.contains(&stop), "{steps:?}");
 }
 
 #[test]
