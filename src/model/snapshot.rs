@@ -307,17 +307,6 @@ impl StoreSpace {
     }
 }
 
-impl fmt::Display for LeftOut {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Self::NotCreated => "no task has created it yet",
-            Self::Missing => "it is missing on its owner",
-            Self::TooLarge => "it has more than 10 GB, and its `x-raptor` does not set `copies`",
-            Self::Unreadable => "the agent of its owner is not root, and cannot read it",
-        })
-    }
-}
-
 /// How safe one volume of an app is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyStatus {

@@ -104,10 +104,12 @@ async fn save_fork(
     let _alone = agent.copies().work.lock(app).await;
     let owners: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| volume.node).collect();
     check_complete(&plan.sources(agent).await?.1)?;
-    let (_, round) = plan.take_anywhere(agent, owners).await?;
+    let (_, mut round) = plan.take_anywhere(agent, owners).await?;
     if round.is_added {
         let text = format!("kept the newer writes of {app} on {me} as {name}");
         agent.journal().record(EventKind::Volume, app, text, None);
+        // Another attempt would only add the same fork again. The old volume keeps the remaining paths.
+        round.left_out.retain(|_, reason| !matches!(reason, LeftOut::Incomplete { .. }));
     }
 
     check_complete(&round.left_out)?;
@@ -117,7 +119,7 @@ async fn save_fork(
 /// Fails if a volume that exists cannot be part of the fork.
 fn check_complete(left_out: &BTreeMap<String, LeftOut>) -> Result<(), AgentError> {
     match left_out.iter().find(|(_, reason)| **reason != LeftOut::NotCreated) {
-        Some((name, _)) => Err(AgentError::Unavailable(format!("the agent cannot copy {name}"))),
+        Some((name, reason)) => Err(AgentError::Unavailable(format!("{name}: {reason}"))),
         None => Ok(()),
     }
 }
