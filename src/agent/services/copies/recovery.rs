@@ -15,7 +15,7 @@ use raptor_api::{AgentError, DocumentChange, VolumeDriver, VolumeRequest, WriteR
 use raptor_model::lease::Tenure;
 use raptor_model::snapshot::{Snapshot, StoreReport};
 use raptor_model::volume_history::Origin;
-use raptor_model::{AppRecord, AppRecords, EventKind, MemberAttributes, NodeId, Status};
+use raptor_model::{AppRecord, AppRecords, EventKind, MemberAttributes, Status};
 use raptor_planner::services::copies::{
     RecoveryPlan, accept_later_owners, plan_recovery, plan_resumption, tenure,
 };
@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use crate::AgentContext;
 use crate::controller::FleetObservation;
 use crate::handle::Command;
-use crate::services::copies::{offsite, records};
+use crate::services::copies::offsite;
 use crate::services::member_link::MemberLink as _;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
