@@ -27,6 +27,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
+use crate::engine_profile::{EngineProfile, UnsupportedEngine};
 use crate::error::SystemError;
 use crate::files::SocketPath;
 use crate::process::{last_bytes, last_lines};
@@ -41,6 +42,8 @@ pub enum DockerError {
     EngineUnreachable { message: String },
     #[error("this user has no access to the Docker engine: {message}")]
     EngineDenied { message: String },
+    #[error(transparent)]
+    Unsupported(#[from] UnsupportedEngine),
     /// The image is missing and cannot be pulled or built.
     #[error("cannot get the image {image}: {message}")]
     ImageUnavailable { image: String, message: String },
@@ -60,6 +63,7 @@ impl DockerError {
             self,
             Self::EngineUnreachable { .. }
                 | Self::EngineDenied { .. }
+                | Self::Unsupported(_)
                 | Self::System(SystemError::ProgramMissing { .. })
         )
     }
@@ -90,6 +94,7 @@ impl DockerError {
                      deploy` sends a local image again"
                 )
             }
+            Self::Unsupported(_) => UnsupportedEngine::REMEDY.to_owned(),
             Self::NameTaken => "remove or rename that container".to_owned(),
             // The command is named by its first words only, and nobody could repeat it.
             Self::Refused { .. } | Self::System(SystemError::Command { .. }) => {
@@ -467,11 +472,15 @@ impl Engine {
     /// An engine on another computer is refused: its containers' addresses are not reachable from here.
     async fn find(client: &DockerClient) -> Result<Self, DockerError> {
         let host = match client.endpoint().await {
-            Ok(host) => host,
-            // podman has no contexts.
-            Err(DockerError::System(SystemError::Command { .. })) => {
-                let socket = SOCKETS.iter().find(|path| Path::new(path).exists());
-                format!("unix://{}", socket.unwrap_or(&SOCKETS[0]))
+            Ok(host) if !host.is_empty() => host,
+            // Podman has no contexts: version 4 fails, and version 5 prints nothing.
+            Ok(_) | Err(DockerError::System(SystemError::Command { .. })) => {
+                let Some(socket) = SOCKETS.iter().find(|path| Path::new(path).exists()) else {
+                    let message =
+                        "it has no socket; Podman needs `systemctl enable --now podman.socket`";
+                    return Err(DockerError::EngineUnreachable { message: message.to_owned() });
+                };
+                format!("unix://{socket}")
             }
             Err(cause) => return Err(cause),
         };
@@ -480,6 +489,16 @@ impl Engine {
                 message: format!("it is at {host}, and tasks need one on this computer"),
             })?;
         Ok(Self { socket: PathBuf::from(socket) })
+    }
+
+    /// Asks the engine for its kind and its settings.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine is unreachable, or with [`DockerError::Unsupported`] if it cannot run tasks.
+    pub async fn profile(&self) -> Result<EngineProfile, DockerError> {
+        let info: Value = self.call(Method::GET, "/info", None).await?.json("/info").await?;
+        Ok(EngineProfile::from_info(&info)?)
     }
 
     /// Its address for `DOCKER_HOST`.

@@ -5,6 +5,7 @@
 
 pub mod clock;
 pub mod docker;
+pub mod engine_profile;
 pub mod error;
 pub mod file_lock;
 pub mod files;

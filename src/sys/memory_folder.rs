@@ -49,6 +49,7 @@ pub fn create(link: &Path) -> io::Result<()> {
         let open = |()| fs::set_permissions(&folder, Permissions::from_mode(0o711));
         match DirBuilder::new().mode(0o700).create(&folder).and_then(open) {
             Ok(()) => {
+                label_for_containers(&folder);
                 let _ = fs::remove_file(link);
                 return symlink(folder, link);
             }
@@ -64,6 +65,22 @@ pub fn remove(link: &Path) {
         let _ = fs::remove_dir_all(folder);
     }
     let _ = fs::remove_file(link);
+}
+
+/// Gives `directory` the `SELinux` label of shared volumes, which new files inherit.
+///
+/// Docker only labels the source of a `--volume`. With that option, it would replace a secret that is missing
+/// after a boot with an empty directory, and start the container.
+fn label_for_containers(directory: &Path) {
+    const LABEL: &[u8] = b"system_u:object_r:container_file_t:s0";
+
+    if !Path::new("/sys/fs/selinux/enforce").exists() {
+        return;
+    }
+
+    // The policy of a host without a container engine may not know the label. Processes do not need it.
+    let flags = rustix::fs::XattrFlags::empty();
+    let _ = rustix::fs::setxattr(directory, "security.selinux", LABEL, flags);
 }
 
 #[cfg(all(test, target_os = "linux"))]

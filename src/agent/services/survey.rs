@@ -11,7 +11,7 @@ use raptor_api::request::SurveyMember;
 use raptor_model::manifest::location;
 use raptor_model::{ClusterId, Member, Status, Takeover};
 use raptor_planner::services::survey::{
-    ComposeProject, DataKind, EngineState, Found, Inventory, MemberInventory, Survey,
+    ComposeProject, DataKind, EngineState, Found, HostFirewall, Inventory, MemberInventory, Survey,
 };
 use raptor_planner::services::volumes::project_volume;
 use raptor_sys::docker::{DockerClient, DockerError, Engine, encode};
@@ -49,6 +49,15 @@ const STATE_SCRIPT: &str = r#"case $(stat -L -c there -- "$path" 2>&1) in
 esac"#;
 const ID_SCRIPT: &str = r#"stat -L -c %d:%i -- "$path" || echo"#;
 const DIGEST_SCRIPT: &str = r#"[ -f "$path" ] && head -c 4194304 -- "$path" | sha256sum || echo"#;
+
+/// Lists the firewall's rules, which only root may do. A kernel may lack IPv6, or one of the two backends.
+const FIREWALL_SCRIPT: &str = "PATH=$PATH:/usr/sbin:/sbin; exec 2>/dev/null; status=1
+iptables -w -S && status=0
+ip6tables -w -S
+nft --terse list ruleset && status=0
+exit $status";
+const FIREWALL_TIMEOUT: Duration = Duration::from_secs(4);
+const FIREWALL_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 pub(crate) async fn ask_all(
     agent: AgentContext,
@@ -115,7 +124,18 @@ pub(crate) async fn answer(
             Err(_) => EngineState::Unknown,
         };
     }
+    if !inventory.projects.is_empty() {
+        inventory.firewall = read_firewall().await;
+    }
     Ok(inventory)
+}
+
+async fn read_firewall() -> HostFirewall {
+    let argv = ["/bin/sh", "-c", FIREWALL_SCRIPT].map(str::to_owned);
+    match process::output(&argv, Stdio::null(), FIREWALL_TIMEOUT, FIREWALL_BYTES_MAX).await {
+        Ok((0, rules)) if rules.len() < FIREWALL_BYTES_MAX => HostFirewall::from_rules(&rules),
+        _ => HostFirewall { is_unknown: true, ..HostFirewall::default() },
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -186,6 +206,14 @@ async fn ask_engine(
 ) -> Result<(), Failure> {
     let client = DockerClient::new(DOCKER);
     let engine = client.engine().await?;
+    match engine.profile().await {
+        Ok(_) => {}
+        Err(error @ DockerError::Unsupported(_)) => {
+            inventory.unsupported_engine = Some(format!("{error}; {}", error.hint()));
+        }
+        Err(error) => return Err(error.into()),
+    }
+
     for (name, kind) in &survey.data {
         if *kind == DataKind::DockerVolume
             && let Some(volume) = engine.get::<Value>(&format!("/volumes/{}", encode(name))).await?

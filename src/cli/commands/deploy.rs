@@ -99,6 +99,7 @@ pub(super) async fn run_reading<'a>(
     if let Some(deployed) = deployment.already_deployed().await? {
         if !globals.dry_run {
             deployment.repeat().await?;
+            deployment.check_ports(globals, &deployed).await;
         }
         return Ok(deployed.into());
     }
@@ -121,7 +122,10 @@ pub(super) async fn run_reading<'a>(
             confirm_unless_no(globals, "deploy").await?;
         }
         let progress = progress(globals);
-        Ok(deployment.perform(globals, detach, progress.as_ref(), &interrupt).await?.into())
+        let deployed = deployment.perform(globals, detach, progress.as_ref(), &interrupt).await?;
+        drop(progress);
+        deployment.check_ports(globals, &deployed).await;
+        Ok(deployed.into())
     }))
 }
 

@@ -29,6 +29,8 @@ const HOST_KEYS_MAX: usize = 8;
 /// Checks SSH, disks, agents, firewalls, UDP, NAT, MTU, clocks, names, Docker, versions, equal host keys, the
 /// last backup, and whether the recovery key was saved. It changes nothing: each finding says what mends it.
 ///
+/// It also connects to the published TCP ports of each member that this computer reaches with SSH.
+///
 /// The exit status is 1 while there is a problem, also if something could not be checked. Warnings
 /// leave it 0.
 #[derive(Debug, Args)]

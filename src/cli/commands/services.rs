@@ -8,7 +8,7 @@ use raptor_api::problems::CONSENT_REMEDY;
 use raptor_api::{
     AppState, AppStatus, JobReport, LogRecord, LogsRequest, ServiceKind, ServiceReport, TaskReport,
 };
-use raptor_model::exposure::OpenPorts;
+use raptor_model::exposure::{OpenPorts, Scope};
 use raptor_model::{JobState, Name};
 use serde::{Serialize, Serializer};
 
@@ -91,10 +91,15 @@ impl Report for Services {
         for AppStatus { app, services, .. } in &self.0 {
             for ServiceReport { service, open, .. } in services {
                 for ports in open {
-                    let remedy =
-                        if ports.awaits_consent { ["; ", CONSENT_REMEDY] } else { [""; 2] };
+                    let remark = if ports.awaits_consent {
+                        ["; ", CONSENT_REMEDY]
+                    } else if ports.scope == Scope::Public {
+                        [", ", "unless a firewall blocks it"]
+                    } else {
+                        [""; 2]
+                    };
                     text.push(std::mem::take(&mut gap));
-                    text.line(format!("{app}/{service} {ports}{}", remedy.concat()));
+                    text.line(format!("{app}/{service} {ports}{}", remark.concat()));
                 }
             }
         }

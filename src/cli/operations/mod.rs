@@ -21,6 +21,7 @@ pub mod machine_shell;
 pub mod machines;
 pub mod needs;
 pub mod notes;
+pub mod port_check;
 pub mod probe;
 pub mod removal;
 pub mod secrets;

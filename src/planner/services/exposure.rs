@@ -80,7 +80,7 @@ fn host(port: &PublishedPort) -> Option<&str> {
 }
 
 /// The port as its clients know it. Consent is recorded under this name.
-fn label(port: &PublishedPort) -> String {
+pub(super) fn label(port: &PublishedPort) -> String {
     let Some(http) = &port.http else {
         let number = port.published.map_or(format!("any:{}", port.target), |it| it.to_string());
         return format!("{number}/{}", port.protocol);

@@ -2,6 +2,7 @@
 //!
 //! A member that does not answer is unknown. It never counts as one that has nothing.
 
+mod host;
 mod places;
 mod takeover;
 
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::services::desired::{mounted_data, written_keys};
 
+pub use host::HostFirewall;
 pub use takeover::{find_takeover, use_in_place};
 
 /// `POST /v1/survey`: what every member is asked.
@@ -65,6 +67,10 @@ pub struct Inventory {
     /// The same for members that share their files and their engine.
     pub computer: String,
     pub engine: EngineState,
+    /// Why its engine cannot run tasks, with the remedy.
+    pub unsupported_engine: Option<String>,
+    /// Only read if there are `projects` to take over.
+    pub firewall: HostFirewall,
     /// Its processor, as Docker names it; none without Docker.
     pub docker_architecture: Option<String>,
     /// The data that is there: what was asked for, and all project paths that services have written.
@@ -274,6 +280,7 @@ pub fn plan_data(situation: &Situation<'_>) -> DataPlan {
     for (key, claim) in claims {
         places::plan(situation, (key.as_str(), claim), taken, &mut plan);
     }
+    host::check_engines(situation, &mut plan);
     plan
 }
 

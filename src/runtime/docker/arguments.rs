@@ -7,6 +7,8 @@ use raptor_model::service::{
     SecretMount,
 };
 use raptor_model::{ClusterId, NodeId, TaskSpec};
+use raptor_sys::engine_profile::EngineProfile;
+use serde_json::{Value, json};
 
 use crate::docker::status::{
     CLOUD_METADATA_LABEL, FINGERPRINT_LABEL, NODE_LABEL, READINESS_LABEL, REVISION_LABEL,
@@ -18,8 +20,7 @@ use crate::{LEASE_MARKER, TaskCause, network_name, volume_name};
 /// The client cannot read longer lines of an environment file (`bufio.MaxScanTokenSize`).
 const LINE_LENGTH_MAX: usize = 60 * 1024;
 /// Logs, as the runtime `process` keeps them.
-const LOG_OPTIONS: [&str; 3] =
-    ["--log-driver=local", "--log-opt=max-size=10m", "--log-opt=max-file=3"];
+const LOG_OPTIONS: [&str; 2] = ["--log-opt=max-size=10m", "--log-opt=max-file=3"];
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ContainerArguments {
@@ -93,6 +94,7 @@ pub(super) fn container(
     image: &str,
     node: &NodeId,
     readiness: &Readiness,
+    engine: EngineProfile,
 ) -> Result<ContainerArguments, TaskCause> {
     let service = &spec.service;
     let mut arguments = vec![
@@ -117,7 +119,7 @@ pub(super) fn container(
         arguments.push(format!("--stop-timeout={}", grace_ms.div_ceil(1000)));
     }
     for mount in &service.mounts {
-        arguments.push(mount_argument(spec, mount)?);
+        arguments.push(mount_argument(spec, mount, engine)?);
     }
     for (file, secret) in service.secret_files() {
         arguments.push(secret_argument(spec, &file, secret)?);
@@ -127,6 +129,8 @@ pub(super) fn container(
         arguments.push(format!("--mount=type=bind,{source},target={LEASE_MARKER},readonly"));
     }
     if !service.engine_options.iter().any(|option| option.starts_with("--log-driver")) {
+        let driver = if engine.is_podman { "json-file" } else { "local" };
+        arguments.push(format!("--log-driver={driver}"));
         arguments.extend(LOG_OPTIONS.map(str::to_owned));
     }
     let (environment_file, environment) = environment(&spec.environment);
@@ -168,7 +172,7 @@ fn labels(spec: &TaskSpec, node: &NodeId, readiness: &Readiness) -> Vec<String> 
         (REVISION_LABEL, spec.revision.to_string()),
         (FINGERPRINT_LABEL, spec.fingerprint.to_string()),
         (READINESS_LABEL, readiness),
-        (UNNAMED_VOLUMES_LABEL, serde_json::json!(spec.unnamed_volumes).to_string()),
+        (UNNAMED_VOLUMES_LABEL, json!(spec.unnamed_volumes).to_string()),
         ("raptor.cluster", spec.cluster.to_string()),
         ("raptor.app", spec.id.app().to_owned()),
         ("raptor.service", spec.id.service().to_owned()),
@@ -203,9 +207,16 @@ fn field(key: &str, value: &str) -> String {
     text
 }
 
-fn mount_argument(spec: &TaskSpec, mount: &Mount) -> Result<String, TaskCause> {
+fn mount_argument(
+    spec: &TaskSpec,
+    mount: &Mount,
+    engine: EngineProfile,
+) -> Result<String, TaskCause> {
     let bind = |path: &str| vec!["type=bind".to_owned(), field("source", path)];
     let mut fields = match &mount.source {
+        MountSource::Volume { name, subpath } if engine.is_podman => {
+            return podman_volume_argument(spec, mount, name, subpath.as_deref());
+        }
         MountSource::Volume { name, subpath } => volume_fields(spec, name, subpath.as_deref()),
         MountSource::HostPath { path } => bind(path),
         MountSource::Project { .. } | MountSource::Inline { .. } => {
@@ -228,9 +239,16 @@ fn mount_argument(spec: &TaskSpec, mount: &Mount) -> Result<String, TaskCause> {
     };
     // Only the older option knows SELinux' labels.
     let is_selinux = mount.options.iter().any(|option| ["z", "Z"].contains(&option.as_str()));
-    if let (true, Some(source)) = (is_selinux, source_of(spec, mount)) {
+    // Other paths belong to the user, and a new label could lock the host's own programs out.
+    let is_own_copy =
+        matches!(mount.source, MountSource::Project { .. } | MountSource::Inline { .. });
+    let adds_label = engine.uses_selinux && is_own_copy && !is_selinux;
+    if (is_selinux || adds_label)
+        && let Some(source) = source_of(spec, mount)
+    {
+        let label = adds_label.then_some("z");
         let read_only = mount.read_only.then_some("ro");
-        let options = mount.options.iter().map(String::as_str).chain(read_only);
+        let options = mount.options.iter().map(String::as_str).chain(label).chain(read_only);
         let options = options.filter(|option| *option != "nocreate" && !option.contains('='));
         let options = options.collect::<Vec<_>>().join(",");
         return Ok(format!("--volume={source}:{}:{options}", mount.target));
@@ -247,6 +265,58 @@ fn mount_argument(spec: &TaskSpec, mount: &Mount) -> Result<String, TaskCause> {
         }
     }
     Ok(format!("--mount={}", fields.join(",")))
+}
+
+/// Podman's `--mount` rejects labels, drivers and `nocopy`. See [`volume_requests`] for the first two.
+fn podman_volume_argument(
+    spec: &TaskSpec,
+    mount: &Mount,
+    key: &str,
+    subpath: Option<&str>,
+) -> Result<String, TaskCause> {
+    if mount.options.iter().any(|option| option == "nocopy") {
+        if key.is_empty() || subpath.is_some() {
+            let message = "Podman supports `nocopy` only for a whole named volume".to_owned();
+            return Err(TaskCause::Settings { path: mount.target.clone(), message });
+        }
+        let mode = if mount.read_only { "ro" } else { "rw" };
+        return Ok(format!("--volume={}:{}:nocopy,{mode}", volume_name(spec, key), mount.target));
+    }
+
+    let mut fields = vec!["type=volume".to_owned(), field("target", &mount.target)];
+    if !key.is_empty() {
+        fields.push(field("source", &volume_name(spec, key)));
+    }
+    if let Some(subpath) = subpath {
+        fields.push(field("volume-subpath", subpath));
+    }
+    if mount.read_only {
+        fields.push("readonly".to_owned());
+    }
+    Ok(format!("--mount={}", fields.join(",")))
+}
+
+/// The bodies of `POST /volumes/create` for the task's named volumes. An existing volume stays unchanged.
+pub(super) fn volume_requests(spec: &TaskSpec) -> Vec<Value> {
+    let mut requests = Vec::new();
+    for mount in &spec.service.mounts {
+        let MountSource::Volume { name: key, .. } = &mount.source else { continue };
+        if key.is_empty() {
+            continue;
+        }
+
+        let mut request = json!({"Name": volume_name(spec, key)});
+        if let Some(volume) = spec.volumes.get(key) {
+            request["Driver"] = json!(volume.driver);
+            request["DriverOpts"] = json!(volume.driver_options);
+            request["Labels"] = json!(volume.labels);
+        }
+        for (label, value) in volume_labels(spec, key) {
+            request["Labels"][label] = json!(value);
+        }
+        requests.push(request);
+    }
+    requests
 }
 
 fn source_of(spec: &TaskSpec, mount: &Mount) -> Option<String> {

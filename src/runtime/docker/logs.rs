@@ -13,14 +13,13 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use crate::docker::status::Container;
+use crate::docker::time::parse_time;
 use crate::take_overlong;
 
 /// A stopped container's log ends. Poll interval until it runs again.
 const RESTART_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a follower waits for the end of a line. The log driver `local` drops a long line's break.
 const OPEN_LINE_TIMEOUT: Duration = Duration::from_secs(1);
-/// `2026-12-22T23:53:31.123456789Z` and a blank.
-const TIME_LENGTH: usize = 31;
 /// Type of the stream, three zeros and the length of the content.
 const HEADER_LENGTH: usize = 8;
 /// A longer frame is no log.
@@ -294,8 +293,8 @@ fn split_frame(bytes: &[u8]) -> Option<(LogStream, &[u8], &[u8])> {
 
 /// Without frames, a piece ends with a line break or where its time is repeated.
 fn split_terminal_piece(bytes: &[u8]) -> Option<(LogStream, &[u8], &[u8])> {
-    let time = bytes.get(..TIME_LENGTH)?;
-    let end = (TIME_LENGTH..=bytes.len()).find(|end| {
+    let time = bytes.get(..time_length(bytes)?)?;
+    let end = (time.len()..=bytes.len()).find(|end| {
         let (piece, rest) = bytes.split_at(*end);
         piece.ends_with(b"\n") || rest.starts_with(time)
     })?;
@@ -303,16 +302,24 @@ fn split_terminal_piece(bytes: &[u8]) -> Option<(LogStream, &[u8], &[u8])> {
     Some((LogStream::Stdout, piece, rest))
 }
 
+/// The length of the leading timestamp with its blank. Docker prints nanoseconds, and Podman whole seconds.
+fn time_length(piece: &[u8]) -> Option<usize> {
+    Some(piece.iter().position(|byte| *byte == b' ')? + 1)
+}
+
 fn split_time(piece: &[u8]) -> Option<(SystemTime, &[u8])> {
-    let (time, content) = piece.split_at_checked(TIME_LENGTH)?;
-    let time = std::str::from_utf8(time).ok()?.trim_end_matches([' ', 'Z']);
-    Some((humantime::parse_rfc3339_weak(time).ok()?, content))
+    let (time, content) = piece.split_at_checked(time_length(piece)?)?;
+    let time = std::str::from_utf8(time).ok()?.trim_end();
+    Some((parse_time(time)?, content))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::LINE_LENGTH_MAX;
+
+    /// `2026-12-22T23:53:31.123456789Z` and a blank.
+    const TIME_LENGTH: usize = 31;
 
     const OUT: u8 = 1;
     const ERR: u8 = 2;
@@ -342,6 +349,12 @@ mod tests {
 
     fn texts(has_terminal: bool, pieces: &[(u8, u64, &[u8])]) -> Vec<String> {
         decode(has_terminal, pieces).lines.into_iter().map(|line| line.text).collect()
+    }
+
+    #[test]
+    fn log_line_of_podman_has_a_shorter_timestamp() {
+        let (_, content) = split_time(b"2026-12-31T10:18:15Z a b").unwrap();
+        assert_eq!(content, b"a b");
     }
 
     #[test]

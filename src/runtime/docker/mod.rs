@@ -13,6 +13,7 @@ mod logs;
 mod networks;
 mod seccomp;
 mod status;
+mod time;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -29,6 +30,7 @@ use raptor_model::{
     TaskStatus,
 };
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError, Engine, HOME_LABEL, encode};
+use raptor_sys::engine_profile::EngineProfile;
 use raptor_sys::task::spawn;
 use serde::Deserialize;
 use serde_json::json;
@@ -77,6 +79,7 @@ struct Shared {
     node: NodeId,
     home: PathBuf,
     engine: OnceCell<Engine>,
+    profile: OnceCell<EngineProfile>,
     health: HealthMonitors,
     open_ports: Mutex<OpenPorts>,
     has_adopted: AtomicBool,
@@ -106,6 +109,7 @@ impl DockerRuntime {
             node: settings.node,
             home: settings.home.clone(),
             engine: OnceCell::new(),
+            profile: OnceCell::new(),
             health: HealthMonitors::default(),
             open_ports: Mutex::default(),
             has_adopted: AtomicBool::new(false),
@@ -124,17 +128,27 @@ impl DockerRuntime {
             id: String,
         }
         let engine = self.engine().await?;
+        let in_use = if self.profile().await?.is_podman {
+            StatusCode::INTERNAL_SERVER_ERROR
+        } else {
+            StatusCode::FORBIDDEN
+        };
         let labels = [format!("raptor.app={app}"), format!("raptor.cluster={cluster}")];
         let filters = json!({"label": labels}).to_string();
         let path = format!("/networks?filters={}", encode(&filters));
         for Network { id } in engine.get::<Vec<Network>>(&path).await?.unwrap_or_default() {
             let path = format!("/networks/{id}");
             let answer = engine.call(Method::DELETE, &path, None).await?;
-            if ![StatusCode::FORBIDDEN, StatusCode::NOT_FOUND].contains(&answer.status()) {
+            if ![in_use, StatusCode::NOT_FOUND].contains(&answer.status()) {
                 answer.done("remove a network").await?;
             }
         }
         Ok(())
+    }
+
+    async fn profile(&self) -> Result<EngineProfile, DockerError> {
+        let engine = self.shared.client.engine().await?;
+        self.shared.profile.get_or_try_init(|| engine.profile()).await.copied()
     }
 
     async fn engine(&self) -> Result<&Engine, DockerError> {
@@ -160,7 +174,8 @@ impl DockerRuntime {
     }
 
     async fn fetch_image(&self, spec: &TaskSpec, stage: Stage<'_>) -> Result<(), TaskCause> {
-        self.engine().await?;
+        // The engine's settings may have changed since the agent started.
+        self.engine().await?.profile().await?;
         let request = image_request(spec)?;
         self.shared.images.get(request, self.shared.source.as_deref(), stage).await?;
         Ok(())
@@ -178,7 +193,9 @@ impl DockerRuntime {
         // Not before: a task without an image must leave nothing behind.
         self.create_networks((spec.cluster, spec.id.app()), &arguments::networks(spec)).await?;
         let readiness = arguments::readiness(spec, found.healthcheck().as_ref());
-        let mut container = arguments::container(spec, &found.name, &self.shared.node, &readiness)?;
+        let profile = self.profile().await?;
+        let mut container =
+            arguments::container(spec, &found.name, &self.shared.node, &readiness, profile)?;
         let home = format!("--label={HOME_LABEL}={}", self.shared.home.display());
         container.arguments.insert(0, home);
         if let Some(service) = &spec.service.network_of {
@@ -187,6 +204,9 @@ impl DockerRuntime {
         }
         let _profiles = seccomp::write_profiles(&mut container.arguments, &spec.service)?;
         self.check_external_volumes(spec).await?;
+        if profile.is_podman {
+            self.create_volumes(spec).await?;
+        }
         Ok(self.run_create(&container).await?)
     }
 
@@ -243,6 +263,15 @@ impl DockerRuntime {
         Ok(())
     }
 
+    async fn create_volumes(&self, spec: &TaskSpec) -> Result<(), DockerError> {
+        let engine = self.engine().await?;
+        for request in arguments::volume_requests(spec) {
+            let response = engine.call(Method::POST, "/volumes/create", Some(&request)).await?;
+            response.done("create a volume").await?;
+        }
+        Ok(())
+    }
+
     async fn check_external_volumes(&self, spec: &TaskSpec) -> Result<(), TaskCause> {
         for (name, target) in arguments::external_volumes(spec) {
             let path = format!("/volumes/{}", encode(&name));
@@ -258,6 +287,8 @@ impl DockerRuntime {
     async fn list_tasks(&self) -> Result<Vec<TaskStatus>, DockerError> {
         let shared = &self.shared;
         let engine = self.engine().await?;
+        // An unsupported engine must not look usable to the scheduler.
+        self.profile().await?;
         // Held to the end: an older answer must not end the health checks of a newer container.
         let mut cache = shared.containers.lock().await;
         let containers = cache.list(engine, shared.node, &shared.events).await?;

@@ -1,6 +1,7 @@
 //! The networks of an app. Half of the addresses belongs to the gateway, which answers there for services.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -71,6 +72,23 @@ impl Network {
         self.options.get(BRIDGE_OPTION).cloned().unwrap_or_else(own)
     }
 
+    /// Adds what Podman reports only through its own API: the bridge, and the range for containers.
+    fn add_podman_details(&mut self, details: &Value) {
+        if let Some(bridge) = details["network_interface"].as_str() {
+            self.options.insert(BRIDGE_OPTION.to_owned(), bridge.to_owned());
+        }
+
+        let bridge = self.bridge();
+        for (index, subnet) in self.addresses.config.iter_mut().enumerate() {
+            let Some(network) = ContainerNetwork::new(&bridge, &subnet.subnet) else { continue };
+            let last = details["subnets"][index]["lease_range"]["end_ip"].as_str();
+            let last = last.and_then(|text| text.parse::<Ipv4Addr>().ok());
+            if last.zip(network.address(1)).is_some_and(|(last, gateway)| last < gateway) {
+                subnet.range = network.containers();
+            }
+        }
+    }
+
     /// The first subnet that can be shared.
     fn shareable(&self) -> Option<(ContainerNetwork, &Subnet)> {
         let bridge = self.bridge();
@@ -87,15 +105,43 @@ impl Network {
 }
 
 impl DockerRuntime {
+    async fn inspect_network(&self, name: &str) -> Result<Option<Network>, DockerError> {
+        let path = format!("/networks/{}", encode(name));
+        let mut found: Option<Network> = self.engine().await?.get(&path).await?;
+        if let Some(network) = &mut found {
+            self.complete_network(network).await?;
+        }
+        Ok(found)
+    }
+
+    async fn complete_network(&self, network: &mut Network) -> Result<(), DockerError> {
+        if !self.profile().await?.is_podman {
+            return Ok(());
+        }
+
+        let path = format!("/v4.0.0/libpod/networks/{}/json", network.id);
+        if let Some(details) = self.engine().await?.get::<Value>(&path).await? {
+            network.add_podman_details(&details);
+        }
+        Ok(())
+    }
+
     pub(super) async fn find_network(
         &self,
         app: (ClusterId, &str),
         network: &AppNetwork,
     ) -> Result<Option<ContainerNetwork>, DockerError> {
         self.create_networks(app, std::slice::from_ref(network)).await?;
-        let path = format!("/networks/{}", encode(&network.name));
-        let found: Option<Network> = self.engine().await?.get(&path).await?;
-        Ok(found.and_then(|found| found.shared()))
+        let found = self.inspect_network(&network.name).await?;
+        let Some(shared) = found.and_then(|found| found.shared()) else { return Ok(None) };
+
+        // Podman creates the bridge with the first container. The agent asks again once that has started.
+        if self.profile().await?.is_podman
+            && !Path::new("/sys/class/net").join(&shared.bridge).exists()
+        {
+            return Ok(None);
+        }
+        Ok(Some(shared))
     }
 
     /// Of all members that use this engine, so that they agree.
@@ -110,7 +156,10 @@ impl DockerRuntime {
         let labels = asking.iter().filter_map(|it| it["Labels"][CLOUD_METADATA_LABEL].as_str());
         let open: BTreeSet<&str> = labels.flat_map(|names| names.split(' ')).collect();
         let path = format!("/networks?{}", with("raptor.app"));
-        let all: Vec<Network> = engine.get(&path).await?.unwrap_or_default();
+        let mut all: Vec<Network> = engine.get(&path).await?.unwrap_or_default();
+        for network in &mut all {
+            self.complete_network(network).await?;
+        }
         Ok(all.iter().filter(|it| !open.contains(it.name.as_str())).map(Network::bridge).collect())
     }
 
@@ -139,11 +188,12 @@ impl DockerRuntime {
         let engine = self.engine().await?;
         // Only root can give the gateway addresses.
         let should_share = rustix::process::geteuid().is_root();
+        let is_podman = self.profile().await?.is_podman;
 
         for AppNetwork { name, is_internal, labels, .. } in networks {
             let path = format!("/networks/{}", encode(name));
             // The creator of a network that is not shared yet may be about to replace it.
-            let existing = engine.get::<Network>(&path).await?;
+            let existing = self.inspect_network(name).await?;
             if existing.is_some_and(|network| !should_share || network.shared().is_some()) {
                 continue;
             }
@@ -164,7 +214,7 @@ impl DockerRuntime {
             create(engine, name, &body).await?;
             if should_share {
                 for _ in 0..SHARE_ATTEMPTS {
-                    if share(engine, name, &body).await? {
+                    if share(engine, name, &body, is_podman).await? {
                         break;
                     }
                 }
@@ -212,7 +262,12 @@ async fn create(engine: &Engine, name: &str, body: &Value) -> Result<(), DockerE
 /// Creates the network again with half of its addresses for containers. The engine takes such a range only
 /// together with a subnet, and only the engine knows which subnets are free. False if somebody took the
 /// subnet meanwhile: the network then has another one, which is not shared yet.
-async fn share(engine: &Engine, name: &str, body: &Value) -> Result<bool, DockerError> {
+async fn share(
+    engine: &Engine,
+    name: &str,
+    body: &Value,
+    is_podman: bool,
+) -> Result<bool, DockerError> {
     let path = format!("/networks/{}", encode(name));
     let Some(found) = engine.get::<Network>(&path).await? else { return Ok(true) };
     let Some((network, subnet)) = found.shareable().filter(|_| found.shared().is_none()) else {
@@ -229,6 +284,10 @@ async fn share(engine: &Engine, name: &str, body: &Value) -> Result<bool, Docker
     }
     let mut shared = body.clone();
     shared["IPAM"] = json!({"Driver": "default", "Config": [range]});
+    if is_podman {
+        // The mesh recognizes the bridges of containers by the names that Docker gives them.
+        shared["Options"][BRIDGE_OPTION] = json!(network.bridge);
+    }
     match create(engine, name, &shared).await {
         Err(DockerError::Refused { .. }) => create(engine, name, body).await.map(|()| false),
         created => created.map(|()| true),
@@ -258,6 +317,16 @@ mod tests {
 
         assert!(matches!(lock_networks(&path).await, Err(SystemError::TimedOut { .. })));
         assert!(matches!(lock_networks(&path.join("below-a-file")).await, Ok(None)));
+    }
+
+    #[test]
+    fn podman_reports_bridge_and_range_separately() {
+        let mut found = network("10.89.0.0/24", "");
+        found.add_podman_details(&json!({
+            "network_interface": "podman1",
+            "subnets": [{}, {"lease_range": {"start_ip": "10.89.0.1", "end_ip": "10.89.0.127"}}],
+        }));
+        assert_eq!(found.shared().unwrap().bridge, "podman1");
     }
 
     #[test]

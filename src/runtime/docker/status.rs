@@ -11,6 +11,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Deserializer};
 
+use crate::docker::time::parse_time;
 use crate::{BOOT_MARKER, LEASE_MARKER, NO_LEASE, SECRETS_PATH};
 
 pub(super) const TASK_LABEL: &str = "raptor.task";
@@ -125,7 +126,7 @@ pub(super) fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de
 
 /// A time of the engine. Go writes the year 1 for "never".
 fn time(text: &str) -> Option<Timestamp> {
-    humantime::parse_rfc3339_weak(text.trim_end_matches('Z')).ok().map(Timestamp::from)
+    parse_time(text).map(Timestamp::from)
 }
 
 impl Container {

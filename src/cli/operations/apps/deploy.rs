@@ -43,6 +43,8 @@ use crate::cli::operations::apps::survey::{find_data, wait_for_compose};
 use crate::cli::operations::apps::unreachable::Unconfirmed;
 use crate::cli::operations::apps::{LocalImage, pin_images, push_image};
 use crate::cli::operations::journal::{self, AuditEvent, operator};
+use crate::cli::operations::machine_shell::Targets;
+use crate::cli::operations::port_check::{self, PortCheck};
 
 /// A revision that is ready to be deployed. Nothing of it is in the cluster yet.
 pub struct Deployment {
@@ -247,10 +249,40 @@ impl Deployment {
         let Self { record, spec, networks, .. } = &*self;
         self.exposure = exposure::plan(globals, record.as_ref(), spec, networks, &steps);
         self.warnings.extend(exposure::unknown_members(&self.spec, &self.networks));
+        exposure::ask_about_loopback(&self.spec, &self.networks, &mut self.data);
         for ((service, node), consent) in &self.exposure.consents {
             let keys = ["public_ports", service, &node.to_string()];
             self.writes.push(deploy::set(&self.spec.name, &keys, json!(consent)));
             self.is_same = false;
+        }
+    }
+
+    /// Warns of ports that this computer cannot reach. Tries the member whose address the result shows, and
+    /// the member of a takeover.
+    pub async fn check_ports(&self, globals: &GlobalOptions, deployed: &Deployed) {
+        if deployed.error.is_some() || deployed.published.is_empty() {
+            return;
+        }
+
+        let connected = self.connection.status.node;
+        let mut endpoints = BTreeMap::from([(connected, Some(self.connection.endpoint.clone()))]);
+        if let Some(takeover) = &self.data.takeover
+            && takeover.node != connected
+            && let Ok(targets) = Box::pin(Targets::find(globals)).await
+        {
+            for target in &targets.all {
+                if target.member.as_ref().is_some_and(|member| member.id == takeover.node) {
+                    endpoints.insert(takeover.node, target.endpoint.clone());
+                }
+            }
+        }
+
+        for (node, endpoint) in endpoints {
+            let Some(member) = self.networks.get(&node) else { continue };
+            let check = PortCheck::run(&member.name, endpoint.as_ref(), &deployed.services).await;
+            if let Some(warning) = check.warning(&member.name) {
+                globals.note(&format!("warning: {warning}: {}", port_check::REMEDY));
+            }
         }
     }
 

@@ -8,6 +8,7 @@ use raptor_model::exposure::MemberNetwork;
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 use raptor_planner::services::Step;
 use raptor_planner::services::exposure::{ExposurePlan, plan_exposure, taken_port};
+use raptor_planner::services::survey::DataPlan;
 
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
@@ -30,6 +31,24 @@ pub(super) fn plan(
     }
     let old = record.and_then(|record| record.spec(record.last_good.as_ref()?));
     plan_exposure(&placed, old, spec, networks, globals.yes || std::io::stdin().is_terminal())
+}
+
+/// Extends the question of a takeover on a `local` member. Compose opens a port to all by default, but such
+/// a member opens it only to loopback.
+pub(super) fn ask_about_loopback(spec: &AppSpec, networks: &Networks, plan: &mut DataPlan) {
+    let member = plan.takeover.as_ref().and_then(|takeover| networks.get(&takeover.node));
+    let is_local = member.is_some_and(|member| member.is_local);
+    let mut ports = spec.services.values().flat_map(|service| &service.ports);
+    let has_default_scope = ports.any(|port| {
+        port.limits.scope.is_none() && port.host_ip.is_none_or(|address| address.is_unspecified())
+    });
+
+    if is_local
+        && has_default_scope
+        && let Some(question) = &mut plan.question
+    {
+        question.push_str("; limit its ports without `x-scope` to loopback");
+    }
 }
 
 /// As Docker refuses a container whose port is taken.

@@ -12,7 +12,9 @@ use raptor_machines::ssh::shell::{quote, quote_all};
 use raptor_mesh::RingTopology;
 use raptor_model::shell::hint_argument;
 use raptor_model::{BUILD, LinkMode, NatKind, Problem, ProblemKind, Timestamp};
+use raptor_planner::services::survey::HostFirewall;
 use raptor_store::document::{BACKUPS, RECOVERY, THROWAWAY};
+use raptor_sys::engine_profile::{EngineProfile, UnsupportedEngine};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -20,6 +22,7 @@ use crate::cli::connect::Endpoint;
 use crate::cli::connect::agent::FailureCause;
 use crate::cli::operations::doctor::{RECOVERY_SAVED, firewall};
 use crate::cli::operations::machine_shell::Target;
+use crate::cli::operations::port_check::{self, PortCheck};
 use crate::cli::output::format_duration;
 
 /// Seconds by which a clock may differ before it is a warning, and before it is a problem.
@@ -137,6 +140,7 @@ pub struct Machine {
     /// Seconds that its clock is at least ahead of this computer's; negative if behind.
     pub clock_s: Option<i64>,
     pub mesh: Option<MeshView>,
+    pub ports: PortCheck,
     /// By their names in the bundle.
     pub logs: BTreeMap<&'static str, String>,
 }
@@ -191,6 +195,11 @@ impl Machine {
             .filter_map(|line| line.split_once(' ').and_then(|it| Some((it.0, it.1.parse().ok()?))))
     }
 
+    fn unsupported_engine(&self) -> Option<UnsupportedEngine> {
+        let info: Value = serde_json::from_str(self.section("engine")?).ok()?;
+        EngineProfile::from_info(&info).err()
+    }
+
     fn host_keys(&self) -> Vec<&str> {
         let recorded = || self.target.host_keys.iter().map(String::as_str).collect();
         self.section("host_keys").map_or_else(recorded, |keys| keys.lines().collect())
@@ -208,6 +217,7 @@ pub fn diagnose(cluster: &Cluster) -> Diagnosis {
         judge.agent(machine);
         judge.disk(machine);
         judge.links(machine);
+        judge.ports(machine);
         judge.clock(machine);
         judge.version(machine);
         if !machine.is_process() {
@@ -632,6 +642,25 @@ impl<'a> Judge<'a> {
         }
     }
 
+    /// Only a warning, because the operator may block this computer on purpose.
+    fn ports(&mut self, machine: &Machine) {
+        let name = machine.name();
+        if let Some(message) = machine.ports.warning(name) {
+            self.add(Verdict::Warning, Check::Firewall, Some(machine), message)
+                .remedy(port_check::REMEDY);
+        }
+
+        let mut listings = ["iptables", "nft"].into_iter().filter_map(|tool| machine.section(tool));
+        if machine.ports == PortCheck::NotTried
+            && listings.any(|rules| HostFirewall::from_rules(rules).filters_input)
+        {
+            let message =
+                format!("{name} has a firewall, and its published ports cannot be tried from here");
+            self.add(Verdict::Warning, Check::Firewall, Some(machine), message)
+                .remedy("connect to them from another host");
+        }
+    }
+
     /// Only a warning: [`Self::status`] has a problem if a service needs the engine.
     fn docker(&mut self, machine: &Machine) {
         let Some(said) = machine.section("docker") else {
@@ -649,6 +678,10 @@ impl<'a> Judge<'a> {
             let command = self.on(machine, script);
             self.add(Verdict::Warning, Check::Docker, Some(machine), message)
                 .command(command, "restarts it");
+        } else if let Some(reason) = machine.unsupported_engine() {
+            let message = format!("containers cannot run on {}: {reason}", machine.name());
+            self.add(Verdict::Warning, Check::Docker, Some(machine), message)
+                .remedy(UnsupportedEngine::REMEDY);
         } else if !said.is_empty() {
             self.ok(Check::Docker, machine);
         }

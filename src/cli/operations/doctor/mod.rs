@@ -7,7 +7,9 @@ mod firewall;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
+use raptor_api::ServiceReport;
 use raptor_api::request::GetMesh;
 use raptor_machines::config::Home;
 use raptor_machines::machine_file::MachineFile;
@@ -21,6 +23,7 @@ use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::doctor::diagnosis::{Cluster, Machine};
 use crate::cli::operations::machine_shell::{Shell, Target, Targets, choose};
+use crate::cli::operations::port_check::PortCheck;
 use crate::cli::operations::status::ClusterStatus;
 
 /// Machines that are examined at once.
@@ -28,6 +31,11 @@ pub const CONCURRENT: usize = 32;
 
 /// More than the limits in the script together.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// Machines whose ports are tried at once. Each port needs a file descriptor, and a Mac allows only 256.
+const CONCURRENT_PORT_CHECKS: usize = 3;
+
+const APPS_TIMEOUT: Duration = Duration::from_secs(10);
 
 const LINKS_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -67,6 +75,7 @@ pub async fn examine(
     let mut seen = BTreeSet::new();
     machines.retain(|it| seen.insert(it.target.name.clone()));
     machines.sort_by(|one, other| one.target.name.cmp(&other.target.name));
+    check_ports(targets, &mut machines).await;
     let all: Vec<&Target> = machines.iter().map(|it| &it.target).collect();
     let only = node.map(|word| choose(&all, word).map(|place| all[place].name.clone()));
     let config = configuration::as_written(globals, targets.document.as_ref());
@@ -81,6 +90,23 @@ pub async fn examine(
         raptor: globals.command(),
         now: wall_clock(),
     })
+}
+
+async fn check_ports(targets: &Targets, machines: &mut [Machine]) {
+    // Other checks report an agent that does not respond.
+    let Some(client) = targets.client() else { return };
+    let Ok(Ok(apps)) = timeout(APPS_TIMEOUT, client.apps()).await else { return };
+    let services: Vec<ServiceReport> = apps.into_iter().flat_map(|app| app.services).collect();
+
+    for batch in machines.chunks_mut(CONCURRENT_PORT_CHECKS) {
+        join_all(batch.iter_mut().map(|machine| check_ports_of(machine, &services))).await;
+    }
+}
+
+async fn check_ports_of(machine: &mut Machine, services: &[ServiceReport]) {
+    let has_login = matches!(machine.login, Some(Ok(())));
+    let endpoint = machine.target.endpoint.as_ref().filter(|_| has_login);
+    machine.ports = PortCheck::run(&machine.target.name, endpoint, services).await;
 }
 
 async fn machine(

@@ -46,6 +46,11 @@ if ! grep -qs '"compute_type": "local"' "$home/agent/agent.json"; then
     said=$(within 8 docker version --format 'version {{.Server.Version}}' 2>&1) && echo "$said" \
       || echo "failed: $(echo "$said" | grep -v '^version\|^Killed' | tail -n 1)"
   fi
+  section engine
+  case ${said:-} in
+    'version '[0-9]*) within 3 docker info \
+      --format '{"SecurityOptions": {{json .SecurityOptions}}, "OperatingSystem": {{json .OperatingSystem}} }' 2>/dev/null ;;
+  esac
 fi
 section last_time; date +%s
 section end

@@ -18,7 +18,8 @@ function Published({ endpoint }) {
 }
 
 const SCOPES = {
-  loopback: "loopback only", mesh: "mesh only", private: "private networks only", public: "open to all",
+  loopback: "loopback only", mesh: "mesh only", private: "private networks only",
+  public: "open to all, unless a firewall blocks it",
 };
 
 function OpenPorts({ ports, members, address, scope, public_addresses, awaits_consent }) {

@@ -6,6 +6,7 @@ use raptor_model::manifest::join;
 use raptor_model::service::{MountSource, Replicas, Runtime, paths_overlap};
 use raptor_model::{AppRecord, AppSpec, ImageReference, ServiceSpec, Takeover, UnnamedVolume};
 
+use crate::services::survey::host::check_firewall;
 use crate::services::survey::{
     Claims, ComposeProject, Container, ContainerMount, DataKind, DataPlan, EngineState,
     MemberInventory, Situation, data_of, is_container, names, one_per_computer,
@@ -174,6 +175,7 @@ pub(super) fn plan<'a>(
     let place = &member.name;
     plan.takeover = Some(takeover.clone());
     plan.question = Some(format!("take over the Compose project {name} on {place}"));
+    check_firewall(situation.spec, member, plan);
     plan.findings.push(format!("takes over the Compose project {name} in {folder} on {place}"));
     for (service, spec) in &situation.spec.services {
         if spec.replicas != Replicas::Global && !member.may_run(spec) {

@@ -1,6 +1,6 @@
 use raptor_model::Attempt;
 use raptor_model::identity::testing::key;
-use raptor_model::service::{PullPolicy, VolumeSpec};
+use raptor_model::service::{PublishedPort, PullPolicy, VolumeSpec};
 use raptor_model::volume_history::{DataRecord, Generation, Origin};
 
 use super::*;
@@ -563,4 +563,46 @@ fn takeover_on_a_worker_chooses_no_mounts_for_other_members_or_apps() {
     assert_eq!(find("shop", &["m2"]).unwrap().unwrap().node, node(2));
     assert!(find("bank", &["m2"]).is_err());
     assert!(find("shop", &["m1", "m2"]).is_err());
+}
+
+#[test]
+fn takeover_asks_before_other_firewall_rules_apply() {
+    let opens = ", which may open 8500/tcp";
+    let closes = ", which may close 8500/tcp";
+    let chain = "chain in {\n\ttype filter hook input priority 0; policy accept;\n\treject\n}";
+    let firewalld = format!("table inet firewalld {{\n{chain}\n}}");
+    let own = format!("table inet raptor-bans {{\n{chain}\n}}");
+
+    for (rules, risk) in [
+        ("-P INPUT ACCEPT\n-P FORWARD DROP\n-A DOCKER-USER -j RETURN", ""),
+        ("-A DOCKER-USER ! -s 10.0.0.1/32 -p tcp --dport 8500 -j DROP", opens),
+        ("-P INPUT DROP", closes),
+        ("-A INPUT -j REJECT --reject-with icmp-host-prohibited", closes),
+        (firewalld.as_str(), closes),
+        (own.as_str(), ""),
+    ] {
+        let mut case = Case::new(&[]);
+        case.compose("shop", &[]);
+        case.on(2).firewall = HostFirewall::from_rules(rules);
+        case.db().ports.push(PublishedPort { published: Some(8500), ..PublishedPort::default() });
+        let question = "take over the Compose project shop on m2";
+        assert_eq!(case.plan().question.unwrap(), format!("{question}{risk}"), "{rules}");
+
+        case.db().ports[0].host_ip = Some("127.0.0.1".parse().unwrap());
+        assert_eq!(case.plan().question.unwrap(), question);
+    }
+}
+
+#[test]
+fn unsupported_engine_is_refused_only_if_the_app_needs_it() {
+    let mut case = Case::new(&[]);
+    case.on(2).unsupported_engine = Some("rootless".to_owned());
+    case.plan();
+    case.compose("shop", &[]);
+    case.assert_refused("db cannot run on m2: rootless");
+
+    let mut alone = Case::new(&[]);
+    alone.members.truncate(1);
+    alone.on(1).unsupported_engine = Some("rootless".to_owned());
+    alone.assert_refused("db cannot run on m1: rootless");
 }

@@ -15,7 +15,7 @@ fn node() -> NodeId {
 }
 
 fn arguments(spec: &TaskSpec) -> ContainerArguments {
-    container(spec, "web:1", &node(), &Readiness::default()).unwrap()
+    container(spec, "web:1", &node(), &Readiness::default(), EngineProfile::default()).unwrap()
 }
 
 fn has(spec: &TaskSpec, argument: &str) -> bool {
@@ -162,4 +162,37 @@ fn options_of_mounts_reach_the_engine() {
     assert!(has(&spec, "--tmpfs=/a:exec,uid=5,size=4096,mode=700"));
     assert!(has(&spec, "--mount=type=bind,source=/srv,target=/a,bind-recursive=disabled"));
     assert!(has(&spec, "--volume=/srv:/a:z"));
+}
+
+#[test]
+fn podman_gets_only_options_that_it_implements() {
+    let mut spec = spec();
+    let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
+    let mount = Mount { target: "/data".to_owned(), source, read_only: false, options: Vec::new() };
+    spec.service.mounts = vec![mount];
+    let podman = EngineProfile { is_podman: true, uses_selinux: false };
+
+    let words =
+        container(&spec, "web:1", &node(), &Readiness::default(), podman).unwrap().arguments;
+    for expected in ["--log-driver=json-file", "--mount=type=volume,target=/data,source=shop_db"] {
+        assert!(words.iter().any(|word| word == expected), "{words:?}");
+    }
+    assert_eq!(volume_requests(&spec)[0]["Labels"]["raptor.volume"], "db");
+}
+
+#[test]
+fn selinux_label_goes_on_raptors_copies_but_not_on_host_paths() {
+    let mut spec = spec();
+    spec.carried.insert("/a".to_owned(), "/copy".into());
+    let engine = EngineProfile { is_podman: false, uses_selinux: true };
+    let argument = |source| {
+        let mount = Mount { target: "/a".to_owned(), source, read_only: true, options: Vec::new() };
+        mount_argument(&spec, &mount, engine).unwrap()
+    };
+
+    let copy =
+        MountSource::Project { path: "./a".to_owned(), digest: String::new(), is_written: false };
+    assert_eq!(argument(copy), "--volume=/copy:/a:z,ro");
+    let host_path = MountSource::HostPath { path: "/etc".to_owned() };
+    assert_eq!(argument(host_path), "--mount=type=bind,source=/etc,target=/a,readonly");
 }

@@ -120,3 +120,32 @@ fn ports_stay_closed_on_a_new_public_address_until_somebody_agrees() {
     wait_for_ports(other, STRANGER, PUBLIC, "80/tcp 8080/tcp 8080/udp");
     assert_eq!(ask(nas, "deploy /shop/compose.yaml")["result"], "already_deployed");
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn deploy_and_doctor_name_the_port_that_a_firewall_blocks() {
+    let site = Site::new();
+    let rights = ["--cap-add", "NET_ADMIN", "--device", "/dev/net/tun"];
+    let nas = Container::start_with("nas", &site.network, &site.key, &rights);
+    nas.sh("iptables -A INPUT -p tcp --dport 8082 -j DROP");
+    site.slave(&[&site.destination(&nas)]).success();
+
+    let project = site.sandbox.path().join("shop");
+    let file = "services:
+  web:
+    provider: {type: process, options: {command: 'perl server.pl $$PORT', files: [server.pl]}}
+    ports: ['8080:8000', '8082:8000']
+";
+    std::fs::create_dir(&project).unwrap();
+    std::fs::write(project.join("server.pl"), SERVER).unwrap();
+    std::fs::write(project.join("compose.yaml"), file).unwrap();
+
+    let warning = format!("nas publishes {}:8082, which", nas.address(&site.network));
+    let raptor = |command: &str| site.sandbox.raptor([command]).limit(WORK_LIMIT);
+    raptor("deploy").current_dir(&project).success().stderr_contains(&warning);
+    raptor("doctor").run().stdout_contains(&warning);
+
+    nas.sh("iptables -D INPUT -p tcp --dport 8082 -j DROP");
+    let report = raptor("doctor").run().stdout;
+    assert!(!report.contains("nas publishes"), "{report}");
+}

@@ -267,3 +267,24 @@ fn backup_ages_by_its_schedule_and_a_new_recovery_key_must_be_saved_again() {
     assert_eq!(replaced, ["Warning RecoveryKey : raptor secret recovery --saved"]);
     assert_eq!(found(|it| it.document = Some(json!({"throwaway": true}))), [""; 0]);
 }
+
+#[test]
+fn firewall_is_not_ok_if_published_ports_are_unreachable_or_untried() {
+    let unreachable = found(|cluster| {
+        cluster.machines[1].ports = PortCheck::Unreachable(vec!["10.0.0.1:80".parse().unwrap()]);
+    });
+    assert_eq!(unreachable, ["Warning Firewall two: "]);
+
+    let untried = found(|cluster| {
+        cluster.machines[1].ports = PortCheck::NotTried;
+        set(cluster, "iptables", "-A INPUT -p tcp -j REJECT");
+    });
+    assert_eq!(untried, ["Warning Firewall two: "]);
+}
+
+#[test]
+fn unsupported_engine_is_not_ok() {
+    let findings =
+        found(|cluster| set(cluster, "engine", r#"{"SecurityOptions": ["name=userns"]}"#));
+    assert_eq!(findings, ["Warning Docker two: "]);
+}

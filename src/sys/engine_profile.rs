@@ -1,0 +1,82 @@
+//! The differences between container engines that matter to tasks.
+
+use serde_json::Value;
+
+/// The default is Docker with its default settings.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct EngineProfile {
+    pub is_podman: bool,
+    /// Whether containers can only read files that are labelled for them.
+    pub uses_selinux: bool,
+}
+
+/// An engine, or a setting of an engine, with which raptor cannot run tasks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum UnsupportedEngine {
+    #[error("a rootless engine is not supported, because the gateway cannot reach its containers")]
+    Rootless,
+    #[error("Docker Desktop is not supported, because the gateway cannot reach its containers")]
+    Desktop,
+    #[error("userns-remap is not supported, because it shifts the owners of secrets and volumes")]
+    UserRemapping,
+}
+
+impl UnsupportedEngine {
+    pub const REMEDY: &str = "use Docker Engine or Podman as root, without userns-remap";
+}
+
+impl EngineProfile {
+    /// Reads the response to `GET /info`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if raptor cannot run tasks on this engine.
+    pub fn from_info(info: &Value) -> Result<Self, UnsupportedEngine> {
+        let has_option = |name: &str| {
+            let options = info["SecurityOptions"].as_array().into_iter().flatten();
+            options.filter_map(Value::as_str).any(|option| option.split(',').next() == Some(name))
+        };
+
+        if has_option("name=rootless") {
+            return Err(UnsupportedEngine::Rootless);
+        }
+        if has_option("name=userns") {
+            return Err(UnsupportedEngine::UserRemapping);
+        }
+        if info["OperatingSystem"] == "Docker Desktop" {
+            return Err(UnsupportedEngine::Desktop);
+        }
+
+        // Podman adds this field to Docker's API.
+        let is_podman = info["Rootless"].is_boolean();
+        Ok(Self { is_podman, uses_selinux: has_option("name=selinux") })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn unsupported_engines_are_rejected_by_name() {
+        for (info, name) in [
+            (json!({"SecurityOptions": ["name=cgroupns", "name=rootless"]}), "rootless"),
+            (json!({"SecurityOptions": ["name=userns"]}), "userns-remap"),
+            (json!({"OperatingSystem": "Docker Desktop"}), "Docker Desktop"),
+        ] {
+            assert!(EngineProfile::from_info(&info).unwrap_err().to_string().contains(name));
+        }
+    }
+
+    #[test]
+    fn podman_and_selinux_are_recognized() {
+        let docker = json!({"SecurityOptions": ["name=seccomp,profile=default"]});
+        assert_eq!(EngineProfile::from_info(&docker), Ok(EngineProfile::default()));
+
+        let podman = json!({"Rootless": false, "SecurityOptions": ["name=selinux"]});
+        let expected = EngineProfile { is_podman: true, uses_selinux: true };
+        assert_eq!(EngineProfile::from_info(&podman), Ok(expected));
+    }
+}
