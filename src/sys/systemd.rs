@@ -4,6 +4,20 @@ use tokio::process::Command;
 
 const PROGRAM: &str = "systemd-run";
 
+/// The units that stop the containers at a shutdown. systemd ignores those that do not exist.
+pub const ENGINE_UNITS: &str = "docker.service snap.docker.dockerd.service podman-restart.service";
+
+/// Decides when a unit stops at a shutdown. systemd stops units in the reverse of their start order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnitRole {
+    /// A task or a command. It stops while the agent, the mesh and the gateway still work.
+    Workload,
+    /// Stops after the containers and the agent, but before the network.
+    Gateway,
+    /// Runs until systemd terminates the remaining processes, because containers can outlive their engine.
+    Fence,
+}
+
 /// A call of `systemd-run`. It fails if the program cannot be executed, and leaves no unit behind.
 #[derive(Debug)]
 pub struct SystemdRun {
@@ -11,9 +25,18 @@ pub struct SystemdRun {
 }
 
 impl SystemdRun {
-    pub fn new(unit: &str) -> Self {
+    pub fn new(unit: &str, role: UnitRole) -> Self {
         let options = ["--quiet", "--collect", "--service-type=exec"].map(str::to_owned).to_vec();
-        Self { options }.option(&format!("--unit={unit}"))
+        let run = Self { options }.option(&format!("--unit={unit}"));
+        match role {
+            UnitRole::Workload => run.property("After=raptor.service network.target"),
+            UnitRole::Gateway => run
+                .property("After=network.target")
+                .property(&format!("Before=raptor.service {ENGINE_UNITS}")),
+            UnitRole::Fence => {
+                run.property("DefaultDependencies=no").property("IgnoreOnIsolate=yes")
+            }
+        }
     }
 
     pub fn option(mut self, option: &str) -> Self {

@@ -15,7 +15,7 @@ use raptor_api::ExecStream;
 use raptor_sys::clock;
 use raptor_sys::files::{OWN_PROGRAM, installed_program};
 use raptor_sys::process::ProcessGroup;
-use raptor_sys::systemd::SystemdRun;
+use raptor_sys::systemd::{SystemdRun, UnitRole};
 use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
@@ -341,7 +341,7 @@ pub(crate) fn is_installed(program: &str) -> bool {
 }
 
 fn through_systemd(argv: &[String], channel: UnitStdio<'_>, unit: &str) -> Vec<String> {
-    let run = SystemdRun::new(unit)
+    let run = SystemdRun::new(unit, UnitRole::Workload)
         .option("--wait")
         // By default systemd would write the command line to the journal.
         .option("--description=a program run by raptor")

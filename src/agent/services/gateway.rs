@@ -26,7 +26,7 @@ use raptor_model::version::is_newer;
 use raptor_model::{BUILD, ClusterId, NodeId, TaskId};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{OWN_PROGRAM, build_id, create_folder, installed_program, outermost_home};
-use raptor_sys::systemd::SystemdRun;
+use raptor_sys::systemd::{SystemdRun, UnitRole};
 use tokio::process::Command;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -361,7 +361,7 @@ pub(crate) fn start_gateway(home: &Home, replace: bool) -> io::Result<()> {
         // process id, so the time tells the agents apart.
         static NAME: LazyLock<String> =
             LazyLock::new(|| format!("{UNIT}-{}", wall_clock().as_millis()));
-        let unit = SystemdRun::new(&NAME);
+        let unit = SystemdRun::new(&NAME, UnitRole::Gateway);
         let mut command = unit.property("User=root").property("LimitNOFILE=1048576").command();
         command.arg(installed_program(Path::new(OWN_PROGRAM))?);
         command

@@ -1,5 +1,6 @@
 //! `raptor clean`
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::{fs, io};
@@ -9,9 +10,10 @@ use futures_util::future::join_all;
 use raptor_machines::compute::docker::remove_service_containers;
 use raptor_machines::compute::local;
 use raptor_machines::config::Home;
-use raptor_machines::provision::install;
+use raptor_machines::provision::install::{self, UninstallReport};
 use raptor_machines::ssh::{InstallPaths, openssh};
 use raptor_model::Name;
+use raptor_sys::memory_folder;
 use serde::Serialize;
 
 use crate::cli::commands::agent;
@@ -57,6 +59,8 @@ const VAGRANT_HOME: &str = ".vagrant-home";
 /// What modules installed stays, and so do files that are not raptor's. Recovery keys stay, too: without
 /// its key, nobody can open a cluster's backups. Other members keep running, and see that
 /// this one left.
+///
+/// The volumes and snapshots of this machine's own member stay, and the command names them.
 #[derive(Debug, Clone, Copy, Args)]
 #[command(after_long_help = "Examples:
   raptor clean --dry-run
@@ -183,9 +187,10 @@ async fn perform(
     leave(&work.stop).await?;
     end_containers(home).await?;
     agent::release(globals)?;
-    let left = if work.installed.is_empty() { Vec::new() } else { uninstall(layout).await? };
-    if !left.is_empty() {
-        return Err(CliError::user(format!("could not remove {}", left.join(", ")))
+    let mut report =
+        if work.installed.is_empty() { clean_user_home(home)? } else { uninstall(layout).await? };
+    if !report.left.is_empty() {
+        return Err(CliError::user(format!("could not remove {}", report.left.join(", ")))
             .with_hint("try `sudo raptor clean`"));
     }
     for path in &work.remove {
@@ -199,7 +204,27 @@ async fn perform(
     // not raptor's.
     let _ = fs::remove_dir(Home::new(home).temporary_machines_folder());
     let _ = fs::remove_dir(home);
+
+    report
+        .kept
+        .retain(|item| !work.remove.iter().any(|removed| Path::new(item).starts_with(removed)));
+    for note in report.notes() {
+        globals.note(&note);
+    }
     Ok(())
+}
+
+/// Deletes the secrets of the tasks in a home without an installation, and reports the data that stays.
+fn clean_user_home(root: &Path) -> io::Result<UninstallReport> {
+    for home in homes(root)? {
+        memory_folder::remove(&Home::new(home).memory_link());
+    }
+
+    let home = Home::new(root);
+    let mut data = folders(&home.volumes_folder())?;
+    data.extend(folders(&home.snapshots_folder())?);
+    let kept = data.iter().map(|path| path.display().to_string()).collect();
+    Ok(UninstallReport { left: Vec::new(), kept })
 }
 
 /// Stops agents. All at once, or the last ones would replace the first. The other members are told that
@@ -246,12 +271,12 @@ fn work(home: &Path, layout: &InstallPaths) -> io::Result<CleanupPlan> {
     Ok(CleanupPlan { stop: running(home)?, remove, installed })
 }
 
-/// Uninstalls raptor from this machine. Returns what could not be removed.
-async fn uninstall(layout: &InstallPaths) -> Result<Vec<String>, CliError> {
+/// Uninstalls raptor from this machine. All stores stay, because only the cluster knows which are redundant.
+async fn uninstall(layout: &InstallPaths) -> Result<UninstallReport, CliError> {
     let mut shell = tokio::process::Command::new("sh");
-    shell.args(["-c", &install::uninstall_script(layout)]).stdin(Stdio::null());
+    shell.args(["-c", &install::uninstall_script(layout, &BTreeSet::new())]).stdin(Stdio::null());
     let output = shell.output().await?;
-    install::left_after_uninstall(&output.stdout).ok_or_else(|| {
+    UninstallReport::parse(&output.stdout).ok_or_else(|| {
         let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         CliError::user(format!("uninstalling raptor was interrupted: {why}"))
             .with_hint("run `raptor clean` again")

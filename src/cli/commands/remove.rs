@@ -244,9 +244,10 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
 ///
 /// A machine that you added with `raptor slave` is not destroyed. raptor is uninstalled from it over
 /// SSH, and what modules installed stays. If SSH does not work, run `raptor clean` on that machine.
+/// Its volumes, recovery keys and last copies of snapshots stay there, and the command names them.
 ///
 /// Volumes first move to members that stay. If any data would be lost, the command names it and stops,
-/// unless you add --force. --all destroys the data, too.
+/// unless you add --force. --all destroys the data on the machines that raptor created, too.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor destroy web-1 web-2

@@ -133,7 +133,8 @@ impl Contexts {
             let mut text = serde_json::to_vec_pretty(self)?;
             text.push(b'\n');
             file.write_all(&text).and_then(|()| file.sync_all())?;
-            std::fs::rename(&draft, &path)
+            std::fs::rename(&draft, &path)?;
+            std::fs::File::open(home)?.sync_all()
         };
         write().map_err(|source| ContextsError::File { what: "write", path: path.clone(), source })
     }

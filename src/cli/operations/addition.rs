@@ -19,6 +19,7 @@ use raptor_machines::executor::{
     BatchReport, ExecutorSettings, MachineExecutor, MachineOutcome, PendingCluster,
 };
 use raptor_machines::provision::NOT_INSTALLED;
+use raptor_machines::provision::repair::{Repair, repair_agent};
 use raptor_machines::provision::service::restart_script;
 use raptor_machines::ssh::{InstallPaths, Script};
 use raptor_model::{
@@ -512,7 +513,7 @@ const NAMED_TRIES_MAX: usize = 8;
 
 const RESTART_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Starts the agents of the `targets` that are known as members, and connects again. If that
+/// Repairs and starts the agents of the `targets` that are known as members, and connects again. If that
 /// does not help, the first error stays.
 pub async fn restart_agents(
     globals: &GlobalOptions,
@@ -529,11 +530,11 @@ pub async fn restart_agents(
     let (mut is_started, mut is_missing) = (false, false);
     for ssh in known_endpoints(globals, targets)? {
         globals.note(&format!("{}: no member answers; starting its agent", ssh.destination));
-        match start_agent(globals, &ssh).await {
-            Ok(()) => is_started = true,
-            Err(why) if why.contains(NOT_INSTALLED) => {
+        match repair(globals, &ssh).await {
+            Ok(Repair::Started) => is_started = true,
+            Ok(Repair::NotInstalled) => {
                 is_missing = true;
-                globals.note(&format!("{}: {why}", ssh.destination));
+                globals.note(&format!("{}: {NOT_INSTALLED}", ssh.destination));
             }
             Err(why) => globals.note(&format!("{}: {why}", ssh.destination)),
         }
@@ -592,6 +593,11 @@ fn known_endpoints(
         _ => None,
     });
     Ok(endpoints.collect())
+}
+
+async fn repair(globals: &GlobalOptions, ssh: &SshEndpoint) -> Result<Repair, String> {
+    let (host, sudo) = endpoint::open_host(globals, ssh).await?;
+    Box::pin(repair_agent(host.as_ref(), sudo)).await.map_err(|error| format!("{error:#}"))
 }
 
 pub async fn start_agent(globals: &GlobalOptions, ssh: &SshEndpoint) -> Result<(), String> {

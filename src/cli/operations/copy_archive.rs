@@ -232,7 +232,9 @@ impl ReceiveArguments {
             File::open(path).and_then(|folder| preserve(&folder, header)).map_err(at(path))?;
         }
         io::copy(&mut archive.into_inner(), &mut io::sink())?;
-        tops.map_or_else(|| refuse("nothing has arrived"), |_| Ok(Unpacked { copied, skipped }))
+        let Some((_, top)) = tops else { return refuse("nothing has arrived") };
+        flush(&top).map_err(at(&top))?;
+        Ok(Unpacked { copied, skipped })
     }
 
     /// A file that is replaced keeps its owner and mode, as with scp.
@@ -260,6 +262,18 @@ impl ReceiveArguments {
             // Otherwise a power cut could leave an empty file in place of the old one.
             if old.is_some() { file.sync_all() } else { Ok(()) }
         })
+    }
+}
+
+/// Makes the copy at `top` survive a power cut. One `syncfs` is much faster than a sync of each file.
+fn flush(top: &Path) -> io::Result<()> {
+    let is_directory = fs::symlink_metadata(top).is_ok_and(|metadata| metadata.is_dir());
+    let directory = if is_directory { top.to_owned() } else { top.with_file_name(".") };
+    match File::open(directory) {
+        Ok(handle) => Ok(raptor_sys::os::syncfs(&handle)?),
+        // A user may be allowed to write to a directory, but not to open it.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        Err(error) => Err(error),
     }
 }
 

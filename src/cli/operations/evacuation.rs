@@ -62,6 +62,8 @@ impl Evacuation {
         match announced("the members to list their data", client.call(&self.request)).await {
             Ok(plan) => self.plan = plan,
             Err(error) if self.force => {
+                // An outdated plan must not delete anything.
+                self.plan.redundant_stores.clear();
                 globals.note(&format!("warning: cannot check which data is given up: {error}"));
             }
             Err(error) => return Err(error.into()),
@@ -100,8 +102,8 @@ impl Evacuation {
         Err(self.plan.losses.iter().map(describe).fold(error, CliError::with_detail))
     }
 
-    /// Moves the data, and verifies that none is left. Returns the volumes that the operator must recover
-    /// after the removal.
+    /// Moves the data, and verifies that none is left. Returns the final plan, which names the volumes that
+    /// the operator must recover after the removal.
     ///
     /// `client` must be the member that records the eviction. Once it has done so, it rejects the changes of
     /// the evicted member, including a move that it has not heard of yet.
@@ -114,7 +116,7 @@ impl Evacuation {
         globals: &GlobalOptions,
         client: &ApiClient,
         interrupt: &Interrupt,
-    ) -> Result<Vec<Orphan>, CliError> {
+    ) -> Result<EvacuationPlan, CliError> {
         self.check()?;
         for mut planned in self.moves() {
             match planned.perform((globals, client), interrupt).await {
@@ -139,7 +141,7 @@ impl Evacuation {
         if interrupt.is_raised() {
             return Err(CliError::interrupted());
         }
-        Ok(self.plan.orphans)
+        Ok(self.plan)
     }
 
     /// Names what `--force` gives up. A last snapshot keeps the loss of a reachable owner small.

@@ -75,7 +75,7 @@ impl Eviction {
         });
         let Connection { client, status, .. } = other.as_ref().unwrap_or(connection);
         // Ctrl-C drops this future, which cancels a move as well.
-        let orphans = evacuation.clone().perform(globals, client, &interrupt().1).await?;
+        let orphans = evacuation.clone().perform(globals, client, &interrupt().1).await?.orphans;
 
         let name = member.name.as_str();
         let event =

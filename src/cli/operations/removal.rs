@@ -20,6 +20,7 @@ use raptor_model::{
 };
 use raptor_planner::machines::Checked;
 use raptor_planner::machines::remove::{self, DestroyRequest};
+use raptor_planner::services::evacuation::EvacuationPlan;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
@@ -40,6 +41,9 @@ use crate::cli::{configuration, trust};
 
 /// A machine that does not become a member within this time counts as failed.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// How long `destroy --all` waits to learn which stores are redundant.
+const STORES_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The cluster as it was read once, for the plan and for the run.
 pub struct Removal {
@@ -193,9 +197,9 @@ impl Removal {
         let other = known.other_member(globals, plan).await;
         let asked = other.as_ref().or(known.connection.as_ref());
         let client = asked.map(|connection| connection.client.clone());
-        let orphans = match self.evacuation.clone().zip(client.as_ref()) {
+        let data = match self.evacuation.clone().zip(client.as_ref()) {
             Some((evacuation, client)) => evacuation.perform(globals, client, &interrupt).await?,
-            None => Vec::new(),
+            None => plan_stores_only(known, plan).await,
         };
 
         // After an interrupted `destroy --all` the fleet is still paused.
@@ -212,6 +216,7 @@ impl Removal {
             has_rules,
             uninstalls: self.uninstalls,
             own: known.own(globals),
+            redundant_stores: data.redundant_stores,
         };
         let command = if self.uninstalls { "destroy" } else { "prune" };
         // A journal ends with its cluster.
@@ -221,7 +226,7 @@ impl Removal {
         let unreached = known.forget(globals, plan, &outcomes);
         let verbs = if self.uninstalls { ["destroyed", "evicted"] } else { ["pruned"; 2] };
         machines::record_outcomes(recorder.as_ref(), verbs, &outcomes).await;
-        for orphan in orphans {
+        for orphan in data.orphans {
             globals.note(&orphan.to_string());
         }
         let mut results: Vec<MachineResult> = outcomes.into_iter().map(Into::into).collect();
@@ -268,6 +273,33 @@ async fn plan_evacuation(
     plan: &Plan,
     force: bool,
 ) -> Result<Option<Evacuation>, CliError> {
+    let request = evacuation_request(known, plan);
+    match &known.connection {
+        Some(connection) if !request.leaving.is_empty() => {
+            Ok(Some(Evacuation::plan(globals, &connection.client, request, force).await?))
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Finds the redundant stores for a removal that moves no data. If the cluster cannot tell, all stores stay.
+async fn plan_stores_only(known: &ClusterSnapshot, plan: &Plan) -> EvacuationPlan {
+    let request = evacuation_request(known, plan);
+    let has_added_machines = request.leaving.len() > request.destroyed.len();
+    if has_added_machines
+        && let Some(connection) = &known.connection
+        && let Ok(Ok(data)) =
+            tokio::time::timeout(STORES_TIMEOUT, connection.client.call(&request)).await
+    {
+        return EvacuationPlan {
+            redundant_stores: data.redundant_stores,
+            ..EvacuationPlan::default()
+        };
+    }
+    EvacuationPlan::default()
+}
+
+fn evacuation_request(known: &ClusterSnapshot, plan: &Plan) -> PlanEvacuation {
     let mut request = PlanEvacuation::default();
     for step in &plan.steps {
         let (node, name) = match &step.action {
@@ -284,13 +316,7 @@ async fn plan_evacuation(
             request.destroyed.insert(node);
         }
     }
-
-    match &known.connection {
-        Some(connection) if !request.leaving.is_empty() => {
-            Ok(Some(Evacuation::plan(globals, &connection.client, request, force).await?))
-        }
-        _ => Ok(None),
-    }
+    request
 }
 
 async fn read(
@@ -575,24 +601,30 @@ async fn uninstall_host(
     found: HostState,
     endpoint: SshEndpoint,
 ) -> MachineResult {
+    let mut details = Vec::new();
     let why = match found {
         HostState::Nothing => None,
         HostState::Unknown(why) => Some(why),
         HostState::Member => match endpoint::open_host(globals, &endpoint).await {
-            Ok((host, sudo)) => match uninstall_on(host.as_ref(), sudo).await {
-                Ok(()) => None,
+            Ok((host, sudo)) => match uninstall_on(host.as_ref(), sudo, &BTreeSet::new()).await {
+                Ok(report) => {
+                    details = report.notes();
+                    None
+                }
                 Err(UninstallError::Raptor(why)) => Some(why),
                 Err(other @ UninstallError::OtherMachine) => Some(other.summary()),
             },
             Err(why) => Some(why),
         },
     };
+    let done = if details.is_empty() { "nothing is left" } else { "raptor uninstalled" };
     let hint = "run `raptor destroy --all` again, or `sudo raptor clean` on that machine; --force forgets it";
     MachineResult {
         machine: endpoint.destination.to_string(),
-        step: if why.is_none() { "nothing is left" } else { "uninstall raptor" }.to_owned(),
+        step: if why.is_none() { done } else { "uninstall raptor" }.to_owned(),
         hint: why.is_some().then(|| hint.to_owned()),
         error: why,
+        details,
         ..MachineResult::default()
     }
 }

@@ -1,6 +1,7 @@
 //! Destroys machines and evicts members. Machines that were added stay: raptor is uninstalled from them
 //! through SSH, and those on which it stays installed are reported.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use raptor_api::error::chain;
 use raptor_api::{AgentError, AgentStatus, ApiClient, ClientError, DocumentChange, WriteRequest};
 use raptor_gateway::client::GatewayClient;
 use raptor_model::gateway::GatewayPart;
+use raptor_model::snapshot::StoreId;
 use raptor_model::{
     ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction,
     RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
@@ -24,12 +26,16 @@ use crate::config::Home;
 use crate::executor::batch::{INTERRUPTED, MachineFailure, MachineOutcome, tombstone_changes};
 use crate::executor::{self, Interrupted, MachineExecutor, WithHint};
 use crate::machine_file::MachineFile;
-use crate::provision::install;
+use crate::provision::install::{self, UninstallReport};
 use crate::ssh::{
     Command, Host, InstallPaths, LocalHost, OpenSshHost, Script, SshCause, SshTarget,
 };
 
 const DESTROYED: &str = "destroyed by a user";
+
+/// An agent that uninstalls itself cannot report what it has kept.
+const KEPT_UNSEEN: &str = "any volumes, recovery keys and last copies of snapshots stay there; look in \
+                           /var/lib/raptor and at `docker volume ls`";
 
 #[derive(Debug, Clone)]
 struct DestroyJob {
@@ -54,6 +60,8 @@ pub struct DestroyContext<'a> {
     pub uninstalls: bool,
     /// The member on this computer, if the command runs as root. It needs no SSH.
     pub own: Option<NodeId>,
+    /// For each member, the stores that are deleted when raptor is uninstalled. All other stores stay.
+    pub redundant_stores: BTreeMap<NodeId, BTreeSet<StoreId>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,7 +94,7 @@ pub async fn evict_member(client: &ApiClient, node: NodeId) -> Result<(), Client
     }
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "each is one independent condition")]
 struct DestroyOptions {
     cluster: ClusterId,
@@ -98,6 +106,7 @@ struct DestroyOptions {
     is_last: bool,
     /// True if this command runs on this machine.
     is_own: bool,
+    redundant_stores: BTreeSet<StoreId>,
 }
 
 impl DestroyJob {
@@ -218,6 +227,7 @@ impl MachineExecutor {
         for (index, job) in jobs.into_iter().enumerate() {
             let (executor, client) = (self.clone(), client.cloned());
             let permits = Arc::clone(&permits);
+            let redundant = job.evict.and_then(|node| retirement.redundant_stores.get(&node));
             let options = DestroyOptions {
                 cluster: retirement.cluster,
                 uninstalls: retirement.uninstalls,
@@ -225,6 +235,7 @@ impl MachineExecutor {
                 ends_cluster: retirement.ends_cluster,
                 is_last,
                 is_own: job.evict.is_some() && job.evict == retirement.own,
+                redundant_stores: redundant.cloned().unwrap_or_default(),
             };
             tasks.spawn(async move {
                 let _permit = permits.acquire().await.ok();
@@ -249,14 +260,14 @@ impl MachineExecutor {
         client: Option<ApiClient>,
     ) -> MachineOutcome {
         let name = job.name.to_string();
+        let mut notes = Vec::new();
         let result = if *self.is_interrupted().borrow() {
             Err(anyhow!(Interrupted).context(INTERRUPTED))
         } else if job.destroy.is_none() && options.uninstalls {
-            self.remove_member(&job, options, client.as_ref()).await
+            self.remove_member(&job, &options, client.as_ref(), &mut notes).await
         } else {
             self.destroy_machine(&job, options.cluster, client.as_ref()).await
         };
-        let mut notes = Vec::new();
         let result = match result {
             Err(error) if executor::is_interrupted(&error) => Err(error),
             Err(error) if self.settings().force => {
@@ -293,12 +304,13 @@ impl MachineExecutor {
     }
 
     /// Uninstalls raptor from a machine that was added. Its record is removed afterwards, so that `destroy`
-    /// can be repeated after an interruption.
+    /// can be repeated after an interruption. What stays on the machine is added to `notes`.
     async fn remove_member(
         &self,
         job: &DestroyJob,
-        options: DestroyOptions,
+        options: &DestroyOptions,
         client: Option<&ApiClient>,
+        notes: &mut Vec<String>,
     ) -> Result<String> {
         // A login would give the thief a sudo password.
         if let (Some(node), Some(client)) =
@@ -313,14 +325,22 @@ impl MachineExecutor {
         }
         self.progress().stage(job.name.as_str(), "uninstalling raptor");
         let record = job.forget.first().copied().zip(job.record.as_deref());
+        let redundant = &options.redundant_stores;
         let uninstalled = if options.is_own {
-            uninstall_here().await
+            uninstall_here(redundant).await
         } else {
-            self.uninstall(options.cluster, record, &addresses(client, job.evict).await).await
+            self.uninstall(options.cluster, record, &addresses(client, job.evict).await, redundant)
+                .await
         };
         let uninstalled = match (uninstalled, job.evict, client) {
-            (Ok(()), _, _) => Ok("evicted, raptor uninstalled".to_owned()),
-            (Err(_), Some(node), Some(client)) if uninstall_through_agent(client, node).await => {
+            (Ok(report), _, _) => {
+                notes.extend(report.notes());
+                Ok("evicted, raptor uninstalled".to_owned())
+            }
+            (Err(_), Some(node), Some(client))
+                if uninstall_through_agent(client, node, redundant).await =>
+            {
+                notes.push(KEPT_UNSEEN.to_owned());
                 Ok("evicted, raptor is uninstalling itself".to_owned())
             }
             (Err(remains), Some(node), Some(client))
@@ -565,7 +585,8 @@ impl MachineExecutor {
         cluster: ClusterId,
         record: Option<(RequestId, &MachineRecord)>,
         addresses: &[IpAddr],
-    ) -> Result<(), UninstallError> {
+        redundant: &BTreeSet<StoreId>,
+    ) -> Result<UninstallReport, UninstallError> {
         let raptor = |why: &str| UninstallError::Raptor(why.to_owned());
         let Some((request_id, record)) = record else {
             return Err(raptor("it joined by itself and has no known SSH address"));
@@ -584,7 +605,7 @@ impl MachineExecutor {
             let mut target = self.adopted_login(title, request_id, &place, via.as_ref(), host_keys);
             target.identity_file = identity_file.clone().or(target.identity_file);
             match log_in_to(target, cluster, record.node, needs_sudo).await {
-                Ok(host) => return uninstall_on(&host, needs_sudo).await,
+                Ok(host) => return uninstall_on(&host, needs_sudo, redundant).await,
                 Err(why) => remains = remains.or(Some(why)),
             }
         }
@@ -651,8 +672,12 @@ async fn runs_another(host: &dyn Host, node: NodeId, needs_sudo: bool) -> bool {
 
 /// Asks the agent of `node` to uninstall raptor from its machine, for machines without SSH access. Returns
 /// true if it started.
-pub(super) async fn uninstall_through_agent(client: &ApiClient, node: NodeId) -> bool {
-    let script = install::uninstall_script(&InstallPaths::default());
+pub(super) async fn uninstall_through_agent(
+    client: &ApiClient,
+    node: NodeId,
+    redundant: &BTreeSet<StoreId>,
+) -> bool {
+    let script = install::uninstall_script(&InstallPaths::default(), redundant);
     let argv = ["sh", "-c", DETACHED, "sh", script.as_str()].map(str::to_owned).to_vec();
     if !matches!(client.run(node, argv).await, Ok(Some(0))) {
         return false;
@@ -668,20 +693,28 @@ pub(super) async fn uninstall_through_agent(client: &ApiClient, node: NodeId) ->
     true
 }
 
-pub(super) async fn uninstall_here() -> Result<(), UninstallError> {
-    uninstall_on(&LocalHost::new("this machine", "/"), false).await
+pub(super) async fn uninstall_here(
+    redundant: &BTreeSet<StoreId>,
+) -> Result<UninstallReport, UninstallError> {
+    uninstall_on(&LocalHost::new("this machine", "/"), false, redundant).await
 }
 
-/// Uninstalls raptor from `host`, whatever cluster it belongs to.
-pub async fn uninstall_on(host: &dyn Host, needs_sudo: bool) -> Result<(), UninstallError> {
-    let script = install::uninstall_script(&InstallPaths::default());
+/// Uninstalls raptor from `host`, whatever cluster it belongs to. Only the `redundant` stores are deleted.
+pub async fn uninstall_on(
+    host: &dyn Host,
+    needs_sudo: bool,
+    redundant: &BTreeSet<StoreId>,
+) -> Result<UninstallReport, UninstallError> {
+    let script = install::uninstall_script(&InstallPaths::default(), redundant);
     let mut script = Script::new("uninstalling raptor", script);
     script.sudo = needs_sudo;
     let output = host.script(script).await;
     let output = output.map_err(|error| UninstallError::Raptor(chain(&error.cause)))?;
-    match install::left_after_uninstall(&output.stdout) {
-        Some(left) if left.is_empty() => Ok(()),
-        Some(left) => Err(UninstallError::Raptor(format!("could not remove {}", left.join(", ")))),
+    match UninstallReport::parse(&output.stdout) {
+        Some(report) if report.left.is_empty() => Ok(report),
+        Some(report) => {
+            Err(UninstallError::Raptor(format!("could not remove {}", report.left.join(", "))))
+        }
         None => Err(UninstallError::Raptor(output.stderr_summary())),
     }
 }

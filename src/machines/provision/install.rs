@@ -4,8 +4,10 @@
 //! Releases are installed side by side, and the link `current` selects the active one. A running agent is
 //! stopped as late as possible, and started again however the script ends.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raptor_model::snapshot::StoreId;
 use raptor_sys::docker::HOME_LABEL;
 use serde_json::Value;
 
@@ -42,11 +44,16 @@ pub fn switch(release: &str) -> String {
          if [ \"$(readlink \"$library/current\")\" != releases/{release} ]; then\n\
            changed=yes; must link releases/{release} \"$library/current\"\n\
          fi\n\
-         if [ -L \"$command\" ] || [ ! -e \"$command\" ]; then\n\
-           must link \"$program\" \"$command\"\n\
-         fi"
+         {LINK_COMMAND}"
     )
 }
+
+/// Shell text that links the command to the active release, unless the user has put a file there.
+pub(super) const LINK_COMMAND: &str = "if [ -L \"$command\" ] || [ ! -e \"$command\" ]; then\n\
+                                       must link \"$program\" \"$command\"\nfi";
+
+/// Defines the shell function `flush`.
+pub(super) const FLUSH: &str = include_str!("flush.sh");
 
 /// Shell text that removes all releases except `keep`.
 pub fn prune(keep: &[&str]) -> String {
@@ -148,6 +155,7 @@ impl AgentSetup<'_> {
         let mut keep = vec![release.as_str()];
         keep.extend(self.probe.release.as_deref());
         composer.add(&prune(&keep));
+        composer.flush();
     }
 
     /// Shell text for a command that needs a lock on the agent's home to change anything. It first runs
@@ -272,15 +280,27 @@ pub(crate) fn rollback_script(
 /// Prefix of the lines in the output of [`uninstall_script`] that name what could not be removed.
 const LEFT: &str = "@raptor left ";
 
+/// Prefix of the lines that name what was kept on purpose.
+const KEPT: &str = "@raptor kept ";
+
 /// What provisioning and the agent create in the home.
-const OF_THE_HOME: [&str; 6] =
-    ["agent", "gateway", "images", "services", "steps", "provision.lock"];
+const OF_THE_HOME: [&str; 9] = [
+    "agent",
+    "artefacts",
+    "gateway",
+    "health",
+    "images",
+    "programs",
+    "services",
+    "steps",
+    "provision.lock",
+];
 
 /// A file of the module `headless`, which every machine gets by default.
 const JOURNAL_LIMIT: &str = "/etc/systemd/journald.conf.d/raptor.conf";
 
 /// Files of the agent's own SSH logins. They are removed if no person uses the home.
-const OF_THE_AGENT: [&str; 2] = ["known_hosts", "known_hosts.lock"];
+const OF_THE_AGENT: [&str; 3] = ["known_hosts", "known_hosts.lock", "ssh"];
 
 /// All paths that raptor may create on a machine, except the command, which is only ours if it links to our
 /// program.
@@ -289,15 +309,19 @@ pub fn traces(layout: &InstallPaths) -> Vec<String> {
     let library = format!("{}/", layout.library());
     traces.retain(|path| !path.starts_with(&library));
     traces.extend([layout.library(), log_folder(layout), layout.path(JOURNAL_LIMIT)]);
+    traces.push(layout.path("/run/raptor"));
     traces.extend(OF_THE_HOME.map(|name| format!("{}/{name}", layout.home())));
     traces
 }
 
-/// Shell text that stops the agent and removes [`traces`], the command if it is ours, and the home if it is
-/// then empty. It continues after errors. [`left_after_uninstall`] reads its output.
-pub fn uninstall_script(layout: &InstallPaths) -> String {
+/// Shell text that stops the agent and removes [`traces`], the `redundant` stores, the command if it is ours,
+/// and the home if it is then empty. It continues after errors. [`UninstallReport::parse`] reads its output.
+pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<StoreId>) -> String {
     let home = quote(&layout.home());
-    let all: Vec<String> = traces(layout).iter().map(|path| quote(path)).collect();
+    let mut all: Vec<String> = traces(layout).iter().map(|path| quote(path)).collect();
+    all.extend(
+        redundant.iter().map(|store| quote(&format!("{}/snapshots/{store}", layout.home()))),
+    );
     // Looking for Vagrant's machines creates this folder. Without machines it holds only a cache.
     let vagrant = quote(&format!("{}/vagrant", layout.home()));
     let known = OF_THE_AGENT.map(|name| format!("{home}/{name}"));
@@ -305,27 +329,29 @@ pub fn uninstall_script(layout: &InstallPaths) -> String {
         "set -u\n\
          PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin\n\
          cd /\n\
+         root={root}; home={home}\n\
+         {functions}{FLUSH}\
          {{\n\
          {services}\
          {program} --home {home} agent protect --end\n\
-         containers=$(timeout 20 docker ps --all --quiet --filter {label})\n\
-         if [ -n \"$containers\" ]; then\n\
-         timeout 60 docker stop $containers\n\
-         timeout 60 docker rm --force --volumes $containers\n\
-         fi\n\
+         clean_engine {label}\n\
+         remove_secrets\n\
          case $(readlink {command}) in {library}/*) rm -f {command} ;; esac\n\
-         [ -e {home}/contexts.json ] || rm -f {known}\n\
+         [ -e {home}/contexts.json ] || rm -rf {known}\n\
          rm -rf {all}\n\
          [ \"$(ls -A {vagrant})\" != .vagrant-home ] || rm -rf {vagrant}\n\
-         case $(readlink {home}/snapshots) in */raptor-snapshots)\n\
-         rmdir \"$(readlink {home}/snapshots)\" && rm {home}/snapshots ;; esac\n\
-         rmdir {home} {journal}\n\
-         }} >/dev/null 2>&1 </dev/null\n\
+         remove_empty_directories\n\
+         rmdir {journal}\n\
+         report_home\n\
+         flush \"${{stores%/*}}\"\n\
+         }} 3>&1 >/dev/null 2>&1 </dev/null\n\
          case $(readlink {command} 2>/dev/null) in {library}/*) printf '{LEFT}%s\\n' {command} ;; esac\n\
          for path in {all}; do\n\
          if [ -e \"$path\" ] || [ -L \"$path\" ]; then printf '{LEFT}%s\\n' \"$path\"; fi\n\
          done\n\
          echo '@raptor end'\n",
+        root = quote(layout.root()),
+        functions = include_str!("uninstall.sh"),
         services = remove_all_services(layout),
         program = quote(&layout.program()),
         label = quote(&format!("label={HOME_LABEL}={}", layout.home())),
@@ -337,12 +363,42 @@ pub fn uninstall_script(layout: &InstallPaths) -> String {
     )
 }
 
-/// What [`uninstall_script`] could not remove. `None` if its output is incomplete.
-pub fn left_after_uninstall(answer: &[u8]) -> Option<Vec<String>> {
-    let text = String::from_utf8_lossy(answer);
-    let is_whole = text.lines().any(|line| line == "@raptor end");
-    let left = text.lines().filter_map(|line| line.strip_prefix(LEFT)).map(str::to_owned);
-    is_whole.then(|| left.collect())
+/// What is still on a machine after [`uninstall_script`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct UninstallReport {
+    /// The paths that could not be removed.
+    pub left: Vec<String>,
+    /// What stays on purpose: absolute paths, and descriptions such as `the Docker volume shop_db`.
+    pub kept: Vec<String>,
+}
+
+impl UninstallReport {
+    /// Reads the script's output. Returns `None` if it is incomplete.
+    pub fn parse(output: &[u8]) -> Option<Self> {
+        let text = String::from_utf8_lossy(output);
+        let mut report = Self::default();
+        for line in text.lines() {
+            if let Some(path) = line.strip_prefix(LEFT) {
+                report.left.push(path.to_owned());
+            } else if let Some(item) = line.strip_prefix(KEPT) {
+                report.kept.push(item.to_owned());
+            } else if line == "@raptor end" {
+                return Some(report);
+            }
+        }
+        None
+    }
+
+    /// Tells the operator what was kept, with one line for each item.
+    pub fn notes(&self) -> Vec<String> {
+        let mut notes: Vec<String> = self.kept.iter().map(|item| format!("kept {item}")).collect();
+        if !notes.is_empty() {
+            notes.push(
+                "this data may exist nowhere else; save or delete it before you give the machine away".to_owned(),
+            );
+        }
+        notes
+    }
 }
 
 fn log_folder(layout: &InstallPaths) -> String {
@@ -357,6 +413,8 @@ mod tests {
     use std::path::Path;
     use std::process::Command;
 
+    use raptor_model::identity::testing::key;
+
     use super::*;
 
     fn write(path: impl AsRef<Path>) {
@@ -364,9 +422,14 @@ mod tests {
         fs::write(path, "").unwrap();
     }
 
+    fn uninstall(layout: &InstallPaths, redundant: &BTreeSet<StoreId>) -> UninstallReport {
+        let script = uninstall_script(layout, redundant);
+        let output = Command::new("sh").arg("-c").arg(script).output().unwrap();
+        UninstallReport::parse(&output.stdout).unwrap()
+    }
+
     fn run(layout: &InstallPaths) -> Vec<String> {
-        let output = Command::new("sh").arg("-c").arg(uninstall_script(layout)).output().unwrap();
-        left_after_uninstall(&output.stdout).unwrap()
+        uninstall(layout, &BTreeSet::new()).left
     }
 
     fn files(root: &Path) -> Vec<String> {
@@ -419,9 +482,36 @@ mod tests {
     }
 
     #[test]
+    fn uninstall_deletes_secrets_and_redundant_stores_and_names_the_rest() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        let layout = installed(&root);
+        let home = layout.home();
+        let stores = layout.path("/docker/raptor-snapshots");
+        let redundant = StoreId { app: "shop".to_owned(), owner: key(1).node_id() };
+        write(format!("{stores}/{redundant}/password"));
+        symlink(&stores, format!("{home}/snapshots")).unwrap();
+        write(root.join("dev/raptor-secrets-1/token"));
+        symlink(root.join("dev/raptor-secrets-1"), format!("{home}/services/memory")).unwrap();
+        let kept = [
+            format!("{home}/recovery/a.key"),
+            format!("{stores}/last"),
+            format!("{home}/volumes/db"),
+        ];
+        for path in &kept {
+            write(path);
+        }
+
+        let report = uninstall(&layout, &BTreeSet::from([redundant]));
+
+        assert_eq!(report.kept, kept);
+        assert_eq!(files(&root).len(), kept.len() + 1, "only the link to the stores stays as well");
+    }
+
+    #[test]
     fn uninstall_reports_files_that_could_not_be_removed() {
         let answer = b"hello\n@raptor left /usr/local/lib/raptor\n@raptor end\n";
-        assert_eq!(left_after_uninstall(answer).unwrap(), ["/usr/local/lib/raptor"]);
-        assert_eq!(left_after_uninstall(b"@raptor left /a\n"), None);
+        assert_eq!(UninstallReport::parse(answer).unwrap().left, ["/usr/local/lib/raptor"]);
+        assert_eq!(UninstallReport::parse(b"@raptor left /a\n"), None);
     }
 }

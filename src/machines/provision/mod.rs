@@ -5,6 +5,7 @@
 
 pub mod install;
 pub mod probe;
+pub mod repair;
 pub mod runner;
 pub mod script;
 pub mod service;

@@ -202,6 +202,9 @@ impl<'a> ProvisionRun<'a> {
             init.insert("name".to_owned(), Value::String(self.name.to_string()));
             init.insert("found".to_owned(), found.unwrap_or_default());
             self.setup(join).install(&mut composer, &Value::Object(init));
+        } else {
+            // No script follows that would start an agent and flush.
+            composer.flush();
         }
         let report = self.script("provisioning", composer.finish()).await?;
         if self.spec.join.is_none() {

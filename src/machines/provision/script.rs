@@ -175,6 +175,12 @@ impl ScriptBuilder {
         Ok(())
     }
 
+    /// Makes all changes so far survive a power cut.
+    pub(super) fn flush(&mut self) {
+        self.add(super::install::FLUSH);
+        self.add("title 'writing to disk'\nmust flush \"$library\"");
+    }
+
     /// Returns the script. Its last line reports that the output is complete.
     pub fn finish(mut self) -> String {
         self.add("say end");

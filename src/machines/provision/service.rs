@@ -3,6 +3,8 @@
 //! systemd sandboxes the agent. Programs of users run in their own units without the sandbox: see
 //! `docs/decisions/0005-agent-confined-programs-not.md`.
 
+use raptor_sys::systemd::ENGINE_UNITS;
+
 use crate::ssh::InstallPaths;
 use crate::ssh::shell::quote;
 
@@ -96,6 +98,8 @@ fn systemd(layout: &InstallPaths) -> Service {
          Description=raptor agent\n\
          Wants=network-online.target\n\
          After=network-online.target\n\
+         # Units stop in reverse order, and containers need the mesh until they have exited.\n\
+         Before={ENGINE_UNITS}\n\
          StartLimitIntervalSec=0\n\
          \n\
          [Service]\n\
@@ -149,7 +153,8 @@ fn systemd(layout: &InstallPaths) -> Service {
         remove: format!(
             "systemctl disable --now raptor.service || true; \
              systemctl disable raptor-protect.service || true; rm -f {} {} {}; rmdir {} || true; \
-             systemctl daemon-reload; systemctl reset-failed raptor.service || true",
+             systemctl daemon-reload; \
+             systemctl reset-failed raptor.service raptor-protect.service || true",
             quote(&path),
             quote(&early.path),
             quote(&drop_in_file(layout)),
@@ -225,6 +230,7 @@ fn openrc(layout: &InstallPaths) -> Service {
          \n\
          depend() {{\n\
          \tafter localmount net\n\
+         \tbefore docker\n\
          }}\n",
         layout.program(),
         layout.home()

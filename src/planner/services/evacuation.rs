@@ -10,11 +10,12 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use raptor_model::snapshot::{Snapshot, StoreReport};
+use raptor_model::snapshot::{Snapshot, StoreId, StoreReport};
 use raptor_model::volume_history::VolumeHistory;
 use raptor_model::{AppRecord, AppRecords, MachineRecord, MachineRecords, Name, NodeId};
 use serde::{Deserialize, Serialize};
 
+use crate::machines::ADOPTED;
 use crate::services::copies::{latest_copy, volume_groups};
 use crate::services::forks::leftovers;
 use crate::services::plan::{DataMove, MovePlan};
@@ -31,6 +32,9 @@ pub struct EvacuationPlan {
     pub losses: Vec<Loss>,
     /// The volumes that would have to start again from an older copy if the members were removed right now.
     pub orphans: Vec<Orphan>,
+    /// For each leaving member, the stores that can be deleted from its machine without losing a last copy.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub redundant_stores: BTreeMap<NodeId, BTreeSet<StoreId>>,
 }
 
 impl EvacuationPlan {
@@ -138,7 +142,53 @@ impl Departure {
             moves: self.moves().cloned().collect(),
             losses: losses.into_iter().collect(),
             orphans: orphans(&self.apps, &self.stores, |node| !self.stays(node)),
+            redundant_stores: self.redundant_stores(),
         }
+    }
+
+    fn redundant_stores(&self) -> BTreeMap<NodeId, BTreeSet<StoreId>> {
+        let mut redundant = BTreeMap::<NodeId, BTreeSet<StoreId>>::new();
+        for store in &self.stores {
+            if !self.stays(store.holder) && self.is_redundant(store) {
+                redundant.entry(store.holder).or_default().insert(store.id.clone());
+            }
+        }
+        redundant
+    }
+
+    fn is_redundant(&self, store: &StoreReport) -> bool {
+        // A store whose catalog cannot be read looks empty.
+        if store.snapshots.is_empty() {
+            return store.notice.is_none();
+        }
+
+        let app = &store.id.app;
+        store.snapshots.iter().all(|snapshot| {
+            snapshot.volumes.iter().all(|(name, volume)| {
+                let is_elsewhere = self.staying_snapshots(app, store.id.owner).any(|other| {
+                    other.name == snapshot.name
+                        && other
+                            .volumes
+                            .get(name)
+                            .is_some_and(|copy| copy.content == volume.content)
+                });
+                is_elsewhere || (snapshot.kind.expires() && self.original_survives(app, name))
+            })
+        })
+    }
+
+    /// Whether the files of a volume still exist after the removal. An added machine keeps its volumes.
+    fn original_survives(&self, app: &str, volume: &str) -> bool {
+        let Some(record) = self.apps.get(app) else { return false };
+        record.volumes.iter().any(|(key, owner)| {
+            let is_added = self
+                .machines
+                .values()
+                .any(|machine| machine.node == Some(*owner) && machine.compute_type == ADOPTED);
+            data_name(app, key) == volume
+                && self.has_original(*owner, volume)
+                && (self.stays(*owner) || is_added)
+        })
     }
 
     /// Whether `target` will exist long enough to take the data of `source`. Another command may be removing

@@ -25,7 +25,7 @@ use raptor_sys::error::SystemError;
 use raptor_sys::files::{create_folder, installed_program};
 use raptor_sys::process::{ProcessStat, families};
 use raptor_sys::sync::lock;
-use raptor_sys::systemd::SystemdRun;
+use raptor_sys::systemd::{SystemdRun, UnitRole};
 use raptor_sys::task::spawn;
 use tokio::process::Command;
 use tokio::sync::{mpsc, watch};
@@ -234,7 +234,7 @@ fn unit(folder: &TaskFolder) -> io::Result<SystemdRun> {
     // The unit of a killed supervisor still holds its program.
     let number = getrandom::u32().map_err(io::Error::other)?;
     let name = folder.path().file_name().unwrap_or_default().to_string_lossy();
-    Ok(SystemdRun::new(&format!("raptor-task-{name}-{number:08x}.service"))
+    Ok(SystemdRun::new(&format!("raptor-task-{name}-{number:08x}.service"), UnitRole::Workload)
         .option("--description=a task of raptor")
         // The supervisor stops its program itself. A program whose supervisor was killed goes on.
         .property("KillMode=process")

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use crate::support::docker::{LABEL, Network, docker, image, run_name, try_docker};
+use crate::support::docker::{LABEL, Network, docker, image, image_with, run_name, try_docker};
 use crate::support::keys::KeyPair;
 use crate::support::wait::wait_until;
 
@@ -22,6 +22,10 @@ done"#;
 const BOOT: &str = "/usr/sbin/sshd -D -e & wait";
 
 const BOOT_SYSTEMD: &str = "exec /sbin/init";
+
+const BOOT_CGROUP2: &str = include_str!("../../support/boot-cgroup2.sh");
+
+const BOOT_LOOP_DISK: &str = include_str!("../../support/boot-loop-disk.sh");
 
 /// The permissions that systemd needs from Docker.
 pub const SYSTEMD_RIGHTS: [&str; 14] = [
@@ -116,12 +120,35 @@ impl Container {
     ) -> Self {
         let arguments = [&SYSTEMD_RIGHTS[..], extra].concat();
         let container = Self::run(&image(), name, network, key, &arguments, BOOT_SYSTEMD);
+        container.wait_for_systemd();
+        container
+    }
+
+    /// Starts a host with systemd and cgroup v2, on which a Docker engine can run.
+    pub fn start_with_cgroup2(image: &str, name: &str, network: &Network, key: &KeyPair) -> Self {
+        let mut arguments = NESTING_RIGHTS.to_vec();
+        arguments.extend(["--cgroupns", "private", "--tmpfs", "/run", "--tmpfs", "/run/lock"]);
+        let container = Self::run(image, name, network, key, &arguments, BOOT_CGROUP2);
+        container.wait_for_systemd();
+        container
+    }
+
+    /// Starts a host for [`Self::cut_power`]. It keeps `/usr/local`, `/var/lib` and `/srv` on a loop device.
+    pub fn start_on_loop_disk(name: &str, network: &Network, key: &KeyPair) -> Self {
+        let image = image_with(
+            "RUN apt-get -qq update && apt-get -qq install -y --no-install-recommends e2fsprogs\n",
+        );
+        let container = Self::run(&image, name, network, key, &NESTING_RIGHTS, BOOT_LOOP_DISK);
+        container.wait_for_sshd();
+        container
+    }
+
+    fn wait_for_systemd(&self) {
         wait_until(Duration::from_secs(60), "systemd with its sshd", || {
-            let state = container.try_input(&["systemctl", "is-active", "ssh.service"], b"");
+            let state = self.try_input(&["systemctl", "is-active", "ssh.service"], b"");
             let state = String::from_utf8_lossy(&state.stdout).into_owned();
             if state == "active\n" { Ok(()) } else { Err(state) }
         });
-        container
     }
 
     fn run(
@@ -257,7 +284,24 @@ impl Container {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Kills all its processes at once, as a power cut does. Its disk stays.
+    /// Kills a host from [`Self::start_on_loop_disk`], and discards the writes that have not reached its disk.
+    pub fn cut_power(&self) {
+        // The signal reaches only the processes of this container.
+        self.sh("kill -STOP -1; cp --sparse=always /disk.img /disk.cut");
+        self.kill();
+    }
+
+    /// Shuts down a host with systemd in good order, and waits until it is off.
+    pub fn shut_down(&self) {
+        // This signal asks systemd to power off.
+        docker(&["kill", "--signal", "RTMIN+4", &self.id]);
+        wait_until(Duration::from_secs(300), "the shutdown", || {
+            let state = docker(&["inspect", "--format", "{{.State.Status}}", &self.id]);
+            if state == "exited" { Ok(()) } else { Err(state) }
+        });
+    }
+
+    /// Kills all its processes at once. Unlike after a power cut, even unsynced writes stay.
     pub fn kill(&self) {
         docker(&["kill", &self.id]);
     }

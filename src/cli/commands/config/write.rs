@@ -255,7 +255,9 @@ pub(super) fn write_file<'a>(
             // Validated as a file, so that an error names its line; renamed only if valid.
             let checked = GlobalOptions { config_file: Some(draft.clone()), ..globals.clone() };
             configuration::load(&checked, None).map_err(|error| error.naming(&path, &draft))?;
-            std::fs::rename(&draft, &path).map_err(failed)
+            std::fs::rename(&draft, &path).map_err(failed)?;
+            let directory = path.parent().unwrap_or(&path);
+            raptor_sys::files::sync_folder(directory).map_err(|error| failed(error.source))
         });
         if result.is_err() {
             let _ = std::fs::remove_file(&draft);

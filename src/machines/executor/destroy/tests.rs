@@ -174,6 +174,7 @@ async fn remove_with(
         has_rules,
         uninstalls: true,
         own: None,
+        redundant_stores: BTreeMap::new(),
     };
     let outcomes = executor.destroy_all(&context, Some(ApiClient::over(cluster.clone()))).await;
     let failed = outcomes.into_iter().filter(|outcome| outcome.failure.is_some());

@@ -137,6 +137,31 @@ impl Departure {
 }
 
 #[test]
+fn store_is_redundant_only_if_its_data_survives_elsewhere() {
+    let is_redundant =
+        |departure: Departure| departure.plan().redundant_stores.contains_key(&node(STANDBY));
+    assert!(is_redundant(removing(&[STANDBY])));
+    assert!(!is_redundant(removing(&[THIRD])));
+
+    let without_owner = removing(&[STANDBY]).with_unreachable(OWNER);
+    assert!(!is_redundant(without_owner.clone().with_snapshot(THIRD, snapshot(4))));
+    assert!(is_redundant(without_owner.with_snapshot(THIRD, snapshot(5))));
+
+    let all = removing(&[OWNER, STANDBY, THIRD]).with_snapshot(THIRD, snapshot(5));
+    assert!(!is_redundant(all.clone()));
+    assert!(is_redundant(all.with_machine("compute_type", &json!(ADOPTED))));
+
+    let mut with_fork = removing(&[STANDBY]);
+    with_fork.stores[0].snapshots[0].kind = SnapshotKind::Fork;
+    assert!(!is_redundant(with_fork));
+
+    let mut unreadable = removing(&[STANDBY]);
+    unreadable.stores[0].snapshots.clear();
+    unreadable.stores[0].notice = Some("cannot read the catalog".to_owned());
+    assert!(!is_redundant(unreadable));
+}
+
+#[test]
 fn reachable_owner_moves_its_data_only_to_a_member_that_stays() {
     assert!(removing(&[STANDBY, THIRD]).plan().is_complete());
 

@@ -31,6 +31,7 @@ mod modules;
 mod nesting;
 mod orchestrators;
 pub(crate) mod partial_connectivity;
+mod power;
 mod relay;
 pub(crate) mod removal;
 mod service_keys;

@@ -19,9 +19,12 @@ use raptor_sys::clock::value_id;
 use raptor_sys::files::{OWN_PROGRAM, installed_program};
 use raptor_sys::lease_file::{self, uptime};
 use raptor_sys::process;
-use raptor_sys::systemd::SystemdRun;
+use raptor_sys::systemd::{SystemdRun, UnitRole};
 use rustix::process::Signal;
 use tokio::process::Command;
+use tokio::runtime::{Builder, Runtime};
+use tokio::signal::unix::{self, SignalKind};
+use tokio::time::timeout;
 
 use crate::exec::is_systemd_unit;
 use crate::services::copies::guard::signal;
@@ -39,7 +42,7 @@ const LINGER: Duration = Duration::from_secs(120);
 pub(super) fn start(lease: &Path, tasks: &Path) -> io::Result<()> {
     let mut command = if is_systemd_unit() {
         let unit = format!("raptor-fence-{}.service", value_id().map_err(io::Error::other)?);
-        let mut command = SystemdRun::new(&unit).property("User=root").command();
+        let mut command = SystemdRun::new(&unit, UnitRole::Fence).property("User=root").command();
         command.arg(installed_program(Path::new(OWN_PROGRAM))?);
         command
     } else {
@@ -51,10 +54,35 @@ pub(super) fn start(lease: &Path, tasks: &Path) -> io::Result<()> {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(drop)
 }
 
-/// Ends without a kill if somebody else removes the file, or another fence has it.
+/// Catches `SIGTERM`, which a shutdown sends to the fence and to its tasks at the same time.
+struct Termination {
+    signal: unix::Signal,
+    runtime: Runtime,
+    is_requested: bool,
+}
+
+impl Termination {
+    fn catch() -> io::Result<Self> {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let signal = runtime.block_on(async { unix::signal(SignalKind::terminate()) })?;
+        Ok(Self { signal, runtime, is_requested: false })
+    }
+
+    /// Sleeps for `duration`, or until the signal arrives.
+    fn sleep(&mut self, duration: Duration) {
+        let received = self.signal.recv();
+        if self.runtime.block_on(async { timeout(duration, received).await }).is_ok() {
+            self.is_requested = true;
+        }
+    }
+}
+
+/// Ends without a kill if somebody else removes the file, or another fence has it. After `SIGTERM`, it exits
+/// as soon as its tasks have exited.
 pub fn serve_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
     // Whoever kills the agent's group must not kill this.
     let _ = rustix::process::setsid();
+    let mut termination = Termination::catch()?;
     let Some(file) = lease_file::open(lease) else { return Ok(()) };
     if !(0..LOCK_TRIES).any(|_| file.try_lock().inspect_err(|_| sleep(LOCK_INTERVAL)).is_ok()) {
         return Ok(());
@@ -63,16 +91,19 @@ pub fn serve_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
         if file.metadata()?.nlink() == 0 {
             return Ok(());
         }
-        sleep(POLL_INTERVAL);
+        if termination.is_requested && fenced_processes(lease, tasks).is_empty() {
+            return Ok(());
+        }
+        termination.sleep(POLL_INTERVAL);
     }
     // The tasks must end all the same.
     let _ = fs::remove_file(lease);
     let end = uptime() + LINGER;
     signal(&fenced_processes(lease, tasks), Signal::KILL);
     while uptime() < end && tasks.exists() {
-        sleep(5 * POLL_INTERVAL);
+        termination.sleep(5 * POLL_INTERVAL);
         let found = fenced_processes(lease, tasks);
-        if lease_file::is_held(lease) {
+        if lease_file::is_held(lease) || (termination.is_requested && found.is_empty()) {
             break;
         }
         signal(&found, Signal::KILL);
