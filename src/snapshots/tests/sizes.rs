@@ -121,7 +121,10 @@ fn holes_of_a_busy_file_are_not_counted_read_or_filled() {
     let second = fixture.take_busy(&mut writers).unwrap().unwrap();
     assert!(second.volumes["db"].size_bytes < 1 << 20);
 
-    fixture.store().unpack_over(Some(&first.id), &second.id, "db", &copy).unwrap();
+    fixture
+        .store()
+        .unpack_over(Some(&first.id), &second.id, "db", &copy, Privileges::Keep)
+        .unwrap();
     let restored = File::open(copy.join("disk")).unwrap();
     for (offset, expected) in [(LENGTH / 2, [0; 3]), (LENGTH / 3, *b"new")] {
         let mut found = [1; 3];
