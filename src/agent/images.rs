@@ -205,7 +205,7 @@ impl Images {
             return;
         }
         let Ok(apps) = handle.ask(Command::Apps).await else { return };
-        let needed = app_images(&apps, true).into_keys().collect();
+        let Some(needed) = needed_images(&apps) else { return };
 
         for name in fetched.dispensable(&needed, wall_clock()) {
             let Some(root) = self.docker_root().await else { return };
@@ -487,7 +487,8 @@ impl Images {
         if fetched.is_empty() {
             return Ok(());
         }
-        let needed = app_images(&*handle.ask(Command::Apps).await?, true).into_keys().collect();
+        let apps = handle.ask(Command::Apps).await?;
+        let Some(needed) = needed_images(&apps) else { return Ok(()) };
         for name in fetched.unneeded(&needed, now) {
             if docker.remove(&name).await.map_err(failed)? {
                 tracing::info!(image = name, "an image that no app needs was removed");
@@ -551,6 +552,18 @@ fn app_images(apps: &AppRecords, with_old: bool) -> BTreeMap<String, Vec<String>
         }
     }
     images.into_iter().map(|(image, apps)| (image, apps.into_iter().collect())).collect()
+}
+
+/// The images of all kept revisions. Returns `None` if an app is unreadable, because it may need any image.
+fn needed_images(apps: &AppRecords) -> Option<BTreeSet<String>> {
+    for record in apps.values() {
+        let has_unreadable_revision =
+            record.revisions.keys().any(|revision| record.spec(revision).is_none());
+        if record.unreadable.is_some() || has_unreadable_revision {
+            return None;
+        }
+    }
+    Some(app_images(apps, true).into_keys().collect())
 }
 
 /// The images in use that no registry has.
@@ -1027,5 +1040,13 @@ mod tests {
         let images = FetchedImages::read(folder.path());
         assert_eq!(images.unneeded(&BTreeSet::new(), at(47)), Vec::<String>::new());
         assert_eq!(images.unneeded(&BTreeSet::new(), at(48)), ["b:sha256-0b"]);
+    }
+
+    #[test]
+    fn unreadable_app_may_need_any_image() {
+        for json in [r#"{"desired": 1}"#, r#"{"desired": "a", "revisions": {"a": "?"}}"#] {
+            let apps = AppRecords::from([("shop".to_owned(), AppRecord::read(json))]);
+            assert_eq!(needed_images(&apps), None, "{json}");
+        }
     }
 }

@@ -268,6 +268,9 @@ pub struct StoreSession {
     pub latest: Option<Snapshot>,
     /// What an upload may add. `None` if the disk does not report its size.
     pub space: Option<StoreSpace>,
+    /// The present ids of snapshots, by the ids that they had before the store got a new key.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub new_ids: BTreeMap<String, String>,
 }
 
 /// `kind` is `config`, `key`, `index`, `snapshot` or `pack`. The answer has the id and the size of each.

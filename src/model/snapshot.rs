@@ -162,6 +162,11 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// Whether it is undamaged and has every path of `volume`.
+    pub fn has_all_of(&self, volume: &str) -> bool {
+        !self.is_damaged && self.volumes.get(volume).is_some_and(|taken| !taken.is_incomplete)
+    }
+
     /// Its name, else the beginning of its id.
     pub fn label(&self) -> &str {
         if self.name.is_empty() { self.id.get(..8).unwrap_or(&self.id) } else { &self.name }
@@ -179,6 +184,9 @@ pub struct SnapshotVolume {
     pub epoch: u64,
     /// Whether the Docker engine keeps it.
     pub is_container: bool,
+    /// True if the snapshot lacks some of the volume's paths. See [`LeftOut::Incomplete`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_incomplete: bool,
 }
 
 /// A store as the member that keeps it knows it.
@@ -199,7 +207,7 @@ pub struct StoreReport {
 pub struct CopyReport {
     /// Each has only its forks, what is damaged, the latest of each volume, and the latest that stays.
     pub stores: Vec<StoreReport>,
-    /// False until its agent has read them.
+    /// False until its agent has read them, and while it cannot.
     pub is_complete: bool,
     /// True if its disk has no room for more snapshots.
     pub is_short_of_room: bool,
@@ -216,7 +224,7 @@ pub struct CopyReport {
 pub struct OwnerReport {
     /// By standby, since when its agent has tried to copy them there.
     pub since: BTreeMap<NodeId, Timestamp>,
-    /// By standby, the moment whose data that has.
+    /// By standby, the last moment for which that has the data of all volumes.
     pub copied_at: BTreeMap<NodeId, Timestamp>,
     /// By standby, why the last attempts have failed.
     pub errors: BTreeMap<NodeId, String>,

@@ -19,7 +19,7 @@ use crate::inventory::{Directory, Entry, Inventory, State};
 use crate::listing::Stamp;
 use crate::packs::Packs;
 use crate::shadow::Shadow;
-use crate::tree_blob::{TreeReader, TreeWriter};
+use crate::tree_blob::{TREE_PREFIX, TreeReader, TreeWriter};
 
 /// Sets the entries that are the same as in the tree `id` to [`State::Stored`], at any depth.
 pub(crate) fn compare(
@@ -208,6 +208,11 @@ impl Archiver<'_> {
         let mut ids = Vec::new();
         loop {
             let id = match chunks.next_chunk() {
+                // `rustic_core` cannot tell a chunk from a tree with the same bytes.
+                Ok(Some(Chunk::Data(data))) if data.starts_with(TREE_PREFIX) => {
+                    ids.push(self.packs.add_chunk(&data[..1])?.into());
+                    self.packs.add_chunk(&data[1..])?
+                }
                 Ok(Some(Chunk::Data(data))) => self.packs.add_chunk(data)?,
                 Ok(Some(Chunk::Zeros(length))) => self.zero_chunk(length)?,
                 Ok(None) => return Ok(Some(ids)),

@@ -24,6 +24,7 @@ mod tree_blob;
 mod unpack;
 mod untrusted;
 mod upload;
+mod verify;
 mod watch;
 
 pub use capture::{Pause, Writers};

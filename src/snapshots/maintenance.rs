@@ -10,6 +10,7 @@ use rustic_core::{LimitOption, PruneOptions, RepairIndexOptions, RepairSnapshots
 use crate::error::SnapshotError;
 use crate::files::{FileKind, StoreFiles, StoreFolder, id_of};
 use crate::store::Store;
+use crate::verify::check_distinct_ids;
 
 /// How much of a store may be unused before packs are written anew, in percent.
 const UNUSED_MAX: u64 = 15;
@@ -29,8 +30,10 @@ impl StoreFolder {
             (true, Span::new(), true);
         options.max_unused = LimitOption::Percentage(UNUSED_MAX);
         options.max_repack = LimitOption::Percentage(if has_room { 50 } else { 5 });
-        Store::new(self.clone(), password, None)
-            .with(|repository| Ok(repository.prune(&options, repository.prune_plan(&options)?)?))
+        Store::new(self.clone(), password, None).with(|repository| {
+            check_distinct_ids(&repository)?;
+            Ok(repository.prune(&options, repository.prune_plan(&options)?)?)
+        })
     }
 
     fn keep_only(&self, kept: &BTreeSet<String>) -> io::Result<()> {

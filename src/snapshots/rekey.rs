@@ -6,6 +6,7 @@ use crate::error::{SnapshotError, shown};
 use crate::files::{FileKind, StoreFiles as _, StoreFolder};
 use crate::room::fits_beside_reserve;
 use crate::store::Store;
+use crate::verify::{check_distinct_ids, verify_snapshots};
 
 impl StoreFolder {
     /// Creates the store `target`, and copies the snapshots `kept` into it. Returns the new id of each
@@ -29,25 +30,31 @@ impl StoreFolder {
 
         let target = Store::new(target, new_password, None);
         target.create()?;
-        Store::new(self.clone(), password, None).with(|source| {
-            let mut snapshots = source.get_all_snapshots()?;
-            snapshots.retain(|snapshot| kept.contains(snapshot.id.to_hex().as_str()));
-            if snapshots.len() != kept.len() {
-                return Err(SnapshotError::Damaged("a snapshot is missing".to_owned()));
-            }
-            // An id is the hash of the encrypted file, so each copy must carry its old id.
-            for snapshot in &mut snapshots {
-                snapshot.description = Some(snapshot.id.to_hex().to_string());
-            }
+        let new_ids: BTreeMap<String, String> =
+            Store::new(self.clone(), password, None).with(|source| {
+                check_distinct_ids(&source)?;
+                let mut snapshots = source.get_all_snapshots()?;
+                snapshots.retain(|snapshot| kept.contains(snapshot.id.to_hex().as_str()));
+                if snapshots.len() != kept.len() {
+                    return Err(SnapshotError::Damaged("a snapshot is missing".to_owned()));
+                }
+                // An id is the hash of the encrypted file, so each copy must carry its old id.
+                for snapshot in &mut snapshots {
+                    snapshot.description = Some(snapshot.id.to_hex().to_string());
+                }
 
-            target.with(|target| {
-                let target = target.to_indexed_ids()?;
-                source.to_indexed()?.copy(&target, &snapshots)?;
-                let copies = target.get_all_snapshots()?.into_iter();
-                Ok(copies
-                    .filter_map(|copy| Some((copy.description?, copy.id.to_hex().to_string())))
-                    .collect())
-            })
-        })
+                target.with(|target| {
+                    let target = target.to_indexed_ids()?;
+                    source.to_indexed()?.copy(&target, &snapshots)?;
+                    let copies = target.get_all_snapshots()?.into_iter();
+                    Ok(copies
+                        .filter_map(|copy| Some((copy.description?, copy.id.to_hex().to_string())))
+                        .collect())
+                })
+            })?;
+
+        // The copy skips whatever the old index lacks, and the caller is about to delete the old store.
+        target.with(|target| verify_snapshots(&target.to_indexed()?))?;
+        Ok(new_ids)
     }
 }

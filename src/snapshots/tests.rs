@@ -27,6 +27,7 @@ use crate::files::id_of;
 use crate::inventory::Inventory;
 
 mod untrusted;
+mod verify;
 
 const PASSWORD: &str = "password";
 

@@ -15,6 +15,9 @@ use crate::files::StoreFolder;
 use crate::packs::{Blob, COMPRESSION_LEVEL, Packs};
 use crate::store::PACK_SIZE;
 
+/// Every tree starts like this, including the trees that `rustic_core` writes.
+pub(crate) const TREE_PREFIX: &[u8] = b"{\"nodes\":";
+
 const FIRST_LINE: &[u8] = b"{\"nodes\":[\n";
 const LAST_LINE: &[u8] = b"]}\n";
 

@@ -275,6 +275,7 @@ fn summarise(volumes: &[Inventory]) -> Snapshot {
         let summary = SnapshotVolume {
             size_bytes: volume.size_bytes(),
             content: volume.content_hash(),
+            is_incomplete: volume.skipped.is_some(),
             ..SnapshotVolume::default()
         };
         snapshot.volumes.insert(volume.name.clone(), summary);

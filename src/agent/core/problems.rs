@@ -52,6 +52,8 @@ pub enum Subsystem {
     Takeover,
     /// The member keeps forks of a removed app. The coordinator reports those of deployed apps.
     Forks,
+    /// The directory with the stores of snapshots cannot be read.
+    Stores,
     /// The document has a record that this version cannot read.
     Unreadable,
     /// The agent has restarted after a panic.
@@ -94,7 +96,7 @@ impl Subsystem {
             }
             Self::Https => error(ProblemKind::Certificate),
             Self::Fleet => error(ProblemKind::Fleet),
-            Self::Forks => error(ProblemKind::Volume),
+            Self::Forks | Self::Stores => error(ProblemKind::Volume),
             Self::Takeover => error(ProblemKind::Deploy),
             Self::Panic => {
                 let message = format!("the agent of {names} restarted after a panic {text}");

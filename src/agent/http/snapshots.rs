@@ -19,8 +19,10 @@ use crate::services::copies::{blocking, list_all, move_data, offsite, recover, r
 pub(super) fn routes(routes: Routes) -> Routes {
     lease_routes(backup_routes(store_routes(routes)))
         .json(|agent, ListSnapshots| async move { list_all(&agent).await })
-        .json(|agent, ListOwnSnapshots| async move { Ok(agent.copies().stores.list(agent.me()).await) })
-        .json(|agent, request: RecoverVolume| detached(async move { recover(&agent, &request).await }))
+        .json(|agent, ListOwnSnapshots| async move { agent.copies().stores.list(agent.me()).await })
+        .json(|agent, request: RecoverVolume| {
+            detached(async move { recover(&agent, &request).await })
+        })
         .json(|agent, request: TakeSnapshot| async move {
             if request.node != agent.me() {
                 return agent.call_member(request.node, &request).await;
@@ -50,7 +52,10 @@ pub(super) fn routes(routes: Routes) -> Routes {
                 return agent.call_member(request.node, &request).await;
             }
             let CheckStore { store, only_locates, .. } = request;
-            detached(async move { agent.copies().stores.check_now(&agent, &store, only_locates).await }).await
+            detached(
+                async move { agent.copies().stores.check_now(&agent, &store, only_locates).await },
+            )
+            .await
         })
 }
 

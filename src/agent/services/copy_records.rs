@@ -60,7 +60,8 @@ pub(super) fn changed_standbys(
             unfit.extend(own.too_small.keys());
         }
         let chosen = choose_standbys((group, &current), view, members, &unfit, &seen.computers);
-        if chosen != current {
+        // An empty set is recorded too, because `status` warns only once the choice has been made.
+        if record.standbys.get(&group.owner) != Some(&chosen) {
             changes.push(set(app, &["standbys", &group.owner.to_string()], json!(chosen)));
         }
         if may_fail_over(record) {

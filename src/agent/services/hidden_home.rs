@@ -4,11 +4,27 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use raptor_machines::config::Home;
 use raptor_model::AppSpec;
 use raptor_model::service::{Mount, MountSource, Runtime, ServiceSpec};
+use raptor_sys::files::outermost_home;
+
+/// Hides the home, and the stores of snapshots if they are linked to another disk. Blocks.
+pub(super) fn hide_with_stores(own_home: &Path, app: &AppSpec, service: &mut ServiceSpec) {
+    let outermost = outermost_home(own_home);
+    hide(outermost, app, service);
+
+    for home in [outermost, own_home] {
+        if let Ok(stores) = Home::new(home).snapshots_folder().canonicalize()
+            && !stores.starts_with(resolve(outermost))
+        {
+            hide(&stores, app, service);
+        }
+    }
+}
 
 /// Adds an empty file system wherever the container would see `home`. Blocks.
-pub(super) fn hide(home: &Path, app: &AppSpec, service: &mut ServiceSpec) {
+fn hide(home: &Path, app: &AppSpec, service: &mut ServiceSpec) {
     if service.runtime == Runtime::Process {
         return;
     }
@@ -88,5 +104,22 @@ mod tests {
         hide(&link.join("home"), &app, &mut service);
         let added: Vec<&str> = service.mounts[8..].iter().map(|it| it.target.as_str()).collect();
         assert_eq!(added, ["/a/real/home", "/b/home", "/c/home"]);
+    }
+
+    #[test]
+    fn stores_on_another_disk_are_covered_too() {
+        let root = tempfile::tempdir().unwrap();
+        let home = root.path().join("home");
+        let stores = root.path().join("stores");
+        std::fs::create_dir(&home).unwrap();
+        std::fs::create_dir(&stores).unwrap();
+        std::os::unix::fs::symlink(&stores, home.join("snapshots")).unwrap();
+        let mount = json!({"target": "/a", "source": {"type": "host_path", "path": root.path()}});
+        let mut service: ServiceSpec = serde_json::from_value(json!({"mounts": [mount]})).unwrap();
+
+        hide_with_stores(&home, &AppSpec::default(), &mut service);
+
+        let targets: Vec<&str> = service.mounts.iter().map(|mount| mount.target.as_str()).collect();
+        assert_eq!(targets, ["/a", "/a/home", "/a/stores"]);
     }
 }

@@ -11,7 +11,7 @@ use raptor_api::error::chain;
 use raptor_model::service::{Runtime, SECRET_REFERENCE, ServiceSpec};
 use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
 use raptor_runtime::process::TaskFolder;
-use raptor_sys::files::{FileError, create_folder, outermost_home};
+use raptor_sys::files::{FileError, create_folder};
 use raptor_sys::memory_folder;
 use raptor_sys::sync::lock;
 
@@ -53,8 +53,11 @@ impl TaskPreparer {
             self.vault.open_for(&app.name, name)?;
             return Err(format!("the secret {name} lacks values of the service; deploy it again"));
         }
-        let home = outermost_home(self.folder.parent().unwrap_or(&self.folder));
-        hidden_home::hide(home, app, &mut service);
+        hidden_home::hide_with_stores(
+            self.folder.parent().unwrap_or(&self.folder),
+            app,
+            &mut service,
+        );
         Ok(TaskSpec {
             id: task.id.clone(),
             cluster: self.cluster,

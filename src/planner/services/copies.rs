@@ -28,7 +28,7 @@ pub use protection::{assess_protection, protecting_standbys};
 pub use recovery::{
     RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption, snapshot_origin,
 };
-pub use retention::{Retention, retain};
+pub use retention::{Retention, is_past_grace, retain, unreplaced_copies};
 pub use status::{CopyMember, assess};
 pub use workers::{UploadRefusal, WorkerUpload, holders_for_workers};
 

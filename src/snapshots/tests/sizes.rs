@@ -86,6 +86,7 @@ fn paths_that_are_too_long_or_deep_are_skipped_and_named() {
 
         let taken = fixture.take_request(&fixture.request()).unwrap();
         assert!(matches!(taken.left_out["db"], LeftOut::Incomplete { .. }));
+        assert!(taken.snapshot.as_ref().unwrap().volumes["db"].is_incomplete);
         assert!(fixture.unpack(&taken.snapshot.unwrap()).join("table").exists());
     }
 }

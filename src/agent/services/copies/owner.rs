@@ -69,6 +69,14 @@ pub(super) struct Round {
     sent_bytes_per_day: Option<u64>,
 }
 
+impl Round {
+    /// Like [`Self::age`], but `None` if the store lacks some of the data.
+    fn age_of_whole_copy(&self) -> Option<Duration> {
+        let is_whole = self.left_out.values().all(|why| *why == LeftOut::NotCreated);
+        if is_whole { self.age } else { None }
+    }
+}
+
 impl<'a> SnapshotPlan<'a> {
     /// A scheduled one, which may not pause.
     pub(super) fn new(app: &'a str, record: &'a AppRecord, volumes: &'a [AppVolume]) -> Self {
@@ -134,6 +142,15 @@ impl<'a> SnapshotPlan<'a> {
         Ok((sources, left_out))
     }
 
+    fn check_required(&self, left_out: &BTreeMap<String, LeftOut>) -> Result<(), AgentError> {
+        if let Some(name) = self.required
+            && let Some(why) = left_out.get(name)
+        {
+            return Err(AgentError::Conflict(format!("cannot take a snapshot of {name}: {why}")));
+        }
+        Ok(())
+    }
+
     /// Takes the snapshot into the store on `holder`. Needs the app's lock.
     pub(super) async fn take(
         &self,
@@ -169,6 +186,9 @@ impl<'a> SnapshotPlan<'a> {
             (sources, self.kind != SnapshotKind::BeforeRestore);
         let TakenSnapshot { snapshot, age, left_out: omitted } =
             session.run(Job::Take { password, request, pause_max: self.pause_max }).await?;
+        // Only closing the session adds the snapshot, so a failed command leaves none behind.
+        self.check_required(&omitted)?;
+
         let absent = omitted.values().filter(|why| !matches!(why, LeftOut::Incomplete { .. }));
         let has_volumes = absent.count() < count;
         // An error lets the caller try another member's store.
@@ -296,11 +316,6 @@ pub(crate) async fn take_now(
             receipt.holders.push(holder);
         }
         receipt.left_out.extend(round.left_out);
-    }
-    if let Some((name, why)) =
-        required.as_ref().and_then(|name| receipt.left_out.get_key_value(name))
-    {
-        return Err(AgentError::Conflict(format!("the snapshot lacks {name}: {why}")));
     }
     if receipt.holders.is_empty() {
         let why = format!("no volume of {app} can be copied; `raptor status` says why");
@@ -461,7 +476,9 @@ impl Schedule {
             Ok(round) => {
                 let report = &mut self.report;
                 report.errors.remove(&standby);
-                report.copied_at.extend(round.age.map(|age| (standby, wall_clock().before(age))));
+                if let Some(age) = round.age_of_whole_copy() {
+                    report.copied_at.insert(standby, wall_clock().before(age));
+                }
                 (report.pause_ms, report.sent_bytes_per_day) =
                     (round.pause_ms, round.sent_bytes_per_day);
                 self.omissions.record(report, standby, round.left_out, wall_clock());
@@ -539,5 +556,26 @@ mod tests {
 
         assert_eq!(plan.size_max(&volume("media")), None);
         assert_eq!(plan.size_max(&volume("other")), Some(UNASKED_SIZE_MAX));
+    }
+
+    #[test]
+    fn snapshot_fails_only_without_the_volume_that_an_operator_names() {
+        let record = AppRecord::default();
+        let plan =
+            SnapshotPlan { required: Some("media"), ..SnapshotPlan::new("shop", &record, &[]) };
+        let why = LeftOut::DoesNotFit { needed_bytes: 2, free_bytes: 1 };
+
+        assert!(plan.check_required(&[("other".to_owned(), why.clone())].into()).is_ok());
+        assert!(plan.check_required(&[("media".to_owned(), why)].into()).is_err());
+    }
+
+    #[test]
+    fn snapshot_that_lacks_data_does_not_reset_the_age_of_the_copy() {
+        let mut round = Round { age: Some(Duration::ZERO), ..Round::default() };
+        round.left_out.insert("unused".to_owned(), LeftOut::NotCreated);
+        assert_eq!(round.age_of_whole_copy(), round.age);
+
+        round.left_out.insert("media".to_owned(), LeftOut::TooLarge);
+        assert_eq!(round.age_of_whole_copy(), None);
     }
 }

@@ -288,21 +288,22 @@ async fn unpack(
     check_replaceable(own, volume, &folder).await?;
     let author = volume.store.owner;
     let is_trusted = author == agent.me() || agent.peers().table().is_trusted_author(author);
-    let job = |password: &str| Job::Unpack {
+    let job = |password: &str, new_ids: &BTreeMap<String, String>| Job::Unpack {
         password: password.to_owned(),
         scratch: agent.copies().scratch(&request.app),
-        base,
-        snapshot: volume.snapshot.clone(),
+        base: base.map(|id| new_ids.get(&id).cloned().unwrap_or(id)),
+        snapshot: new_ids.get(&volume.snapshot).unwrap_or(&volume.snapshot).clone(),
         volume: volume.source.clone(),
         folder,
         privileges: if is_trusted { Privileges::Keep } else { Privileges::Drop },
     };
     if let Some(target) = &request.from {
         let mut store = BackedUpStore::open(agent, target, volume).await?;
-        return job(store.password()).run(&mut store).await.map_err(|error| unavailable(&error));
+        let job = job(store.password(), &BTreeMap::new());
+        return job.run(&mut store).await.map_err(|error| unavailable(&error));
     }
     let mut session = Session::open(agent, (volume.holder, &volume.store), false).await?;
-    let warnings = session.run(job(&session.store.password)).await?;
+    let warnings = session.run(job(&session.store.password, &session.store.new_ids)).await?;
     // Otherwise it ends by itself.
     let _ = session.close(SessionOutcome::Nothing).await;
     Ok(warnings)

@@ -19,7 +19,9 @@ use raptor_api::snapshots::{OpenStore, SessionOutcome, StoreCheck, StoreSession}
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport, is_plain_name};
 use raptor_model::time::millis;
 use raptor_model::{AppRecords, EventKind, NodeId, Status, Timestamp};
-use raptor_planner::services::copies::{Retention, retain, volume_group};
+use raptor_planner::services::copies::{
+    Retention, is_past_grace, retain, unreplaced_copies, volume_group,
+};
 use raptor_planner::services::forks::{ForkedUntil, StoreReview};
 use raptor_planner::services::volumes::data_name;
 use raptor_runtime::NamedLocks;
@@ -38,7 +40,7 @@ use crate::handle::{Command, Fact};
 use crate::http::peers::Caller;
 use crate::services::copies::copier::Job;
 use crate::services::copies::forks::fork_of_removed_app;
-use crate::services::copies::{blocking, records, unavailable, worker_access};
+use crate::services::copies::{blocking, list_all, records, unavailable, worker_access};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -66,6 +68,8 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 struct Catalog {
     snapshots: Vec<Snapshot>,
     forked_until: ForkedUntil,
+    /// See [`StoreSession::new_ids`].
+    new_ids: BTreeMap<String, String>,
     /// How many have left it since the last prune.
     expired: usize,
     pruned_at: Timestamp,
@@ -113,11 +117,21 @@ impl Stores {
         self.folder.join(store.to_string()).join(name)
     }
 
-    fn ids(&self) -> Vec<StoreId> {
-        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
-        let ids: BTreeSet<StoreId> =
-            entries.filter_map(|it| it.file_name().to_str()?.parse().ok()).collect();
-        ids.into_iter().collect()
+    fn ids(&self) -> io::Result<BTreeSet<StoreId>> {
+        let mut ids = BTreeSet::new();
+        let entries = match fs::read_dir(&self.folder) {
+            // A dangling link leads to a disk that is not mounted, and that may have stores.
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !self.folder.is_symlink() => {
+                return Ok(ids);
+            }
+            entries => entries?,
+        };
+        for entry in entries {
+            if let Ok(id) = entry?.file_name().to_string_lossy().parse::<StoreId>() {
+                ids.insert(id);
+            }
+        }
+        Ok(ids)
     }
 
     async fn catalog(&self, store: &StoreId) -> Result<Catalog, AgentError> {
@@ -153,9 +167,14 @@ impl Stores {
         Ok(result)
     }
 
-    pub(crate) async fn list(&self, me: NodeId) -> Vec<StoreReport> {
+    pub(crate) async fn list(&self, me: NodeId) -> Result<Vec<StoreReport>, AgentError> {
+        let ids = self.ids().map_err(|error| {
+            let folder = self.folder.display();
+            AgentError::Unavailable(format!("cannot list the snapshots in {folder}: {error}"))
+        })?;
+
         let mut reports = Vec::new();
-        for id in self.ids() {
+        for id in ids {
             let (snapshots, notice) = match self.catalog(&id).await {
                 Ok(Catalog { snapshots, notice, .. }) => {
                     (snapshots, notice.filter(|it| wall_clock().since(it.0) < DAY).map(|it| it.1))
@@ -164,14 +183,19 @@ impl Stores {
             };
             reports.push(StoreReport { id, holder: me, snapshots, notice });
         }
-        reports
+        Ok(reports)
     }
 
     async fn publish(&self, agent: &AgentContext) {
         let _in_order = self.catalog_locks.lock("").await;
-        let mut stores = self.list(agent.me()).await;
+        let listed = self.list(agent.me()).await;
+        let is_complete = listed.is_ok();
+        let failure =
+            listed.as_ref().err().map(|error| format!("{error}; mount or repair that disk"));
+        let mut stores = listed.unwrap_or_default();
         let fork = fork_of_removed_app(&stores, &records(agent));
-        // This fails only while the agent stops.
+        // These fail only while the agent stops.
+        let _ = agent.handle().set_fact(Fact::Problem(Subsystem::Stores, failure)).await;
         let _ = agent.handle().set_fact(Fact::Problem(Subsystem::Forks, fork)).await;
 
         for StoreReport { snapshots, .. } in &mut stores {
@@ -192,8 +216,10 @@ impl Stores {
         }
         let is_short = is_short_of_room(&self.folder);
         agent.apps().copies.send_if_modified(|report| {
-            let is_first = !replace(&mut report.is_complete, true);
-            let is_new = is_first || report.stores != stores || report.is_short_of_room != is_short;
+            let was_complete = replace(&mut report.is_complete, is_complete);
+            let is_new = was_complete != is_complete
+                || report.stores != stores
+                || report.is_short_of_room != is_short;
             (report.stores, report.is_short_of_room) = (stores, is_short);
             is_new
         });
@@ -230,7 +256,13 @@ impl Stores {
             received_bytes: 0,
         };
         lock(&self.sessions).insert(id.clone(), session);
-        Ok(StoreSession { id, password, latest, space: store_space(&self.folder) })
+        Ok(StoreSession {
+            id,
+            password,
+            latest,
+            space: store_space(&self.folder),
+            new_ids: catalog.new_ids,
+        })
     }
 
     /// Makes way for a new store if this one has lost its catalog or its password. Returns a notice then.
@@ -356,13 +388,7 @@ impl Stores {
         store: &StoreId,
         id: &str,
     ) -> Result<(), AgentError> {
-        let forget = |catalog: &mut Catalog| {
-            catalog.snapshots.retain(|snapshot| snapshot.id != id);
-            // Whoever deletes a snapshot wants its data gone, or its room back.
-            catalog.expired += EXPIRED_MIN;
-            Ok(())
-        };
-        self.change(store, forget).await?;
+        self.change(store, |catalog| catalog.forget(id)).await?;
         self.publish(agent).await;
         self.changed.notify_one();
         Ok(())
@@ -458,6 +484,20 @@ impl Stores {
         {
             needed.extend(group.volumes.into_iter().map(|volume| volume.name));
         }
+
+        // A volume may not fit on its present standby. The other members are asked only once that matters.
+        let snapshots = self.catalog(store).await?.snapshots;
+        let own = StoreReport { id: store.clone(), holder: agent.me(), snapshots, notice: None };
+        let mut unreplaced = unreplaced_copies(record, &own, &[]);
+        let may_expire = own
+            .snapshots
+            .iter()
+            .any(|snapshot| snapshot.kind.expires() && is_past_grace(snapshot, wall_clock()));
+        if may_expire && !unreplaced.is_subset(&needed) {
+            let known = list_all(agent).await?.stores;
+            unreplaced = unreplaced_copies(record, &own, &known);
+        }
+        needed.extend(unreplaced);
         Ok(needed)
     }
 
@@ -509,6 +549,37 @@ impl Stores {
 impl Catalog {
     fn ids(&self) -> BTreeSet<String> {
         self.snapshots.iter().map(|snapshot| snapshot.id.clone()).collect()
+    }
+
+    /// Gives each snapshot its id in a copy of the store. Requests that are under way still use the old ids.
+    fn change_ids(&mut self, new_ids: &BTreeMap<String, String>) -> Result<(), AgentError> {
+        for snapshot in &mut self.snapshots {
+            let missing =
+                || AgentError::Bug(format!("the snapshot {} was not copied", snapshot.id));
+            snapshot.id = new_ids.get(&snapshot.id).cloned().ok_or_else(missing)?;
+        }
+
+        for (first, previous) in replace(&mut self.new_ids, new_ids.clone()) {
+            if let Some(present) = new_ids.get(&previous) {
+                self.new_ids.insert(first, present.clone());
+            }
+        }
+        Ok(())
+    }
+
+    fn forget(&mut self, id: &str) -> Result<(), AgentError> {
+        let id = self.new_ids.get(id).map_or(id, String::as_str);
+        let count = self.snapshots.len();
+        self.snapshots.retain(|snapshot| snapshot.id != id);
+        if self.snapshots.len() == count {
+            return Err(AgentError::Conflict(format!(
+                "the store has no snapshot {id:.8}; `raptor volume history` lists its snapshots"
+            )));
+        }
+
+        // Whoever deletes a snapshot wants its data gone, or its room back.
+        self.expired += EXPIRED_MIN;
+        Ok(())
     }
 
     fn close(
@@ -567,6 +638,9 @@ impl Catalog {
         let count = self.snapshots.len();
         retain(&mut self.snapshots, retention);
         self.expired += count - self.snapshots.len();
+
+        let ids = self.ids();
+        self.new_ids.retain(|_, id| ids.contains(id.as_str()));
         self
     }
 }
@@ -593,7 +667,7 @@ pub(super) async fn run(agent: &AgentContext) {
     loop {
         let known = records(agent);
         stores.publish(agent).await;
-        for store in stores.ids() {
+        for store in stores.ids().unwrap_or_default() {
             // A record that this version cannot read may need any snapshot.
             if records(agent).get(&store.app).is_some_and(|it| it.current_specs().next().is_none())
             {
@@ -611,5 +685,33 @@ pub(super) async fn run(agent: &AgentContext) {
             _ = timeout(UPKEEP_INTERVAL, stores.changed.notified()) => {}
             () = histories_changed(agent, &known) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_is_found_by_its_id_from_before_two_key_changes() {
+        let snapshot = Snapshot { id: "a".to_owned(), ..Snapshot::default() };
+        let mut catalog = Catalog { snapshots: vec![snapshot], ..Catalog::default() };
+        for (old, new) in [("a", "b"), ("b", "c")] {
+            catalog.change_ids(&[(old.to_owned(), new.to_owned())].into()).unwrap();
+        }
+
+        assert!(catalog.forget("unknown").is_err());
+        catalog.forget("a").unwrap();
+        assert!(catalog.snapshots.is_empty());
+    }
+
+    #[test]
+    fn link_to_a_missing_disk_is_not_an_empty_list_of_stores() {
+        let home = tempfile::tempdir().unwrap();
+        let stores = Stores::new(home.path().join("snapshots"));
+        assert!(stores.ids().unwrap().is_empty());
+
+        std::os::unix::fs::symlink(home.path().join("unmounted"), &stores.folder).unwrap();
+        assert!(stores.ids().is_err());
     }
 }

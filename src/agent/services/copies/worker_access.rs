@@ -37,7 +37,7 @@ pub(super) fn check_outcome(
         limit_claims(outcome, session_age, upload.worker.is_local);
         match outcome {
             SessionOutcome::Nothing | SessionOutcome::FoundDamage => Ok(()),
-            SessionOutcome::Added { snapshot, .. } => upload.check_snapshot(snapshot),
+            SessionOutcome::Added { snapshot, .. } => upload.check_addition(snapshot, known),
             SessionOutcome::Unchanged { id, .. } => {
                 let mut named = known.iter().filter(|snapshot| snapshot.id == *id);
                 named.try_for_each(|snapshot| upload.check_snapshot(snapshot))

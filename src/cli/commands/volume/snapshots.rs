@@ -18,7 +18,7 @@ use raptor_model::snapshot::{CopyStatus, Snapshot, SnapshotKind, StoreId, is_pla
 use raptor_model::volume_history::Origin;
 use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::snapshot_origin;
-use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup};
+use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup, volume_group};
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announced;
@@ -60,6 +60,8 @@ pub(super) struct HistoryRow {
     owner: Option<Name>,
     holder: Option<String>,
     is_damaged: bool,
+    /// True if the snapshot lacks some paths of the volume.
+    is_incomplete: bool,
     /// It grows with each recovery.
     epoch: u64,
     /// All that it has.
@@ -74,13 +76,14 @@ impl Report for Vec<HistoryRow> {
         let name = |name: &Option<Name>| name.as_ref().map(Name::to_string).unwrap_or_default();
         for row in self {
             let damaged = if row.is_damaged { " (damaged)" } else { "" };
+            let incomplete = if row.is_incomplete { " (incomplete)" } else { "" };
             table.push([
                 &row.at.date_and_time(),
                 row.id.get(..8).unwrap_or(&row.id),
                 &bytes(row.size_bytes),
                 &name(&row.owner),
                 row.holder.as_deref().unwrap_or_default(),
-                format!("{}{damaged}", row.name).trim(),
+                format!("{}{damaged}{incomplete}", row.name).trim(),
             ]);
         }
         text.push(table.render());
@@ -116,6 +119,7 @@ pub(super) async fn history(
                 owner: name(store.id.owner),
                 holder: from.cloned().or(name(store.holder).map(|it| it.to_string())),
                 is_damaged: snapshot.is_damaged,
+                is_incomplete: taken.is_incomplete,
                 epoch: taken.epoch,
                 volumes: snapshot.volumes.keys().cloned().collect(),
                 place: (store.id.clone(), store.holder, snapshot.clone()),
@@ -562,6 +566,17 @@ impl RestoreOptions {
         let name = volumes.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
         let mode = if self.new_name.is_some() { RestoreMode::Create } else { RestoreMode::Replace };
         let app = users.first().map_or(&row.place.0.app, |user| &user.app).clone();
+
+        let mut wanted: BTreeSet<String> =
+            volumes.iter().map(|volume| volume.source.clone()).collect();
+        if self.all
+            && let Some(record) = apps.get(&app)
+            && let Some(group) = volume_group(&app, record, target.id)
+        {
+            wanted.extend(group.volumes.into_iter().map(|volume| volume.name));
+        }
+        warn(globals, &missing_data(&snapshot, &wanted));
+
         let request = RestoreSnapshots { node: target.id, app, volumes, mode, from: self.from };
         let part = if snapshot.is_damaged { "what is left of the damaged" } else { "the" };
         let (label, time) = (snapshot.label(), snapshot.at.time_of_day(now));
@@ -590,6 +605,21 @@ impl RestoreOptions {
         };
         [&self.volume].into_iter().chain(others).map(volume).collect()
     }
+}
+
+/// One sentence for each of the `wanted` volumes that `snapshot` lacks in whole or in part.
+fn missing_data(snapshot: &Snapshot, wanted: &BTreeSet<String>) -> Vec<String> {
+    let mut lines = Vec::new();
+    for name in wanted {
+        match snapshot.volumes.get(name) {
+            None => lines.push(format!("the snapshot lacks {name}, which keeps its present data")),
+            Some(taken) if taken.is_incomplete => lines.push(format!(
+                "the snapshot of {name} lacks paths that were too long, too deep or too large"
+            )),
+            Some(_) => {}
+        }
+    }
+    lines
 }
 
 /// A [`RestoreOptions`] whose snapshot and member are chosen.
@@ -693,6 +723,12 @@ pub(super) fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<Stri
             Some((.., snapshot)) => {
                 let part = if snapshot.is_damaged {
                     "what is left of the damaged copy"
+                } else if snapshot
+                    .volumes
+                    .get(&volume.name)
+                    .is_some_and(|taken| taken.is_incomplete)
+                {
+                    "the incomplete copy"
                 } else {
                     "the data"
                 };
@@ -848,6 +884,7 @@ mod tests {
             owner: None,
             holder: None,
             is_damaged: false,
+            is_incomplete: false,
             epoch,
             volumes: Vec::new(),
             place: (StoreId { app: "shop".to_owned(), owner: node }, node, Snapshot::default()),
@@ -931,5 +968,18 @@ mod tests {
         for word in ["", "14", "yesterday", "25:00", "ééééééé:ééé"] {
             assert_eq!(parse_time(word, now), None, "{word}");
         }
+    }
+
+    #[test]
+    fn restore_names_the_volumes_that_its_snapshot_lacks_in_whole_or_in_part() {
+        let mut snapshot = Snapshot::default();
+        snapshot.volumes.entry("db".to_owned()).or_default();
+        snapshot.volumes.entry("deep".to_owned()).or_default().is_incomplete = true;
+
+        let lines = missing_data(&snapshot, &["db", "deep", "media"].map(str::to_owned).into());
+
+        assert_eq!(lines.len(), 2);
+        assert!(lines[0].contains("deep lacks paths"), "{lines:?}");
+        assert!(lines[1].contains("lacks media"), "{lines:?}");
     }
 }

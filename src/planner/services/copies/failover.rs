@@ -111,8 +111,9 @@ pub fn is_fresh(
 ) -> bool {
     let age_max = group.interval().saturating_mul(3).max(group.age_max());
     group.volumes.iter().all(|volume| {
-        latest_copy(record, volume, stores)
-            .is_some_and(|(_, it)| !it.is_damaged && silent_since.since(it.current_at) <= age_max)
+        latest_copy(record, volume, stores).is_some_and(|(_, copy)| {
+            copy.has_all_of(&volume.name) && silent_since.since(copy.current_at) <= age_max
+        })
     })
 }
 

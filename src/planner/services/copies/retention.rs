@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_model::Timestamp;
-use raptor_model::snapshot::{Snapshot, SnapshotKind};
+use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreReport};
+use raptor_model::{AppRecord, Timestamp};
+
+use crate::services::copies::{latest_copy, volume_groups};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -25,9 +27,43 @@ pub struct Retention {
     pub needed: BTreeSet<String>,
 }
 
+/// Whether a snapshot is so old that it expires unless one of its volumes is [`Retention::needed`].
+pub fn is_past_grace(snapshot: &Snapshot, now: Timestamp) -> bool {
+    now.since(snapshot.current_at) >= GRACE
+}
+
+/// Returns the volumes in use that have a copy in `own`, and no whole newer copy on a present standby.
+/// `known` are the stores of the members that have answered.
+pub fn unreplaced_copies(
+    record: &AppRecord,
+    own: &StoreReport,
+    known: &[StoreReport],
+) -> BTreeSet<String> {
+    let mut unreplaced = BTreeSet::new();
+    for group in volume_groups(&own.id.app, record) {
+        let standbys = record.standbys.get(&group.owner).cloned().unwrap_or_default();
+        let may_replace = |store: &&StoreReport| {
+            // A copy beside the data does not replace a copy on another member.
+            let is_as_safe = store.holder != group.owner || own.holder == group.owner;
+            store.id.owner == group.owner && standbys.contains(&store.holder) && is_as_safe
+        };
+
+        for volume in &group.volumes {
+            let is_replaced = known.iter().filter(may_replace).any(|other| {
+                latest_copy(record, volume, [other, own])
+                    .is_some_and(|(store, copy)| store != own && copy.has_all_of(&volume.name))
+            });
+            if !is_replaced && latest_copy(record, volume, [own]).is_some() {
+                unreplaced.insert(volume.name.clone());
+            }
+        }
+    }
+    unreplaced
+}
+
 /// Removes the snapshots that expire. Only a person deletes forks, manual snapshots and what a restore saved.
 pub fn retain(snapshots: &mut Vec<Snapshot>, retention: &Retention) {
-    let is_recent = |snapshot: &Snapshot| retention.now.since(snapshot.current_at) < GRACE;
+    let is_recent = |snapshot: &Snapshot| !is_past_grace(snapshot, retention.now);
     let is_needed = |name: &String| retention.needed.contains(name);
     let newest_first = || snapshots.iter().enumerate().rev();
     let of_kind = |kind| {

@@ -545,3 +545,31 @@ fn status_says_whether_a_volume_would_fail_over_and_why_not() {
         assert!(!is_ready && problems.contains(expected), "{problems}");
     }
 }
+
+fn incomplete_snapshot(minute: u32) -> Snapshot {
+    let mut incomplete = snapshot(minute, 0);
+    incomplete.volumes.get_mut("shop_db").unwrap().is_incomplete = true;
+    incomplete
+}
+
+#[test]
+fn incomplete_copy_allows_no_failover() {
+    let record = shop();
+    let group = &volume_groups("shop", &record)[0];
+    assert!(!is_fresh((&record, group), &[store((1, 2), vec![incomplete_snapshot(4)])], at(4)));
+}
+
+#[test]
+fn former_standby_keeps_its_copy_until_a_present_standby_has_a_whole_newer_copy() {
+    let own = store((1, 3), vec![snapshot(4, 0)]);
+    let is_kept = |holder: u64, copy: Snapshot| {
+        unreplaced_copies(&shop(), &own, &[store((1, holder), vec![copy])]).contains("shop_db")
+    };
+
+    assert!(!is_kept(2, snapshot(5, 0)));
+    assert!(is_kept(4, snapshot(5, 0)));
+    assert!(is_kept(2, snapshot(3, 0)));
+    assert!(is_kept(2, incomplete_snapshot(5)));
+    assert!(is_kept(2, Snapshot { is_damaged: true, ..snapshot(5, 0) }));
+    assert!(is_kept(2, Snapshot { volumes: BTreeMap::new(), ..snapshot(5, 0) }));
+}

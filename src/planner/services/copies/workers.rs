@@ -9,12 +9,16 @@ use raptor_model::snapshot::{Snapshot, SnapshotKind, is_valid_name};
 use raptor_model::{AppRecord, NodeId, Timestamp};
 
 use crate::services::copies::{epoch, generations};
+use crate::services::forks::leftovers;
 use crate::services::volumes::{AppVolume, volumes_of};
 use crate::workers::Worker;
 
 /// The number of hexadecimal digits in a snapshot's id, and in the hash of a volume's content.
 const ID_DIGITS: usize = 64;
 const CONTENT_DIGITS: usize = 32;
+
+/// The limit for the forks in a worker's store, and for its snapshots from before a restore.
+const SET_ASIDE_MAX: usize = 10;
 
 /// Why a full member rejects a worker's upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -27,6 +31,8 @@ pub enum UploadRefusal {
     UnknownHistory,
     #[error("the worker's snapshot has an invalid id, name or content hash")]
     Malformed,
+    #[error("the worker has too many snapshots of this kind; `raptor volume forget` deletes one")]
+    TooMany,
 }
 
 /// Returns the members to which a worker may send snapshots of an app. Only the full members among them keep
@@ -78,8 +84,12 @@ impl WorkerUpload<'_> {
         }
 
         // A former owner only sets its own writes aside, and a user must ask for those by name.
-        let is_allowed = |volume: &&AppVolume| {
-            if snapshot.kind.is_of_live_data() { self.owns(volume) } else { self.has_owned(volume) }
+        let is_allowed = |volume: &&AppVolume| match snapshot.kind {
+            SnapshotKind::Fork => self.has_leftover(volume),
+            SnapshotKind::BeforeRestore => self.has_owned(volume),
+            SnapshotKind::Scheduled | SnapshotKind::BeforeDeploy | SnapshotKind::Manual => {
+                self.owns(volume)
+            }
         };
         let volumes = volumes_of(self.app, self.record);
         for (name, taken) in &snapshot.volumes {
@@ -96,6 +106,31 @@ impl WorkerUpload<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Checks a snapshot that the worker adds to a store with the snapshots `known`.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::check_snapshot`], or if the worker has set too much aside, which never expires.
+    pub fn check_addition(
+        &self,
+        snapshot: &Snapshot,
+        known: &[Snapshot],
+    ) -> Result<(), UploadRefusal> {
+        self.check_snapshot(snapshot)?;
+
+        let same_kind = known.iter().filter(|earlier| earlier.kind == snapshot.kind);
+        if !snapshot.kind.is_of_live_data() && same_kind.count() >= SET_ASIDE_MAX {
+            return Err(UploadRefusal::TooMany);
+        }
+        Ok(())
+    }
+
+    fn has_leftover(&self, volume: &AppVolume) -> bool {
+        leftovers(self.app, self.record).iter().any(|leftover| {
+            leftover.name == volume.name && leftover.generation.owner == self.worker.member.id
+        })
     }
 
     fn owns(&self, volume: &AppVolume) -> bool {

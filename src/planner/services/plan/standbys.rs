@@ -38,9 +38,9 @@ pub fn choose_standbys(
     });
     candidates.sort_by_key(|(node, member)| {
         (
-            unfit.contains(node) || member.is_full,
             // A copy on the owner's computer is lost together with the volume.
             computers.is_shared(**node, group.owner),
+            unfit.contains(node) || member.is_full,
             member.is_drained,
             !fits(**node, member),
             !current.contains(node),
@@ -189,6 +189,12 @@ mod tests {
             choose_standbys((&group, &nodes(&[2])), &view, &members, &nodes(&[]), &computers);
 
         assert_eq!(chosen, nodes(&[3]));
+
+        let too_small = nodes(&[3]);
+        assert_eq!(
+            choose_standbys((&group, &chosen), &view, &members, &too_small, &computers),
+            chosen
+        );
     }
 
     #[test]

@@ -169,7 +169,7 @@ impl GrantedLeases {
         RevokeLease { store: id, lease, silence }: RevokeLease,
     ) -> Result<(), AgentError> {
         let refuse = |why: &str| Err(AgentError::Conflict(why.to_owned()));
-        let (apps, stores) = (records(agent), agent.copies().stores.list(agent.me()).await);
+        let (apps, stores) = (records(agent), agent.copies().stores.list(agent.me()).await?);
         let found = apps
             .get(&id.app)
             .and_then(|record| Some((record, volume_group(&id.app, record, id.owner)?)));

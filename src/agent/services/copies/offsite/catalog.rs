@@ -95,17 +95,19 @@ impl Catalog {
         self.reports().any(|it| (&it.id, it.holder) == (&store.id, store.holder))
     }
 
-    /// The store from which the target gets a group: the one with the newest copy. Of several standbys it
+    /// The store from which the target gets a volume: the one with the newest copy. Of several standbys it
     /// stays the same while it keeps up, because another needs all data again.
     pub(super) fn choose<'a>(
         &self,
         (group, standbys): (&VolumeGroup, &BTreeSet<NodeId>),
+        volume: &str,
         stores: &'a [StoreReport],
     ) -> Option<&'a StoreReport> {
         let age = |store: &'a StoreReport| {
             let live =
                 store.snapshots.iter().filter(|it| it.kind.is_of_live_data() && !it.is_damaged);
-            Some((store, live.map(|it| it.current_at).max()?))
+            let copies = live.filter(|snapshot| snapshot.volumes.contains_key(volume));
+            Some((store, copies.map(|snapshot| snapshot.current_at).max()?))
         };
         let own = stores.iter().filter(|it| it.id.app == group.app && it.id.owner == group.owner);
         let own: Vec<_> = own.filter_map(age).collect();
@@ -216,7 +218,10 @@ mod tests {
         {
             let stores = [scheduled(2, minute), scheduled(3, 60), store(4, 99, SnapshotKind::Fork)];
             assert_eq!(
-                known.choose((&group, &standbys.map(node).into()), &stores).unwrap().holder,
+                known
+                    .choose((&group, &standbys.map(node).into()), "shop_db", &stores)
+                    .unwrap()
+                    .holder,
                 node(holder)
             );
         }
@@ -266,5 +271,17 @@ mod tests {
         assert!(!old.is_better_than(&repaired));
         (repaired.snapshots[0].id, repaired.snapshots[0].is_damaged) = ("rest".to_owned(), true);
         assert!(old.is_better_than(&repaired));
+    }
+
+    #[test]
+    fn volume_comes_from_a_store_that_has_it() {
+        let group = volume_groups("shop", &apps()["shop"]).remove(0);
+        let mut stores =
+            [store(2, 60, SnapshotKind::Scheduled), store(3, 1, SnapshotKind::Scheduled)];
+        stores[0].snapshots[0].volumes.clear();
+
+        let chosen = catalog(&stores[..1]).choose((&group, &[node(2)].into()), "shop_db", &stores);
+
+        assert_eq!(chosen.unwrap().holder, node(3));
     }
 }

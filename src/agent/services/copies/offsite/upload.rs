@@ -75,9 +75,13 @@ pub(super) async fn all(agent: &AgentContext, target: &str) -> Result<VolumesBac
     let mut stores: Vec<&StoreReport> = list.stores.iter().filter(is_wanted).collect();
     for group in apps.iter().flat_map(|(app, record)| volume_groups(app, record)) {
         let standbys = apps[&group.app].standbys.get(&group.owner).cloned().unwrap_or_default();
-        let chosen = upload.catalog.choose((&group, &standbys), &list.stores);
-        stores.extend(chosen.filter(|it| !stores.contains(it)));
-        if chosen.is_none() && standbys.iter().any(|node| !answers(*node)) {
+        let mut lacks_volume = false;
+        for volume in &group.volumes {
+            let chosen = upload.catalog.choose((&group, &standbys), &volume.name, &list.stores);
+            stores.extend(chosen.filter(|it| !stores.contains(it)));
+            lacks_volume |= chosen.is_none();
+        }
+        if lacks_volume && standbys.iter().any(|node| !answers(*node)) {
             upload.result.errors.push(format!("{}: its standby does not answer", group.app));
         }
     }

@@ -58,7 +58,7 @@ pub(in crate::services::copies) async fn run(agent: &AgentContext) {
     loop {
         let mut pause = UPKEEP_INTERVAL;
         failed_at.retain(|_, at| at.elapsed() < RETRY_INTERVAL);
-        for store in stores.ids() {
+        for store in stores.ids().unwrap_or_default() {
             if failed_at.contains_key(&store) || !stores.has_outdated_key(agent, &store).await {
                 continue;
             }
@@ -111,11 +111,7 @@ impl Stores {
         let _no_change = self.catalog_locks.lock(&store.to_string()).await;
         let mut catalog = self.catalog(store).await?;
         catalog.notice.take_if(|(_, notice)| notice.starts_with(FAILURE_NOTICE));
-        for snapshot in &mut catalog.snapshots {
-            let missing =
-                || AgentError::Bug(format!("the snapshot {} was not copied", snapshot.id));
-            snapshot.id = new_ids.get(&snapshot.id).cloned().ok_or_else(missing)?;
-        }
+        catalog.change_ids(&new_ids)?;
 
         // No report may list the stores between the two renames.
         let _no_report = self.catalog_locks.lock("").await;
@@ -149,7 +145,10 @@ impl Stores {
     async fn remove_leftovers(&self) {
         let mut leftovers = vec![self.folder.join(STAGING)];
         leftovers.extend(
-            self.ids().iter().map(|store| self.folder.join(format!("{REPLACED_PREFIX}{store}"))),
+            self.ids()
+                .unwrap_or_default()
+                .iter()
+                .map(|store| self.folder.join(format!("{REPLACED_PREFIX}{store}"))),
         );
         let remove =
             move || leftovers.iter().filter(|path| path.exists()).try_for_each(fs::remove_dir_all);

@@ -67,3 +67,28 @@ fn former_owner_only_sets_data_aside_under_its_own_name() {
     assert!(!is_accepted(SnapshotKind::Fork, "fork-m1-2-20261229-140000"));
     assert!(!is_accepted(SnapshotKind::BeforeRestore, "before-restore-20261229-140000"));
 }
+
+#[test]
+fn worker_without_a_leftover_sends_no_fork() {
+    let name = "fork-m1-20261229-140000".to_owned();
+    let fork = Snapshot { kind: SnapshotKind::Fork, name, ..honest_snapshot() };
+    assert_eq!(upload(&shop(), 1, 2, &fork), Err(UploadRefusal::NotOwner));
+}
+
+#[test]
+fn worker_sets_only_a_few_snapshots_aside() {
+    let record = recovered(&[(1, 1, 2)]);
+    let worker =
+        Worker { member: member(1, Role::Worker), grant: Grant::default(), is_local: false };
+    let upload = WorkerUpload { worker: &worker, holder: node(2), app: "shop", record: &record };
+
+    for (kind, prefix) in
+        [(SnapshotKind::Fork, "fork"), (SnapshotKind::BeforeRestore, "before-restore")]
+    {
+        let new =
+            Snapshot { kind, name: format!("{prefix}-m1-20261229-140000"), ..honest_snapshot() };
+        let known = vec![new.clone(); 10];
+        assert_eq!(upload.check_addition(&new, &known[1..]), Ok(()));
+        assert_eq!(upload.check_addition(&new, &known), Err(UploadRefusal::TooMany));
+    }
+}

@@ -1,0 +1,74 @@
+//! Checks for the cases in which `rustic_core` would drop data without an error.
+
+use std::collections::BTreeSet;
+
+use rustic_core::repofile::{BlobType, IndexFile, IndexId};
+use rustic_core::{Id, IndexedFullStatus, Open, Repository, TreeId};
+
+use crate::error::SnapshotError;
+use crate::files::id_of;
+use crate::untrusted::verify_tree;
+
+/// Fails if a chunk has the same id as a tree. A prune or a copy would keep only one of the two.
+pub(crate) fn check_distinct_ids(repository: &Repository<impl Open>) -> Result<(), SnapshotError> {
+    let mut trees = BTreeSet::new();
+    visit_index(repository, BlobType::Tree, |id| {
+        trees.insert(id);
+        Ok(())
+    })?;
+
+    visit_index(repository, BlobType::Data, |id| {
+        if trees.contains(&id) {
+            return Err(SnapshotError::damaged(
+                "its owner has sent a file with the id of a directory",
+            ));
+        }
+        Ok(())
+    })
+}
+
+/// Reads the whole store, and fails unless every snapshot has all of its trees and chunks.
+pub(crate) fn verify_snapshots(
+    repository: &Repository<IndexedFullStatus>,
+) -> Result<(), SnapshotError> {
+    let mut pending: Vec<TreeId> =
+        repository.get_all_snapshots()?.iter().map(|snapshot| snapshot.tree).collect();
+    let mut seen = BTreeSet::<Id>::new();
+    while let Some(tree) = pending.pop() {
+        if !seen.insert(*tree) {
+            continue;
+        }
+        verify_tree(repository, tree)?;
+        for node in repository.get_tree(&tree)?.nodes {
+            pending.extend(node.subtree);
+            for chunk in node.content.iter().flatten() {
+                repository.get_index_entry(chunk)?;
+            }
+        }
+    }
+
+    visit_index(repository, BlobType::Data, |id| {
+        let id = id.to_hex();
+        if id_of(&repository.cat_blob(BlobType::Data, &id)?) != *id {
+            return Err(SnapshotError::damaged("a chunk does not match its hash"));
+        }
+        Ok(())
+    })
+}
+
+/// Calls `visit` with the id of each blob of one type, pack by pack.
+fn visit_index(
+    repository: &Repository<impl Open>,
+    kind: BlobType,
+    mut visit: impl FnMut(Id) -> Result<(), SnapshotError>,
+) -> Result<(), SnapshotError> {
+    for id in repository.list::<IndexId>()? {
+        let index = repository.get_file::<IndexFile>(&id)?;
+        for pack in index.packs.iter().chain(&index.packs_to_delete) {
+            for blob in pack.blobs.iter().filter(|blob| blob.tpe == kind) {
+                visit(*blob.id)?;
+            }
+        }
+    }
+    Ok(())
+}
