@@ -551,6 +551,10 @@ pub struct VolumeReport {
     /// True if an app expects it on a member that does not have it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_missing: bool,
+    /// True if it is known to contain only directories. In a row without a name, true if the member has
+    /// never created a Docker volume on request, so that the document knows all of its volumes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_empty: bool,
     /// Identifies its Docker engine. Members on one computer may share it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<String>,
@@ -568,6 +572,7 @@ impl VolumeReport {
             size_bytes: None,
             error: None,
             is_missing: false,
+            is_empty: false,
             engine: None,
         }
     }

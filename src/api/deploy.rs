@@ -149,10 +149,11 @@ pub fn removal_changes(
     let Some(record) = apps.get(app) else { return Vec::new() };
     let history = HistoryWriter { app, record };
     let mut changes = vec![unset(app, &[]), history.set_removed_at(now)];
+    changes.extend(history.keep_snapshots());
 
     for key in record.volumes.keys() {
         let mut reports = volumes.iter().filter(|report| report.name == data_name(app, key));
-        let is_empty = reports.all(|report| report.is_missing || report.size_bytes == Some(0));
+        let is_empty = reports.all(|report| report.is_missing || report.is_empty);
         if !outlives_app(apps, app, key, is_empty) {
             changes.extend(history.end(key));
         }

@@ -1,8 +1,10 @@
 //! The changes of the document that record who owns a volume. No I/O.
 
-use raptor_model::volume_history::{ForkCheck, Generation, Origin, VolumeHistory};
+use std::collections::BTreeMap;
+
+use raptor_model::volume_history::{ForkCheck, Generation, KeptSnapshots, Origin, VolumeHistory};
 use raptor_model::{AppRecord, AppRecords, FieldPath, MachineRecords, NodeId, Timestamp};
-use raptor_planner::services::forks::{Leftover, leftovers};
+use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::{app_volumes, data_name, histories_of, is_exclusive};
 use raptor_store::document::VOLUMES;
@@ -59,10 +61,37 @@ impl HistoryWriter<'_> {
         self.record.generation(key).map(Generation::id).unwrap_or_default()
     }
 
-    /// Records that a leftover needs no more attention.
-    pub fn close(self, leftover: &Leftover<'_>, had_files: bool) -> DocumentChange {
-        let check = ForkCheck { compared_with: leftover.current.id(), had_files };
-        self.set(&["histories", leftover.key, "checks", &leftover.generation.id()], json!(check))
+    /// Records what has become of the files of `generation`.
+    pub fn set_check(
+        self,
+        key: &str,
+        generation: &Generation,
+        check: &ForkCheck,
+    ) -> DocumentChange {
+        self.set(&["histories", key, "checks", &generation.id()], json!(check))
+    }
+
+    /// Records what `holder` stores of the app after its removal.
+    pub fn set_kept_snapshots(self, holder: NodeId, kept: &KeptSnapshots) -> DocumentChange {
+        let path = self.path(&["kept_snapshots", &holder.to_string()]);
+        if *kept == KeptSnapshots::default() {
+            return DocumentChange::Unset { path };
+        }
+        DocumentChange::Set { path, value: json!(kept) }
+    }
+
+    /// Saves the standbys and snapshot holders of an app whose record is about to be removed.
+    pub(crate) fn keep_snapshots(self) -> Vec<DocumentChange> {
+        let mut holders = BTreeMap::<NodeId, KeptSnapshots>::new();
+        for holder in &self.record.snapshot_holders {
+            holders.entry(*holder).or_default().has_named = true;
+        }
+        for (owner, standbys) in &self.record.standbys {
+            for standby in standbys {
+                holders.entry(*standby).or_default().owners.insert(*owner);
+            }
+        }
+        holders.iter().map(|(holder, kept)| self.set_kept_snapshots(*holder, kept)).collect()
     }
 
     pub(crate) fn set_removed_at(self, now: Timestamp) -> DocumentChange {
@@ -162,7 +191,22 @@ impl DeletedVolume<'_> {
             let writer = HistoryWriter { app, record };
             for leftover in leftovers(app, record) {
                 if leftover.name == name && leftover.generation.owner == node {
-                    changes.push(writer.close(&leftover, had_files));
+                    let check = ForkCheck {
+                        compared_with: leftover.current.id(),
+                        had_files,
+                        is_partial: false,
+                    };
+                    changes.push(writer.set_check(leftover.key, leftover.generation, &check));
+                }
+            }
+
+            for (key, history) in &record.data.histories {
+                if data_name(app, key) == name
+                    && let Some(generation) = history.last_on(node)
+                    && let Some(check) = history.check(generation).filter(|check| check.is_partial)
+                {
+                    let check = ForkCheck { is_partial: false, ..check.clone() };
+                    changes.push(writer.set_check(key, generation, &check));
                 }
             }
 

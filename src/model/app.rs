@@ -165,7 +165,7 @@ impl AppRecord {
                 Err(error) => Self {
                     unreadable: Some(error.to_string()),
                     revisions: BTreeMap::new(),
-                    ..record
+                    ..record.with_data(DataRecord::salvage(&json))
                 },
             };
             records.insert(name, record);
@@ -173,11 +173,23 @@ impl AppRecord {
         records
     }
 
-    /// Adds the histories of the app's data, and the owners that follow from them.
+    /// Adds the histories of the app's data, and the owners that follow from them. A removed app also gets
+    /// its standbys and snapshot holders from `data`.
     pub fn with_data(mut self, data: DataRecord) -> Self {
         for (key, history) in &data.histories {
             if let Some(owner) = history.owner() {
                 self.volumes.insert(key.clone(), owner);
+            }
+        }
+
+        if self.is_removed() {
+            for (holder, kept) in &data.kept_snapshots {
+                if kept.has_named {
+                    self.snapshot_holders.insert(*holder);
+                }
+                for owner in self.volumes.values().filter(|owner| kept.owners.contains(*owner)) {
+                    self.standbys.entry(*owner).or_default().insert(*holder);
+                }
             }
         }
         Self { data, ..self }
@@ -442,5 +454,42 @@ mod tests {
         );
         assert!(record.spec(&"b".into()).is_none());
         assert_eq!(json!(record), value);
+    }
+
+    fn node(number: u64) -> NodeId {
+        crate::identity::testing::key(number).node_id()
+    }
+
+    fn data_on_first_member() -> Value {
+        let first = json!({"epoch": 0, "owner": node(1), "origin": {"kind": "unrelated"}});
+        json!({"histories": {"db": {"generations": {"first": first}}}})
+    }
+
+    fn read_removed(data: &Value) -> AppRecord {
+        let volumes = std::iter::once(("shop".to_owned(), data.to_string()));
+        AppRecord::read_all(std::iter::empty(), volumes).remove("shop").unwrap()
+    }
+
+    #[test]
+    fn malformed_entry_in_a_history_does_not_hide_the_owner() {
+        for (section, is_unreadable) in [("checks", false), ("generations", true)] {
+            let mut data = data_on_first_member();
+            data["histories"]["db"][section]["bad"] = json!(1);
+
+            let record = read_removed(&data);
+            assert_eq!(record.volumes["db"], node(1));
+            assert_eq!(record.unreadable.is_some(), is_unreadable);
+        }
+    }
+
+    #[test]
+    fn removed_app_keeps_its_holders_and_the_standbys_of_existing_volumes() {
+        let mut data = data_on_first_member();
+        data["kept_snapshots"][node(2).to_string()] =
+            json!({"has_named": true, "owners": [node(1), node(3)]});
+
+        let record = read_removed(&data);
+        assert_eq!(record.snapshot_holders, BTreeSet::from([node(2)]));
+        assert_eq!(record.standbys, BTreeMap::from([(node(1), BTreeSet::from([node(2)]))]));
     }
 }

@@ -4,9 +4,11 @@
 //! owner only adds an entry. If both sides of a network partition change the owner, the merged history
 //! is a tree, and every member picks the same branch.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::identity::NodeId;
 use crate::time::Timestamp;
@@ -19,9 +21,56 @@ pub struct DataRecord {
     pub histories: BTreeMap<String, VolumeHistory>,
     /// When the app was last removed. This tells successive apps of the same name apart.
     pub app_removed_at: Option<Timestamp>,
+    /// The snapshots that each member has kept after a removal of the app.
+    #[serde(deserialize_with = "readable_entries", skip_serializing_if = "BTreeMap::is_empty")]
+    pub kept_snapshots: BTreeMap<NodeId, KeptSnapshots>,
+}
+
+/// What one member stores of a removed app. The removal records it, and the member keeps it up to date.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeptSnapshots {
+    /// Whether it has named snapshots or forks.
+    pub has_named: bool,
+    /// The members whose volumes it has copies of.
+    pub owners: BTreeSet<NodeId>,
+}
+
+/// Reads a map, and skips the entries that are malformed.
+fn readable_entries<'de, D, K, V>(deserializer: D) -> Result<BTreeMap<K, V>, D::Error>
+where
+    D: serde::Deserializer<'de>,
+    K: std::str::FromStr + Ord,
+    V: DeserializeOwned,
+{
+    Ok(entries_of(&Value::deserialize(deserializer)?))
+}
+
+fn entries_of<K: std::str::FromStr + Ord, V: DeserializeOwned>(map: &Value) -> BTreeMap<K, V> {
+    let entries = map.as_object().into_iter().flatten();
+    entries
+        .filter_map(|(key, value)| Some((key.parse::<K>().ok()?, V::deserialize(value).ok()?)))
+        .collect()
 }
 
 impl DataRecord {
+    /// Returns the readable parts of a malformed record, so that the known owners stay protected.
+    pub(crate) fn salvage(json: &str) -> Self {
+        let record: Value = serde_json::from_str(json).unwrap_or_default();
+        let mut histories = BTreeMap::new();
+        for (key, history) in record["histories"].as_object().into_iter().flatten() {
+            let generations = entries_of(&history["generations"]);
+            let checks = entries_of(&history["checks"]);
+            histories.insert(key.clone(), VolumeHistory { generations, checks });
+        }
+
+        Self {
+            histories,
+            app_removed_at: serde_json::from_value(record["app_removed_at"].clone()).ok(),
+            kept_snapshots: entries_of(&record["kept_snapshots"]),
+        }
+    }
+
     /// The generations of all volumes.
     pub fn generations(&self) -> impl Iterator<Item = &Generation> {
         self.histories.values().flat_map(|history| history.generations.values())
@@ -43,6 +92,8 @@ impl DataRecord {
 #[serde(default)]
 pub struct VolumeHistory {
     pub generations: BTreeMap<String, Generation>,
+    /// A malformed check is ignored, which only causes a new comparison.
+    #[serde(deserialize_with = "readable_entries")]
     pub checks: BTreeMap<String, ForkCheck>,
 }
 
@@ -70,6 +121,12 @@ impl VolumeHistory {
     /// Whether `node` owns the volume or has ever owned it.
     pub fn has_been_on(&self, node: NodeId) -> bool {
         self.generations.values().any(|generation| generation.owner == node)
+    }
+
+    /// The generation that wrote the files which `node` has, or had last.
+    pub fn last_on(&self, node: NodeId) -> Option<&Generation> {
+        let own = self.generations.values().filter(|generation| generation.owner == node);
+        own.max_by_key(|generation| generation.epoch)
     }
 
     /// The current generation and the generations that its data descends from, newest first.
@@ -179,4 +236,7 @@ pub struct ForkCheck {
     pub compared_with: String,
     /// False if the files did not exist. A snapshot may then be the only trace of their writes.
     pub had_files: bool,
+    /// True if the fork lacks some paths, which therefore exist only in the old volume.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
 }

@@ -6,8 +6,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::NodeId;
+use raptor_model::{MachineRecord, MachineRecords, NodeId, RequestId};
 use serde::{Deserialize, Serialize};
+
+/// Key in a machine's record: the members that run inside it. This outlives the facts of its member.
+pub const GUESTS: &str = "guests";
+
+/// Reads [`GUESTS`].
+pub fn recorded_guests(machine: &MachineRecord) -> BTreeSet<NodeId> {
+    let guests = machine.rest.get(GUESTS).cloned().unwrap_or_default();
+    serde_json::from_value(guests).unwrap_or_default()
+}
 
 /// A place on one computer where a driver creates machines. Each variant holds the driver's scope.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,6 +57,8 @@ pub struct Location {
     pub site: Option<Site>,
     /// Where it can create machines itself.
     pub drives: Vec<Site>,
+    /// The members that are recorded as running inside its machine.
+    pub guests: BTreeSet<NodeId>,
 }
 
 /// The members of a cluster, grouped by computer. An unknown member has a computer of its own.
@@ -68,6 +79,9 @@ impl Computers {
             let marks = [location.root.as_deref(), location.site.as_ref().map(Site::computer)];
             for mark in marks.into_iter().flatten() {
                 computers.join(*node, *first_with_mark.entry(mark).or_insert(*node));
+            }
+            if !location.guests.is_empty() {
+                computers.guests.insert(*node, location.guests.clone());
             }
             if let Some(site) = &location.site {
                 created.entry(site).or_default().insert(*node);
@@ -114,6 +128,17 @@ impl Computers {
             }
         }
         nested
+    }
+
+    /// Returns the machine of `host` and the new value of its [`GUESTS`], if the recorded value is outdated.
+    pub fn unrecorded_guests(
+        &self,
+        host: NodeId,
+        machines: &MachineRecords,
+    ) -> Option<(RequestId, BTreeSet<NodeId>)> {
+        let (id, machine) = machines.iter().find(|(_, machine)| machine.node == Some(host))?;
+        let guests = self.nested_in(host);
+        (guests != recorded_guests(machine)).then_some((*id, guests))
     }
 
     /// Takes a description of each member's data, and adds the members whose machines contain such a member.
@@ -164,6 +189,7 @@ mod tests {
             root: Some(root.to_owned()),
             site: parse(site),
             drives: Vec::from_iter(parse(drives)),
+            guests: BTreeSet::new(),
         }
     }
 
@@ -203,5 +229,13 @@ mod tests {
         ]);
 
         assert_eq!(computers, Computers::default());
+    }
+
+    #[test]
+    fn host_without_facts_keeps_its_recorded_guests() {
+        let evicted = Location { guests: [node(2)].into(), ..Location::default() };
+        let computers = computers([evicted, location("b", "docker inner", "")]);
+
+        assert_eq!(computers.nested_in(node(1)), [node(2)].into());
     }
 }

@@ -1,11 +1,11 @@
 //! Collects what the members' facts and machine records say about the computers that they run on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::LazyLock;
 
 use raptor_model::NodeId;
-use raptor_planner::computers::{Computers, Location, Site};
+use raptor_planner::computers::{Computers, Location, Site, recorded_guests};
 use raptor_sys::files::file_id;
 use serde_json::{Value, json};
 
@@ -29,8 +29,13 @@ impl Core {
             Site::new(driver.unwrap_or(compute_type), scope)
         };
 
+        let existing: BTreeSet<NodeId> =
+            records.machines.values().filter_map(|machine| machine.node).collect();
         let mut locations = BTreeMap::<NodeId, Location>::new();
         for machine in records.machines.values() {
+            if let Some(node) = machine.node {
+                locations.entry(node).or_default().guests = &recorded_guests(machine) & &existing;
+            }
             if let (Some(node), Some(scope)) = (machine.node, &machine.lifecycle.driver_scope) {
                 locations.entry(node).or_default().site = site(&machine.compute_type, scope);
             }

@@ -111,6 +111,7 @@ impl Core {
         let started_now = members.keys().filter(is_new).copied().collect();
         let records = self.fleet_records();
         let data = with_last_copies(records.data.clone(), &records.apps, &members);
+        let data = with_last_copies(data, &records.removed_apps, &members);
         let computers = self.computers();
         let data = computers.with_nested_data(data);
         FleetObservation {

@@ -14,6 +14,7 @@ use raptor_model::{
     Facts, FieldChange, FieldPath, Member, Moment, Name, NodeId, PROTOCOL, Role, SignedFacts,
     Status, Timestamp,
 };
+use raptor_planner::computers::GUESTS;
 use raptor_store::document::{MACHINES, MEMBERS, MemberRecord, TicketRecord};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn;
@@ -417,6 +418,13 @@ impl Core {
         if let Some(admission) = self.admission_of(member.id) {
             let value = admission.sign_eviction(&self.parts.key);
             changes.push(FieldChange::Set { path: record.join(EVICTION_PROOF), value });
+        }
+        // Its facts go with it, but a later `destroy` must know who runs inside its machine.
+        if let Some((machine, guests)) =
+            self.computers().unrecorded_guests(member.id, &self.fleet_records().machines)
+        {
+            let path = FieldPath::root().join(MACHINES).join(machine.to_string()).join(GUESTS);
+            changes.push(FieldChange::Set { path, value: json!(guests) });
         }
         let note = format!("evict {}", member.name);
         self.write(

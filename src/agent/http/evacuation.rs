@@ -41,6 +41,7 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     let mut departure = Departure { leaving: leaving(&request, &seen), ..Departure::default() };
     let mut sources = BTreeSet::new();
     let mut targets = BTreeSet::new();
+    let mut workers = BTreeSet::new();
     for (node, member) in &seen.members {
         // Workers are not asked for their stores.
         let is_alive = matches!(member.status, Status::Alive | Status::Suspect);
@@ -48,13 +49,12 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
             continue;
         }
         departure.reachable.insert(*node);
-        // A worker's claim to have some data, or to have none, must not decide anything.
         if member.role.is_worker() {
-            continue;
+            workers.insert(*node);
         }
         if departure.leaving.contains_key(node) {
             sources.insert(*node);
-        } else {
+        } else if !member.role.is_worker() {
             targets.insert(*node);
         }
     }
@@ -68,7 +68,21 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     if departure.volumes.values().any(|listing| !listing.found.is_empty())
         || departure.stores.iter().any(|store| sources.contains(&store.holder))
     {
-        departure.volumes.extend(list_volumes(&agent, &targets).await);
+        let owners = departure.stores.iter().map(|store| store.id.owner);
+        let mut others = targets.clone();
+        others.extend(owners.filter(|owner| workers.contains(owner) && !sources.contains(owner)));
+        departure.volumes.extend(list_volumes(&agent, &others).await);
+    }
+
+    // A worker's list may only add losses. It proves neither that a volume is gone, nor that one stays.
+    for worker in &workers {
+        let Some(listing) = departure.volumes.get_mut(worker) else { continue };
+        listing.is_complete = false;
+        if !sources.contains(worker) {
+            for volume in &mut listing.found {
+                volume.engine = None;
+            }
+        }
     }
 
     // The document is read last, because data may have arrived while the members were being asked.
@@ -107,29 +121,47 @@ fn reachable_owners(departure: &Departure) -> BTreeSet<NodeId> {
         .collect()
 }
 
-/// Leaves out the members that do not respond. The plan relies on the document for those.
 async fn list_volumes(
     agent: &AgentContext,
     nodes: &BTreeSet<NodeId>,
 ) -> BTreeMap<NodeId, VolumeListing> {
     let requests = nodes.iter().map(|node| async move {
-        let reports = timeout(LIST_TIMEOUT, agent.call(*node, &ListOwnVolumes)).await.ok()?.ok()?;
-        Some((*node, listing(reports)))
+        match timeout(LIST_TIMEOUT, agent.call(*node, &ListOwnVolumes)).await {
+            Ok(Ok(reports)) => (*node, listing(reports)),
+            _ => (*node, VolumeListing { may_hide_unused: true, ..VolumeListing::default() }),
+        }
     });
-    join_all(requests).await.into_iter().flatten().collect()
+    join_all(requests).await.into_iter().collect()
 }
 
 fn listing(reports: Vec<VolumeReport>) -> VolumeListing {
     let is_complete = reports.iter().all(|report| !report.name.is_empty());
     let mut listing = VolumeListing { is_complete, ..VolumeListing::default() };
-    for VolumeReport { name, engine, size_bytes, is_missing, .. } in reports {
-        if is_missing {
+    for VolumeReport { name, engine, is_empty, is_missing, error, .. } in reports {
+        if name.is_empty() {
+            listing.may_hide_unused |= !is_empty;
+        } else if is_missing {
             listing.missing.insert(name);
-        } else if !name.is_empty() {
-            let is_disposable = size_bytes == Some(0)
-                || WORKING_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
+        } else if error.is_none() {
+            let is_disposable =
+                is_empty || WORKING_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
             listing.found.push(FoundVolume { name, engine, is_disposable });
         }
     }
     listing
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_api::VolumeDriver;
+
+    use super::*;
+
+    #[test]
+    fn unavailable_engine_hides_volumes_only_if_the_member_has_used_it() {
+        let failure = VolumeReport::named("", VolumeDriver::Docker);
+
+        assert!(listing(vec![failure.clone()]).may_hide_unused);
+        assert!(!listing(vec![VolumeReport { is_empty: true, ..failure }]).may_hide_unused);
+    }
 }

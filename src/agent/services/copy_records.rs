@@ -87,7 +87,8 @@ fn changed_holders(
     reports: &KnownReports,
 ) -> Option<DocumentChange> {
     let is_holder = |(node, _): &(&NodeId, &ClusterMember)| {
-        let was_holder = record.snapshot_holders.contains(node);
+        let was_holder = record.snapshot_holders.contains(node)
+            || record.data.kept_snapshots.get(node).is_some_and(|kept| kept.has_named);
         let Some(known) = reports.get(node).filter(|it| it.report.copies.is_complete) else {
             return was_holder;
         };
@@ -111,7 +112,11 @@ pub(super) fn checked_leftovers(
         if let Some(check) = report.fork_checks.get(leftover.key)
             && check.compared_with == leftover.current.id()
         {
-            changes.push(HistoryWriter { app, record }.close(&leftover, check.had_files));
+            changes.push(HistoryWriter { app, record }.set_check(
+                leftover.key,
+                leftover.generation,
+                check,
+            ));
         }
     }
     changes

@@ -25,6 +25,9 @@ use raptor_sys::task::spawn_blocking;
 use crate::services::file_work::FileWork;
 use crate::services::runtime_watch::explain;
 
+/// The file that [`DataGuard::note_engine_use`] creates.
+const ENGINE_MARKER: &str = "has-docker-volumes";
+
 /// As Docker creates a missing path.
 const PATH_MODE: u32 = 0o755;
 
@@ -183,6 +186,24 @@ impl DataGuard {
         let entries = fs::read_dir(&self.notes).into_iter().flatten().flatten();
         let notes = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&hash));
         notes.map(|entry| entry.path()).collect()
+    }
+
+    /// Remembers that the Docker engine may have volumes of this member that no app uses.
+    pub(super) async fn note_engine_use(&self) -> Result<(), String> {
+        if self.has_used_engine() {
+            return Ok(());
+        }
+
+        let folder = self.notes.clone();
+        blocking(move || {
+            create_folder(&folder)?;
+            write_atomic(&folder.with_file_name(ENGINE_MARKER), b"")
+        })
+        .await
+    }
+
+    pub(super) fn has_used_engine(&self) -> bool {
+        self.notes.with_file_name(ENGINE_MARKER).exists()
     }
 
     fn note_path(&self, key: &str, app: &str, record: &AppRecord) -> PathBuf {

@@ -159,9 +159,12 @@ impl FileWork {
             Self::ReplacePart { old, new, part } => {
                 outcome(volumes::replace_part(&old, &new, &part))
             }
-            Self::Sizes(folders) => {
-                answer(folders.iter().map(|it| volumes::size(Path::new(it))).collect::<Vec<_>>())
-            }
+            Self::Sizes(folders) => answer(
+                folders
+                    .iter()
+                    .map(|folder| volumes::measure(Path::new(folder)))
+                    .collect::<Vec<_>>(),
+            ),
             Self::Space(path) => answer(disks::read_space(&path)),
             Self::SetHosts { path, hosts } => outcome(hosts_file::write(&path, &hosts)),
             Self::AddRelease { library, release, file, sha256 } => {

@@ -22,8 +22,8 @@ use raptor_sys::os::syncfs;
 use raptor_sys::process::boot_id;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
-use serde::Deserialize;
-use tokio::time::timeout;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::AgentContext;
 use crate::handle::Command;
@@ -39,6 +39,9 @@ const FILES_MAX: usize = 200_000;
 
 /// Less than other members wait for the list, so that they learn that it is the engine which hangs.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// After this time the list goes out without sizes, so that large volumes do not make it fail.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(7);
 
 pub(crate) struct OwnVolumes {
     pub(crate) folder: PathBuf,
@@ -74,7 +77,17 @@ impl OwnVolumes {
     /// All folders, the volumes of the engine that `cluster` has made or used, and what apps miss here.
     pub(crate) async fn list(&self, cluster: ClusterId) -> Vec<VolumeReport> {
         let (used, mut reports) = (app_volumes(&self.apps), Vec::new());
-        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+        let deadline = Instant::now() + MEASURE_TIMEOUT;
+        let entries = fs::read_dir(&self.folder);
+        if let Err(error) = &entries
+            && error.kind() != ErrorKind::NotFound
+        {
+            reports.push(VolumeReport {
+                error: Some(format!("cannot read {}: {error}", self.folder.display())),
+                ..VolumeReport::named("", VolumeDriver::Folder)
+            });
+        }
+        for entry in entries.into_iter().flatten().flatten() {
             let named =
                 VolumeReport::named(&entry.file_name().to_string_lossy(), VolumeDriver::Folder);
             reports.push(VolumeReport { path: entry.path().display().to_string(), ..named });
@@ -128,10 +141,11 @@ impl OwnVolumes {
         if problem.is_some() {
             reports.push(VolumeReport {
                 error: problem,
+                is_empty: !self.guard.has_used_engine(),
                 ..VolumeReport::named("", VolumeDriver::Docker)
             });
         }
-        measured(reports).await
+        timeout_at(deadline, measured(reports.clone())).await.unwrap_or(reports)
     }
 
     /// Leaves a volume that exists as it is.
@@ -167,6 +181,7 @@ impl OwnVolumes {
                 declared.driver_options.iter().map(|(key, value)| format!("--opt={key}={value}")),
             );
             let options: Vec<&str> = options.iter().map(String::as_str).collect();
+            self.guard.note_engine_use().await.map_err(AgentError::Unavailable)?;
             docker(&[&["volume", "create"], options.as_slice(), &["--", name]].concat()).await?;
         }
         self.accept(driver, name).await
@@ -334,10 +349,11 @@ pub(super) enum Content {
 async fn measured(mut reports: Vec<VolumeReport>) -> Vec<VolumeReport> {
     let folders: Vec<String> = reports.iter().map(|report| report.path.clone()).collect();
     let has_folders = folders.iter().any(|folder| !folder.is_empty());
-    match FileWork::Sizes(folders).run_with_rights::<Vec<Option<u64>>>(has_folders).await {
+    match FileWork::Sizes(folders).run_with_rights::<Vec<Measurement>>(has_folders).await {
         Ok(sizes) => {
-            for (report, size) in reports.iter_mut().zip(sizes) {
-                report.size_bytes = size;
+            for (report, measurement) in reports.iter_mut().zip(sizes) {
+                report.size_bytes = measurement.size_bytes;
+                report.is_empty |= measurement.is_empty;
             }
         }
         Err(error) => tracing::warn!(%error, "the sizes of the volumes are unknown"),
@@ -433,6 +449,22 @@ async fn engine_volumes() -> Result<(Option<String>, Vec<EngineVolume>), DockerE
     Ok((id, listed.and_then(|listed| listed.volumes).unwrap_or_default()))
 }
 
+/// The fields of a [`VolumeReport`] that need access to the files.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Measurement {
+    size_bytes: Option<u64>,
+    is_empty: bool,
+}
+
+pub(super) fn measure(folder: &Path) -> Measurement {
+    let size_bytes = size(folder);
+    // Links, empty files and files that are stored in their inodes have no size, but they are data.
+    let mut entries = walkdir::WalkDir::new(folder).into_iter();
+    let is_empty = size_bytes == Some(0)
+        && entries.all(|entry| entry.is_ok_and(|entry| entry.file_type().is_dir()));
+    Measurement { size_bytes, is_empty }
+}
+
 /// The bytes of all files in a folder, without holes and with hard links counted once. None if they cannot
 /// be read, or are too many to count.
 pub(super) fn size(folder: &Path) -> Option<u64> {
@@ -521,5 +553,14 @@ mod tests {
         File::create(folder.path().join("hole")).unwrap().set_len(1 << 30).unwrap();
         assert_eq!(size(folder.path()), Some(9));
         assert_eq!(size(&folder.path().join("none")), None);
+    }
+
+    #[test]
+    fn volume_with_a_file_of_no_size_is_not_empty() {
+        let folder = tempfile::tempdir().unwrap();
+        assert!(measure(folder.path()).is_empty);
+
+        fs::write(folder.path().join("flag"), "").unwrap();
+        assert!(!measure(folder.path()).is_empty);
     }
 }

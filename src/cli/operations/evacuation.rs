@@ -4,13 +4,14 @@
 //! An evacuation consists only of moves, and each move either completes or changes nothing. A command that
 //! is killed therefore leaves nothing to clean up, and can be run again.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_api::ApiClient;
 use raptor_api::deploy::records;
 use raptor_api::snapshots::{PlanEvacuation, TakeSnapshot};
-use raptor_model::Status;
 use raptor_model::snapshot::SnapshotKind;
+use raptor_model::{Name, Status};
 use raptor_planner::services::evacuation::{EvacuationPlan, Loss, Orphan, orphans};
 use raptor_sys::wait::announced;
 use serde::Serialize;
@@ -21,6 +22,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::copies::take;
 use crate::cli::operations::apps::moves::SizedMove;
+use crate::cli::operations::confirm::confirm;
 use crate::cli::output::printable;
 
 /// How long the record of a finished move may take to reach the member that performs the removal.
@@ -36,6 +38,8 @@ pub struct Evacuation {
     /// Whether the operator accepts that data is lost.
     #[serde(skip)]
     force: bool,
+    #[serde(skip)]
+    is_prune: bool,
 }
 
 impl Evacuation {
@@ -49,9 +53,15 @@ impl Evacuation {
         request: PlanEvacuation,
         force: bool,
     ) -> Result<Self, CliError> {
-        let mut evacuation = Self { plan: EvacuationPlan::default(), request, force };
+        let mut evacuation =
+            Self { plan: EvacuationPlan::default(), request, force, is_prune: false };
         evacuation.refresh(globals, client).await?;
         Ok(evacuation)
+    }
+
+    /// Makes the hints name members, because a bare `prune --force` also removes members that may return.
+    pub(super) fn for_prune(self) -> Self {
+        Self { is_prune: true, ..self }
     }
 
     async fn refresh(
@@ -98,8 +108,17 @@ impl Evacuation {
         let error = CliError::user(
             "this would give up data that may exist nowhere else, so no member was removed",
         )
-        .with_hint("save or delete the data first, or add --force to give it up");
+        .with_hint(self.hint());
         Err(self.plan.losses.iter().map(describe).fold(error, CliError::with_detail))
+    }
+
+    fn hint(&self) -> String {
+        if !self.is_prune {
+            return "save or delete the data first, or add --force to give it up".to_owned();
+        }
+        let leaving = self.request.leaving.values().map(Name::as_str).collect();
+        let holders = self.plan.losses.iter().map(|loss| loss.member.as_str()).collect();
+        prune_hint(&leaving, &holders)
     }
 
     /// Moves the data, and verifies that none is left. Returns the final plan, which names the volumes that
@@ -109,8 +128,9 @@ impl Evacuation {
     /// the evicted member, including a move that it has not heard of yet.
     ///
     /// # Errors
-    /// Fails on Ctrl-C. Without `--force`, also fails if a move fails or any data remains. The caller must
-    /// not remove any member after an error.
+    /// Fails on Ctrl-C, and if the operator declines to give up more than the first plan named. Without
+    /// `--force`, also fails if a move fails or any data remains. The caller must not remove any member after
+    /// an error.
     pub async fn perform(
         mut self,
         globals: &GlobalOptions,
@@ -118,15 +138,8 @@ impl Evacuation {
         interrupt: &Interrupt,
     ) -> Result<EvacuationPlan, CliError> {
         self.check()?;
-        for mut planned in self.moves() {
-            match planned.perform((globals, client), interrupt).await {
-                Ok(()) => await_record(client, &planned).await?,
-                Err(error) if self.force && error.exit_status() != ExitStatus::INTERRUPTED => {
-                    globals.note(&format!("warning: {}", error.on_one_line()));
-                }
-                Err(error) => return Err(error.with_detail("no member was removed")),
-            }
-        }
+        let accepted: BTreeSet<String> = self.plan.losses.iter().map(Loss::subject).collect();
+        self.perform_moves(globals, client, interrupt).await?;
 
         // The confirmation and the moves may have taken hours, so the first plan proves nothing.
         self.refresh(globals, client).await?;
@@ -137,11 +150,42 @@ impl Evacuation {
             return Err(self.lines().into_iter().fold(error, CliError::with_detail));
         }
 
+        if !self.plan.moves.is_empty() {
+            self.perform_moves(globals, client, interrupt).await?;
+            self.refresh(globals, client).await?;
+        }
+        if let Some(question) = further_question(&self.plan, &accepted) {
+            confirm(globals, &question).await?;
+        }
+
         self.give_up_the_rest(globals, client).await?;
         if interrupt.is_raised() {
             return Err(CliError::interrupted());
         }
         Ok(self.plan)
+    }
+
+    /// Only the moves that have failed stay in the plan.
+    async fn perform_moves(
+        &mut self,
+        globals: &GlobalOptions,
+        client: &ApiClient,
+        interrupt: &Interrupt,
+    ) -> Result<(), CliError> {
+        for mut planned in self.moves() {
+            let original = planned.plan.clone();
+            match planned.perform((globals, client), interrupt).await {
+                Ok(()) => {
+                    await_record(client, &planned).await?;
+                    self.plan.moves.retain(|other| *other != original);
+                }
+                Err(error) if self.force && error.exit_status() != ExitStatus::INTERRUPTED => {
+                    globals.note(&format!("warning: {}", error.on_one_line()));
+                }
+                Err(error) => return Err(error.with_detail("no member was removed")),
+            }
+        }
+        Ok(())
     }
 
     /// Names what `--force` gives up. A last snapshot keeps the loss of a reachable owner small.
@@ -150,16 +194,8 @@ impl Evacuation {
         globals: &GlobalOptions,
         client: &ApiClient,
     ) -> Result<(), CliError> {
-        for loss in &self.plan.losses {
-            globals.note(&format!("warning: giving up {}", printable(&loss.subject())));
-        }
-        for planned in &self.plan.moves {
-            for volume in &planned.volumes {
-                globals.note(&format!(
-                    "warning: giving up {volume} of {} on {}",
-                    planned.app, planned.source_name
-                ));
-            }
+        for subject in remaining_data(&self.plan) {
+            globals.note(&format!("warning: giving up {}", printable(&subject)));
         }
 
         for Orphan { app, owner, .. } in &self.plan.orphans {
@@ -168,8 +204,14 @@ impl Evacuation {
                 continue;
             }
             let request = TakeSnapshot::new(*owner, app, SnapshotKind::Scheduled, "");
-            if let Err(why) = take(client, &request).await {
-                globals.note(&format!("warning: {app} gets no last snapshot: {why}"));
+            match take(client, &request).await {
+                Ok(receipt) => {
+                    for (volume, reason) in receipt.left_out {
+                        let omission = printable(&format!("{volume}: {reason}"));
+                        globals.note(&format!("warning: the last snapshot lacks {omission}"));
+                    }
+                }
+                Err(why) => globals.note(&format!("warning: {app} gets no last snapshot: {why}")),
             }
         }
         Ok(())
@@ -178,6 +220,40 @@ impl Evacuation {
     fn moves(&self) -> Vec<SizedMove> {
         self.plan.moves.iter().cloned().map(SizedMove::from).collect()
     }
+}
+
+/// Names all data that is lost if the members are removed right now.
+fn remaining_data(plan: &EvacuationPlan) -> Vec<String> {
+    let mut subjects: Vec<String> = plan.losses.iter().map(Loss::subject).collect();
+    for planned in &plan.moves {
+        for volume in &planned.volumes {
+            subjects.push(format!("{volume} of {} on {}", planned.app, planned.source_name));
+        }
+    }
+    subjects
+}
+
+/// The question about the remaining data whose loss the operator has not accepted yet, if there is any.
+fn further_question(plan: &EvacuationPlan, accepted: &BTreeSet<String>) -> Option<String> {
+    let mut subjects = remaining_data(plan);
+    subjects.retain(|subject| !accepted.contains(subject));
+    if subjects.is_empty() {
+        return None;
+    }
+    Some(format!("also give up {}, which could not be moved", printable(&subjects.join(", "))))
+}
+
+fn prune_hint(leaving: &BTreeSet<&str>, holders: &BTreeSet<&str>) -> String {
+    // A holder that is not pruned itself may run inside any of the pruned machines.
+    let forced = if holders.is_subset(leaving) { holders } else { leaving };
+    let names = Vec::from_iter(forced.iter().copied()).join(" ");
+    let hint = format!("save the data first, or give it up with `raptor prune --force {names}`");
+
+    let others = Vec::from_iter(leaving.difference(forced).copied()).join(" ");
+    if others.is_empty() {
+        return hint;
+    }
+    format!("{hint}; `raptor prune {others}` removes only the members without data")
 }
 
 fn describe(loss: &Loss) -> String {
@@ -209,4 +285,33 @@ pub async fn current_orphans(client: &ApiClient) -> Result<Vec<Orphan>, CliError
     let apps = records(&client.document().await?);
     let members = client.members().await?;
     Ok(orphans(&apps, &[], |node| members.iter().all(|member| member.id != node)))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_planner::services::evacuation::LossReason;
+
+    use super::*;
+
+    #[test]
+    fn force_asks_again_only_about_data_that_the_first_plan_did_not_give_up() {
+        let loss = Loss {
+            member: "a".parse().unwrap(),
+            app: None,
+            data: "db".to_owned(),
+            reason: LossReason::Unused,
+        };
+        let accepted = BTreeSet::from([loss.subject()]);
+        let plan = EvacuationPlan { losses: vec![loss], ..EvacuationPlan::default() };
+
+        assert_eq!(further_question(&plan, &accepted), None);
+        assert!(further_question(&plan, &BTreeSet::new()).unwrap().contains("db on a"));
+    }
+
+    #[test]
+    fn hint_of_prune_forces_only_the_members_with_data() {
+        let hint = prune_hint(&["a", "b", "c"].into(), &["b"].into());
+
+        assert!(hint.contains("`raptor prune --force b`; `raptor prune a c`"), "{hint}");
+    }
 }

@@ -155,6 +155,7 @@ impl Removal {
             globals.note(why);
         }
         let evacuation = plan_evacuation(globals, &known, &pruned.plan, force).await?;
+        let evacuation = evacuation.map(Evacuation::for_prune);
         Ok((
             Self { known, uninstalls: false, is_all: false, force: false, evacuation },
             pruned.plan,

@@ -99,6 +99,16 @@ pub struct VolumeListing {
     pub missing: BTreeSet<String>,
     /// False if there may be more volumes, because the member's Docker engine did not respond.
     pub is_complete: bool,
+    /// True if the listing may lack volumes that the document does not know either.
+    pub may_hide_unused: bool,
+}
+
+impl VolumeListing {
+    /// Whether a volume that the document expects on the member is there.
+    fn confirms(&self, name: &str) -> bool {
+        !self.missing.contains(name)
+            && (self.is_complete || self.found.iter().any(|volume| volume.name == name))
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -235,7 +245,7 @@ impl Departure {
     /// Whether the files of a volume are known to be on its owner.
     fn has_original(&self, owner: NodeId, volume: &str) -> bool {
         self.reachable.contains(&owner)
-            && self.volumes.get(&owner).is_none_or(|listing| !listing.missing.contains(volume))
+            && self.volumes.get(&owner).is_none_or(|listing| listing.confirms(volume))
     }
 }
 
@@ -344,6 +354,10 @@ impl<'a> LeavingMember<'a> {
     fn check_unused_data(&mut self) {
         let departure = self.departure;
         let listing = departure.volumes.get(&self.node);
+        if listing.is_some_and(|listing| listing.may_hide_unused) {
+            self.lose(None, "unknown volumes", LossReason::Unlisted);
+        }
+
         let mut unused = BTreeMap::<String, Option<&str>>::new();
         for volume in listing.iter().flat_map(|listing| &listing.found) {
             if !volume.is_disposable {
@@ -357,18 +371,25 @@ impl<'a> LeavingMember<'a> {
         for (app, record) in &departure.apps {
             let leftovers = leftovers(app, record);
             for (key, history) in &record.data.histories {
-                let is_former_owner = history.has_been_on(self.node)
-                    && history.current().is_some_and(|current| current.owner != self.node);
+                let Some(last) = history.last_on(self.node) else { continue };
+                let is_former_owner =
+                    history.current().is_some_and(|current| current.owner != self.node);
                 if !is_former_owner || key.starts_with('/') {
                     continue;
                 }
 
                 let name = data_name(app, key);
-                unused.remove(&name);
+                // If the history ended here, the next owner did not start from these files.
+                if !last.is_end() {
+                    unused.remove(&name);
+                }
+
+                let is_partial = history.check(last).is_some_and(|check| check.is_partial);
                 let is_unchecked = leftovers
                     .iter()
                     .any(|leftover| leftover.key == key && leftover.generation.owner == self.node);
-                if (is_unchecked || self.may_have_only_fork(record, history)) && !self.lacks(&name)
+                if (is_unchecked || is_partial || self.may_have_only_fork(record, history))
+                    && !self.lacks(&name)
                 {
                     self.lose(Some(app), &name, LossReason::FormerOwner);
                 }

@@ -11,13 +11,13 @@ use crate::document::{Document, Hlc, MEMBERS};
 
 /// What members write by themselves, and what opens no way in. `*` is any key; all below a path counts too.
 const ROUTINE: [&str; 9] = [
-    "volumes * histories * checks",
+    "volumes * kept_snapshots",
     "apps * nodes|slots|worker_slots|servers|unready|global_volumes|host_paths",
     "apps * standbys|grantors|snapshot_holders",
     "apps * job_triggers|job_runs|observed_jobs|last_good|previous_good|failed|moved|moves|restarts",
     "secrets * values * keys|recovery|exposed",
     "members * endpoints|ipv4|former_ipv4",
-    "machines * lease|driver_scope|answered_at|renewed_at|warned_at",
+    "machines * lease|driver_scope|answered_at|renewed_at|warned_at|guests",
     "certificates|backups|retired|revoked_ssh_keys",
     "cluster|version",
 ];

@@ -55,23 +55,27 @@ pub(super) async fn check_leftovers(
         return Ok(checks);
     }
 
-    let absent = save_fork(agent, app, record, &unchecked).await?;
+    let left_out = save_fork(agent, app, record, &unchecked).await?;
     for leftover in unchecked {
-        let had_files = !absent.contains(&leftover.name);
-        let check = ForkCheck { compared_with: leftover.current.id(), had_files };
+        let reason = left_out.get(&leftover.name);
+        let check = ForkCheck {
+            compared_with: leftover.current.id(),
+            had_files: reason != Some(&LeftOut::NotCreated),
+            is_partial: matches!(reason, Some(LeftOut::Incomplete { .. })),
+        };
         checks.insert(leftover.key.clone(), check);
     }
     write_json(path, checks.clone()).await?;
     Ok(checks)
 }
 
-/// Returns the names of the volumes that do not exist here. The others stay, so a fork has two copies.
+/// Returns the volumes that do not exist here or were saved in part. The files stay, so a fork has two copies.
 async fn save_fork(
     agent: &AgentContext,
     app: &str,
     record: &AppRecord,
     leftovers: &[Leftover<'_>],
-) -> Result<BTreeSet<String>, AgentError> {
+) -> Result<BTreeMap<String, LeftOut>, AgentError> {
     let mut volumes = Vec::<AppVolume>::new();
     let mut known_contents = BTreeSet::new();
     for leftover in leftovers {
@@ -105,6 +109,7 @@ async fn save_fork(
     let owners: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| volume.node).collect();
     check_complete(&plan.sources(agent).await?.1)?;
     let (_, mut round) = plan.take_anywhere(agent, owners).await?;
+    let left_out = round.left_out.clone();
     if round.is_added {
         let text = format!("kept the newer writes of {app} on {me} as {name}");
         agent.journal().record(EventKind::Volume, app, text, None);
@@ -113,7 +118,7 @@ async fn save_fork(
     }
 
     check_complete(&round.left_out)?;
-    Ok(round.left_out.into_keys().collect())
+    Ok(left_out)
 }
 
 /// Fails if a volume that exists cannot be part of the fork.

@@ -7,6 +7,7 @@ mod failover;
 mod forks;
 mod gate;
 mod guard;
+mod holdings;
 mod moves;
 pub(crate) mod offsite;
 mod omissions;

@@ -607,6 +607,7 @@ pub(super) async fn run(agent: &AgentContext) {
             }
         }
         stores.publish(agent).await;
+        super::holdings::record(agent).await;
         tokio::select! {
             _ = timeout(UPKEEP_INTERVAL, stores.changed.notified()) => {}
             () = histories_changed(agent, &known) => {}

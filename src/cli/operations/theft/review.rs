@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::secret::{APP_NOTE, MANAGED_NOTE, OWN_KEYS};
+use raptor_model::volume_history::Generation;
 use raptor_model::{FieldPath, NodeId, Timestamp};
 use raptor_store::document::{
     APPS, AuthoredChange, Authorship, CONFIG, MACHINES, MEMBERS, RECOVERY, SECRETS, SSH_KEYS,
@@ -79,7 +80,7 @@ fn removable_depth(path: &[&str]) -> Option<usize> {
     match path {
         [CONFIG, "hooks" | "modules" | "artefacts", _, ..] => Some(3),
         [CONFIG, "backup", "targets", _, ..] => Some(4),
-        [VOLUMES, _, "histories", _, "generations", _, ..] => Some(6),
+        [VOLUMES, _, "histories", _, "generations" | "checks", _, ..] => Some(6),
         [UPGRADES, _, ..] => Some(2),
         [MACHINES, _, field, ..] if ENDINGS.contains(field) => Some(3),
         _ => None,
@@ -123,7 +124,7 @@ impl Review<'_> {
                 }
                 2
             }
-            [VOLUMES, app, ..] if !self.has_forged_epoch(&path) => return Some(vec![APPS, app]),
+            [VOLUMES, app, ..] if !self.is_harmful_history(&path) => return Some(vec![APPS, app]),
             [CONFIG, ..] => 3,
             _ => 2,
         };
@@ -131,10 +132,20 @@ impl Review<'_> {
         Some(path)
     }
 
-    fn has_forged_epoch(&self, path: &[&str]) -> bool {
-        let [VOLUMES, app, "histories", key, "generations", id, ..] = *path else { return false };
-        let epoch = &self.document[VOLUMES][app]["histories"][key]["generations"][id]["epoch"];
-        epoch.as_u64().is_some_and(|epoch| epoch > EPOCH_MAX)
+    /// Whether `path` lies in a generation that blocks its volume, or in a check, which could hide a fork.
+    fn is_harmful_history(&self, path: &[&str]) -> bool {
+        let [VOLUMES, app, "histories", key, section, id, ..] = *path else { return false };
+        let Some(entry) = self.document[VOLUMES][app]["histories"][key][section].get(id) else {
+            return false;
+        };
+        match section {
+            "checks" => true,
+            "generations" => {
+                let generation = serde_json::from_value::<Generation>(entry.clone()).ok();
+                generation.is_none_or(|generation| generation.epoch > EPOCH_MAX)
+            }
+            _ => false,
+        }
     }
 
     fn finding(&self, record: &[&str], changes: &[&AuthoredChange]) -> Option<Finding> {
@@ -217,10 +228,11 @@ mod tests {
     /// Returns the summary of the finding for a single write of the thief.
     fn summary(path: &str, is_removal: bool) -> String {
         let entry = json!({"a": {"field": 1}});
+        let generation = |epoch: u64| json!({"epoch": epoch, "owner": key(1).node_id(), "origin": {"kind": "unrelated"}});
         let document = json!({
             APPS: entry,
-            VOLUMES: {"a": {"histories": {"db": {"generations": {
-                "real": {"epoch": 1}, "forged": {"epoch": u64::MAX},
+            VOLUMES: {"a": {"histories": {"db": {"checks": entry, "generations": {
+                "real": generation(1), "forged": generation(u64::MAX), "malformed": {"epoch": 1},
             }}}}},
             CONFIG: {
                 "hooks": entry, "modules": entry, "artefacts": entry, "user": entry,
@@ -256,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn generation_is_removed_only_if_no_recovery_could_beat_it() {
+    fn readable_generation_is_removed_only_if_no_recovery_could_beat_it() {
         let of = |id| summary(&format!("volumes.a.histories.db.generations.{id}.epoch"), false);
         assert_eq!(of("real"), "check the app a, which it changed");
         assert_eq!(of("forged"), "remove volumes.a.histories.db.generations.forged");
@@ -273,6 +285,14 @@ mod tests {
             ("config.hooks.b", true, "check config.hooks.b, which it removed"),
         ] {
             assert_eq!(summary(path, is_removal), expected);
+        }
+    }
+
+    #[test]
+    fn checks_and_malformed_generations_of_a_thief_are_removed() {
+        for entry in ["checks.a", "generations.malformed"] {
+            let path = format!("volumes.a.histories.db.{entry}");
+            assert_eq!(summary(&format!("{path}.field"), false), format!("remove {path}"));
         }
     }
 }

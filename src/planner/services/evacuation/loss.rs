@@ -22,6 +22,8 @@ pub struct Loss {
 pub enum LossReason {
     /// The member does not respond, or was evicted.
     Unreachable,
+    /// The member responds, but could not list all of its volumes.
+    Unlisted,
     /// The data is in use, and no move can take it away.
     Unmovable { why: String },
     /// No service uses the data, so no move includes it.
@@ -58,6 +60,9 @@ impl fmt::Display for Loss {
             LossReason::Unreachable => {
                 write!(formatter, "{member} is unreachable, so nothing can be saved until it is back")
             }
+            LossReason::Unlisted => {
+                write!(formatter, "{member} cannot list its volumes; `raptor volume ls` shows why")
+            }
             LossReason::Unmovable { why } => write!(formatter, "it cannot move: {why}"),
             LossReason::Unused => formatter.write_str(
                 "no service uses it, so it does not move; save it with `raptor cp`, then run `raptor volume rm`",
@@ -71,7 +76,7 @@ impl fmt::Display for Loss {
                 "the volume is unavailable, and this may be its newest copy; run `raptor volume recover` first",
             ),
             LossReason::OnlySnapshot { .. } => formatter.write_str(
-"it is on no member that stays; save it with `raptor volume restore \
+                "it is on no member that stays; save it with `raptor volume restore \
                  --as`, then run `raptor volume forget`"
             ),
         }

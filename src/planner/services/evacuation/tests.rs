@@ -249,7 +249,11 @@ fn former_owner_stays_until_its_writes_are_saved() {
     assert_eq!(recorded().reasons(), [LossReason::FormerOwner]);
 
     let mut forked = recorded();
-    let check = ForkCheck { compared_with: Generation::id_of(1, node(STANDBY)), had_files: true };
+    let check = ForkCheck {
+        compared_with: Generation::id_of(1, node(STANDBY)),
+        had_files: true,
+        is_partial: false,
+    };
     let history = forked.shop().data.histories.get_mut(VOLUME).unwrap();
     history.checks.insert(Generation::id_of(0, node(OWNER)), check);
     forked.shop().snapshot_holders.insert(node(THIRD));
@@ -278,4 +282,33 @@ fn machine_with_a_lifetime_takes_no_data_from_a_permanent_machine() {
 
     assert!(!departure.outlasts(node(OWNER), node(THIRD)));
     assert!(departure.outlasts(node(THIRD), node(OWNER)));
+}
+
+#[test]
+fn failed_listing_proves_nothing() {
+    for (member, reason) in [(STANDBY, LossReason::Unlisted), (OWNER, LossReason::LastCopy)] {
+        let mut departure = removing(&[STANDBY]);
+        departure.volumes.entry(node(member)).or_default().may_hide_unused = true;
+        assert_eq!(departure.reasons(), [reason]);
+    }
+}
+
+#[test]
+fn files_of_a_former_owner_that_were_never_copied_are_a_loss() {
+    let first = Generation::id_of(0, node(OWNER));
+    let mut forked =
+        removing(&[OWNER]).with_standby_as_owner(false).with_volume(OWNER, VOLUME, "a");
+    let mut ended = forked.clone();
+
+    let history = ended.shop().data.histories.get_mut(VOLUME).unwrap();
+    history.generations.get_mut(&first).unwrap().origin = Origin::Ended { parent: String::new() };
+    assert_eq!(ended.reasons(), [LossReason::Unused]);
+
+    let check = ForkCheck {
+        compared_with: Generation::id_of(1, node(STANDBY)),
+        had_files: true,
+        is_partial: true,
+    };
+    forked.shop().data.histories.get_mut(VOLUME).unwrap().checks.insert(first, check);
+    assert_eq!(forked.reasons(), [LossReason::FormerOwner]);
 }

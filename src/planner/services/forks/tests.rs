@@ -74,7 +74,9 @@ impl Story {
 
     fn first_owner_checks(mut self, had_files: bool) -> Self {
         let compared_with = self.history().current().unwrap().id();
-        self.history().checks.insert(first_generation(), ForkCheck { compared_with, had_files });
+        self.history()
+            .checks
+            .insert(first_generation(), ForkCheck { compared_with, had_files, is_partial: false });
         self
     }
 

@@ -495,10 +495,12 @@ impl<'a> Placer<'a> {
         let fetch = slot.and_then(|slot| self.view.fetch_state(service, slot, node));
         let has_fetched = fetch == Some(&FetchState::Done);
         let is_fetching = matches!(fetch, Some(FetchState::Running { .. }));
+        // This ranks below `is_same_place`, so that an update with a bad image fails without trying all members.
+        let cannot_fetch = matches!(fetch, Some(FetchState::Failed { .. }));
         let load = (member.reserved_bytes, member.tasks);
         (
             (!is_destination, member.is_full, has_failed),
-            (!has_fetched, !is_fetching, !is_same_place, has_folder && !is_home),
+            (!has_fetched, !is_fetching, !is_same_place, has_folder && !is_home, cannot_fetch),
             zones,
             self.count(node, service),
             (neighbours / NEIGHBOURS_MAX, Reverse(neighbours)),

@@ -152,3 +152,16 @@ fn takeover_starts_no_task_until_all_services_are_fetched() {
     report(&mut view, "web", FetchState::Done);
     assert!(matches!(steps(&view)[..], [Step::Start { .. }, Step::Start { .. }]));
 }
+
+#[test]
+fn drain_tries_another_member_after_a_failed_fetch() {
+    let mut members = members(3);
+    members.get_mut(&node(1)).unwrap().is_drained = true;
+
+    for (failing, other) in [(2, 3), (3, 2)] {
+        let mut view = pending_update();
+        report(&mut view, "web", failed());
+        view.fetches[0].node = node(failing);
+        assert_eq!(plan(&view, &members).steps, [fetch("web", other)]);
+    }
+}
