@@ -68,9 +68,12 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     if departure.volumes.values().any(|listing| !listing.found.is_empty())
         || departure.stores.iter().any(|store| sources.contains(&store.holder))
     {
-        let owners = departure.stores.iter().map(|store| store.id.owner);
         let mut others = targets.clone();
-        others.extend(owners.filter(|owner| workers.contains(owner) && !sources.contains(owner)));
+        for store in &departure.stores {
+            if workers.contains(&store.id.owner) && !sources.contains(&store.id.owner) {
+                others.insert(store.id.owner);
+            }
+        }
         departure.volumes.extend(list_volumes(&agent, &others).await);
     }
 

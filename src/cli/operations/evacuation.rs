@@ -64,6 +64,10 @@ impl Evacuation {
         Self { is_prune: true, ..self }
     }
 
+    pub(super) fn is_forced(&self) -> bool {
+        self.force
+    }
+
     async fn refresh(
         &mut self,
         globals: &GlobalOptions,

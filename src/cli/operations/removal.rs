@@ -216,6 +216,10 @@ impl Removal {
             ends_cluster: known.ends_with(plan),
             has_rules,
             uninstalls: self.uninstalls,
+            spares_owners: self
+                .evacuation
+                .as_ref()
+                .is_some_and(|evacuation| !evacuation.is_forced()),
             own: known.own(globals),
             redundant_stores: data.redundant_stores,
         };

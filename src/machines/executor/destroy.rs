@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
+use raptor_api::deploy::records_with_removed;
 use raptor_api::error::chain;
 use raptor_api::{AgentError, AgentStatus, ApiClient, ClientError, DocumentChange, WriteRequest};
 use raptor_gateway::client::GatewayClient;
@@ -16,6 +17,7 @@ use raptor_model::{
     ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction,
     RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
 };
+use raptor_planner::services::volumes::app_data;
 use raptor_store::document::MEMBERS;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::Semaphore;
@@ -47,6 +49,7 @@ struct DestroyJob {
     forget: Vec<RequestId>,
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "each is one independent condition")]
 pub struct DestroyContext<'a> {
     pub plan: &'a Plan,
     pub known: &'a MachineRecords,
@@ -58,6 +61,8 @@ pub struct DestroyContext<'a> {
     pub has_rules: bool,
     /// True if raptor is uninstalled from machines that were added.
     pub uninstalls: bool,
+    /// True if a member stays if it has become the owner of some data by the time of its removal.
+    pub spares_owners: bool,
     /// The member on this computer, if the command runs as root. It needs no SSH.
     pub own: Option<NodeId>,
     /// For each member, the stores that are deleted when raptor is uninstalled. All other stores stay.
@@ -99,6 +104,7 @@ pub async fn evict_member(client: &ApiClient, node: NodeId) -> Result<(), Client
 struct DestroyOptions {
     cluster: ClusterId,
     uninstalls: bool,
+    spares_owners: bool,
     /// True if the member must learn that the cluster ends, because it follows rules.
     must_know: bool,
     ends_cluster: bool,
@@ -231,6 +237,7 @@ impl MachineExecutor {
             let options = DestroyOptions {
                 cluster: retirement.cluster,
                 uninstalls: retirement.uninstalls,
+                spares_owners: retirement.spares_owners,
                 must_know: retirement.ends_cluster && retirement.has_rules && !is_last,
                 ends_cluster: retirement.ends_cluster,
                 is_last,
@@ -263,6 +270,13 @@ impl MachineExecutor {
         let mut notes = Vec::new();
         let result = if *self.is_interrupted().borrow() {
             Err(anyhow!(Interrupted).context(INTERRUPTED))
+        } else if options.spares_owners
+            && let Some(data) = arrived_data(&job, client.as_ref()).await
+        {
+            self.progress().failed(&name, "not removed");
+            let error = anyhow!("{data} has arrived on it meanwhile").context("check its data");
+            return job
+                .outcome(Err(error.with_hint("run the command again for a new plan".to_owned())));
         } else if job.destroy.is_none() && options.uninstalls {
             self.remove_member(&job, &options, client.as_ref(), &mut notes).await
         } else {
@@ -428,6 +442,20 @@ impl MachineExecutor {
         }
         Ok(summary)
     }
+}
+
+/// Names some data that the job's member owns now. A job may start long after its plan was made. If the agent
+/// does not respond, the eviction that follows reports that.
+async fn arrived_data(job: &DestroyJob, client: Option<&ApiClient>) -> Option<String> {
+    let node = job.evict?;
+    let document = client?.document().await.ok()?;
+    owned_data(&document, node)
+}
+
+fn owned_data(document: &serde_json::Value, node: NodeId) -> Option<String> {
+    let apps = records_with_removed(document);
+    let mut data = apps.iter().flat_map(|(app, record)| app_data(app, record));
+    data.find(|(owner, _)| *owner == node).map(|(_, name)| name)
 }
 
 /// Closes the ports that the services of a local machine have published. The gateway of this computer

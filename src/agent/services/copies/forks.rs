@@ -69,7 +69,7 @@ pub(super) async fn check_leftovers(
     Ok(checks)
 }
 
-/// Returns the volumes that do not exist here or were saved in part. The files stay, so a fork has two copies.
+/// Returns the volumes that are absent or were saved in part. The files stay, so a fork has two copies.
 async fn save_fork(
     agent: &AgentContext,
     app: &str,

@@ -330,6 +330,11 @@ impl Transfer<'_> {
     /// Writes the new generations. Returns once no task can start here any more.
     async fn give_away(&self) -> Result<(), AgentError> {
         let (agent, plan @ DataMove { app, target, .. }) = (self.agent, self.plan);
+        // Another command may have removed the target since it received the data.
+        if !agent.handle().ask(Command::Members).await?.iter().any(|member| member.id == *target) {
+            return Err(AgentError::Conflict(format!("{} has left the cluster", plan.target_name)));
+        }
+
         let _no_failover = suspend(agent, app).await?;
         let (record, _) = current(agent, plan).await?;
         let sent = self.parent.as_ref().map(|it| it.volumes.clone()).unwrap_or_default();

@@ -228,7 +228,10 @@ mod tests {
     /// Returns the summary of the finding for a single write of the thief.
     fn summary(path: &str, is_removal: bool) -> String {
         let entry = json!({"a": {"field": 1}});
-        let generation = |epoch: u64| json!({"epoch": epoch, "owner": key(1).node_id(), "origin": {"kind": "unrelated"}});
+        let generation = |epoch: u64| {
+            let owner = key(1).node_id();
+            json!({"epoch": epoch, "owner": owner, "origin": {"kind": "unrelated"}})
+        };
         let document = json!({
             APPS: entry,
             VOLUMES: {"a": {"histories": {"db": {"checks": entry, "generations": {

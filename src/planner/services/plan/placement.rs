@@ -495,7 +495,7 @@ impl<'a> Placer<'a> {
         let fetch = slot.and_then(|slot| self.view.fetch_state(service, slot, node));
         let has_fetched = fetch == Some(&FetchState::Done);
         let is_fetching = matches!(fetch, Some(FetchState::Running { .. }));
-        // This ranks below `is_same_place`, so that an update with a bad image fails without trying all members.
+        // This ranks below `is_same_place`, so that an update with a bad image fails at once.
         let cannot_fetch = matches!(fetch, Some(FetchState::Failed { .. }));
         let load = (member.reserved_bytes, member.tasks);
         (
