@@ -155,6 +155,7 @@ impl Removal {
             globals.note(why);
         }
         let evacuation = plan_evacuation(globals, &known, &pruned.plan, force).await?;
+        let evacuation = evacuation.map(Evacuation::for_prune);
         Ok((
             Self { known, uninstalls: false, is_all: false, force: false, evacuation },
             pruned.plan,
@@ -215,6 +216,10 @@ impl Removal {
             ends_cluster: known.ends_with(plan),
             has_rules,
             uninstalls: self.uninstalls,
+            spares_owners: self
+                .evacuation
+                .as_ref()
+                .is_some_and(|evacuation| !evacuation.is_forced()),
             own: known.own(globals),
             redundant_stores: data.redundant_stores,
         };
