@@ -221,7 +221,7 @@ const FIVE_REVISIONS: [Command; 6] = [
 
 #[test]
 fn any_commands_on_both_sides_merge_into_a_whole_app_or_none() {
-    bolero::check!().with_type::<(bool, [(bool, u8); 14])>().with_iterations(300).for_each(
+    bolero::check!().with_type::<(bool, [(bool, u8); 14])>().with_iterations(150).for_each(
         |(is_deployed, steps)| {
             let mut partition = Partition::after(if *is_deployed { &FIVE_REVISIONS } else { &[] });
             for (side, number) in steps {

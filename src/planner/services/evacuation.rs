@@ -460,7 +460,7 @@ impl<'a> LeavingMember<'a> {
 
         let content = |stores: Vec<&'a StoreReport>| {
             let (_, snapshot) = latest_copy(record, volume, stores)?;
-            Some((&snapshot.volumes.get(&volume.name)?.content, snapshot.is_damaged))
+            Some((&snapshot.volumes.get(&volume.name)?.content, snapshot.has_all_of(&volume.name)))
         };
         let own = departure.stores.iter().filter(|store| store.holder == self.node);
         let with_member = content(own.chain(departure.staying_stores()).collect());

@@ -44,6 +44,7 @@ async fn member_that_reaches_only_a_worker_learns_of_its_eviction() {
     let mut away = Machine::new("away", false);
     away.join_through(&first, "away").await;
     away.start().await;
+    until("it has the document", async || away.alive().await == 3).await;
     until("it has saved the address of the worker", async || {
         let peers = state::load_peers(&away.home());
         peers.iter().any(|peer| peer.id == worker.node && !peer.endpoints.is_empty())
