@@ -207,7 +207,7 @@ pub struct StoreReport {
 pub struct CopyReport {
     /// Each has only its forks, what is damaged, the latest of each volume, and the latest that stays.
     pub stores: Vec<StoreReport>,
-    /// False until its agent has read them, and while it cannot.
+    /// False until the agent has listed its stores, and while the listing fails.
     pub is_complete: bool,
     /// True if its disk has no room for more snapshots.
     pub is_short_of_room: bool,
@@ -224,7 +224,7 @@ pub struct CopyReport {
 pub struct OwnerReport {
     /// By standby, since when its agent has tried to copy them there.
     pub since: BTreeMap<NodeId, Timestamp>,
-    /// By standby, the last moment for which that has the data of all volumes.
+    /// The time of each standby's latest copy that includes all volumes.
     pub copied_at: BTreeMap<NodeId, Timestamp>,
     /// By standby, why the last attempts have failed.
     pub errors: BTreeMap<NodeId, String>,

@@ -94,7 +94,7 @@ fn changed_holders(
             return was_holder;
         };
         let stores = known.report.copies.stores.iter().filter(|store| store.id.app == app);
-        stores.flat_map(|store| &store.snapshots).any(|it| !it.kind.expires())
+        stores.flat_map(|store| &store.snapshots).any(|snapshot| !snapshot.kind.expires())
     };
     let holders: BTreeSet<NodeId> = seen.members.iter().filter(is_holder).map(|it| *it.0).collect();
     (holders != record.snapshot_holders).then(|| set(app, &["snapshot_holders"], json!(holders)))

@@ -61,7 +61,7 @@ pub struct DestroyContext<'a> {
     pub has_rules: bool,
     /// True if raptor is uninstalled from machines that were added.
     pub uninstalls: bool,
-    /// True if a member stays if it has become the owner of some data by the time of its removal.
+    /// Whether to keep a member that has become the owner of some data since the plan was made.
     pub spares_owners: bool,
     /// The member on this computer, if the command runs as root. It needs no SSH.
     pub own: Option<NodeId>,

@@ -63,7 +63,7 @@ impl AppsHandle {
             let is_concerned = match request {
                 PlanMoves::Service { app, .. } => app == name,
                 PlanMoves::Drain { source } | PlanMoves::Evacuate { source, .. } => {
-                    record.volumes.values().any(|it| it == source)
+                    record.volumes.values().any(|owner| owner == source)
                 }
             };
             let view = match views.get(name).filter(|view| view.desired == record.desired) {

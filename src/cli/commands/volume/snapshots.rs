@@ -528,10 +528,8 @@ impl RestoreOptions {
         connection: Connection,
         interrupt: Interrupt,
     ) -> CommandResult<'_> {
-        let (apps, members) = (
-            records_with_removed(&connection.client.document().await?),
-            connection.client.members().await?,
-        );
+        let apps = records_with_removed(&connection.client.document().await?);
+        let members = connection.client.members().await?;
         let mut rows = history(globals, &connection, &self.volume, self.from.as_ref()).await?;
         let excluded = self.workers_with_other_parts(&members, &uses(&apps, &self.volume));
         rows.retain(|row| !excluded.contains(&row.place.0.owner));

@@ -143,7 +143,8 @@ pub(super) async fn announce(
     let after = format_duration(Duration::from_millis(after_ms));
     for VolumeGroup { owner, .. } in volume_groups(app, &record) {
         let (grantors, owner) = (record.grantors.get(&owner), name(&owner).unwrap_or_default());
-        let names = grantors.and_then(|it| Some((name(&it.standby)?, name(&it.witness)?)));
+        let names = grantors
+            .and_then(|grantors| Some((name(&grantors.standby)?, name(&grantors.witness)?)));
         lines.push(match names {
             Some((standby, witness)) => format!(
                 "If {owner} is silent for {after}, {app} fails over to {standby} with all its data. {owner} kills \

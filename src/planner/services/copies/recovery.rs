@@ -145,7 +145,9 @@ pub fn plan_recovery(
         specs.all(|service| service.placement.allows(member, ""))
     };
     // A worker reads no other member's store.
-    let able = members.iter().filter(|it| !it.role.is_worker() || (fits(it) && it.id == writer));
+    let able = members
+        .iter()
+        .filter(|member| !member.role.is_worker() || (fits(member) && member.id == writer));
     let wanted = alive.map(|owner| owner.id).or(bound).or(wanted);
     let owner = able
         .filter(|member| wanted.is_none_or(|node| node == member.id))

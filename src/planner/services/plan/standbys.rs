@@ -87,7 +87,7 @@ pub fn choose_grantors(
         .min_by_key(|(node, member)| {
             (absent.contains(node), !is_current(node), !member.is_alive)
         })?;
-    let is_current = |node: &NodeId| current.is_some_and(|it| it.witness == *node);
+    let is_current = |node: &NodeId| current.is_some_and(|grantors| grantors.witness == *node);
     let (witness, _) = others()
         .filter(|(node, member)| {
             *node != standby && !member.role.is_worker() && !absent.contains(node)

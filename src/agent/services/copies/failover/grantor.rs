@@ -169,7 +169,8 @@ impl GrantedLeases {
         RevokeLease { store: id, lease, silence }: RevokeLease,
     ) -> Result<(), AgentError> {
         let refuse = |why: &str| Err(AgentError::Conflict(why.to_owned()));
-        let (apps, stores) = (records(agent), agent.copies().stores.list(agent.me()).await?);
+        let apps = records(agent);
+        let stores = agent.copies().stores.list(agent.me()).await?;
         let found = apps
             .get(&id.app)
             .and_then(|record| Some((record, volume_group(&id.app, record, id.owner)?)));
@@ -270,7 +271,8 @@ async fn watch_owner(agent: AgentContext, id: StoreId) -> StoreId {
             // It is tried again, and the owner says that it has no lease.
             let _ = granted.change(&id, GrantorRecord::reinstated).await;
         }
-        let terms = lease_terms((&id.app, app), id.owner).filter(|it| it.grantors.witness == me);
+        let terms =
+            lease_terms((&id.app, app), id.owner).filter(|terms| terms.grantors.witness == me);
         let Some(terms) = terms.filter(|_| is_silent && retry_at <= Instant::now()) else {
             continue;
         };

@@ -78,7 +78,7 @@ pub(super) async fn all(agent: &AgentContext, target: &str) -> Result<VolumesBac
         let mut lacks_volume = false;
         for volume in &group.volumes {
             let chosen = upload.catalog.choose((&group, &standbys), &volume.name, &list.stores);
-            stores.extend(chosen.filter(|it| !stores.contains(it)));
+            stores.extend(chosen.filter(|store| !stores.contains(store)));
             lacks_volume |= chosen.is_none();
         }
         if lacks_volume && standbys.iter().any(|node| !answers(*node)) {

@@ -116,7 +116,7 @@ impl Assessment<'_> {
         Some(FailoverStatus {
             after_ms,
             witness: grantors
-                .and_then(|it| self.members.get(&it.witness))
+                .and_then(|grantors| self.members.get(&grantors.witness))
                 .map(|it| it.name.clone()),
             is_ready: self.failover_outlook(group).map_or_else(
                 || self.problems.len() == known && own.zip(grantors).is_some_and(is_armed),
