@@ -16,7 +16,7 @@ use quinn::{Connection, RecvStream, SendStream};
 use raptor_api::compression::{FRAME_SIZE_MAX, decompress};
 use raptor_api::one_off::StartRun;
 use raptor_api::request::GetOwnLogs;
-use raptor_api::snapshots::{GetStoreFile, ListStoreFiles};
+use raptor_api::snapshots::{GetStoreFile, ListStoreFiles, RequestLease};
 use raptor_api::transport::{Body, RawRequest, RawResponse};
 use raptor_api::{
     AgentError, ApiClient, ClientError, Duplex, MeshView, TerminalRequest, Transport,
@@ -375,6 +375,11 @@ impl MeshTransport {
         }
 
         let Some(worker) = table.worker(self.node) else {
+            // Only full members grant leases. An evicted grantor may release its lease during its grace
+            // period, which a stolen member does not get.
+            if request.is::<RequestLease>() && table.role(self.node).is_some() {
+                return Ok(None);
+            }
             return Err(unavailable(&format!("machine {} is not known as a member", self.node)));
         };
         ResponseFilter::new(worker, request).map(Some)

@@ -46,8 +46,12 @@ impl Counter {
 fn moves_and_a_drain_lose_no_write() {
     let app = Counter::deploy(2, "pause: 30s");
     let (sandbox, first, second) = (&app.shop.sandbox, &app.owner, &app.standby);
-    let plan = format!("move shop/db with {VOLUME} (48.0 MiB) from {first} to {second}\n");
-    app.move_to(second).args(["--dry-run"]).success().stdout_is(&plan);
+    // The files are sparse, so their size depends on the file system.
+    app.move_to(second)
+        .args(["--dry-run"])
+        .success()
+        .stdout_contains(&format!("move shop/db with {VOLUME} ("))
+        .stdout_contains(&format!("B) from {first} to {second}\n"));
     // `just snapshots` asks for 20.
     let count = std::env::var("RAPTOR_TEST_MOVES").map_or(2, |count| count.parse().unwrap());
     for (old, new) in [(first, second), (second, first)].into_iter().cycle().take(count) {
