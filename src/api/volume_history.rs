@@ -219,7 +219,7 @@ impl DeletedVolume<'_> {
 
             for (key, owners) in &record.global_volumes {
                 if owners.contains(&node) && data_name(app, key) == name {
-                    let others = Vec::from_iter(owners.iter().filter(|owner| **owner != node));
+                    let others = owners.iter().filter(|owner| **owner != node).collect::<Vec<_>>();
                     changes.push(deploy::set(app, &["global_volumes", key], json!(others)));
                 }
             }

@@ -182,8 +182,8 @@ mod tests {
     /// Sites are written as `DRIVER SCOPE`.
     fn location(root: &str, site: &str, drives: &str) -> Location {
         let parse = |text: &str| {
-            let (driver, scope) = text.split_once(' ')?;
-            Site::new(driver, scope)
+            let (compute_type, scope) = text.split_once(' ')?;
+            Site::new(compute_type, scope)
         };
         Location {
             root: Some(root.to_owned()),

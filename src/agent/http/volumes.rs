@@ -133,15 +133,15 @@ async fn record_removal(agent: &AgentContext, name: &str, node: NodeId) -> Resul
     let fleet = agent.handle().ask(Command::Fleet).await?;
     let member =
         fleet.members.get(&node).map_or_else(|| node.short(), |member| member.name.to_string());
-    let note = format!("deleted the volume {name} on {member}");
-    agent.journal().record(EventKind::Volume, name, note.clone(), None);
+    let summary = format!("deleted the volume {name} on {member}");
+    agent.journal().record(EventKind::Volume, name, summary.clone(), None);
 
     let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
     let changes = DeletedVolume { name, node, had_files: true }.changes(&apps, &fleet.machines);
     if changes.is_empty() {
         return Ok(());
     }
-    agent.handle().ask(|reply| Command::Write(WriteRequest { note, changes }, reply)).await
+    agent.handle().ask(|reply| Command::Write(WriteRequest { note: summary, changes }, reply)).await
 }
 
 /// The member that the request names, unless it is this one.

@@ -566,8 +566,10 @@ async fn create(
         kept.retain(|kept| alive.clone().all(|member| kept.owner != Some(member.id)));
     }
     let gives_up_data = kept.iter().any(|kept| kept.owner.is_some_and(|owner| owner != new_owner));
-    let changes =
-        Vec::from_iter(kept.iter().filter_map(|kept| kept.give_to(new_owner, Origin::Unrelated)));
+    let changes = kept
+        .iter()
+        .filter_map(|kept| kept.give_to(new_owner, Origin::Unrelated))
+        .collect::<Vec<_>>();
     if gives_up_data {
         question = Some(format!(
             "let the next deploy use {name} on {node}, without the data on its last owner"
@@ -582,8 +584,8 @@ async fn create(
         connection.client.call(&CreateVolume(request)).await?;
         record_member(globals, &connection, &node, &uses, &staying).await?;
         if !changes.is_empty() {
-            let note = format!("the volume {name} is on {node}");
-            connection.client.write(&WriteRequest { note, changes }).await?;
+            let summary = format!("the volume {name} is on {node}");
+            connection.client.write(&WriteRequest { note: summary, changes }).await?;
         }
         Ok(VolumeChanged { change: VolumeChange::Created(name), driver, node: Some(node) }.into())
     }))

@@ -250,10 +250,10 @@ fn further_question(plan: &EvacuationPlan, accepted: &BTreeSet<String>) -> Optio
 fn prune_hint(leaving: &BTreeSet<&str>, holders: &BTreeSet<&str>) -> String {
     // A holder that is not pruned itself may run inside any of the pruned machines.
     let forced = if holders.is_subset(leaving) { holders } else { leaving };
-    let names = Vec::from_iter(forced.iter().copied()).join(" ");
+    let names = forced.iter().copied().collect::<Vec<_>>().join(" ");
     let hint = format!("save the data first, or give it up with `raptor prune --force {names}`");
 
-    let others = Vec::from_iter(leaving.difference(forced).copied()).join(" ");
+    let others = leaving.difference(forced).copied().collect::<Vec<_>>().join(" ");
     if others.is_empty() {
         return hint;
     }

@@ -127,12 +127,12 @@ fn rule_for(request: &RawRequest) -> Option<Rule> {
     // These responses are compared with their requests.
     if let Some(asked) = request.parse::<RestoreSnapshots>() {
         return bound::<RestoreSnapshots>(request, move |worker, restored| {
-            bind_restored(worker, &asked, restored)
+            bind_restored(worker, &asked, restored);
         });
     }
     if let Some(SurveyMember(asked)) = request.parse() {
         return bound::<SurveyMember>(request, move |worker, inventory| {
-            bind_inventory(worker, &asked, inventory)
+            bind_inventory(worker, &asked, inventory);
         });
     }
     if let Some(FindImages { images }) = request.parse() {

@@ -78,7 +78,7 @@ pub async fn write(
         ("status.json".to_owned(), json!(cluster.status)),
         (
             "apps.json".to_owned(),
-            json!(apps.map(|apps| Vec::from_iter(apps.iter().map(app_state)))),
+            json!(apps.map(|apps| apps.iter().map(app_state).collect::<Vec<_>>())),
         ),
         ("records.json".to_owned(), json!(records)),
         ("settings.json".to_owned(), settings),

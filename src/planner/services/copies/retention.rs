@@ -93,6 +93,11 @@ pub fn retain(snapshots: &mut Vec<Snapshot>, retention: &Retention) {
         }
         covered.extend(snapshot.volumes.keys().filter(|_| !snapshot.is_damaged));
     }
+    // Snapshots that lack some paths must not push out the last snapshot that has them all.
+    for name in &retention.needed {
+        let whole = live.iter().find(|(_, snapshot)| snapshot.has_all_of(name));
+        kept.extend(whole.map(|(index, _)| *index));
+    }
     let mut indexes = 0..;
     snapshots.retain(|snapshot| {
         indexes.next().is_some_and(|index| kept.contains(&index)) || !snapshot.kind.expires()

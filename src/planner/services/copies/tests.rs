@@ -374,6 +374,16 @@ fn last_snapshot_of_a_missing_volume_is_not_pushed_out_by_the_others() {
 }
 
 #[test]
+fn last_whole_snapshot_is_not_pushed_out_by_incomplete_snapshots() {
+    let mut snapshots: Vec<Snapshot> = (0..20).map(|minute| snapshot(minute, 0)).collect();
+    for later in &mut snapshots[1..] {
+        later.volumes.get_mut("shop_db").unwrap().is_incomplete = true;
+    }
+    retain(&mut snapshots, &Retention { now: at(20), needed: ["shop_db".to_owned()].into() });
+    assert_eq!(snapshots[0].id, "0");
+}
+
+#[test]
 fn last_snapshot_before_a_volume_was_emptied_stays_for_a_week() {
     let (mut snapshots, needed) = (Vec::new(), BTreeSet::from(["shop_db".to_owned()]));
     for minute in 0..8 * 1440 {

@@ -114,7 +114,7 @@ fn complete_handover_leaves_no_writes_behind() {
 fn recovery_behind_a_move_does_not_take_the_moved_data_as_known() {
     let mut story = Story::new().then(3, move_at(9)).then(2, recovery_from(1));
     assert_eq!(story.members_with_leftovers(), [1, 3]);
-    assert_eq!(Vec::from_iter(story.history().earlier_contents()), ["1"]);
+    assert_eq!(story.history().earlier_contents().collect::<Vec<_>>(), ["1"]);
 
     // The first owner has deleted its files after the move, so everything depends on member 3.
     let mut story = story.first_owner_checks(false);

@@ -172,7 +172,7 @@ impl World {
             self.check(&plan.revision, &step)?;
             match step {
                 Step::Fetch { service, slot, node, .. } => {
-                    self.view.assume_fetched(&service, slot, node)
+                    self.view.assume_fetched(&service, slot, node);
                 }
                 Step::Start { service, slot, revision, node } => {
                     self.start(&service, slot, &revision, node);

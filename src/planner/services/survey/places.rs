@@ -224,7 +224,7 @@ impl<'a> Place<'a> {
         let histories =
             apps.chain([situation.record]).filter_map(|app| app.data.histories.get(key));
         let histories =
-            Vec::from_iter(histories.filter(|history| history.has_been_on(chosen.node)));
+            histories.filter(|history| history.has_been_on(chosen.node)).collect::<Vec<_>>();
         if histories.iter().any(|history| history.owner().is_some_and(is_chosen)) {
             return;
         }

@@ -60,11 +60,11 @@ fn agent_and_gateway_outlive_the_tasks_at_a_shutdown_and_destroy_names_the_volum
     site.slave(&[&site.destination(&host)]).success();
 
     // The task takes a while to stop, and then records which processes of the host still run.
-    host.sh(r#"cat >/srv/task.sh <<'END'
+    host.sh(r"cat >/srv/task.sh <<'END'
 trap 'sleep 3; cat /host/[0-9]*/cmdline >/srv/seen; exit' TERM
 : >/srv/ready
 while :; do sleep 0.1; done
-END"#);
+END");
     let directory = site.sandbox.path().join("shop");
     let compose = format!(
         "services:

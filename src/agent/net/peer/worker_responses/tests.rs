@@ -147,7 +147,7 @@ async fn worker_cannot_pose_as_the_host_of_other_data() {
     let inventory = ask(SurveyMember(Survey::default()), lie).await;
     assert_eq!(inventory.computer, key(1).node_id().to_string());
     assert_eq!(inventory.docker_architecture, None);
-    assert_eq!(Vec::from_iter(inventory.found.keys()), ["./up"]);
+    assert_eq!(inventory.found.keys().collect::<Vec<_>>(), ["./up"]);
 }
 
 #[tokio::test]

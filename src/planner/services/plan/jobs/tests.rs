@@ -94,7 +94,7 @@ impl World {
         for step in plan.steps.into_iter().filter(|_| orders_arrive) {
             match step {
                 Step::Fetch { service, slot, node, .. } => {
-                    self.view.assume_fetched(&service, slot, node)
+                    self.view.assume_fetched(&service, slot, node);
                 }
                 Step::Start { service, revision, node, .. } => self.start(service, &revision, node),
                 Step::Drain { task, .. } | Step::Stop { task, .. } => {
