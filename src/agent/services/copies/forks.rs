@@ -11,6 +11,7 @@ use raptor_model::{AppRecord, AppRecords, EventKind, NodeId};
 use raptor_planner::services::forks::{Leftover, leftovers};
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::clock::wall_clock;
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::AgentContext;
@@ -19,6 +20,7 @@ use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::owner::SnapshotPlan;
 use crate::services::copies::restore::tasks_with;
 use crate::services::copies::write_json;
+use crate::services::member_link::{ClusterMember, MemberLink as _};
 
 /// How long one attempt waits for the coordinator to stop the old tasks.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,6 +37,23 @@ pub(super) fn own_leftovers<'a>(
     own
 }
 
+/// What this member remembers on disk about one leftover.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct StoredCheck {
+    check: ForkCheck,
+    /// The id of the generation that wrote the files.
+    generation: String,
+    /// The member that received the fork, if the files needed one.
+    fork_holder: Option<NodeId>,
+}
+
+struct SavedFork {
+    /// `None` if the files had no writes that the current data lacks.
+    holder: Option<NodeId>,
+    /// The volumes that are absent or were saved in part.
+    left_out: BTreeMap<String, LeftOut>,
+}
+
 /// Compares this member's leftovers with the current data, and saves a fork if they differ. Returns the
 /// checks for the coordinator. They are also kept on disk, so that a restart saves no second fork.
 pub(super) async fn check_leftovers(
@@ -45,37 +64,55 @@ pub(super) async fn check_leftovers(
     // If the file is missing or damaged, the leftovers are merely checked again.
     let path = agent.copies().scratch(app).join("fork-checks.json");
     let json = tokio::fs::read(&path).await.unwrap_or_default();
-    let mut checks: BTreeMap<String, ForkCheck> = serde_json::from_slice(&json).unwrap_or_default();
+    let on_disk: BTreeMap<String, StoredCheck> = serde_json::from_slice(&json).unwrap_or_default();
+    let mut checks = on_disk.clone();
 
+    let members = agent.membership().await?.members;
     let mut unchecked = own_leftovers(app, record, agent.me());
     unchecked.retain(|leftover| {
-        checks.get(leftover.key).is_none_or(|check| check.compared_with != leftover.current.id())
+        let Some(stored) = checks.get_mut(leftover.key) else { return true };
+
+        // A later recovery asks for a new check. The same fork is saved again only if it may be lost.
+        let holder = stored.fork_holder.and_then(|holder| members.get(&holder));
+        if stored.generation == leftover.generation.id()
+            && holder.is_some_and(ClusterMember::answers)
+        {
+            stored.check.compared_with = leftover.current.id();
+        }
+        stored.check.compared_with != leftover.current.id()
     });
-    if unchecked.is_empty() {
-        return Ok(checks);
+
+    if !unchecked.is_empty() {
+        let fork = save_fork(agent, app, record, &unchecked).await?;
+        for leftover in unchecked {
+            let reason = fork.left_out.get(&leftover.name);
+            let check = ForkCheck {
+                compared_with: leftover.current.id(),
+                had_files: reason != Some(&LeftOut::NotCreated),
+                is_partial: matches!(reason, Some(LeftOut::Incomplete { .. })),
+            };
+            let stored = StoredCheck {
+                check,
+                generation: leftover.generation.id(),
+                fork_holder: fork.holder,
+            };
+            checks.insert(leftover.key.clone(), stored);
+        }
     }
 
-    let left_out = save_fork(agent, app, record, &unchecked).await?;
-    for leftover in unchecked {
-        let reason = left_out.get(&leftover.name);
-        let check = ForkCheck {
-            compared_with: leftover.current.id(),
-            had_files: reason != Some(&LeftOut::NotCreated),
-            is_partial: matches!(reason, Some(LeftOut::Incomplete { .. })),
-        };
-        checks.insert(leftover.key.clone(), check);
+    if checks != on_disk {
+        write_json(path, checks.clone()).await?;
     }
-    write_json(path, checks.clone()).await?;
-    Ok(checks)
+    Ok(checks.into_iter().map(|(key, stored)| (key, stored.check)).collect())
 }
 
-/// Returns the volumes that are absent or were saved in part. The files stay, so a fork has two copies.
+/// Takes one snapshot of `leftovers`. The files stay, so a fork has two copies.
 async fn save_fork(
     agent: &AgentContext,
     app: &str,
     record: &AppRecord,
     leftovers: &[Leftover<'_>],
-) -> Result<BTreeMap<String, LeftOut>, AgentError> {
+) -> Result<SavedFork, AgentError> {
     let mut volumes = Vec::<AppVolume>::new();
     let mut known_contents = BTreeSet::new();
     for leftover in leftovers {
@@ -108,7 +145,7 @@ async fn save_fork(
     let _alone = agent.copies().work.lock(app).await;
     let owners: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| volume.node).collect();
     check_complete(&plan.sources(agent).await?.1)?;
-    let (_, mut round) = plan.take_anywhere(agent, owners).await?;
+    let (holder, mut round) = plan.take_anywhere(agent, owners).await?;
     let left_out = round.left_out.clone();
     if round.is_added {
         let text = format!("kept the newer writes of {app} on {me} as {name}");
@@ -118,7 +155,7 @@ async fn save_fork(
     }
 
     check_complete(&round.left_out)?;
-    Ok(left_out)
+    Ok(SavedFork { holder: round.is_added.then_some(holder), left_out })
 }
 
 /// Fails if a volume that exists cannot be part of the fork.
