@@ -501,6 +501,7 @@ pub struct RenewPresence {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListOwnVolumes;
 
-/// Removes a volume of the member that is asked. The caller updates the document.
+/// Deletes the files of a volume on the member that receives this request. Unlike [`RemoveVolume`], it does
+/// not record the deletion in the document, because a worker cannot write there.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RemoveOwnVolume(pub VolumeRequest);

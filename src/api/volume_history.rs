@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use raptor_model::volume_history::{ForkCheck, Generation, KeptSnapshots, Origin, VolumeHistory};
+use raptor_model::volume_history::{
+    DataOrigin, ForkCheck, Generation, KeptSnapshots, VolumeHistory,
+};
 use raptor_model::{AppRecord, AppRecords, FieldPath, MachineRecords, NodeId, Timestamp};
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::survey::DataPlan;
@@ -27,21 +29,26 @@ impl HistoryWriter<'_> {
         if self.record.volumes.get(key) == Some(&owner) {
             return None;
         }
-        Some(self.add_generation(key, owner, Origin::Unrelated))
+        Some(self.add_generation(key, owner, DataOrigin::Unrelated))
     }
 
-    /// Starts a generation, even if `owner` has the data already.
-    pub fn add_generation(self, key: &str, owner: NodeId, mut origin: Origin) -> DocumentChange {
-        // A new volume of the same name is not missing the writes of the volume that has ended.
+    /// Starts a generation, even if `owner` has the data already. After the end of a volume, the origin
+    /// is always [`DataOrigin::Recreated`].
+    pub fn add_generation(
+        self,
+        key: &str,
+        owner: NodeId,
+        mut origin: DataOrigin,
+    ) -> DocumentChange {
         if self.record.generation(key).is_some_and(Generation::is_end) {
-            origin = Origin::SameVolume { parent: self.current_id(key) };
+            origin = DataOrigin::Recreated { parent: self.current_id(key) };
         }
 
         let mut epoch = self.next_epoch(key, owner);
         let mut previous_owner = self.record.volumes.get(key).copied();
 
         if previous_owner == Some(owner) {
-            if matches!(origin, Origin::SameVolume { .. }) {
+            if matches!(origin, DataOrigin::SameVolume { .. }) {
                 // A concurrent failover may already have used the next epoch. Skip that epoch, so that
                 // the operator's decision to continue without a lease wins the merge.
                 epoch = epoch.saturating_add(1);
@@ -56,7 +63,7 @@ impl HistoryWriter<'_> {
         self.set(&["histories", key, "generations", &generation.id()], json!(generation))
     }
 
-    /// The id of the current generation, as the parent for an [`Origin`].
+    /// The id of the current generation, as the parent for an [`DataOrigin`].
     pub fn current_id(self, key: &str) -> String {
         self.record.generation(key).map(Generation::id).unwrap_or_default()
     }
@@ -102,7 +109,7 @@ impl HistoryWriter<'_> {
     pub(crate) fn end(self, key: &str) -> Vec<DocumentChange> {
         let Some(history) = self.record.data.histories.get(key) else { return Vec::new() };
         let Some(owner) = history.owner() else { return Vec::new() };
-        let origin = Origin::Ended { parent: self.current_id(key) };
+        let origin = DataOrigin::Ended { parent: self.current_id(key) };
         let mut changes = vec![self.add_generation(key, owner, origin)];
 
         // An app that is deployed and removed again and again must not fill the document.

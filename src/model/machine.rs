@@ -228,6 +228,8 @@ pub struct Lifecycle {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warned_at: Option<Timestamp>,
     /// The volumes and paths that apps have left on it, each with its app. No rule removes it then.
+    /// This includes data without a volume history: the absolute paths, external volumes and global
+    /// volumes of removed apps.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub left_data: BTreeMap<String, String>,
 }

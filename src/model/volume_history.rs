@@ -104,18 +104,19 @@ impl VolumeHistory {
         self.generations.values().max_by_key(|generation| generation.epoch)
     }
 
-    /// The member that has the current data. `None` if the volume has [ended](Origin::Ended).
+    /// The member that has the current data. `None` if the volume has [ended](DataOrigin::Ended).
     pub fn owner(&self) -> Option<NodeId> {
         self.current().filter(|current| !current.is_end()).map(|current| current.owner)
     }
 
     /// The first epoch of the present volume. Earlier epochs belong to a deleted volume of the same name.
     pub fn first_epoch(&self) -> u64 {
-        let follows_end = |generation: &&Generation| {
-            let parent = generation.origin.parent().and_then(|id| self.generations.get(id));
-            parent.is_some_and(Generation::is_end)
-        };
-        self.generations.values().filter(follows_end).map(|first| first.epoch).max().unwrap_or(0)
+        self.generations
+            .values()
+            .filter(|generation| matches!(generation.origin, DataOrigin::Recreated { .. }))
+            .map(|generation| generation.epoch)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Whether `node` owns the volume or has ever owned it.
@@ -141,8 +142,13 @@ impl VolumeHistory {
     /// The hashes of earlier states of the current data. Files with such a hash hold no other writes.
     pub fn earlier_contents(&self) -> impl Iterator<Item = &String> {
         self.lineage().filter_map(|generation| match &generation.origin {
-            Origin::Move { content, .. } | Origin::Snapshot { content, .. } => Some(content),
-            Origin::Unrelated | Origin::SameVolume { .. } | Origin::Ended { .. } => None,
+            DataOrigin::Move { content, .. } | DataOrigin::Snapshot { content, .. } => {
+                Some(content)
+            }
+            DataOrigin::Unrelated
+            | DataOrigin::SameVolume { .. }
+            | DataOrigin::Ended { .. }
+            | DataOrigin::Recreated { .. } => None,
         })
     }
 
@@ -168,7 +174,7 @@ pub struct Generation {
     pub owner: NodeId,
     /// The member whose failover lease this generation ends, if any.
     pub previous_owner: Option<NodeId>,
-    pub origin: Origin,
+    pub origin: DataOrigin,
     /// [`DataRecord::app_removed_at`] when the generation began.
     pub app_removed_at: Option<Timestamp>,
 }
@@ -184,16 +190,17 @@ impl Generation {
     }
 
     pub fn is_end(&self) -> bool {
-        matches!(self.origin, Origin::Ended { .. })
+        matches!(self.origin, DataOrigin::Ended { .. })
     }
 
     /// Whether this generation accounts for all writes of `earlier`.
     pub fn continues(&self, earlier: &Self) -> bool {
         match &self.origin {
-            Origin::SameVolume { parent }
-            | Origin::Ended { parent }
-            | Origin::Move { parent, .. } => *parent == earlier.id(),
-            Origin::Unrelated | Origin::Snapshot { .. } => false,
+            DataOrigin::SameVolume { parent }
+            | DataOrigin::Ended { parent }
+            | DataOrigin::Recreated { parent }
+            | DataOrigin::Move { parent, .. } => *parent == earlier.id(),
+            DataOrigin::Unrelated | DataOrigin::Snapshot { .. } => false,
         }
     }
 }
@@ -202,7 +209,7 @@ impl Generation {
 /// data, and `content` is its [`crate::snapshot::SnapshotVolume::content`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum Origin {
+pub enum DataOrigin {
     /// An empty volume, or whatever the owner had under that name.
     Unrelated,
     /// The very same files: the owner stays, or both members use one Docker engine.
@@ -214,14 +221,18 @@ pub enum Origin {
     /// The volume has no owner any more: a user has deleted it, or another app has adopted it. The
     /// history stays, because former owners may still have outdated files.
     Ended { parent: String },
+    /// A new volume with the name of a volume that has [ended](Self::Ended). Whatever it starts with, the
+    /// writes of the old volume do not count as missing.
+    Recreated { parent: String },
 }
 
-impl Origin {
+impl DataOrigin {
     pub fn parent(&self) -> Option<&String> {
         match self {
             Self::Unrelated => None,
             Self::SameVolume { parent }
             | Self::Ended { parent }
+            | Self::Recreated { parent }
             | Self::Move { parent, .. }
             | Self::Snapshot { parent, .. } => Some(parent),
         }

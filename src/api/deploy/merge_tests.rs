@@ -1,6 +1,6 @@
 //! Runs commands on two copies of a real document, as on both sides of a network partition, and merges.
 
-use raptor_model::volume_history::Origin;
+use raptor_model::volume_history::DataOrigin;
 use raptor_model::{FieldChange, SecretKey};
 use raptor_planner::services::forks::leftovers;
 use raptor_store::document::Document;
@@ -76,11 +76,15 @@ fn writes(
             removal_changes(APP, &[(APP.to_owned(), record.clone())].into(), &[volume], now)
         }
         Recover if owner.is_some_and(|owner| *owner != me) => {
-            let origin = Origin::Snapshot { parent, content, taken_at: now, current_at: now };
+            let origin = DataOrigin::Snapshot { parent, content, taken_at: now, current_at: now };
             vec![history.add_generation(VOLUME, me, origin)]
         }
         Move if owner == Some(&me) => {
-            vec![history.add_generation(VOLUME, key(3).node_id(), Origin::Move { parent, content })]
+            vec![history.add_generation(
+                VOLUME,
+                key(3).node_id(),
+                DataOrigin::Move { parent, content },
+            )]
         }
         Recover | Move => return Vec::new(),
         Accept => {
@@ -291,7 +295,7 @@ fn owner_that_a_user_lets_continue_beats_a_concurrent_failover() {
     let mut partition = Partition::after(&FIVE_REVISIONS);
     let owner = key(1).node_id();
     let history = HistoryWriter { app: APP, record: &partition.record(0) };
-    let origin = Origin::SameVolume { parent: history.current_id(VOLUME) };
+    let origin = DataOrigin::SameVolume { parent: history.current_id(VOLUME) };
     partition.write(0, vec![history.add_generation(VOLUME, owner, origin)]);
     partition.run(1, Recover);
 

@@ -14,7 +14,7 @@ use raptor_api::{VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::lease::FailoverStatus;
 use raptor_model::snapshot::CopyStatus;
-use raptor_model::volume_history::Origin;
+use raptor_model::volume_history::DataOrigin;
 use raptor_model::{Name, Status};
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::clock::wall_clock;
@@ -568,7 +568,7 @@ async fn create(
     let gives_up_data = kept.iter().any(|kept| kept.owner.is_some_and(|owner| owner != new_owner));
     let changes = kept
         .iter()
-        .filter_map(|kept| kept.give_to(new_owner, Origin::Unrelated))
+        .filter_map(|kept| kept.give_to(new_owner, DataOrigin::Unrelated))
         .collect::<Vec<_>>();
     if gives_up_data {
         question = Some(format!(

@@ -8,7 +8,7 @@ use raptor_api::volume_history::{DeletedVolume, HistoryWriter};
 use raptor_api::{ApiClient, DocumentChange, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::shell::hint_argument;
-use raptor_model::volume_history::Origin;
+use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecords, EventKind, MachineRecords, Member, Name, NodeId};
 use raptor_planner::services::volumes::{
     AppVolume, app_data, app_volumes, data_name, project_volume,
@@ -195,7 +195,7 @@ impl<'a> KeptVolume<'a> {
     }
 
     /// The change that lets the next deploy use the volume on `node`. `None` if `node` is the owner.
-    pub fn give_to(&self, node: NodeId, origin: Origin) -> Option<DocumentChange> {
+    pub fn give_to(&self, node: NodeId, origin: DataOrigin) -> Option<DocumentChange> {
         (self.owner != Some(node)).then(|| self.history.add_generation(self.key, node, origin))
     }
 }

@@ -369,7 +369,9 @@ impl<'a> LeavingMember<'a> {
         }
 
         for (app, record) in &departure.apps {
-            let leftovers = leftovers(app, record);
+            let mut leftovers = leftovers(app, record);
+            leftovers.retain(|leftover| !leftover.is_current_data_of(departure.apps.values()));
+
             for (key, history) in &record.data.histories {
                 let Some(last) = history.last_on(self.node) else { continue };
                 let is_former_owner =

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId};
-use raptor_model::volume_history::{Generation, Origin, VolumeHistory};
+use raptor_model::volume_history::{DataOrigin, Generation, VolumeHistory};
 use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
 
 use crate::services::copies::volume_groups;
@@ -40,17 +40,15 @@ pub fn leftovers<'a>(app: &'a str, record: &'a AppRecord) -> Vec<Leftover<'a>> {
 
         // A member has only one volume of a name, which holds the files of its last generation.
         let name = data_name(app, key);
-        let mut last_generations = BTreeMap::<NodeId, &Generation>::new();
-        for generation in oldest_first(history) {
-            last_generations.insert(generation.owner, generation);
-        }
-        last_generations.remove(&current.owner);
-        last_generations.retain(|_, generation| !generation.is_end());
+        let mut former_owners: BTreeSet<NodeId> =
+            history.generations.values().map(|generation| generation.owner).collect();
+        former_owners.remove(&current.owner);
 
-        for generation in last_generations.into_values() {
-            let same_files = Origin::SameVolume { parent: generation.id() };
+        for generation in former_owners.into_iter().filter_map(|owner| history.last_on(owner)) {
+            let same_files = DataOrigin::SameVolume { parent: generation.id() };
             let is_taken_over = history.generations.values().any(|next| next.origin == same_files);
             if !is_taken_over
+                && !generation.is_end()
                 && !history.includes(generation)
                 && history.check(generation).is_none()
             {
@@ -67,11 +65,10 @@ pub fn leftovers<'a>(app: &'a str, record: &'a AppRecord) -> Vec<Leftover<'a>> {
         }
     }
 
-    // A member may use other paths of the same project directory. It has saved the old files then.
-    found.retain(|leftover| {
-        let node = Some(leftover.generation.owner);
-        !volumes_of(app, record).iter().any(|used| used.name == leftover.name && used.node == node)
-    });
+    if !found.is_empty() {
+        let used = volumes_of(app, record);
+        found.retain(|leftover| !used.iter().any(|volume| leftover.is_reused_as(volume)));
+    }
     found
 }
 
@@ -96,6 +93,23 @@ fn with_successors<'a>(
 }
 
 impl Leftover<'_> {
+    /// Whether the former owner has since received other paths of the same project directory. It saved the
+    /// old files at that time.
+    fn is_reused_as(&self, volume: &AppVolume) -> bool {
+        // A path that was added during a concurrent recovery has the epoch of the old files.
+        let mut generations = volume.placed_by.iter().filter_map(|key| self.record.generation(key));
+        volume.name == self.name
+            && volume.node == Some(self.generation.owner)
+            && generations.all(|generation| generation.epoch > self.generation.epoch)
+    }
+
+    /// Whether one of `apps` has since moved or recovered its current data into this volume.
+    pub fn is_current_data_of<'r>(&self, apps: impl Iterator<Item = &'r AppRecord>) -> bool {
+        apps.filter_map(|record| record.generation(&self.name)).any(|current| {
+            current.owner == self.generation.owner && current.previous_owner.is_some()
+        })
+    }
+
     /// The volume as the app uses it, if raptor takes snapshots of it. Only then does the former owner
     /// compare its files and save them as a fork.
     pub fn copied_volume(&self) -> Option<AppVolume> {
@@ -107,7 +121,7 @@ impl Leftover<'_> {
     /// The time of the snapshot from which the current data was recovered, if this owner took it.
     fn recovered_until(&self) -> Option<Timestamp> {
         self.history.lineage().find_map(|later| match &later.origin {
-            Origin::Snapshot { parent, current_at, .. } if *parent == self.generation.id() => {
+            DataOrigin::Snapshot { parent, current_at, .. } if *parent == self.generation.id() => {
                 Some(*current_at)
             }
             _ => None,
@@ -131,13 +145,7 @@ pub fn leftover_problems(
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
     for leftover in apps.iter().flat_map(|(app, record)| leftovers(app, record)) {
-        // Another app may have brought its current data there since.
-        let is_current = |app: &&AppRecord| {
-            app.generation(&leftover.name).is_some_and(|current| {
-                current.owner == leftover.generation.owner && current.previous_owner.is_some()
-            })
-        };
-        if apps.values().any(is_current) {
+        if leftover.is_current_data_of(apps.values().copied()) {
             continue;
         }
 
@@ -158,12 +166,12 @@ pub fn leftover_problems(
             Problem::new(ProblemKind::Volume, message, remedy)
         } else {
             let was_moved = with_successors(leftover.history, leftover.generation).len() > 1;
-            let message = match leftover.recovered_until().filter(|_| !was_moved) {
-                Some(time) => format!(
+            let message = match leftover.recovered_until() {
+                Some(time) if !was_moved => format!(
                     "{volume}: recovered with the copy from {}. Later writes are only on {node}",
                     time.time_of_day(now)
                 ),
-                None => format!("{volume}: {node} may have writes that the current data lacks"),
+                _ => format!("{volume}: {node} may have writes that the current data lacks"),
             };
             let remedy = format!(
                 "bring {node} back to keep them; `raptor evict {node} --force` gives them up"
@@ -294,7 +302,7 @@ fn has_writes(
     content: &str,
 ) -> bool {
     let started_from_later_snapshot = |later: &Generation| match &later.origin {
-        Origin::Snapshot { parent, taken_at, .. } => {
+        DataOrigin::Snapshot { parent, taken_at, .. } => {
             *parent == generation.id() && *taken_at >= time
         }
         _ => false,

@@ -47,6 +47,29 @@ struct StoredCheck {
     fork_holder: Option<NodeId>,
 }
 
+impl StoredCheck {
+    /// Returns the check to report for the files of `generation`, or `None` if they must be compared with
+    /// `current` again. Both arguments are ids of generations.
+    ///
+    /// A later recovery asks for a new check, but the same fork is saved again only if it may be lost.
+    fn reuse(
+        &self,
+        generation: &str,
+        current: &str,
+        is_reachable: impl Fn(NodeId) -> bool,
+    ) -> Option<ForkCheck> {
+        if self.generation != generation {
+            return None;
+        }
+
+        let is_fork_available = self.fork_holder.is_some_and(is_reachable);
+        if self.check.compared_with != current && !is_fork_available {
+            return None;
+        }
+        Some(ForkCheck { compared_with: current.to_owned(), ..self.check.clone() })
+    }
+}
+
 struct SavedFork {
     /// `None` if the files had no writes that the current data lacks.
     holder: Option<NodeId>,
@@ -68,19 +91,18 @@ pub(super) async fn check_leftovers(
     let mut checks = on_disk.clone();
 
     let members = agent.membership().await?.members;
-    let mut unchecked = own_leftovers(app, record, agent.me());
-    unchecked.retain(|leftover| {
-        let Some(stored) = checks.get_mut(leftover.key) else { return true };
-
-        // A later recovery asks for a new check. The same fork is saved again only if it may be lost.
-        let holder = stored.fork_holder.and_then(|holder| members.get(&holder));
-        if stored.generation == leftover.generation.id()
-            && holder.is_some_and(ClusterMember::answers)
+    let is_reachable = |node: NodeId| members.get(&node).is_some_and(ClusterMember::answers);
+    let mut unchecked = Vec::new();
+    for leftover in own_leftovers(app, record, agent.me()) {
+        if let Some(stored) = checks.get_mut(leftover.key)
+            && let Some(check) =
+                stored.reuse(&leftover.generation.id(), &leftover.current.id(), is_reachable)
         {
-            stored.check.compared_with = leftover.current.id();
+            stored.check = check;
+        } else {
+            unchecked.push(leftover);
         }
-        stored.check.compared_with != leftover.current.id()
-    });
+    }
 
     if !unchecked.is_empty() {
         let fork = save_fork(agent, app, record, &unchecked).await?;
@@ -178,4 +200,34 @@ pub(super) fn fork_of_removed_app(stores: &[StoreReport], deployed: &AppRecords)
         "{volume} lacks the writes that are kept as {name}; `raptor volume restore {volume} --at {name} \
          --as NEW` unpacks them, and `raptor volume forget {volume} {name}` deletes them"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    fn check(compared_with: &str) -> ForkCheck {
+        ForkCheck { compared_with: compared_with.to_owned(), had_files: true, is_partial: true }
+    }
+
+    #[test]
+    fn second_recovery_reuses_a_check_only_if_its_fork_is_reachable() {
+        let forked = StoredCheck {
+            check: check("1-b"),
+            generation: "0-a".to_owned(),
+            fork_holder: Some(key(2).node_id()),
+        };
+        assert_eq!(forked.reuse("0-a", "1-b", |_| false), Some(check("1-b")));
+        assert_eq!(forked.reuse("0-a", "2-c", |_| true), Some(check("2-c")));
+        assert_eq!(forked.reuse("0-a", "2-c", |_| false), None);
+
+        // The member has owned the volume again, so its files have changed.
+        assert_eq!(forked.reuse("2-a", "3-c", |_| true), None);
+
+        // The second recovery may have discarded the state to which the files were identical.
+        let identical = StoredCheck { fork_holder: None, ..forked };
+        assert_eq!(identical.reuse("0-a", "2-c", |_| true), None);
+    }
 }

@@ -12,7 +12,7 @@ use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
 use raptor_model::snapshot::{LeftOut, Snapshot, StoreId};
 use raptor_model::time::millis;
-use raptor_model::volume_history::Origin;
+use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecord, AppRecords, EventKind, TaskPhase};
 use raptor_planner::services::copies::volume_groups;
 use raptor_planner::services::plan::{DataMove, MovePlan, MovePlanner, with_load};
@@ -343,10 +343,10 @@ impl Transfer<'_> {
             let name = data_name(app, key);
             let parent = history.current_id(key);
             let origin = if self.moved.restored.shared.contains(&name) {
-                Origin::SameVolume { parent }
+                DataOrigin::SameVolume { parent }
             } else {
                 let content = sent.get(&name).map_or("", |volume| &volume.content).to_owned();
-                Origin::Move { parent, content }
+                DataOrigin::Move { parent, content }
             };
             history.add_generation(key, *target, origin)
         });

@@ -14,7 +14,7 @@ use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{AgentError, DocumentChange, VolumeDriver, VolumeRequest, WriteRequest};
 use raptor_model::lease::Tenure;
 use raptor_model::snapshot::{Snapshot, StoreReport};
-use raptor_model::volume_history::Origin;
+use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecord, AppRecords, EventKind, MemberAttributes, Status};
 use raptor_planner::services::copies::{
     RecoveryPlan, accept_later_owners, plan_recovery, plan_resumption, tenure,
@@ -217,7 +217,7 @@ fn generations(
     let exclusive = plan.services.iter().filter(is_exclusive).filter(is_lost);
 
     let history = HistoryWriter { app, record };
-    let same_volume = |key: &str| Origin::SameVolume { parent: history.current_id(key) };
+    let same_volume = |key: &str| DataOrigin::SameVolume { parent: history.current_id(key) };
     let changes_owner = plan.owner != plan.previous_owner;
     for volume in &plan.volumes {
         let keeps_files = plan.is_resumption || restored.shared.contains(&volume.name);

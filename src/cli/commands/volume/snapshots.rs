@@ -15,7 +15,7 @@ use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::display::abridged_list;
 use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::{CopyStatus, Snapshot, SnapshotKind, StoreId, is_plain_name};
-use raptor_model::volume_history::Origin;
+use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::snapshot_origin;
 use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup, volume_group};
@@ -675,7 +675,7 @@ async fn record_kept_volumes(
             let KeptVolume { history, key, .. } = kept;
             let origin = snapshot_origin(history.app, history.record, key, &volume.store, snapshot);
             // The snapshot lacks the paths of a project directory that other members have.
-            if origin != Origin::Unrelated {
+            if origin != DataOrigin::Unrelated {
                 changes.extend(kept.give_to(request.node, origin));
             }
         }

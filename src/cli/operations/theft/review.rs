@@ -158,7 +158,7 @@ impl Review<'_> {
             Remedy::Evict(_) => format!("evict {subject}, which it admitted, as stolen"),
             Remedy::Remove => format!("remove {subject}"),
             Remedy::Check if exists => format!("check {subject}, which it changed"),
-            Remedy::Check => format!("check {subject}, which it removed"),
+            Remedy::Check => format!("review the removal of {subject}"),
         };
         let is_way_in = match remedy {
             // A member without a machine record has joined with a ticket.
@@ -281,11 +281,11 @@ mod tests {
     fn other_writes_of_a_thief_are_only_listed() {
         for (path, is_removal, expected) in [
             ("apps.a.field", false, "check the app a, which it changed"),
-            ("apps.b", true, "check the app b, which it removed"),
+            ("apps.b", true, "review the removal of the app b"),
             ("config.user.a.field", false, "check config.user.a, which it changed"),
             ("config.backup.every_ms", false, "check config.backup.every_ms, which it changed"),
             ("config.hooks.a", true, "check config.hooks.a, which it changed"),
-            ("config.hooks.b", true, "check config.hooks.b, which it removed"),
+            ("config.hooks.b", true, "review the removal of config.hooks.b"),
         ] {
             assert_eq!(summary(path, is_removal), expected);
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use raptor_model::snapshot::{Snapshot, StoreId, StoreReport};
-use raptor_model::volume_history::{Generation, Origin};
+use raptor_model::volume_history::{DataOrigin, Generation};
 use raptor_model::{AppRecord, AppRecords, MemberAttributes, Name, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -37,12 +37,12 @@ pub struct RecoveredVolume {
     /// The store, its member, and the snapshot. None for a cache, which begins empty.
     pub copy: Option<(StoreId, NodeId, Snapshot)>,
     /// Set in place of that if another app has recovered it: what it started from there.
-    pub in_use: Option<Origin>,
+    pub in_use: Option<DataOrigin>,
 }
 
 impl RecoveredVolume {
     /// What the new generation of `key`, one of [`Self::keys`], starts from.
-    pub fn origin(&self, app: &str, record: &AppRecord, key: &str) -> Origin {
+    pub fn origin(&self, app: &str, record: &AppRecord, key: &str) -> DataOrigin {
         if let Some((store, _, snapshot)) = &self.copy {
             return snapshot_origin(app, record, key, store, snapshot);
         }
@@ -50,10 +50,10 @@ impl RecoveredVolume {
         // The other app numbers its generations differently.
         let parent = record.generation(key).map(Generation::id).unwrap_or_default();
         match self.in_use.clone() {
-            Some(Origin::Snapshot { content, taken_at, current_at, .. }) => {
-                Origin::Snapshot { parent, content, taken_at, current_at }
+            Some(DataOrigin::Snapshot { content, taken_at, current_at, .. }) => {
+                DataOrigin::Snapshot { parent, content, taken_at, current_at }
             }
-            _ => Origin::Unrelated,
+            _ => DataOrigin::Unrelated,
         }
     }
 }
@@ -65,21 +65,23 @@ pub fn snapshot_origin(
     key: &str,
     store: &StoreId,
     snapshot: &Snapshot,
-) -> Origin {
-    let Some(taken) = snapshot.volumes.get(&data_name(app, key)) else { return Origin::Unrelated };
-    let Some(history) = record.data.histories.get(key) else { return Origin::Unrelated };
+) -> DataOrigin {
+    let Some(taken) = snapshot.volumes.get(&data_name(app, key)) else {
+        return DataOrigin::Unrelated;
+    };
+    let Some(history) = record.data.histories.get(key) else { return DataOrigin::Unrelated };
 
     // If the volume is shared, another app may have taken the snapshot, with epochs of its own.
     let candidates = history.generations.values().filter(|generation| {
         generation.owner == store.owner && (generation.epoch <= taken.epoch || store.app != app)
     });
     let Some(parent) = candidates.max_by_key(|generation| generation.epoch) else {
-        return Origin::Unrelated;
+        return DataOrigin::Unrelated;
     };
 
     // What is left of a damaged snapshot no longer has the content that was recorded for it.
     let content = if snapshot.is_damaged { String::new() } else { taken.content.clone() };
-    Origin::Snapshot {
+    DataOrigin::Snapshot {
         parent: parent.id(),
         content,
         taken_at: snapshot.taken_at,
@@ -207,7 +209,7 @@ fn recovered_by_another(
     apps: &AppRecords,
     volume: &AppVolume,
     members: &[MemberAttributes],
-) -> Option<(NodeId, Origin)> {
+) -> Option<(NodeId, DataOrigin)> {
     app_volumes(apps).iter().filter(|it| it.name == volume.name).find_map(|other| {
         let last = other.placed_by.iter().find_map(|key| apps[&other.app].generation(key))?;
         let answers = members.iter().any(|member| member.id == last.owner);
@@ -222,7 +224,7 @@ fn recovered(
     apps: &AppRecords,
     volume: &AppVolume,
     stores: &[StoreReport],
-    moved: Option<(NodeId, Origin)>,
+    moved: Option<(NodeId, DataOrigin)>,
 ) -> Option<RecoveredVolume> {
     // Each app that uses it takes snapshots on its own schedule.
     let mut uses = app_volumes(apps);

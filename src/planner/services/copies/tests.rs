@@ -4,7 +4,7 @@ use raptor_model::service::Mount;
 use raptor_model::snapshot::{
     CopyReport, LeftOut, OwnerReport, SnapshotKind, SnapshotVolume, StoreId,
 };
-use raptor_model::volume_history::{DataRecord, Origin};
+use raptor_model::volume_history::{DataOrigin, DataRecord};
 use raptor_model::{MemberAttributes, Name, Role, ServiceSpec, Timestamp};
 use serde_json::json;
 
@@ -75,7 +75,7 @@ fn recovered(changes: &[(u64, u64, u64)]) -> AppRecord {
         epoch: 0,
         owner: node(1),
         previous_owner: None,
-        origin: Origin::Unrelated,
+        origin: DataOrigin::Unrelated,
         app_removed_at: None,
     };
     let mut history = VolumeHistory::default();
@@ -108,8 +108,8 @@ fn snapshot_of_a_deleted_volume_is_no_copy_of_its_namesake() {
     let mut record = recovered(&[(1, 1, 1), (2, 1, 1)]);
     let generations = &mut record.data.histories.get_mut("shop_db").unwrap().generations;
     let id = |epoch| Generation::id_of(epoch, node(1));
-    generations.get_mut(&id(1)).unwrap().origin = Origin::Ended { parent: id(0) };
-    generations.get_mut(&id(2)).unwrap().origin = Origin::SameVolume { parent: id(1) };
+    generations.get_mut(&id(1)).unwrap().origin = DataOrigin::Ended { parent: id(0) };
+    generations.get_mut(&id(2)).unwrap().origin = DataOrigin::Recreated { parent: id(1) };
     let volume = &volumes_of("shop", &record)[0];
     let is_copy =
         |epoch| latest_copy(&record, volume, &[store((1, 2), vec![snapshot(5, epoch)])]).is_some();
@@ -418,7 +418,7 @@ fn shared_volume_is_recovered_once_and_from_its_newest_copy() {
         (plan.owner, plan.volumes[0].copy.clone().map(|it| it.2.id), plan.volumes[0].in_use.clone())
     };
     assert_eq!(plan(shop()), (node(3), Some("9".to_owned()), None));
-    assert_eq!(plan(recovered(&[(1, 1, 2)])), (node(2), None, Some(Origin::Unrelated)));
+    assert_eq!(plan(recovered(&[(1, 1, 2)])), (node(2), None, Some(DataOrigin::Unrelated)));
 }
 
 #[test]

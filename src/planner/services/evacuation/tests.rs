@@ -2,7 +2,7 @@ use raptor_model::RequestId;
 use raptor_model::Timestamp;
 use raptor_model::identity::testing::key;
 use raptor_model::snapshot::{SnapshotKind, SnapshotVolume, StoreId};
-use raptor_model::volume_history::{ForkCheck, Generation, Origin};
+use raptor_model::volume_history::{DataOrigin, ForkCheck, Generation};
 use serde_json::{Value, json};
 
 use super::*;
@@ -116,12 +116,12 @@ impl Departure {
             epoch: 0,
             owner: node(OWNER),
             previous_owner: None,
-            origin: Origin::Unrelated,
+            origin: DataOrigin::Unrelated,
             app_removed_at: None,
         };
         let mut second = Generation { epoch: 1, owner: node(STANDBY), ..first.clone() };
         if is_move {
-            second.origin = Origin::Move { parent: first.id(), content: String::new() };
+            second.origin = DataOrigin::Move { parent: first.id(), content: String::new() };
         }
 
         let history = self.shop().data.histories.entry(VOLUME.to_owned()).or_default();
@@ -266,6 +266,23 @@ fn former_owner_stays_until_its_writes_are_saved() {
 }
 
 #[test]
+fn old_volume_with_the_current_data_of_another_app_counts_only_for_that_app() {
+    let mut departure = removing(&[OWNER]).with_standby_as_owner(false).with_unreachable(OWNER);
+    let mut data = departure.shop().data.clone();
+    let history = data.histories.get_mut(VOLUME).unwrap();
+    let moved_back = Generation {
+        epoch: 2,
+        owner: node(OWNER),
+        previous_owner: Some(node(STANDBY)),
+        ..history.current().unwrap().clone()
+    };
+    history.generations.insert(moved_back.id(), moved_back);
+    departure.apps.insert("blog".to_owned(), AppRecord::default().with_data(data));
+
+    assert_eq!(departure.reasons(), [LossReason::Unreachable]);
+}
+
+#[test]
 fn volume_without_an_app_is_a_loss_unless_its_engine_stays() {
     let mut removed_app = removing(&[OWNER]).with_machine("left_data", &json!({VOLUME: "shop"}));
     removed_app.apps.clear();
@@ -301,7 +318,8 @@ fn files_of_a_former_owner_that_were_never_copied_are_a_loss() {
     let mut ended = forked.clone();
 
     let history = ended.shop().data.histories.get_mut(VOLUME).unwrap();
-    history.generations.get_mut(&first).unwrap().origin = Origin::Ended { parent: String::new() };
+    history.generations.get_mut(&first).unwrap().origin =
+        DataOrigin::Ended { parent: String::new() };
     assert_eq!(ended.reasons(), [LossReason::Unused]);
 
     let check = ForkCheck {

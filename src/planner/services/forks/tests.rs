@@ -29,8 +29,8 @@ fn first_generation() -> String {
     Generation::id_of(0, node(1))
 }
 
-fn recovery_from(minute: u64) -> Origin {
-    Origin::Snapshot {
+fn recovery_from(minute: u64) -> DataOrigin {
+    DataOrigin::Snapshot {
         parent: first_generation(),
         content: minute.to_string(),
         taken_at: at(minute),
@@ -38,8 +38,8 @@ fn recovery_from(minute: u64) -> Origin {
     }
 }
 
-fn move_at(minute: u64) -> Origin {
-    Origin::Move { parent: first_generation(), content: minute.to_string() }
+fn move_at(minute: u64) -> DataOrigin {
+    DataOrigin::Move { parent: first_generation(), content: minute.to_string() }
 }
 
 /// A removed app, whose volume started on member 1, and a store with three of its snapshots.
@@ -53,14 +53,14 @@ impl Story {
     fn new() -> Self {
         let snapshots = [1, 5, 9].map(snapshot).into();
         Self { record: AppRecord::default(), snapshots, forked: ForkedUntil::new() }
-            .then(1, Origin::Unrelated)
+            .then(1, DataOrigin::Unrelated)
     }
 
     fn history(&mut self) -> &mut VolumeHistory {
         self.record.data.histories.entry(VOLUME.to_owned()).or_default()
     }
 
-    fn then(mut self, owner: u64, origin: Origin) -> Self {
+    fn then(mut self, owner: u64, origin: DataOrigin) -> Self {
         let generation = Generation {
             epoch: self.history().generations.len() as u64,
             owner: node(owner),
@@ -103,7 +103,7 @@ impl Story {
 
 #[test]
 fn complete_handover_leaves_no_writes_behind() {
-    for origin in [move_at(10), Origin::SameVolume { parent: first_generation() }] {
+    for origin in [move_at(10), DataOrigin::SameVolume { parent: first_generation() }] {
         let mut story = Story::new().then(2, origin);
         assert!(story.members_with_leftovers().is_empty());
         assert!(story.review(&[]).is_empty());
@@ -142,7 +142,7 @@ fn newer_snapshot_is_no_second_fork_if_the_former_owner_still_had_its_files() {
 
 #[test]
 fn empty_start_and_recovery_in_place_keep_the_newest_snapshot_as_a_fork() {
-    assert_eq!(Story::new().then(2, Origin::Unrelated).review(&[2]), ["9"]);
+    assert_eq!(Story::new().then(2, DataOrigin::Unrelated).review(&[2]), ["9"]);
     assert_eq!(Story::new().then(1, recovery_from(5)).review(&[1]), ["9"]);
 }
 
@@ -175,7 +175,7 @@ fn gap_is_reported_until_the_former_owner_has_checked_its_files() {
 
 #[test]
 fn deleting_the_current_volume_makes_no_fork_and_hides_no_leftover() {
-    let ended = Origin::Ended { parent: Generation::id_of(1, node(2)) };
+    let ended = DataOrigin::Ended { parent: Generation::id_of(1, node(2)) };
     let mut story = Story::new().then(2, recovery_from(9)).then(2, ended);
     assert_eq!(story.members_with_leftovers(), [1]);
     assert!(story.review(&[]).is_empty());
@@ -183,7 +183,7 @@ fn deleting_the_current_volume_makes_no_fork_and_hides_no_leftover() {
 
 #[test]
 fn snapshot_stays_a_copy_while_another_of_its_volumes_awaits_recovery() {
-    let mut story = Story::new().then(2, Origin::Unrelated);
+    let mut story = Story::new().then(2, DataOrigin::Unrelated);
     story.record.data.histories.insert("uploads".to_owned(), Story::new().history().clone());
     for snapshot in &mut story.snapshots {
         snapshot.volumes.insert("uploads".to_owned(), SnapshotVolume::default());
@@ -197,5 +197,27 @@ fn obsolete_path_of_a_project_directory_does_not_hide_the_other_paths() {
     let histories =
         [("./data", story.history().clone()), ("./old", Story::new().history().clone())];
     story.record.data.histories = histories.map(|(key, history)| (key.to_owned(), history)).into();
+    assert_eq!(story.members_with_leftovers(), [1]);
+}
+
+#[test]
+fn path_that_was_added_during_a_recovery_does_not_hide_the_old_files() {
+    let mounts = ["./old", "./new"].map(|path| {
+        let source = serde_json::json!({"type": "project", "path": path, "is_written": true});
+        serde_json::json!({"target": path, "source": source})
+    });
+    let spec = serde_json::json!({"name": "shop", "services": {"db": {"mounts": mounts}}});
+    let record = AppRecord {
+        desired: "a".into(),
+        revisions: [("a".into(), spec.to_string().into())].into(),
+        ..AppRecord::default()
+    };
+
+    let mut story = Story::new().then(2, recovery_from(5));
+    let mut data = record.data.clone();
+    data.histories.insert("./old".to_owned(), story.history().clone());
+    data.histories.insert("./new".to_owned(), Story::new().history().clone());
+    story.record = record.with_data(data);
+
     assert_eq!(story.members_with_leftovers(), [1]);
 }

@@ -1,7 +1,7 @@
 use raptor_model::Attempt;
 use raptor_model::identity::testing::key;
 use raptor_model::service::{PublishedPort, PullPolicy, VolumeSpec};
-use raptor_model::volume_history::{DataRecord, Generation, Origin};
+use raptor_model::volume_history::{DataOrigin, DataRecord, Generation};
 
 use super::*;
 use crate::services::desired::targets;
@@ -500,7 +500,7 @@ fn removed_after_recovery() -> AppRecord {
             epoch,
             owner: node(epoch + 1),
             previous_owner: None,
-            origin: Origin::Unrelated,
+            origin: DataOrigin::Unrelated,
             app_removed_at: None,
         };
         let history = data.histories.entry("shop_db".to_owned()).or_default();
@@ -541,7 +541,7 @@ fn deleting_the_current_volume_does_not_revive_an_older_volume() {
     let mut data = removed_after_recovery().data;
     let history = data.histories.get_mut("shop_db").unwrap();
     let last = history.current().unwrap().clone();
-    let end = Generation { epoch: 2, origin: Origin::Ended { parent: last.id() }, ..last };
+    let end = Generation { epoch: 2, origin: DataOrigin::Ended { parent: last.id() }, ..last };
     history.generations.insert(end.id(), end);
 
     let mut case = Case::new(&["db:/db"]);

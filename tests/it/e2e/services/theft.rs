@@ -168,7 +168,7 @@ fn thief_loses_every_way_back_in_that_was_planted() {
     owner(&acknowledge).run().status(1).stderr_contains("not evicted as stolen yet");
     owner(&["evict", "--stolen", "local-2", "--yes"])
         .success()
-        .stdout_contains("left to you: check the secret gone, which it removed")
+        .stdout_contains("left to you: review the removal of the secret gone")
         .stderr_contains("only reinstalling");
 
     assert_only_ways_back_in_are_removed(sandbox);
@@ -260,7 +260,7 @@ fn app_that_a_thief_has_removed_is_named() {
     as_thief(sandbox, &["config", "set", "user.word", "gone"]).success();
     sandbox.wait_for_value("local-1", "user.word", &json!("gone"));
     let evict = sandbox.raptor_at("local-1", ["evict", "--stolen", "local-2", "--yes"]).success();
-    evict.stdout_contains("left to you: check the app shop, which it removed");
+    evict.stdout_contains("left to you: review the removal of the app shop");
 }
 
 #[test]
