@@ -1,16 +1,17 @@
 //! What a deploy writes into the document, and how the state of an app says that it has ended. No I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::gateway::ListenerError;
 use raptor_model::service::Replicas;
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, MachineRecords, NodeId, RequestId,
-    Revision, Timestamp,
+    AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, MachineRecords, Name, NodeId,
+    RequestId, Revision, Timestamp,
 };
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::{data_name, outlives_app};
 use raptor_store::document::{APPS, MACHINES, VOLUMES};
+use raptor_store::secrets::AppKey;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -19,6 +20,12 @@ use crate::{AppState, AppStatus, DocumentChange, UnpublishedPort, VolumeReport};
 
 /// The number of revisions that are kept for a rollback.
 const REVISIONS_MAX: usize = 5;
+
+/// The size in bytes of the id of a sealed value, and of the id at the end of a secret's name.
+pub const SECRET_ID_SIZE: usize = 8;
+
+/// How many of the 63 characters of a secret's name remain for the part before the id.
+const SECRET_STEM_LENGTH_MAX: usize = 46;
 
 /// The deployed apps in `document`.
 pub fn records(document: &Value) -> AppRecords {
@@ -48,6 +55,44 @@ pub fn attempt_name(record: Option<&AppRecord>, revision: &Revision) -> Attempt 
     let has_failed = |name: &Attempt| record.is_some_and(|record| record.failed.contains_key(name));
     let mut names = (1..=1_000).map(|number| Attempt::new(revision, number));
     names.find(|name| !has_failed(name)).unwrap_or_else(|| Attempt::new(revision, 1))
+}
+
+/// Returns `STEM-ID`, the name of a secret that a deploy stores. A long `stem` is truncated.
+pub fn secret_name(stem: &str, id: &str) -> Name {
+    let stem: String = stem.replace('.', "-").chars().take(SECRET_STEM_LENGTH_MAX).collect();
+    Name::from_hostname(&format!("{stem}-{id}"))
+}
+
+/// Returns the name under which a deploy stores `value` for the Compose secret `stem`. `stored` has the
+/// values of the app's secrets by name.
+///
+/// The name ends with a keyed hash of the value. Concurrent deploys therefore never write different values
+/// to one name, and the revision that wins the merge finds its own values.
+pub fn compose_secret_name(
+    key: &AppKey,
+    stem: &str,
+    value: &str,
+    stored: &BTreeMap<&str, &str>,
+) -> Name {
+    // An unchanged value keeps its name even if the key has changed, so that its tasks keep running.
+    for (known_name, known_value) in stored {
+        let Some((_, id)) = known_name.rsplit_once('-') else { continue };
+        let name = secret_name(stem, id);
+        if name.as_str() == *known_name && *known_value == value {
+            return name;
+        }
+    }
+
+    // `secret rotate` may have put another value under the name, and a rollback needs that value.
+    let mut key = key.derive("compose secret");
+    loop {
+        let id = key.derive(secret_name(stem, "").as_str()).id::<SECRET_ID_SIZE>(value.as_bytes());
+        let name = secret_name(stem, &id);
+        if !stored.contains_key(name.as_str()) {
+            return name;
+        }
+        key = key.derive("next name");
+    }
 }
 
 /// The changes that make `attempt` the desired one. `json` is its revision, which is written even if the
@@ -415,6 +460,23 @@ mod tests {
             let status = serde_json::from_value(status).unwrap();
             let outcome = DeployOutcome::of(Some(&status), &"b".into()).unwrap();
             assert_eq!(outcome.checking_ports().result, expected);
+        }
+    }
+
+    #[test]
+    fn compose_secret_keeps_its_name_exactly_as_long_as_its_value() {
+        let old_key = AppKey::new(b"old", "shop");
+        let new_key = AppKey::new(b"new", "shop");
+        for stem in ["shop-password".to_owned(), "x".repeat(63)] {
+            let first = compose_secret_name(&old_key, &stem, "one", &BTreeMap::new());
+            assert_ne!(compose_secret_name(&old_key, &stem, "two", &BTreeMap::new()), first);
+
+            let stored = BTreeMap::from([(first.as_str(), "one")]);
+            assert_eq!(compose_secret_name(&new_key, &stem, "one", &stored), first);
+            assert_ne!(compose_secret_name(&old_key, "shop", "one", &stored), first);
+
+            let rotated = BTreeMap::from([(first.as_str(), "two")]);
+            assert_ne!(compose_secret_name(&old_key, &stem, "one", &rotated), first);
         }
     }
 

@@ -31,9 +31,18 @@ enum Command {
 
 use Command::{Accept, Fail, Move, Recover, Remove, Rollback, Scale, Start, Stop};
 
-fn spec(version: u8) -> AppSpec {
+/// The values of the secrets by name. These tests do not encrypt them.
+type Secrets = BTreeMap<String, String>;
+
+/// Both the command of the service and the value of its secret are `version`.
+fn spec(version: u8, secrets: &Secrets) -> AppSpec {
+    let value = version.to_string();
+    let stored = secrets.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect();
+    let name = compose_secret_name(&AppKey::new(b"key", APP), "shop-password", &value, &stored);
+
+    let secret = json!({"secret": name, "target": "/password", "mode": 0o400});
     let mount = json!({"target": "/db", "source": {"type": "volume", "name": "db"}});
-    let service = json!({"command": [version.to_string()], "mounts": [mount]});
+    let service = json!({"command": [value], "mounts": [mount], "secrets": [secret]});
     serde_json::from_value(json!({"name": APP, "services": {"db": service}, "volumes": {"db": {}}}))
         .unwrap()
 }
@@ -42,6 +51,7 @@ fn spec(version: u8) -> AppSpec {
 fn writes(
     command: Command,
     record: &AppRecord,
+    secrets: &Secrets,
     me: NodeId,
     now: Timestamp,
 ) -> Vec<Vec<DocumentChange>> {
@@ -53,10 +63,19 @@ fn writes(
 
     let changes = match command {
         Command::Deploy(version) => {
-            let spec = spec(version);
+            let spec = spec(version, secrets);
             let deployed = Some(record).filter(|record| !record.is_removed());
             let pruning = prune_revisions(APP, record, &spec.revision());
-            return vec![pruning, deploy_changes(deployed, &spec, me, &deploy).1];
+            let (_, mut changes) = deploy_changes(deployed, &spec, me, &deploy);
+
+            let name = &spec.services["db"].secrets[0].secret;
+            let text = version.to_string();
+            if secrets.get(name) != Some(&text) {
+                let id = format!("{version:016x}");
+                let value = json!({"values": {id: {"set_at": now, "sealed": text}}});
+                changes.push(DocumentChange::Set { path: format!("secrets.{name}"), value });
+            }
+            return vec![pruning, changes];
         }
         _ if record.is_removed() => return Vec::new(),
         Rollback => {
@@ -73,7 +92,12 @@ fn writes(
         Scale(count) => vec![set(APP, &["scale", "db"], json!(count))],
         Remove => {
             let volume = VolumeReport::named(VOLUME, crate::VolumeDriver::Docker);
-            removal_changes(APP, &[(APP.to_owned(), record.clone())].into(), &[volume], now)
+            let apps = AppRecords::from([(APP.to_owned(), record.clone())]);
+            let mut changes = removal_changes(APP, &apps, &[volume], now);
+            for name in secrets.keys() {
+                changes.push(DocumentChange::Unset { path: format!("secrets.{name}") });
+            }
+            changes
         }
         Recover if owner.is_some_and(|owner| *owner != me) => {
             let origin = DataOrigin::Snapshot { parent, content, taken_at: now, current_at: now };
@@ -125,6 +149,14 @@ impl Partition {
         self.sides[side].1.apps_with_removed().remove(APP).unwrap_or_default()
     }
 
+    fn secrets(&self, side: usize) -> Secrets {
+        let records = self.sides[side].1.secrets();
+        records
+            .iter()
+            .map(|(name, record)| (name.to_string(), record.current().unwrap().1.sealed.clone()))
+            .collect()
+    }
+
     fn write(&mut self, side: usize, changes: Vec<DocumentChange>) {
         let convert = |change| match change {
             DocumentChange::Set { path, value } => testing::set(&path, value),
@@ -139,7 +171,7 @@ impl Partition {
 
     fn run(&mut self, side: usize, command: Command) {
         let me = self.sides[side].0.node_id();
-        let writes = writes(command, &self.record(side), me, at(self.seconds));
+        let writes = writes(command, &self.record(side), &self.secrets(side), me, at(self.seconds));
         if writes.is_empty() {
             return;
         }
@@ -168,6 +200,7 @@ impl Partition {
         }
         self.check_winner(&before, &merged);
         check_data(&before, &merged);
+        check_secrets(&merged, &self.secrets(0));
 
         self.log.clear();
         merged
@@ -196,6 +229,14 @@ impl Partition {
         if let Some(run) = last(|command| matches!(command, Scale(_))) {
             assert_eq!(merged.scale, run.after.scale);
         }
+    }
+}
+
+/// Every revision finds the value with which it was deployed.
+fn check_secrets(merged: &AppRecord, secrets: &Secrets) {
+    for service in merged.all_specs().flat_map(|spec| spec.services.values()) {
+        let deployed = service.command.as_ref().unwrap().first();
+        assert_eq!(secrets.get(&service.secrets[0].secret), deployed);
     }
 }
 
@@ -255,8 +296,17 @@ fn any_commands_on_both_sides_merge_into_a_whole_app_or_none() {
 
 #[test]
 fn every_pair_of_commands_merges_and_keeps_the_owner_of_the_volume() {
-    let commands =
-        [Command::Deploy(4), Command::Deploy(5), Rollback, Stop, Start, Remove, Recover, Move];
+    let commands = [
+        Command::Deploy(4),
+        Command::Deploy(5),
+        Command::Deploy(6),
+        Rollback,
+        Stop,
+        Start,
+        Remove,
+        Recover,
+        Move,
+    ];
     for earlier in commands {
         for later in commands {
             let mut partition = Partition::after(&FIVE_REVISIONS);
@@ -276,7 +326,7 @@ fn failed_deploy_has_a_revision_to_return_to_after_a_concurrent_rollback() {
     for (side, command) in [(0, Rollback), (0, Accept), (1, Command::Deploy(5)), (1, Fail)] {
         partition.run(side, command);
     }
-    assert_eq!(partition.heal().last_good, Some(spec(4).revision()));
+    assert_eq!(partition.heal().last_good, Some(spec(4, &Secrets::new()).revision()));
 }
 
 #[test]

@@ -1,12 +1,13 @@
 //! What a deploy stores encrypted: the file's secrets, the values of each service, and the key of its files.
 //!
-//! A new value gets a name that no kept revision uses. So it makes a new revision, and a rollback finds the
-//! old value.
+//! The name of each secret depends on its value. A new value therefore makes a new revision, and every
+//! revision finds its own values after a rollback or a merge.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_api::DocumentChange;
+use raptor_api::deploy::{self, SECRET_ID_SIZE};
 use raptor_api::request::GetAppSecrets;
-use raptor_api::{DocumentChange, deploy};
 use raptor_compose::Reading;
 use raptor_gateway::check_certificate;
 use raptor_machines::cluster_key::full_members;
@@ -26,15 +27,6 @@ use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::apps::check_readable;
 use crate::cli::operations::secrets;
-
-/// Most names of one secret. An app keeps five revisions, and those that failed since the last good one.
-const VERSIONS_MAX: u32 = 100;
-
-/// Bytes of the id of a sealed value, and of the end of a secret's name.
-const ID_SIZE: usize = 8;
-
-/// What remains of a name's 63 characters beside that end.
-const STEM_LENGTH_MAX: usize = 46;
 
 /// Most keys for members that a deploy adds with the values of services. They take half of its one write.
 const KEYS_MAX: usize = 1000;
@@ -88,28 +80,15 @@ impl AppSecrets {
         Ok(Self { app: app.to_owned(), readers, key, records, kept, stored, new: BTreeMap::new() })
     }
 
-    /// Gives the app in `reading` the names that hold the values of its secrets: `APP-NAME`, `APP-NAME-v2`
-    /// and so on, but none that has another owner.
+    /// Gives the app in `reading` the names that hold the values of its secrets.
     pub(super) fn name_files(&mut self, reading: &mut Reading) -> Result<(), CliError> {
         check_route_secrets(reading)?;
-        let in_use: BTreeSet<&str> = self.kept.iter().flat_map(AppSpec::secrets).collect();
+
+        let stored: BTreeMap<&str, &str> =
+            self.stored.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let mut chosen = BTreeMap::new();
         for new in &reading.secrets {
-            let stem = stem(&new.name, STEM_LENGTH_MAX + ID_SIZE);
-            let later = (2..=VERSIONS_MAX).map(|number| format!("{stem}-v{number}"));
-            let later =
-                later.filter(|name| reading.secrets.iter().all(|other| other.name != *name));
-            let names =
-                std::iter::once(new.name.clone()).chain(later).filter_map(|it| it.parse().ok());
-            let names: Vec<Name> =
-                names.filter(|name| self.may_write(name) && !self.new.contains_key(name)).collect();
-            let stored =
-                names.iter().find(|name| self.stored.get(name.as_str()) == Some(&new.value));
-            let name = stored.or_else(|| names.iter().find(|name| !in_use.contains(name.as_str())));
-            let name = name.ok_or_else(|| {
-                CliError::user(format!("all names for the secret {} are taken", new.name))
-                    .with_hint("rename it in the file")
-            })?;
+            let name = deploy::compose_secret_name(&self.key, &new.name, &new.value, &stored);
             self.new.insert(name.clone(), new.value.clone());
             chosen.insert(new.name.clone(), name.to_string());
         }
@@ -125,19 +104,6 @@ impl AppSecrets {
         Ok(())
     }
 
-    fn may_write(&self, name: &Name) -> bool {
-        match self.records.get(name) {
-            Some(record) => record.app() == Some(&self.app),
-            // A certificate or the login of a registry could need the name later.
-            None if ["tls-", "registry-"].iter().any(|start| name.as_str().starts_with(start)) => {
-                name.as_str()
-                    .rsplit_once("-v")
-                    .is_some_and(|(_, number)| number.parse::<u32>().is_ok())
-            }
-            None => refusal(&self.records, name.as_str(), &self.app).is_none(),
-        }
-    }
-
     /// The key of the app's files, which `spec` then names. It stays, so that unchanged files do.
     pub(super) fn files_key(&mut self, spec: &mut AppSpec) -> AppKey {
         let mut kept =
@@ -145,7 +111,7 @@ impl AppSecrets {
         let key = kept
             .find_map(|text| AppKey::from_text(text))
             .unwrap_or_else(|| self.key.derive("files"));
-        spec.files_key = Some(self.add("files", &key.id::<ID_SIZE>(b"name"), key.to_text()));
+        spec.files_key = Some(self.add("files", &key.id::<SECRET_ID_SIZE>(b"name"), key.to_text()));
         key
     }
 
@@ -162,7 +128,7 @@ impl AppSecrets {
         let id_of = |place: &str, text: &str| {
             let known = ids.get(&(place.to_owned(), text.to_owned())).cloned();
             known.unwrap_or_else(|| {
-                self.key.id::<ID_SIZE>(json!([place, text]).to_string().as_bytes())
+                self.key.id::<SECRET_ID_SIZE>(json!([place, text]).to_string().as_bytes())
             })
         };
         let sealed = spec.seal(|name| only.is_empty() || only.contains(name), id_of);
@@ -196,7 +162,7 @@ impl AppSecrets {
             let (names, values): (Vec<String>, Vec<SealedValues>) = group.into_iter().unzip();
             let values: SealedValues = values.into_iter().flatten().collect();
             // The ids are in the document anyway, so their hash needs no key.
-            let id = AppKey::new(&[], "").id::<ID_SIZE>(
+            let id = AppKey::new(&[], "").id::<SECRET_ID_SIZE>(
                 json!([names.join(" "), values.keys().collect::<Vec<_>>()]).to_string().as_bytes(),
             );
             let part = if let [only] = names.as_slice() { only } else { "services" };
@@ -226,8 +192,7 @@ impl AppSecrets {
     }
 
     fn add(&mut self, part: &str, id: &str, text: Zeroizing<String>) -> String {
-        let stem = stem(&format!("{}-{part}", self.app), STEM_LENGTH_MAX);
-        let name = Name::from_hostname(&format!("{stem}-{id}"));
+        let name = deploy::secret_name(&format!("{}-{part}", self.app), id);
         self.new.insert(name.clone(), text);
         name.to_string()
     }
@@ -279,10 +244,6 @@ impl AppSecrets {
         }
         names
     }
-}
-
-fn stem(text: &str, length: usize) -> String {
-    text.replace('.', "-").chars().take(length).collect()
 }
 
 /// Refuses passwords and certificates from the person's files that no gateway could use.

@@ -102,6 +102,8 @@ secrets: {{{key}: {source}}}"
         shop.deploy(&[]).env("VALUE", app).run()
     };
     deploy("shop", "db_password", "{environment: VALUE}").success();
+    let names = secret_names(&shop);
+    let password = names.iter().find(|name| name.starts_with("shop-db-password-")).unwrap();
     deploy("shop-db", "password", "{environment: VALUE}").success();
     for app in ["shop", "shop-db"] {
         let read = [
@@ -116,7 +118,7 @@ secrets: {{{key}: {source}}}"
         shop.sandbox.raptor(read).success().stdout_is(app);
     }
     for (name, why) in
-        [("shop-db-password", "belongs to the app shop"), ("backup-proof", "raptor's own")]
+        [(password.as_str(), "belongs to the app shop"), ("backup-proof", "raptor's own")]
     {
         deploy("blog", "key", &format!("{{external: true, name: {name}}}"))
             .status(1)
