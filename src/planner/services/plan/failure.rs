@@ -179,7 +179,7 @@ fn misplaced_data(
     }
     let placer = Placer::new(view, members);
     (1..=target.replicas).find_map(|slot| {
-        let node = match placer.place_of_data(target, slot) {
+        let node = match placer.place_of_data(name, target, slot) {
             Ok(node) => node?,
             Err(why) => return Some(why),
         };

@@ -337,6 +337,13 @@ mod tests {
     }
 
     #[test]
+    fn move_brings_split_data_together() {
+        let mut shop = app("shop", &[("db", &["a", "b"])]);
+        shop.volumes.insert("a".to_owned(), node(2));
+        assert_eq!(planned(&[shop], &members(2), Some("db")), ["db with b to m2"]);
+    }
+
+    #[test]
     fn data_that_raptor_cannot_take_along_keeps_all_its_services() {
         let stays = |records: &[AppRecord], why: &str| {
             let lines = planned(records, &members(3), Some("db"));

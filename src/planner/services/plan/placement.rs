@@ -3,8 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use raptor_model::shell::hint_argument;
 use raptor_model::{Labels, MemberAttributes, Name, NodeId, Role};
 
+use crate::services::desired::owning_service;
 use crate::services::plan::view::{
     AppView, FetchState, HostResource, ServiceTarget, TaskView, Traffic,
 };
@@ -233,11 +235,8 @@ impl<'a> Placer<'a> {
         replaced: &[&TaskView],
     ) -> Result<NodeId, String> {
         self.release((service, slot));
-        let node = match (&target.beside, self.place_of_data(target, slot)?) {
-            (Some(other), _) => {
-                let node = member_of(self.view, other);
-                node.ok_or_else(|| format!("waits until {other} starts"))?
-            }
+        let node = match (&target.beside, self.place_of_data(service, target, slot)?) {
+            (Some(leader), _) => self.place_beside(leader, target, slot)?,
             (None, Some(node)) => node,
             (None, None) => {
                 self.best_for_slot(service, Some(slot), target, replaced).inspect_err(|why| {
@@ -249,6 +248,46 @@ impl<'a> Placer<'a> {
         };
         self.take((service, slot), target, node);
         Ok(node)
+    }
+
+    /// The member for a task that uses the network of `leader`. The task cannot follow `leader` away from
+    /// its own data, because it would start on an empty or older volume there.
+    fn place_beside(
+        &self,
+        leader: &str,
+        target: &ServiceTarget,
+        slot: u32,
+    ) -> Result<NodeId, String> {
+        let node =
+            member_of(self.view, leader).ok_or_else(|| format!("waits until {leader} starts"))?;
+
+        for data in target.binds_of(slot) {
+            if !matches!(data, HostResource::Exclusive(_))
+                && let Some(owner) = self.owners(data).into_iter().find(|owner| *owner != node)
+            {
+                return Err(format!(
+                    "{} is on {}, and it uses the network of {leader} on {}; {}",
+                    data.key(),
+                    self.name_of(owner),
+                    self.name_of(node),
+                    self.move_hint(leader, owner)
+                ));
+            }
+        }
+        Ok(node)
+    }
+
+    fn name_of(&self, node: NodeId) -> &str {
+        self.members.get(&node).map_or("a member that has left", |member| member.name.as_str())
+    }
+
+    fn move_hint(&self, service: &str, destination: NodeId) -> String {
+        let service = format!("{}/{}", self.view.name, owning_service(service));
+        format!(
+            "`raptor service move {} {}` brings them together",
+            hint_argument(&service),
+            self.name_of(destination)
+        )
     }
 
     /// The member that [`Self::place`] would choose for the next task in a slot. Returns `None` for a global
@@ -326,6 +365,7 @@ impl<'a> Placer<'a> {
     /// The member to which data binds the task of a slot; none if there is no data yet.
     pub(super) fn place_of_data(
         &self,
+        service: &str,
         target: &ServiceTarget,
         slot: u32,
     ) -> Result<Option<NodeId>, String> {
@@ -340,7 +380,7 @@ impl<'a> Placer<'a> {
                 // Its member was evicted, and has ended it.
                 continue;
             }
-            let name = member.map_or("a member that has left", |member| member.name.as_str());
+            let name = self.name_of(node);
             if !member.is_some_and(|member| member.is_alive) {
                 return Err(match resource {
                     HostResource::Exclusive(_) => {
@@ -356,8 +396,17 @@ impl<'a> Placer<'a> {
                 });
             }
             if let Some((other, other_key)) = place.as_ref().filter(|(other, _)| *other != node) {
-                let other = self.members.get(other).map_or("", |member| member.name.as_str());
-                return Err(format!("{other_key} is on {other}, and {key} is on {name}"));
+                // A deploy fails for this reason, and a move then takes only the data of the last good
+                // revision along. The destination is therefore the member with the added data.
+                let good = self.view.good_service(service);
+                let is_movable =
+                    good.is_some_and(|good| good.binds_of(slot).any(|data| data == resource));
+                let destination = if is_movable { *other } else { node };
+                return Err(format!(
+                    "{other_key} is on {}, and {key} is on {name}; {}",
+                    self.name_of(*other),
+                    self.move_hint(service, destination)
+                ));
             }
             place = Some((node, key));
         }

@@ -83,11 +83,19 @@ impl<'a> Rollout<'a> {
         plan.replicas.insert(self.name.to_owned(), u32::try_from(tasks.places).unwrap_or(u32::MAX));
 
         // A renamed service must wait for the data of its old name, whatever order its file asks for.
-        let (starts, retired) = if self.target.is_stop_first || !self.foreign.is_empty() {
+        let (starts, mut retired) = if self.target.is_stop_first || !self.foreign.is_empty() {
             self.stop_first(&tasks, placer, gate)
         } else {
             self.start_first(&tasks)
         };
+
+        // A task must not run on an outdated volume, even if its successor cannot start.
+        for task in &tasks.outdated {
+            if self.uses_outdated_data(task) && !retired.contains(task) {
+                retired.push(*task);
+            }
+        }
+
         let is_placed = self.start(&starts, &tasks.outdated, placer, plan);
         plan.steps.extend(retired.into_iter().filter_map(retire));
         self.spread(&tasks, placer, gate, plan);
@@ -172,9 +180,26 @@ impl<'a> Rollout<'a> {
     /// True if the task's data has been restored elsewhere while its member was away. A global service has data
     /// of its own on each member.
     fn has_lost_data(&self, task: &TaskView) -> bool {
+        self.is_data_elsewhere(self.target, task)
+    }
+
+    /// Like [`Self::has_lost_data`], but ignores data that only a later revision of the task mounts.
+    fn uses_outdated_data(&self, task: &TaskView) -> bool {
+        let revisions = self.view.revisions.values();
+        let mut targets = revisions.filter_map(|services| services.get(self.name));
+        let own = targets.find(|target| target.fingerprint == task.fingerprint);
+        !self.target.is_global && self.is_data_elsewhere(own.unwrap_or(self.target), task)
+    }
+
+    fn is_data_elsewhere(&self, target: &ServiceTarget, task: &TaskView) -> bool {
         let mut owners =
-            self.target.binds_of(task.slot).filter_map(|data| self.view.volumes.get(&data.key()));
-        !self.target.is_global && owners.any(|node| *node != task.node)
+            target.binds_of(task.slot).filter_map(|data| self.view.volumes.get(&data.key()));
+        !target.is_global && owners.any(|node| *node != task.node)
+    }
+
+    /// False if the data of a slot is on an unreachable member, or on several members.
+    fn is_data_usable(&self, placer: &Placer<'a>, slot: u32) -> bool {
+        self.target.is_global || placer.place_of_data(self.name, self.target, slot).is_ok()
     }
 
     /// How many other replicas share the member of a task.
@@ -283,7 +308,8 @@ impl<'a> Rollout<'a> {
     fn must_move(&self, task: &TaskView) -> bool {
         if let Some(other) = &self.target.beside {
             // It uses the network of the other, and follows it.
-            return member_of(self.view, other).is_some_and(|node| node != task.node);
+            return self.has_lost_data(task)
+                || member_of(self.view, other).is_some_and(|node| node != task.node);
         }
         if self.target.binds_of(task.slot).next().is_some() {
             // It stays with its data, even on a drained member.
@@ -393,7 +419,9 @@ impl<'a> Rollout<'a> {
             }
             // A task that is stopping still holds its data: its member reports it until nothing of it can
             // run.
-            if self.can_start && holders.is_empty() && self.foreign.is_empty() {
+            let is_free = holders.is_empty() && self.foreign.is_empty();
+            // Without usable data, the attempt to start only reports why the service waits.
+            if self.can_start && (is_free || !self.is_data_usable(placer, place.slot)) {
                 starts.push(*place);
             }
         }
@@ -417,7 +445,7 @@ impl<'a> Rollout<'a> {
             };
             if self.can_start
                 && (budget > 0 || self.is_abandoned(task))
-                && (self.target.is_global || placer.place_of_data(self.target, task.slot).is_ok())
+                && self.is_data_usable(placer, task.slot)
             {
                 budget = budget.saturating_sub(1);
                 if self.may_make_way(task, *place, placer, gate) {

@@ -356,3 +356,58 @@ fn replicas_that_a_person_has_moved_stay_together() {
     view.is_quiet = true;
     assert_eq!(plan(&view, &members(3)).steps, []);
 }
+
+/// Member 2 has recovered `db`, while a deploy on member 1 has added the volume `added`.
+fn view_with_split_data(added: &str) -> AppView {
+    let binds = &volume("db") | &volume(added);
+    let mut view = view(&[("db", ServiceTarget { binds, is_stop_first: true, ..target(1) })]);
+    view.name = "shop".to_owned();
+    view.volumes = BTreeMap::from([("db".to_owned(), node(2)), (added.to_owned(), node(1))]);
+
+    let old = ServiceTarget { binds: volume("db"), fingerprint: "0".into(), ..target(1) };
+    view.revisions.insert("old".into(), BTreeMap::from([("db".to_owned(), old)]));
+    view
+}
+
+#[test]
+fn split_data_stops_only_the_task_on_the_outdated_volume_and_names_the_remedy() {
+    let mut view = view_with_split_data("logs");
+    view.tasks = vec![
+        TaskView { state: TaskState::Held, ..task("db", 1, node(1)) },
+        TaskView { fingerprint: "0".into(), ..task("db", 1, node(2)) },
+    ];
+
+    let split = plan(&view, &members(2));
+    assert_eq!(split.steps, [Step::Stop { task: "db.1".to_owned(), node: node(1) }]);
+    assert!(split.volumes.is_empty());
+    assert_eq!(
+        split.waiting[0].reason,
+        "db is on m2, and logs is on m1; `raptor service move shop/db m2` brings them together"
+    );
+}
+
+#[test]
+fn deploy_with_split_data_fails_and_names_the_member_of_the_added_volume() {
+    for added in ["cache", "logs"] {
+        let view = AppView { last_good: Some("old".into()), ..view_with_split_data(added) };
+        let steps = plan(&view, &members(2)).steps;
+        let [Step::Fail { reason, .. }] = &steps[..] else { panic!("{steps:?}") };
+        assert!(reason.contains("`raptor service move shop/db m1`"), "{reason}");
+    }
+}
+
+#[test]
+fn service_does_not_follow_a_network_away_from_its_data() {
+    let db = ServiceTarget { binds: volume("db"), beside: Some("vpn".to_owned()), ..target(1) };
+    let mut view = view(&[("db", db), ("vpn", target(1))]);
+    view.name = "shop".to_owned();
+    view.volumes.insert("db".to_owned(), node(1));
+    view.tasks = vec![task("vpn", 1, node(2))];
+
+    let apart = plan(&view, &members(2));
+    assert!(starts(&apart).is_empty() && apart.volumes.is_empty());
+    assert!(apart.waiting[0].reason.contains("`raptor service move shop/vpn m1`"));
+
+    view.tasks = vec![task("vpn", 1, node(1))];
+    assert_eq!(starts(&plan(&view, &members(2))), [node(1)]);
+}
