@@ -335,10 +335,17 @@ impl<'a> Placer<'a> {
         }
     }
 
-    /// A member with data that must end up beside that of `target`, because other services mount both.
-    fn place_of_related_data(&self, target: &ServiceTarget) -> Option<NodeId> {
+    /// A member with data that must end up beside that of `target`, because other services mount both, or
+    /// because its service uses the network of `service`.
+    fn place_of_related_data(&self, service: &str, target: &ServiceTarget) -> Option<NodeId> {
         let services = self.view.revisions.get(self.view.target())?;
         let mut related: BTreeSet<&HostResource> = target.binds.iter().collect();
+        if !self.view.moves.contains_key(service) {
+            let followers =
+                services.values().filter(|other| other.beside.as_deref() == Some(service));
+            related.extend(followers.flat_map(|follower| &follower.binds));
+        }
+
         let mut others: Vec<&ServiceTarget> =
             services.values().filter(|other| !other.is_global).collect();
         while let Some(index) = others.iter().position(|other| {
@@ -456,7 +463,7 @@ impl<'a> Placer<'a> {
             || format!("every member that could run it has {most} of its tasks"),
         )?;
         // Compose's containers stop before a task starts on their member, and not before one elsewhere.
-        let preferred = self.view.takeover.or_else(|| self.place_of_related_data(target));
+        let preferred = self.view.takeover.or_else(|| self.place_of_related_data(service, target));
         let rank = |(node, member): &(NodeId, &MemberView)| {
             (
                 preferred != Some(*node),

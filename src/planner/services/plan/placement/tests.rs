@@ -410,4 +410,11 @@ fn service_does_not_follow_a_network_away_from_its_data() {
 
     view.tasks = vec![task("vpn", 1, node(1))];
     assert_eq!(starts(&plan(&view, &members(2))), [node(1)]);
+
+    // A new task of `vpn` prefers the member with that data.
+    view.tasks.clear();
+    for owner in [node(1), node(2)] {
+        view.volumes.insert("db".to_owned(), owner);
+        assert_eq!(starts(&plan(&view, &members(2))), [owner]);
+    }
 }
