@@ -174,8 +174,16 @@ impl ApiClient {
         self.call(request).await
     }
 
+    /// Evicts a member whatever data it has. The caller must have checked that data, or given it up.
     pub async fn evict(&self, node: &str) -> Result<(), ClientError> {
-        let request = Evict { node: node.to_owned() };
+        self.send_eviction(Evict { node: node.to_owned(), force: true }).await
+    }
+
+    /// Sends the request, and repeats it if the response is lost.
+    ///
+    /// # Errors
+    /// Fails if the member is unknown, or if it has data and the request is not forced.
+    pub async fn send_eviction(&self, request: Evict) -> Result<(), ClientError> {
         match self.read(RawRequest::new(&request)?).await {
             // An SSH connection may break under load. Repeating is safe: if the member is gone, the first
             // request evicted it.

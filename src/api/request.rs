@@ -33,7 +33,7 @@ use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChall
 use crate::snapshots::{
     BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetComputers,
     GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData,
-    Moved, OpenStore, PlanEvacuation, PlanMoves, PutStoreFile, RecoverVolume, Recovery,
+    Moved, OpenStore, PlanEvacuation, PlanMoves, PutStoreFile, RecoverVolume, Recovery, RefuseData,
     RequestLease, RestoreSnapshots, Restored, RevokeLease, SnapshotList, SnapshotReceipt,
     StoreCheck, StoreSession, TakeSnapshot, VolumesBackedUp,
 };
@@ -155,6 +155,7 @@ routes! {
     POST   "/v1/volumes/recover"              RecoverVolume => Recovery, UNLIMITED;
     GET    "/v1/computers"                    GetComputers => Computers, SLOW;
     POST   "/v1/evacuations/plan"             PlanEvacuation => EvacuationPlan, SLOW;
+    POST   "/v1/evacuations/refuse-data"      RefuseData => (), SLOW;
     POST   "/v1/moves/plan"                   PlanMoves => MovePlan, SLOW;
     POST   "/v1/moves"                        MoveData => Moved, UNLIMITED;
     GET    "/v1/snapshots"                    ListSnapshots => SnapshotList, SLOW;
@@ -222,11 +223,14 @@ pub struct StopAgent {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListMembers;
 
-/// Removes a member's key from the cluster. See [`crate::ApiClient::evict`].
+/// Removes a member's key from the cluster. See [`crate::ApiClient::send_eviction`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Evict {
     /// A name, an id, or a unique prefix of an id.
     pub node: String,
+    /// Skips the check that the member has no data left.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// Makes the agent reconnect to missing members at once.

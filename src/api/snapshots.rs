@@ -65,6 +65,19 @@ pub struct PlanEvacuation {
     pub leaving: BTreeMap<NodeId, Name>,
     /// Those of them whose machines are destroyed, together with any members that run inside.
     pub destroyed: BTreeSet<NodeId>,
+    /// True if the removal follows at once. The leaving members get [`RefuseData`] first, so that a plan
+    /// without moves and losses stays true.
+    #[serde(default)]
+    pub is_final: bool,
+}
+
+/// Makes a member that is about to be removed accept no data for a minute.
+///
+/// The response is a conflict if the receiver or `node` itself knows that services have data on `node`. If
+/// `node` is unreachable, only the receiver's document counts.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RefuseData {
+    pub node: NodeId,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -1,13 +1,14 @@
-//! Asks the members what they hold, so that the planner can decide what a removal would lose.
+//! Asks the members what they hold, so that the planner can decide what a removal would lose, and
+//! rejects an eviction that would lose anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::request::ListOwnVolumes;
-use raptor_api::snapshots::{GetComputers, PlanEvacuation, PlanMoves};
+use raptor_api::request::{Evict, ListOwnVolumes};
+use raptor_api::snapshots::{GetComputers, PlanEvacuation, PlanMoves, RefuseData};
 use raptor_api::{AgentError, VolumeReport};
-use raptor_model::{Name, NodeId, Status};
+use raptor_model::{Member, Name, NodeId, Status};
 use raptor_planner::services::evacuation::{Departure, EvacuationPlan, FoundVolume, VolumeListing};
 use tokio::time::timeout;
 
@@ -17,7 +18,7 @@ use crate::core::workers::worker_refusal;
 use crate::handle::Command;
 use crate::http::apps::plan_moves;
 use crate::http::server::Routes;
-use crate::services::copies::list_all;
+use crate::services::copies::{REFUSAL_TIME, list_all, refuse_data};
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -26,9 +27,33 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 const WORKING_SUFFIXES: [&str; 3] = [".raptor-unpacking", ".restoring", ".project"];
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes.json(plan).json(|agent, GetComputers| async move {
+    routes.json(plan).json(evict).json(|agent, RefuseData { node }| async move { refuse_data(&agent, node).await }).json(|agent, GetComputers| async move {
         Ok(agent.handle().ask(Command::Fleet).await?.computers)
     })
+}
+
+async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError> {
+    if request.force {
+        return agent.handle().ask(|reply| Command::Evict(request.node, reply)).await;
+    }
+
+    let Member { id, name, .. } = agent.handle().ask(|reply| Command::Find(request.node, reply)).await?;
+    let leaving = [(id, name.clone())].into();
+    let removal = PlanEvacuation { leaving, is_final: true, ..PlanEvacuation::default() };
+    // The member must still refuse data when the eviction reaches it.
+    let Ok(planned) = timeout(REFUSAL_TIME * 3 / 4, plan(agent.clone(), removal)).await else {
+        return Err(AgentError::Unavailable(format!("{name} was not evicted, because the check of its data timed out")));
+    };
+
+    let planned = planned?;
+    if !planned.is_complete() {
+        let data = planned.remaining_data().join(", ");
+        let data = if data.is_empty() { "an exclusive service" } else { data.as_str() };
+        return Err(AgentError::Conflict(format!(
+            "{name} was not evicted, because that would give up {data}; `raptor evict {name}` makes a new plan"
+        )));
+    }
+    agent.handle().ask(|reply| Command::Evict(id.to_string(), reply)).await
 }
 
 async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<EvacuationPlan, AgentError> {
@@ -37,8 +62,14 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
         return Err(worker_refusal(&me.name));
     }
 
-    let snapshots = list_all(&agent).await?;
     let mut departure = Departure { leaving: leaving(&request, &seen), ..Departure::default() };
+    let mut objection = None;
+    if request.is_final {
+        let refusals = departure.leaving.keys().map(|node| refuse_data(&agent, *node));
+        objection = join_all(refusals).await.into_iter().find_map(Result::err);
+    }
+
+    let snapshots = list_all(&agent).await?;
     let mut sources = BTreeSet::new();
     let mut targets = BTreeSet::new();
     let mut workers = BTreeSet::new();
@@ -98,7 +129,13 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
         async move { (source, planning.await.map_err(|error| error.to_string())) }
     });
     departure.drains = join_all(drains).await.into_iter().collect();
-    Ok(departure.plan())
+
+    let plan = departure.plan();
+    match objection {
+        // An incomplete plan stops the removal too, and explains more.
+        Some(objection) if plan.is_complete() => Err(objection),
+        _ => Ok(plan),
+    }
 }
 
 /// The requested members, and those that run inside a machine that is destroyed.

@@ -11,7 +11,7 @@ use raptor_api::request::{
 use raptor_api::ring::{NextLap, OfferToken, PassToken};
 use raptor_api::snapshots::{
     CheckStore, CloseStore, ForgetSnapshot, GetStoreFile, ListOwnSnapshots, ListStoreFiles,
-    MoveData, OpenStore, PlanMoves, PutStoreFile, RequestLease, RestoreSnapshots, RevokeLease,
+    MoveData, OpenStore, PlanMoves, PutStoreFile, RefuseData, RequestLease, RestoreSnapshots, RevokeLease,
     TakeSnapshot,
 };
 use raptor_api::{
@@ -67,6 +67,7 @@ static OF_MEMBERS: RouteList = routes_of![
     PlanRequest,
     PlaceRun,
     PlanMoves,
+    RefuseData,
     RenewPresence,
     NextLap,
     OfferToken,

@@ -23,7 +23,7 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use raptor_api::request::{
-    Evict, GetAuthorship, GetDocument, GetDocumentEntry, GetDocumentLog, GetFleetPlan, GetMesh,
+    GetAuthorship, GetDocument, GetDocumentEntry, GetDocumentLog, GetFleetPlan, GetMesh,
     GetMetrics, GetSshInfo, GetStatus, GetUpgrade, ListMembers, ListTickets, OpenGateway, OpenPort,
     OpenRelay, OpenTerminal, Rejoin, RenewPresence, RevokeTicket, StopAgent,
 };
@@ -127,7 +127,6 @@ fn event_loop_routes(routes: Routes) -> Routes {
         .command(|StopAgent { leave }, reply| Command::Stop { leave, reply })
         .command(|ListMembers, reply| Command::Members(reply))
         .command(Command::Admit)
-        .command(|Evict { node }, reply| Command::Evict(node, reply))
         .command(Command::Introduce)
         .command(|Rejoin, reply| Command::Rejoin(reply))
         .command(|ListTickets, reply| Command::Tickets(reply))

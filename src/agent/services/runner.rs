@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use raptor_model::gateway::DRAIN_TIMEOUT;
 use raptor_model::manifest::Manifest;
-use raptor_model::service::{LifecycleCommand, Replicas, RestartCondition, Runtime};
+use raptor_model::service::{Mount, LifecycleCommand, Replicas, RestartCondition, Runtime};
 use raptor_model::snapshot::CopyReport;
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, TaskId, TaskPhase, TaskSpec};
 use raptor_planner::services::Traffic;
@@ -223,6 +223,9 @@ impl TaskRunner {
         let mut records = self.context.records.subscribe();
         self.unless_stopped(async {
             loop {
+                if spec.service.mounts.iter().any(Mount::is_local_data) {
+                    self.context.gates.wait_until_data_is_accepted().await;
+                }
                 self.context.gates.pass(app).await;
                 if is_here(&records.borrow()) {
                     return Ok(());

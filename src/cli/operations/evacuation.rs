@@ -146,6 +146,7 @@ impl Evacuation {
         self.perform_moves(globals, client, interrupt).await?;
 
         // The confirmation and the moves may have taken hours, so the first plan proves nothing.
+        self.request.is_final = !self.force;
         self.refresh(globals, client).await?;
         self.check()?;
         if !self.force && !self.plan.is_complete() {
@@ -198,7 +199,7 @@ impl Evacuation {
         globals: &GlobalOptions,
         client: &ApiClient,
     ) -> Result<(), CliError> {
-        for subject in remaining_data(&self.plan) {
+        for subject in self.plan.remaining_data() {
             globals.note(&format!("warning: giving up {}", printable(&subject)));
         }
 
@@ -226,20 +227,9 @@ impl Evacuation {
     }
 }
 
-/// Names all data that is lost if the members are removed right now.
-fn remaining_data(plan: &EvacuationPlan) -> Vec<String> {
-    let mut subjects: Vec<String> = plan.losses.iter().map(Loss::subject).collect();
-    for planned in &plan.moves {
-        for volume in &planned.volumes {
-            subjects.push(format!("{volume} of {} on {}", planned.app, planned.source_name));
-        }
-    }
-    subjects
-}
-
 /// The question about the remaining data whose loss the operator has not accepted yet, if there is any.
 fn further_question(plan: &EvacuationPlan, accepted: &BTreeSet<String>) -> Option<String> {
-    let mut subjects = remaining_data(plan);
+    let mut subjects = plan.remaining_data();
     subjects.retain(|subject| !accepted.contains(subject));
     if subjects.is_empty() {
         return None;

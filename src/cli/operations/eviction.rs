@@ -1,7 +1,7 @@
 //! Takes a member out of the cluster, and leaves its machine alone.
 
 use raptor_api::SshInfo;
-use raptor_api::request::GetSshInfo;
+use raptor_api::request::{Evict, GetSshInfo};
 use raptor_api::snapshots::PlanEvacuation;
 use raptor_model::{EventKind, Member, Name};
 use raptor_planner::services::evacuation::Orphan;
@@ -80,11 +80,12 @@ impl Eviction {
         let name = member.name.as_str();
         let event =
             |verb| vec![AuditEvent::new(EventKind::Machine, name, &format!("{verb} {name}"))];
+        let request = Evict { node: member.node.to_string(), force: evacuation.is_forced() };
         if member.node == status.node {
             journal::record(client, event("started to evict")).await;
-            client.evict(&member.node.to_string()).await?;
+            client.send_eviction(request).await?;
         } else {
-            client.evict(&member.node.to_string()).await?;
+            client.send_eviction(request).await?;
             journal::record(client, event("evicted")).await;
         }
         Ok(orphans)

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::deploy::records_with_removed;
 use raptor_api::error::chain;
+use raptor_api::snapshots::RefuseData;
 use raptor_api::{AgentError, AgentStatus, ApiClient, ClientError, DocumentChange, WriteRequest};
 use raptor_gateway::client::GatewayClient;
 use raptor_model::gateway::GatewayPart;
@@ -17,7 +17,6 @@ use raptor_model::{
     ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction,
     RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
 };
-use raptor_planner::services::volumes::app_data;
 use raptor_store::document::MEMBERS;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::Semaphore;
@@ -271,10 +270,10 @@ impl MachineExecutor {
         let result = if *self.is_interrupted().borrow() {
             Err(anyhow!(Interrupted).context(INTERRUPTED))
         } else if options.spares_owners
-            && let Some(data) = arrived_data(&job, client.as_ref()).await
+            && let Some(why) = objection(&job, client.as_ref()).await
         {
             self.progress().failed(&name, "not removed");
-            let error = anyhow!("{data} has arrived on it meanwhile").context("check its data");
+            let error = anyhow!(why).context("check its data");
             return job
                 .outcome(Err(error.with_hint("run the command again for a new plan".to_owned())));
         } else if job.destroy.is_none() && options.uninstalls {
@@ -444,18 +443,14 @@ impl MachineExecutor {
     }
 }
 
-/// Names some data that the job's member owns now. A job may start long after its plan was made. If the agent
-/// does not respond, the eviction that follows reports that.
-async fn arrived_data(job: &DestroyJob, client: Option<&ApiClient>) -> Option<String> {
-    let node = job.evict?;
-    let document = client?.document().await.ok()?;
-    owned_data(&document, node)
-}
-
-fn owned_data(document: &serde_json::Value, node: NodeId) -> Option<String> {
-    let apps = records_with_removed(document);
-    let mut data = apps.iter().flat_map(|(app, record)| app_data(app, record));
-    data.find(|(owner, _)| *owner == node).map(|(_, name)| name)
+/// Renews the member's refusal of data, because a job may start long after its plan was made. Returns why the
+/// member must stay, if data has arrived on it.
+async fn objection(job: &DestroyJob, client: Option<&ApiClient>) -> Option<String> {
+    let request = RefuseData { node: job.evict? };
+    match client?.call(&request).await {
+        Err(ClientError::Refused(AgentError::Conflict(why))) => Some(why),
+        _ => None,
+    }
 }
 
 /// Closes the ports that the services of a local machine have published. The gateway of this computer

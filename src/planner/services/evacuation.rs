@@ -42,6 +42,17 @@ impl EvacuationPlan {
     pub fn is_complete(&self) -> bool {
         self.moves.is_empty() && self.losses.is_empty()
     }
+
+    /// Names all data that is lost if the members are removed right now.
+    pub fn remaining_data(&self) -> Vec<String> {
+        let mut subjects: Vec<String> = self.losses.iter().map(Loss::subject).collect();
+        for planned in &self.moves {
+            for volume in &planned.volumes {
+                subjects.push(format!("{volume} of {} on {}", planned.app, planned.source_name));
+            }
+        }
+        subjects
+    }
 }
 
 /// The copied volumes of one app whose owner is removed. Its `Display` names the command that recovers them.

@@ -13,6 +13,7 @@ pub(crate) mod offsite;
 mod omissions;
 mod owner;
 mod recovery;
+mod refusal;
 mod restore;
 mod session;
 mod stores;
@@ -44,6 +45,7 @@ pub use guard::serve_guard;
 pub(crate) use moves::move_data;
 pub(crate) use owner::take_now;
 pub(crate) use recovery::{list_all, recover};
+pub(crate) use refusal::{REFUSAL_TIME, refuse_data};
 pub(crate) use restore::restore;
 pub(crate) use stores::Stores;
 

@@ -29,6 +29,7 @@ use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::moves::drain_and_stop;
 use crate::services::copies::offsite::BackedUpStore;
 use crate::services::copies::owner::{SnapshotPlan, computer, standbys};
+use crate::services::copies::refusal::check_accepts_data;
 use crate::services::copies::session::Session;
 use crate::services::copies::{unavailable, write_json};
 use crate::services::file_work::FileWork;
@@ -137,6 +138,7 @@ async fn restore_with(
     request: &RestoreSnapshots,
     earlier: Option<Staged>,
 ) -> Result<Restored, AgentError> {
+    check_accepts_data(agent)?;
     check(own, request).await?;
     let (app, shared) = (&request.app, shared_volumes(agent, own, request).await?);
     let volumes = request.volumes.iter().filter(|it| !shared.contains(&it.name)).cloned().collect();
@@ -164,6 +166,8 @@ async fn restore_with(
     }
     if request.mode != RestoreMode::Stage {
         replace(agent, request, &mut restored).await?;
+        // A removal that began meanwhile has not seen these files, so their source must keep its own.
+        check_accepts_data(agent)?;
     } else if !request.volumes.is_empty() {
         let staged = Staged { volumes: request.volumes.clone(), at: Instant::now() };
         lock(&agent.copies().staged).insert(app.clone(), staged);

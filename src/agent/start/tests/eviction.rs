@@ -1,4 +1,7 @@
-//! Members that are evicted while they are unreachable.
+//! Evictions of members that are unreachable, or that have data.
+
+use raptor_api::request::Evict;
+use raptor_api::snapshots::{RefuseData, RestoreMode, RestoreSnapshots};
 
 use super::*;
 
@@ -63,4 +66,32 @@ async fn member_that_reaches_only_a_worker_learns_of_its_eviction() {
 
     away.start().await;
     assert!(matches!(away.ended().await, Err(AgentFailure::Evicted(_))));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agent_evicts_the_owner_of_a_volume_only_by_force() {
+    let machines = cluster(2).await;
+    let node = machines[1].node;
+    let generation = json!({"epoch": 0, "owner": node, "origin": {"kind": "unrelated"}});
+    machines[0].set("volumes.shop.histories.shop_db.generations.first", generation).await.unwrap();
+    let client = machines[0].serve();
+    let evict = |force| client.send_eviction(Evict { node: node.to_string(), force });
+
+    for response in [evict(false).await, client.call(&RefuseData { node }).await] {
+        let error = AgentError::from(response.unwrap_err());
+        assert!(matches!(&error, AgentError::Conflict(why) if why.contains("shop_db")), "{error}");
+    }
+    evict(true).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_is_being_removed_takes_over_no_volume() {
+    let machines = cluster(2).await;
+    let node = machines[1].node;
+    let client = machines[0].serve();
+    client.call(&RefuseData { node }).await.unwrap();
+
+    let handover = RestoreSnapshots { node, app: "shop".to_owned(), volumes: Vec::new(), mode: RestoreMode::TakeOver, from: None };
+    let error = client.call(&handover).await.unwrap_err();
+    assert!(error.to_string().contains("is being removed"), "{error}");
 }

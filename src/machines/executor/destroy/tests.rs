@@ -242,13 +242,3 @@ fn a_machine_is_looked_for_at_its_current_addresses() {
     assert_eq!(looked("10.0.0.1", &["10.0.0.2"]), [at("10.0.0.2"), at("10.0.0.1")]);
     assert_eq!(looked("box", &["10.0.0.2"]), [at("box"), at("10.0.0.2")]);
 }
-
-#[test]
-fn last_check_before_a_removal_finds_the_data_of_that_member() {
-    let first = serde_json::json!({"epoch": 0, "owner": node(1), "origin": {"kind": "unrelated"}});
-    let histories = serde_json::json!({"shop_db": {"generations": {"first": first}}});
-    let document = serde_json::json!({"volumes": {"shop": {"histories": histories}}});
-
-    assert_eq!(owned_data(&document, node(1)).as_deref(), Some("shop_db"));
-    assert_eq!(owned_data(&document, node(2)), None);
-}
