@@ -31,7 +31,7 @@ use crate::bans::{
 use crate::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
 use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
 use crate::snapshots::{
-    BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetComputers,
+    BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetComputers, GetEngineId,
     GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData,
     Moved, OpenStore, PlanEvacuation, PlanMoves, PutStoreFile, RecoverVolume, Recovery, RefuseData,
     RequestLease, RestoreSnapshots, Restored, RevokeLease, SnapshotList, SnapshotReceipt,
@@ -154,6 +154,7 @@ routes! {
     POST   "/v1/volumes/backup/fetch"         FetchAppFiles => Vec<String>, UNLIMITED;
     POST   "/v1/volumes/recover"              RecoverVolume => Recovery, UNLIMITED;
     GET    "/v1/computers"                    GetComputers => Computers, SLOW;
+    GET    "/v1/computers/engine"             GetEngineId => Option<String>, QUICK;
     POST   "/v1/evacuations/plan"             PlanEvacuation => EvacuationPlan, SLOW;
     POST   "/v1/evacuations/refuse-data"      RefuseData => (), SLOW;
     POST   "/v1/moves/plan"                   PlanMoves => MovePlan, SLOW;

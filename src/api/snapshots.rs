@@ -58,6 +58,10 @@ pub struct SnapshotReceipt {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetComputers;
 
+/// Asks a member for the id of its Docker engine. The response is `None` if no engine responds.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetEngineId;
+
 /// Asks which data must move before some members are removed, and which data would be lost.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct PlanEvacuation {

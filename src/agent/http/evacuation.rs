@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raptor_api::request::{Evict, ListOwnVolumes};
-use raptor_api::snapshots::{GetComputers, PlanEvacuation, PlanMoves, RefuseData};
+use raptor_api::snapshots::{GetComputers, GetEngineId, PlanEvacuation, PlanMoves, RefuseData};
 use raptor_api::{AgentError, VolumeReport};
 use raptor_model::{Member, Name, NodeId, Status};
 use raptor_planner::services::evacuation::{Departure, EvacuationPlan, FoundVolume, VolumeListing};
@@ -19,6 +19,7 @@ use crate::handle::Command;
 use crate::http::apps::plan_moves;
 use crate::http::server::Routes;
 use crate::services::copies::{REFUSAL_TIME, list_all, refuse_data};
+use crate::services::volumes::engine_id;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -27,7 +28,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 const WORKING_SUFFIXES: [&str; 3] = [".raptor-unpacking", ".restoring", ".project"];
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes.json(plan).json(evict).json(|agent, RefuseData { node }| async move { refuse_data(&agent, node).await }).json(|agent, GetComputers| async move {
+    routes.json(plan).json(evict).json(|_, GetEngineId| async { Ok(engine_id().await) }).json(|agent, RefuseData { node }| async move { refuse_data(&agent, node).await }).json(|agent, GetComputers| async move {
         Ok(agent.handle().ask(Command::Fleet).await?.computers)
     })
 }
@@ -119,6 +120,8 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
         }
     }
 
+    departure.worker_engines = list_engines(&agent, &(&workers & &request.destroyed)).await;
+
     // The document is read last, because data may have arrived while the members were being asked.
     departure.apps = agent.handle().ask(Command::AppsWithRemoved).await?;
     departure.machines = agent.handle().ask(Command::Fleet).await?.machines;
@@ -159,6 +162,16 @@ fn reachable_owners(departure: &Departure) -> BTreeSet<NodeId> {
             departure.leaving.contains_key(owner) && departure.reachable.contains(owner)
         })
         .collect()
+}
+
+async fn list_engines(agent: &AgentContext, workers: &BTreeSet<NodeId>) -> BTreeMap<NodeId, String> {
+    let requests = workers.iter().map(|node| async move {
+        match timeout(LIST_TIMEOUT, agent.call(*node, &GetEngineId)).await {
+            Ok(Ok(Some(engine))) => Some((*node, engine)),
+            _ => None,
+        }
+    });
+    join_all(requests).await.into_iter().flatten().collect()
 }
 
 async fn list_volumes(

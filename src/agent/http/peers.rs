@@ -10,7 +10,7 @@ use raptor_api::request::{
 };
 use raptor_api::ring::{NextLap, OfferToken, PassToken};
 use raptor_api::snapshots::{
-    CheckStore, CloseStore, ForgetSnapshot, GetStoreFile, ListOwnSnapshots, ListStoreFiles,
+    CheckStore, CloseStore, ForgetSnapshot, GetEngineId, GetStoreFile, ListOwnSnapshots, ListStoreFiles,
     MoveData, OpenStore, PlanMoves, PutStoreFile, RefuseData, RequestLease, RestoreSnapshots, RevokeLease,
     TakeSnapshot,
 };
@@ -68,6 +68,7 @@ static OF_MEMBERS: RouteList = routes_of![
     PlaceRun,
     PlanMoves,
     RefuseData,
+    GetEngineId,
     RenewPresence,
     NextLap,
     OfferToken,

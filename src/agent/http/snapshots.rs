@@ -3,14 +3,17 @@
 use axum::Json;
 use axum::body::to_bytes;
 use axum::response::IntoResponse;
-use raptor_api::AgentError;
+use raptor_api::deploy::leave_data;
+use raptor_api::{AgentError, WriteRequest};
 use raptor_api::snapshots::{
     BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetStoreFile,
     ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData, PutStoreFile,
-    RecoverVolume, RestoreSnapshots, TakeSnapshot,
+    RecoverVolume, RestoreMode, RestoreSnapshots, Restored, TakeSnapshot,
 };
 use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
 
+use crate::AgentContext;
+use crate::handle::Command;
 use crate::http::files::detached;
 use crate::http::server::Routes;
 use crate::services::copies::{blocking, list_all, move_data, offsite, recover, restore, take_now};
@@ -30,6 +33,9 @@ pub(super) fn routes(routes: Routes) -> Routes {
             take_now(&agent, &request).await
         })
         .json(|agent, request: RestoreSnapshots| async move {
+            if request.mode == RestoreMode::Create {
+                return detached(restore_as_new(agent, request)).await;
+            }
             if request.node != agent.me() {
                 return agent.call_member(request.node, &request).await;
             }
@@ -57,6 +63,28 @@ pub(super) fn routes(routes: Routes) -> Routes {
             )
             .await
         })
+}
+
+/// Restores into new volumes, and records them. No app names these volumes, so a removal would otherwise not
+/// know of them while their member is unreachable.
+async fn restore_as_new(agent: AgentContext, request: RestoreSnapshots) -> Result<Restored, AgentError> {
+    let restored = if request.node == agent.me() {
+        restore(&agent, &request).await?
+    } else {
+        agent.call_member(request.node, &request).await?
+    };
+
+    // A worker cannot write the document, so the member that passes the request on records the volumes too.
+    let fleet = agent.handle().ask(Command::Fleet).await?;
+    let may_write = fleet.members.get(&agent.me()).is_some_and(|me| !me.role.is_worker());
+    let changes: Vec<_> = request.volumes.iter()
+        .filter_map(|volume| leave_data(&fleet.machines, request.node, &volume.name, &request.app))
+        .collect();
+    if may_write && !changes.is_empty() {
+        let note = format!("record a restored volume of {}", request.app);
+        agent.handle().ask(|reply| Command::Write(WriteRequest { note, changes }, reply)).await?;
+    }
+    Ok(restored)
 }
 
 /// A change that has reached the disk must reach the memory, too.

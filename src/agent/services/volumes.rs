@@ -439,6 +439,12 @@ pub(super) fn replace_part(old: &Path, new: &Path, part: &Path) -> Result<(), Fi
     replace(&old.join(part), &new.join(part))
 }
 
+/// The engine's own id, which the records of the machines that run in it have as their scope.
+pub(crate) async fn engine_id() -> Option<String> {
+    let client = DockerClient::new(DOCKER);
+    timeout(ENGINE_TIMEOUT, client.engine_id()).await.ok()?.ok()
+}
+
 /// What identifies the engine, and its volumes. Not the engine's own id: copies of a disk share that.
 async fn engine_volumes() -> Result<(Option<String>, Vec<EngineVolume>), DockerError> {
     let client = DockerClient::new(DOCKER);

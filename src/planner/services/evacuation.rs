@@ -12,7 +12,7 @@ use std::fmt;
 
 use raptor_model::snapshot::{Snapshot, StoreId, StoreReport};
 use raptor_model::volume_history::VolumeHistory;
-use raptor_model::{AppRecord, AppRecords, MachineRecord, MachineRecords, Name, NodeId};
+use raptor_model::{AppRecord, AppRecords, MachineAccess, MachineRecord, MachineRecords, Name, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::machines::ADOPTED;
@@ -143,6 +143,8 @@ pub struct Departure {
     pub reachable: BTreeSet<NodeId>,
     pub stores: Vec<StoreReport>,
     pub volumes: BTreeMap<NodeId, VolumeListing>,
+    /// The id of the Docker engine of each worker whose machine is destroyed, as the worker reports it.
+    pub worker_engines: BTreeMap<NodeId, String>,
     /// For each reachable owner that leaves, how it can be drained, or why that could not be planned.
     pub drains: BTreeMap<NodeId, Result<MovePlan, String>>,
 }
@@ -157,6 +159,7 @@ impl Departure {
             member.check_unused_data();
             member.check_last_copies();
             member.check_named_snapshots();
+            member.check_guests_of_worker();
         }
 
         EvacuationPlan {
@@ -477,6 +480,25 @@ impl<'a> LeavingMember<'a> {
         let with_member = content(own.chain(departure.staying_stores()).collect());
         let without_member = content(departure.staying_stores().collect());
         with_member != without_member
+    }
+
+    /// Checks the members that run in a worker's Docker engine. The worker may lie, so its report stops the
+    /// removal instead of moving the data of those members.
+    fn check_guests_of_worker(&mut self) {
+        let departure = self.departure;
+        let Some(engine) = departure.worker_engines.get(&self.node) else { return };
+        let is_in_engine = |machine: &MachineRecord| machine.lifecycle.driver_scope.as_ref() == Some(engine);
+
+        // The engine outlives a worker that is only a process beside it, or one of its containers.
+        if self.machines().any(|own| is_in_engine(own) || matches!(own.access, Some(MachineAccess::Local { .. }))) {
+            return;
+        }
+
+        for machine in departure.machines.values() {
+            if is_in_engine(machine) && machine.node.is_some_and(|node| departure.stays(node)) {
+                self.lose(None, machine.name.as_str(), LossReason::Guest);
+            }
+        }
     }
 
     /// Checks the snapshots that only an operator may delete, including forks.

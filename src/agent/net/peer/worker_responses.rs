@@ -14,7 +14,7 @@ use raptor_api::request::{
     CreateVolume, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs, ListOwnVolumes,
     PerformActions, RemoveOwnVolume, SurveyMember,
 };
-use raptor_api::snapshots::{RefuseData, RestoreSnapshots, Restored, TakeSnapshot};
+use raptor_api::snapshots::{GetEngineId, RefuseData, RestoreSnapshots, Restored, TakeSnapshot};
 use raptor_api::transport::{Body, RawRequest, RawResponse};
 use raptor_api::{
     AgentError, ClientError, FindImages, JsonLines, LogRecord, LogsRequest, MemberReport, MeshView,
@@ -155,6 +155,8 @@ fn rule_for(request: &RawRequest) -> Option<Rule> {
         verbatim::<GetOwnCommand, Vec<String>>(request),
         verbatim::<GetLastLines, Vec<String>>(request),
         verbatim::<CompareBans, Option<Vec<u64>>>(request),
+        // The id is only compared, and a match can only stop the removal of the worker itself.
+        verbatim::<GetEngineId, Option<String>>(request),
         verbatim::<RefuseData, ()>(request),
         verbatim::<PushBans, ()>(request),
         verbatim::<CreateVolume, ()>(request),

@@ -32,6 +32,8 @@ pub enum LossReason {
     FormerOwner,
     /// The original is unavailable, and no member that stays is known to have an equally recent copy.
     LastCopy,
+    /// Another member, which `data` names, runs inside the machine of this worker.
+    Guest,
     /// A named snapshot or a fork is on no member that stays.
     OnlySnapshot { snapshot: String },
 }
@@ -42,6 +44,7 @@ impl Loss {
         let Self { member, app, data, reason } = self;
         let part = match reason {
             LossReason::FormerOwner => "the old files of ".to_owned(),
+            LossReason::Guest => "the member ".to_owned(),
             LossReason::LastCopy => "the copy of ".to_owned(),
             LossReason::OnlySnapshot { snapshot } => format!("the snapshot {snapshot} of "),
             _ => String::new(),
@@ -75,6 +78,9 @@ impl fmt::Display for Loss {
             LossReason::LastCopy => formatter.write_str(
                 "the volume is unavailable, and this may be its newest copy; run `raptor volume recover` first",
             ),
+            LossReason::Guest => {
+                write!(formatter, "it runs inside that machine; destroy it first, which moves its data")
+            }
             LossReason::OnlySnapshot { .. } => formatter.write_str(
                 "it is on no member that stays; save it with `raptor volume restore \
                  --as`, then run `raptor volume forget`"

@@ -312,3 +312,13 @@ fn files_of_a_former_owner_that_were_never_copied_are_a_loss() {
     forked.shop().data.histories.get_mut(VOLUME).unwrap().checks.insert(first, check);
     assert_eq!(forked.reasons(), [LossReason::FormerOwner]);
 }
+
+#[test]
+fn member_inside_a_worker_stops_the_removal_of_that_worker() {
+    let mut departure = removing(&[THIRD]).with_machine("driver_scope", &json!("inner"));
+    departure.worker_engines.insert(node(THIRD), "other".to_owned());
+    assert!(departure.plan().is_complete());
+
+    departure.worker_engines.insert(node(THIRD), "inner".to_owned());
+    assert_eq!(departure.plan().remaining_data(), ["the member m1 on m3"]);
+}

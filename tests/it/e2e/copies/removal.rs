@@ -171,3 +171,17 @@ fn page_follows_the_plan_of_the_command_for_a_volume_without_copies() {
     assert!(app.folder(&app.standby).join("newer").exists());
     app.remove(&["destroy", &app.owner]).success();
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn restored_volume_is_known_while_its_member_is_unreachable() {
+    let app = Counter::deploy(3, "pause: 30s");
+    let sandbox = &app.shop.sandbox;
+    let third = app.third_member();
+    app.volume("restore", &["--at", "latest", "--as", "saved", "--node", third]).success();
+    // A graceful stop passes the document on first.
+    let home = sandbox.machine(third);
+    sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "stop"]).success();
+
+    app.remove(&["destroy", third]).run().status(1).stderr_contains("saved of shop");
+}
