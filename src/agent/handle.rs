@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raptor_api::request::DeliverEviction;
 use raptor_api::{
     AdmitRequest, AgentError, AgentStatus, BootstrapInfo, DocumentLogLine, EchoReport, EchoRequest,
     IssuedTicket, MeshGraph, MeshView, MetricFamily, SshInfo, TicketRequest, TicketRow,
@@ -45,6 +46,7 @@ pub enum Command {
     Admit(AdmitRequest, ReplySender<BootstrapInfo>),
     Introduce(BootstrapInfo, ReplySender<()>),
     Evict(String, ReplySender<Member>),
+    DeliverEviction(DeliverEviction, ReplySender<bool>),
     Rejoin(ReplySender<()>),
     Document(ReplySender<Value>),
     /// The whole document with all digits of its numbers. Answered when all of it is on disk.

@@ -100,6 +100,7 @@ routes! {
     GET    "/v1/members"                      ListMembers => Vec<Member>, QUICK;
     POST   "/v1/members"                      AdmitRequest => BootstrapInfo, SLOW;
     DELETE "/v1/members/{node}"               Evict => Member, SLOW;
+    POST   "/v1/eviction-notice"              DeliverEviction => bool, QUICK;
     POST   "/v1/peers"                        BootstrapInfo => (), SLOW;
     POST   "/v1/rejoin"                       Rejoin => (), SLOW;
     GET    "/v1/tickets"                      ListTickets => Vec<TicketRow>, QUICK;
@@ -232,6 +233,14 @@ pub struct Evict {
     /// Skips the check that the member has no data left.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
+}
+
+/// Shows an agent the proof of its own eviction. The fields come from its record in another member's document.
+/// The response is true if the proof is valid. The agent then removes its tasks, and exits.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DeliverEviction {
+    pub added_at: Timestamp,
+    pub eviction_proof: Value,
 }
 
 /// Makes the agent reconnect to missing members at once.

@@ -55,6 +55,7 @@ impl Core {
             }
             Command::Introduce(bootstrap, reply) => self.add_bootstrap_peers(&bootstrap, reply),
             Command::Evict(name, reply) => self.evict(&name, reply),
+            Command::DeliverEviction(proof, reply) => answer(reply, Ok(self.receive_proof(&proof))),
             Command::Rejoin(reply) => {
                 self.rejoin();
                 answer(reply, Ok(()));

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use raptor_api::request::DeliverEviction;
 use raptor_model::{ClusterId, NodeId, SecretKey, Signature, SigningDomain, Timestamp};
 use raptor_store::document::MemberRecord;
 use serde_json::{Value, json};
@@ -35,11 +36,11 @@ impl Admission {
         [&self.cluster.as_bytes()[..], self.node.as_bytes(), &added_at].concat()
     }
 
-    /// Returns whether `notice`, received from the authenticated `sender`, ends this admission.
+    /// Returns whether `notice` ends this admission. `sender` is the authenticated member that sent it, if any.
     fn is_ended_by(
         &self,
         notice: &[u8],
-        sender: NodeId,
+        sender: Option<NodeId>,
         is_full_member: impl Fn(NodeId) -> bool,
     ) -> bool {
         let Some((added_at, proof)) = notice.split_first_chunk() else { return false };
@@ -48,7 +49,7 @@ impl Admission {
             return false;
         }
 
-        is_full_member(sender)
+        sender.is_some_and(&is_full_member)
             || Self { added_at, ..*self }.verified_signer(proof).is_some_and(is_full_member)
     }
 
@@ -90,17 +91,26 @@ impl Core {
         Some(Admission { cluster: self.parts.genesis.cluster_id(), node, added_at })
     }
 
-    pub(super) fn receive_eviction_notice(&mut self, sender: NodeId, notice: &[u8]) {
+    /// Handles a proof that the command line has carried here. Returns whether this member is evicted.
+    pub(super) fn receive_proof(&mut self, proof: &DeliverEviction) -> bool {
+        let notice = encode_notice(proof.added_at, Some(&proof.eviction_proof));
+        self.receive_eviction_notice(None, &notice)
+    }
+
+    /// Returns whether this member believes the notice, and leaves.
+    pub(super) fn receive_eviction_notice(&mut self, sender: Option<NodeId>, notice: &[u8]) -> bool {
         // A machine that is joining cannot check a notice yet, and runs no tasks.
-        let Some(admission) = self.admission_of(self.me()) else { return };
+        let Some(admission) = self.admission_of(self.me()) else { return false };
         let members = &self.document_members().members;
         let is_full_member =
             |node| members.get(&node).is_some_and(|member| !member.role.is_worker());
 
-        if admission.is_ended_by(notice, sender, is_full_member) {
-            tracing::warn!(sender = %sender.short(), "the cluster has evicted this machine");
+        let is_ended = admission.is_ended_by(notice, sender, is_full_member);
+        if is_ended {
+            tracing::warn!(?sender, "the cluster has evicted this machine");
             self.leave(StopReason::Evicted, false);
         }
+        is_ended
     }
 }
 
@@ -125,7 +135,7 @@ mod tests {
     fn is_believed(sender: u64, added_ms: u64, proof: Option<&Value>) -> bool {
         let notice = encode_notice(Timestamp::from_millis(added_ms), proof);
         admission(10)
-            .is_ended_by(&notice, key(sender).node_id(), |node| node == key(FULL).node_id())
+            .is_ended_by(&notice, Some(key(sender).node_id()), |node| node == key(FULL).node_id())
     }
 
     #[test]

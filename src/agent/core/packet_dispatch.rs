@@ -151,7 +151,7 @@ impl Core {
                 }
                 MeshOutput::Unreachable { packet } => self.parts.interface.refuse(&packet),
                 MeshOutput::Evicted { sender, notice } => {
-                    self.receive_eviction_notice(sender, &notice);
+                    self.receive_eviction_notice(Some(sender), &notice);
                 }
                 MeshOutput::LinkUp(node) => self.link_up(node),
                 MeshOutput::LinkDown(node) => {

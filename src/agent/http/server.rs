@@ -127,6 +127,7 @@ fn event_loop_routes(routes: Routes) -> Routes {
         .command(|StopAgent { leave }, reply| Command::Stop { leave, reply })
         .command(|ListMembers, reply| Command::Members(reply))
         .command(Command::Admit)
+        .command(Command::DeliverEviction)
         .command(Command::Introduce)
         .command(|Rejoin, reply| Command::Rejoin(reply))
         .command(|ListTickets, reply| Command::Tickets(reply))

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use raptor_api::request::DeliverEviction;
 use raptor_api::{AgentStatus, BootstrapInfo, BootstrapPeer};
 use raptor_model::{Member, Status};
 use raptor_store::document::MEMBERS;
@@ -43,8 +44,13 @@ pub async fn best_connected(
         return first;
     }
     let limit = (took * 4).clamp(ANSWER_TIMEOUT_MIN, ANSWER_TIMEOUT);
-    let others = answering(globals, &first, places.to_vec(), context, limit).await;
-    let mut all: Vec<Connection> = std::iter::once(first).chain(others).collect();
+    let mut all = answering(globals, &first, places.to_vec(), context, limit).await;
+    let first_name = first.status.name.clone();
+    let is_evicted = !globals.dry_run && deliver_eviction(&first, &all).await;
+    if !is_evicted {
+        all.insert(0, first);
+    }
+
     // The first one wins a tie.
     let best = (0..all.len()).rev().max_by_key(|place| {
         let status = &all[*place].status;
@@ -52,7 +58,30 @@ pub async fn best_connected(
     });
     let mut best = all.remove(best.unwrap_or_default());
     best.parted = all;
+    if is_evicted {
+        globals.note(&format!("{first_name} was evicted; using {} instead", best.status.name));
+    }
     best
+}
+
+/// Tells an isolated member of its eviction, if one of `others` has the proof. Returns whether it was evicted.
+///
+/// No member dials an evicted member. If it cannot dial them either, this command is their only contact.
+async fn deliver_eviction(isolated: &Connection, others: &[Connection]) -> bool {
+    if !isolated.status.links.is_empty() {
+        return false;
+    }
+
+    for other in others {
+        let Ok(document) = other.client.document().await else { continue };
+        let record = document[MEMBERS][isolated.status.node.to_string()].clone();
+        let Ok(proof) = serde_json::from_value::<DeliverEviction>(record) else { continue };
+        // The agent verifies the signature, so `other` need not be trusted.
+        if matches!(isolated.client.call(&proof).await, Ok(true)) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Replaces a connection to an isolated member with a connection to a full member that has evicted it.

@@ -1,6 +1,6 @@
 //! Evictions of members that are unreachable, or that have data.
 
-use raptor_api::request::Evict;
+use raptor_api::request::{DeliverEviction, Evict};
 use raptor_api::snapshots::{RefuseData, RestoreMode, RestoreSnapshots};
 
 use super::*;
@@ -94,4 +94,20 @@ async fn member_that_is_being_removed_takes_over_no_volume() {
     let handover = RestoreSnapshots { node, app: "shop".to_owned(), volumes: Vec::new(), mode: RestoreMode::TakeOver, from: None };
     let error = client.call(&handover).await.unwrap_err();
     assert!(error.to_string().contains("is being removed"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_reaches_nobody_accepts_only_a_signed_proof_of_its_eviction() {
+    let mut machines = cluster(2).await;
+    let [first, away] = &mut machines[..] else { unreachable!() };
+    evict_while_away(first, away).await;
+    let record = first.document().await["members"][away.node.to_string()].clone();
+    first.crash().await;
+    away.start().await;
+
+    let proof: DeliverEviction = serde_json::from_value(record).unwrap();
+    let unsigned = DeliverEviction { added_at: proof.added_at, eviction_proof: Value::Null };
+    assert!(!away.handle().ask(|reply| Command::DeliverEviction(unsigned, reply)).await.unwrap());
+    assert!(away.handle().ask(|reply| Command::DeliverEviction(proof, reply)).await.unwrap());
+    assert!(matches!(away.ended().await, Err(AgentFailure::Evicted(_))));
 }
