@@ -31,14 +31,14 @@ use crate::bans::{
 use crate::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
 use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
 use crate::snapshots::{
-    BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetComputers, GetEngineId,
+    BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot, GetComputers, GetEngineId,
     GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData,
     Moved, OpenStore, PlanEvacuation, PlanMoves, PutStoreFile, RecoverVolume, Recovery, RefuseData,
     RequestLease, RestoreSnapshots, Restored, RevokeLease, SnapshotList, SnapshotReceipt,
     StoreCheck, StoreSession, TakeSnapshot, VolumesBackedUp,
 };
 use crate::{
-    AdmitRequest, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
+    AdmitRequest, AgentError, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
     CertificateStatus, CommandRequest, DocumentLogLine, EchoReport, EchoRequest, ExecEvent,
     ExecRequest, ExportImage, FindImages, FindLayers, ImageContent, ImageReport, IssuedTicket,
     JsonLines, LayerReport, LoadReport, LogRecord, LogsRequest, MemberReport, MeshView,
@@ -160,6 +160,7 @@ routes! {
     POST   "/v1/evacuations/refuse-data"      RefuseData => (), SLOW;
     POST   "/v1/moves/plan"                   PlanMoves => MovePlan, SLOW;
     POST   "/v1/moves"                        MoveData => Moved, UNLIMITED;
+    POST   "/v1/moves/drain"                  DrainMember => Vec<Result<Moved, AgentError>>, UNLIMITED;
     GET    "/v1/snapshots"                    ListSnapshots => SnapshotList, SLOW;
     POST   "/v1/snapshots"                    TakeSnapshot => SnapshotReceipt, UNLIMITED;
     DELETE "/v1/snapshots"                    ForgetSnapshot => (), UNLIMITED;

@@ -10,6 +10,8 @@ use raptor_planner::services::copies::RecoveryPlan;
 use raptor_planner::services::plan::DataMove;
 use serde::{Deserialize, Serialize};
 
+use crate::WriteRequest;
+
 /// The stores of all members.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListSnapshots;
@@ -256,6 +258,14 @@ pub enum PlanMoves {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct MoveData(pub DataMove);
+
+/// Marks a member as drained, and carries out the moves in order, even if the caller hangs up. No further move
+/// begins once the mark is removed. The response has the result of each move.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DrainMember {
+    pub mark: WriteRequest,
+    pub moves: Vec<DataMove>,
+}
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Moved {

@@ -6,8 +6,8 @@ use axum::response::IntoResponse;
 use raptor_api::deploy::leave_data;
 use raptor_api::{AgentError, WriteRequest};
 use raptor_api::snapshots::{
-    BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetStoreFile,
-    ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData, PutStoreFile,
+    BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot, GetStoreFile,
+    ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData, Moved, PutStoreFile,
     RecoverVolume, RestoreMode, RestoreSnapshots, Restored, TakeSnapshot,
 };
 use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
@@ -47,6 +47,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
             }
             move_data(agent, request.0).await
         })
+        .json(|agent, request: DrainMember| detached(drain(agent, request)))
         .json(|agent, request: ForgetSnapshot| async move {
             if request.node != agent.me() {
                 return agent.call_member(request.node, &request).await;
@@ -63,6 +64,25 @@ pub(super) fn routes(routes: Routes) -> Routes {
             )
             .await
         })
+}
+
+async fn drain(agent: AgentContext, request: DrainMember) -> Result<Vec<Result<Moved, AgentError>>, AgentError> {
+    let DrainMember { mark, moves } = request;
+    agent.handle().ask(|reply| Command::Write(mark, reply)).await?;
+
+    let mut results = Vec::new();
+    for planned in moves {
+        let drained = agent.handle().ask(Command::Fleet).await?.drained;
+        let result = if !drained.contains(&planned.source) {
+            Err(AgentError::Conflict(format!("the drain of {} was undone", planned.source_name)))
+        } else if drained.contains(&planned.target) {
+            Err(AgentError::Conflict(format!("{} is drained too", planned.target_name)))
+        } else {
+            agent.call_member(planned.source, &MoveData(planned)).await
+        };
+        results.push(result);
+    }
+    Ok(results)
 }
 
 /// Restores into new volumes, and records them. No app names these volumes, so a removal would otherwise not

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use raptor_api::request::GetSshInfo;
-use raptor_api::snapshots::PlanMoves;
+use raptor_api::snapshots::{DrainMember, Moved, PlanMoves};
 use raptor_api::{
-    ApiClient, AppStatus, DocumentChange, ReportedState, ServiceKind, TaskReport, WriteRequest,
+    AgentError, ApiClient, AppStatus, DocumentChange, ReportedState, ServiceKind, TaskReport, WriteRequest,
 };
 use raptor_model::{FieldPath, Name, Status};
 use raptor_store::document::DRAINED;
 use raptor_sys::clock::wall_clock;
+use raptor_sys::wait::announced;
 use serde::Serialize;
 use serde_json::json;
 
@@ -28,7 +29,7 @@ use crate::cli::output::{Report, Text};
 ///
 /// A service without data must be ready elsewhere before it stops here. One with volumes takes them along,
 /// stops for some seconds, and loses no write. Those whose data cannot move are listed. New services avoid
-/// the member until `--undo`, which moves nothing back.
+/// the member until `--undo`, which moves nothing back. The drain continues if you interrupt the command.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor drain web-1
@@ -160,7 +161,12 @@ pub async fn run(
     }
     let Drained { moved: moving, staying, data, .. } = drained.clone();
     Ok(Outcome::change(DrainPlan { request: request.clone(), moving, staying, data }, async move {
-        client.write(&request).await?;
+        if drained.data.moves.is_empty() {
+            client.write(&request).await?;
+        } else {
+            let results = drained.move_data(globals, &client, request, &interrupt).await?;
+            drained.finish_moves(globals, &client, results, &interrupt).await?;
+        }
         if !arguments.undo {
             drained.wait_for_others(&client, &bound, &interrupt).await?;
             // The tasks of a member that has failed meanwhile are no longer listed, but have not stopped.
@@ -170,11 +176,7 @@ pub async fn run(
                     && matches!(member.status, Status::Failed | Status::Left)
             });
         }
-        if !arguments.undo && !arguments.leave_data {
-            // The other members may have changed meanwhile.
-            drained.data = DataMoves::plan(&client, &source).await?;
-            drained.move_data((globals, &client), &interrupt).await?;
-        }
+        drained.staying.retain(|service| !drained.moved.contains(service));
         Ok(drained.into())
     }))
 }
@@ -195,24 +197,32 @@ impl Drained {
         });
         match waiting.await? {
             Waited::Done(()) => Ok(()),
-            Waited::Interrupted => Err(CliError::interrupted().with_hint(format!(
-                "services without data go on moving; `raptor drain {node}` also moves those with data, and \
-                 `raptor drain {node} --undo` ends the drain"
-            ))),
+            Waited::Interrupted => Err(interrupted(node)),
             Waited::TimedOut => Err(CliError::user(format!("{node} still runs {}", list(&left)))
                 .with_hint("`raptor services` shows what each service waits for")),
         }
     }
 
-    /// One that fails does not keep the others from moving.
-    async fn move_data(
-        &mut self,
-        (globals, client): (&GlobalOptions, &ApiClient),
-        interrupt: &Interrupt,
-    ) -> Result<(), CliError> {
+    /// Sends the mark and the moves in one request, so that a killed command leaves no half-drained member.
+    async fn move_data(&self, globals: &GlobalOptions, client: &ApiClient, mark: WriteRequest, interrupt: &Interrupt) -> Result<Vec<Result<Moved, AgentError>>, CliError> {
+        let mut request = DrainMember { mark, moves: Vec::new() };
+        for planned in &self.data.moves {
+            globals.note(&planned.describe());
+            request.moves.push(planned.plan.clone());
+        }
+
+        let mut interrupt = interrupt.clone();
+        tokio::select! {
+            results = announced("the data to move", client.call(&request)) => Ok(results?),
+            () = interrupt.raised() => Err(interrupted(&self.node)),
+        }
+    }
+
+    /// Reports every move, even if an earlier move has failed.
+    async fn finish_moves(&mut self, globals: &GlobalOptions, client: &ApiClient, results: Vec<Result<Moved, AgentError>>, interrupt: &Interrupt) -> Result<(), CliError> {
         let mut failure = None;
-        for one in &mut self.data.moves {
-            match one.perform((globals, client), interrupt).await {
+        for (one, result) in self.data.moves.iter_mut().zip(results) {
+            match one.finish(globals, client, result.map_err(Into::into), interrupt).await {
                 Ok(()) => self.moved.extend(one.services()),
                 Err(error) if error.exit_status() == ExitStatus::INTERRUPTED => return Err(error),
                 Err(error) => {
@@ -222,9 +232,14 @@ impl Drained {
                 }
             }
         }
-        self.staying.retain(|service| !self.moved.contains(service));
         failure.map_or(Ok(()), Err)
     }
+}
+
+fn interrupted(node: &Name) -> CliError {
+    CliError::interrupted().with_hint(format!(
+        "the services continue to move; `raptor drain {node} --undo` ends the drain after the current move"
+    ))
 }
 
 /// The services with tasks on a member: those that the coordinator moves, and those with data.

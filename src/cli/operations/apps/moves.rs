@@ -1,9 +1,8 @@
 //! Moves services with their data, for `service move` and `drain`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
 
-use raptor_api::ApiClient;
+use raptor_api::{ApiClient, ClientError};
 use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::{MoveData, Moved, PlanMoves};
 use raptor_planner::services::plan::DataMove;
@@ -112,18 +111,27 @@ impl SizedMove {
         (globals, client): (&GlobalOptions, &ApiClient),
         interrupt: &Interrupt,
     ) -> Result<(), CliError> {
-        let (services, request) = (list(&self.services()), MoveData(self.plan.clone()));
-        let DataMove { app, source_name, target_name, .. } = &self.plan;
+        let request = MoveData(self.plan.clone());
         globals.note(&self.describe());
         globals
             .note("The data is sent while the tasks run. Then they stop, their last writes follow, and they start there");
-        let (started, mut raised) = (Instant::now(), interrupt.clone());
+        let mut raised = interrupt.clone();
         let moved = tokio::select! {
             moved = announced("the data to move", client.call(&request)) => moved,
             () = raised.raised() => return Err(CliError::interrupted().with_hint(
                 "the move ends, unless the tasks have stopped already; `raptor services` shows their member",
             )),
         };
+        self.finish(globals, client, moved, interrupt).await
+    }
+
+    /// Reports the result of the move, and waits until the services are ready on their new member.
+    ///
+    /// # Errors
+    /// Fails if the move has failed, or if a service does not become ready.
+    pub async fn finish(&mut self, globals: &GlobalOptions, client: &ApiClient, moved: Result<Moved, ClientError>, interrupt: &Interrupt) -> Result<(), CliError> {
+        let services = list(&self.services());
+        let DataMove { app, source_name, target_name, .. } = &self.plan;
         let moved = moved.map_err(|error| {
             CliError::remote(format!("cannot move {services} to {target_name}: {error}")).with_hint(
                 format!(
@@ -132,9 +140,8 @@ impl SizedMove {
             )
         })?;
         globals.note(&format!(
-            "sent {} in {:.0?}; the stop and the last writes took {:.1?}",
+            "sent {}; the stop and the last writes took {:.1?}",
             bytes(moved.sent_bytes),
-            started.elapsed(),
             std::time::Duration::from_millis(moved.handover_ms),
         ));
         for warning in &moved.restored.warnings {

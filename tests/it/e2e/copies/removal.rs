@@ -185,3 +185,23 @@ fn restored_volume_is_known_while_its_member_is_unreachable() {
 
     app.remove(&["destroy", third]).run().status(1).stderr_contains("saved of shop");
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn drain_moves_the_data_even_if_its_command_is_killed() {
+    let app = Counter::deploy(2, "pause: 30s");
+    let scratch = app.shop.sandbox.machine(&app.standby).join("services/copies/shop");
+    fs::create_dir_all(&scratch).unwrap();
+
+    let lock = wait_for_folder(&scratch).unwrap();
+    let command = app.remove(&["drain", &app.owner]).start();
+    app.wait_for_staged(true);
+    drop(command);
+    drop(lock);
+
+    wait_until(LIMIT, "the move", || {
+        let nodes = app.shop.service("db")["nodes"].clone();
+        if nodes[0] == app.standby.as_str() { Ok(()) } else { Err(nodes) }
+    });
+    app.wait_until_it_counts_on(&app.standby);
+}
