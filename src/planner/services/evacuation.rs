@@ -55,12 +55,14 @@ impl EvacuationPlan {
     }
 }
 
-/// The copied volumes of one app whose owner is removed. Its `Display` names the command that recovers them.
+/// An app whose volumes lose their owner in a removal, but have a copy on a member that stays.
+///
+/// The app's services wait until the operator recovers the volumes. `Display` prints the command for that.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Orphan {
     pub app: String,
     pub owner: NodeId,
-    /// One of the volumes. Its recovery takes the others along.
+    /// The volume to name in `volume recover`, which also recovers the app's other volumes of this owner.
     pub volume: String,
 }
 
@@ -90,7 +92,9 @@ pub fn orphans(
                 latest_copy(record, volume, remaining).is_some()
             });
 
-            if let Some(volume) = copied.or(group.volumes.first().filter(|_| has_standby)) {
+            // A standby that has not listed its stores may still have a copy.
+            let presumed = if has_standby { group.volumes.first() } else { None };
+            if let Some(volume) = copied.or(presumed) {
                 orphans.push(Orphan {
                     app: app.clone(),
                     owner: group.owner,
