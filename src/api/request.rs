@@ -31,20 +31,21 @@ use crate::bans::{
 use crate::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
 use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
 use crate::snapshots::{
-    BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot, GetComputers, GetEngineId,
-    GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData,
-    Moved, OpenStore, PlanEvacuation, PlanMoves, PutStoreFile, RecoverVolume, Recovery, RefuseData,
-    RequestLease, RestoreSnapshots, Restored, RevokeLease, SnapshotList, SnapshotReceipt,
-    StoreCheck, StoreSession, TakeSnapshot, VolumesBackedUp,
+    BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot,
+    GetComputers, GetEngineId, GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots,
+    ListSnapshots, ListStoreFiles, MoveData, Moved, OpenStore, PlanEvacuation, PlanMoves,
+    PutStoreFile, RecoverVolume, Recovery, RefuseData, RequestLease, RestoreSnapshots, Restored,
+    RevokeLease, SnapshotList, SnapshotReceipt, StoreCheck, StoreSession, TakeSnapshot,
+    VolumesBackedUp,
 };
 use crate::{
-    AdmitRequest, AgentError, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
-    CertificateStatus, CommandRequest, DocumentLogLine, EchoReport, EchoRequest, ExecEvent,
-    ExecRequest, ExportImage, FindImages, FindLayers, ImageContent, ImageReport, IssuedTicket,
-    JsonLines, LayerReport, LoadReport, LogRecord, LogsRequest, MemberReport, MeshView,
-    MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage, Presence, SshInfo, TaskAction,
-    TaskCommand, TerminalRequest, TicketRequest, TicketRow, Update, UpgradedStream, VolumeReport,
-    VolumeRequest, WatchRequest, WriteRequest,
+    AdmitRequest, AgentError, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo,
+    BringImage, CertificateStatus, CommandRequest, DocumentLogLine, EchoReport, EchoRequest,
+    ExecEvent, ExecRequest, ExportImage, FindImages, FindLayers, ImageContent, ImageReport,
+    IssuedTicket, JsonLines, LayerReport, LoadReport, LogRecord, LogsRequest, MemberReport,
+    MeshView, MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage, Presence, SshInfo,
+    TaskAction, TaskCommand, TerminalRequest, TicketRequest, TicketRow, Update, UpgradedStream,
+    VolumeReport, VolumeRequest, WatchRequest, WriteRequest,
 };
 
 /// A request to an agent.

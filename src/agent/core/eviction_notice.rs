@@ -98,7 +98,11 @@ impl Core {
     }
 
     /// Returns whether this member believes the notice, and leaves.
-    pub(super) fn receive_eviction_notice(&mut self, sender: Option<NodeId>, notice: &[u8]) -> bool {
+    pub(super) fn receive_eviction_notice(
+        &mut self,
+        sender: Option<NodeId>,
+        notice: &[u8],
+    ) -> bool {
         // A machine that is joining cannot check a notice yet, and runs no tasks.
         let Some(admission) = self.admission_of(self.me()) else { return false };
         let members = &self.document_members().members;

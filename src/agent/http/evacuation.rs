@@ -28,9 +28,14 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 const WORKING_SUFFIXES: [&str; 3] = [".raptor-unpacking", ".restoring", ".project"];
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes.json(plan).json(evict).json(|_, GetEngineId| async { Ok(engine_id().await) }).json(|agent, RefuseData { node }| async move { refuse_data(&agent, node).await }).json(|agent, GetComputers| async move {
-        Ok(agent.handle().ask(Command::Fleet).await?.computers)
-    })
+    routes
+        .json(plan)
+        .json(evict)
+        .json(|_, GetEngineId| async { Ok(engine_id().await) })
+        .json(|agent, RefuseData { node }| async move { refuse_data(&agent, node).await })
+        .json(|agent, GetComputers| async move {
+            Ok(agent.handle().ask(Command::Fleet).await?.computers)
+        })
 }
 
 async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError> {
@@ -38,12 +43,15 @@ async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError
         return agent.handle().ask(|reply| Command::Evict(request.node, reply)).await;
     }
 
-    let Member { id, name, .. } = agent.handle().ask(|reply| Command::Find(request.node, reply)).await?;
+    let Member { id, name, .. } =
+        agent.handle().ask(|reply| Command::Find(request.node, reply)).await?;
     let leaving = [(id, name.clone())].into();
     let removal = PlanEvacuation { leaving, is_final: true, ..PlanEvacuation::default() };
     // The member must still refuse data when the eviction reaches it.
     let Ok(planned) = timeout(REFUSAL_TIME * 3 / 4, plan(agent.clone(), removal)).await else {
-        return Err(AgentError::Unavailable(format!("{name} was not evicted, because the check of its data timed out")));
+        return Err(AgentError::Unavailable(format!(
+            "{name} was not evicted, because the check of its data timed out"
+        )));
     };
 
     let planned = planned?;
@@ -164,7 +172,10 @@ fn reachable_owners(departure: &Departure) -> BTreeSet<NodeId> {
         .collect()
 }
 
-async fn list_engines(agent: &AgentContext, workers: &BTreeSet<NodeId>) -> BTreeMap<NodeId, String> {
+async fn list_engines(
+    agent: &AgentContext,
+    workers: &BTreeSet<NodeId>,
+) -> BTreeMap<NodeId, String> {
     let requests = workers.iter().map(|node| async move {
         match timeout(LIST_TIMEOUT, agent.call(*node, &GetEngineId)).await {
             Ok(Ok(Some(engine))) => Some((*node, engine)),

@@ -4,12 +4,12 @@ use axum::Json;
 use axum::body::to_bytes;
 use axum::response::IntoResponse;
 use raptor_api::deploy::leave_data;
-use raptor_api::{AgentError, WriteRequest};
 use raptor_api::snapshots::{
-    BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot, GetStoreFile,
-    ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData, Moved, PutStoreFile,
-    RecoverVolume, RestoreMode, RestoreSnapshots, Restored, TakeSnapshot,
+    BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot,
+    GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData,
+    Moved, PutStoreFile, RecoverVolume, RestoreMode, RestoreSnapshots, Restored, TakeSnapshot,
 };
+use raptor_api::{AgentError, WriteRequest};
 use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
 
 use crate::AgentContext;
@@ -66,7 +66,10 @@ pub(super) fn routes(routes: Routes) -> Routes {
         })
 }
 
-async fn drain(agent: AgentContext, request: DrainMember) -> Result<Vec<Result<Moved, AgentError>>, AgentError> {
+async fn drain(
+    agent: AgentContext,
+    request: DrainMember,
+) -> Result<Vec<Result<Moved, AgentError>>, AgentError> {
     let DrainMember { mark, moves } = request;
     agent.handle().ask(|reply| Command::Write(mark, reply)).await?;
 
@@ -87,7 +90,10 @@ async fn drain(agent: AgentContext, request: DrainMember) -> Result<Vec<Result<M
 
 /// Restores into new volumes, and records them. No app names these volumes, so a removal would otherwise not
 /// know of them while their member is unreachable.
-async fn restore_as_new(agent: AgentContext, request: RestoreSnapshots) -> Result<Restored, AgentError> {
+async fn restore_as_new(
+    agent: AgentContext,
+    request: RestoreSnapshots,
+) -> Result<Restored, AgentError> {
     let restored = if request.node == agent.me() {
         restore(&agent, &request).await?
     } else {
@@ -97,7 +103,9 @@ async fn restore_as_new(agent: AgentContext, request: RestoreSnapshots) -> Resul
     // A worker cannot write the document, so the member that passes the request on records the volumes too.
     let fleet = agent.handle().ask(Command::Fleet).await?;
     let may_write = fleet.members.get(&agent.me()).is_some_and(|me| !me.role.is_worker());
-    let changes: Vec<_> = request.volumes.iter()
+    let changes: Vec<_> = request
+        .volumes
+        .iter()
         .filter_map(|volume| leave_data(&fleet.machines, request.node, &volume.name, &request.app))
         .collect();
     if may_write && !changes.is_empty() {

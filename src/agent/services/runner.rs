@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use raptor_model::gateway::DRAIN_TIMEOUT;
 use raptor_model::manifest::Manifest;
-use raptor_model::service::{Mount, LifecycleCommand, Replicas, RestartCondition, Runtime};
+use raptor_model::service::{LifecycleCommand, Mount, Replicas, RestartCondition, Runtime};
 use raptor_model::snapshot::CopyReport;
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, TaskId, TaskPhase, TaskSpec};
 use raptor_planner::services::Traffic;

@@ -6,7 +6,8 @@ use clap::Args;
 use raptor_api::request::GetSshInfo;
 use raptor_api::snapshots::{DrainMember, Moved, PlanMoves};
 use raptor_api::{
-    AgentError, ApiClient, AppStatus, DocumentChange, ReportedState, ServiceKind, TaskReport, WriteRequest,
+    AgentError, ApiClient, AppStatus, DocumentChange, ReportedState, ServiceKind, TaskReport,
+    WriteRequest,
 };
 use raptor_model::{FieldPath, Name, Status};
 use raptor_store::document::DRAINED;
@@ -204,7 +205,13 @@ impl Drained {
     }
 
     /// Sends the mark and the moves in one request, so that a killed command leaves no half-drained member.
-    async fn move_data(&self, globals: &GlobalOptions, client: &ApiClient, mark: WriteRequest, interrupt: &Interrupt) -> Result<Vec<Result<Moved, AgentError>>, CliError> {
+    async fn move_data(
+        &self,
+        globals: &GlobalOptions,
+        client: &ApiClient,
+        mark: WriteRequest,
+        interrupt: &Interrupt,
+    ) -> Result<Vec<Result<Moved, AgentError>>, CliError> {
         let mut request = DrainMember { mark, moves: Vec::new() };
         for planned in &self.data.moves {
             globals.note(&planned.describe());
@@ -219,7 +226,13 @@ impl Drained {
     }
 
     /// Reports every move, even if an earlier move has failed.
-    async fn finish_moves(&mut self, globals: &GlobalOptions, client: &ApiClient, results: Vec<Result<Moved, AgentError>>, interrupt: &Interrupt) -> Result<(), CliError> {
+    async fn finish_moves(
+        &mut self,
+        globals: &GlobalOptions,
+        client: &ApiClient,
+        results: Vec<Result<Moved, AgentError>>,
+        interrupt: &Interrupt,
+    ) -> Result<(), CliError> {
         let mut failure = None;
         for (one, result) in self.data.moves.iter_mut().zip(results) {
             match one.finish(globals, client, result.map_err(Into::into), interrupt).await {

@@ -12,7 +12,9 @@ use std::fmt;
 
 use raptor_model::snapshot::{Snapshot, StoreId, StoreReport};
 use raptor_model::volume_history::VolumeHistory;
-use raptor_model::{AppRecord, AppRecords, MachineAccess, MachineRecord, MachineRecords, Name, NodeId};
+use raptor_model::{
+    AppRecord, AppRecords, MachineAccess, MachineRecord, MachineRecords, Name, NodeId,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::machines::ADOPTED;
@@ -491,10 +493,14 @@ impl<'a> LeavingMember<'a> {
     fn check_guests_of_worker(&mut self) {
         let departure = self.departure;
         let Some(engine) = departure.worker_engines.get(&self.node) else { return };
-        let is_in_engine = |machine: &MachineRecord| machine.lifecycle.driver_scope.as_ref() == Some(engine);
+        let is_in_engine =
+            |machine: &MachineRecord| machine.lifecycle.driver_scope.as_ref() == Some(engine);
 
         // The engine outlives a worker that is only a process beside it, or one of its containers.
-        if self.machines().any(|own| is_in_engine(own) || matches!(own.access, Some(MachineAccess::Local { .. }))) {
+        if self
+            .machines()
+            .any(|own| is_in_engine(own) || matches!(own.access, Some(MachineAccess::Local { .. })))
+        {
             return;
         }
 

@@ -16,8 +16,8 @@ const START_TIME: Duration = Duration::from_millis(1500);
 /// One for each app.
 #[derive(Clone, Default)]
 pub(crate) struct Gates {
-by_app: Arc<Mutex<BTreeMap<String, Arc<RwLock<()>>>>>,
-refuses_data_until: Arc<Mutex<Option<Instant>>>,
+    by_app: Arc<Mutex<BTreeMap<String, Arc<RwLock<()>>>>>,
+    refuses_data_until: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Gates {

@@ -45,7 +45,8 @@ pub(crate) async fn refuse_data(agent: &AgentContext, node: NodeId) -> Result<()
 /// Fails while this member refuses data.
 pub(super) fn check_accepts_data(agent: &AgentContext) -> Result<(), AgentError> {
     if agent.apps().gates.end_of_refusal().is_some() {
-        let why = "the target is being removed from the cluster; if it stays, try again in a minute";
+        let why =
+            "the target is being removed from the cluster; if it stays, try again in a minute";
         return Err(AgentError::Conflict(why.to_owned()));
     }
     Ok(())

@@ -91,7 +91,13 @@ async fn member_that_is_being_removed_takes_over_no_volume() {
     let client = machines[0].serve();
     client.call(&RefuseData { node }).await.unwrap();
 
-    let handover = RestoreSnapshots { node, app: "shop".to_owned(), volumes: Vec::new(), mode: RestoreMode::TakeOver, from: None };
+    let handover = RestoreSnapshots {
+        node,
+        app: "shop".to_owned(),
+        volumes: Vec::new(),
+        mode: RestoreMode::TakeOver,
+        from: None,
+    };
     let error = client.call(&handover).await.unwrap_err();
     assert!(error.to_string().contains("is being removed"), "{error}");
 }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_api::{ApiClient, ClientError};
 use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::{MoveData, Moved, PlanMoves};
+use raptor_api::{ApiClient, ClientError};
 use raptor_planner::services::plan::DataMove;
 use raptor_sys::wait::announced;
 use serde::Serialize;
@@ -129,7 +129,13 @@ impl SizedMove {
     ///
     /// # Errors
     /// Fails if the move has failed, or if a service does not become ready.
-    pub async fn finish(&mut self, globals: &GlobalOptions, client: &ApiClient, moved: Result<Moved, ClientError>, interrupt: &Interrupt) -> Result<(), CliError> {
+    pub async fn finish(
+        &mut self,
+        globals: &GlobalOptions,
+        client: &ApiClient,
+        moved: Result<Moved, ClientError>,
+        interrupt: &Interrupt,
+    ) -> Result<(), CliError> {
         let services = list(&self.services());
         let DataMove { app, source_name, target_name, .. } = &self.plan;
         let moved = moved.map_err(|error| {
