@@ -31,20 +31,21 @@ use crate::bans::{
 use crate::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
 use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
 use crate::snapshots::{
-    BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetComputers,
-    GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData,
-    Moved, OpenStore, PlanEvacuation, PlanMoves, PutStoreFile, RecoverVolume, Recovery,
-    RequestLease, RestoreSnapshots, Restored, RevokeLease, SnapshotList, SnapshotReceipt,
-    StoreCheck, StoreSession, TakeSnapshot, VolumesBackedUp,
+    BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot,
+    GetComputers, GetEngineId, GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots,
+    ListSnapshots, ListStoreFiles, MoveData, Moved, OpenStore, PlanEvacuation, PlanMoves,
+    PutStoreFile, RecoverVolume, Recovery, RefuseData, RequestLease, RestoreSnapshots, Restored,
+    RevokeLease, SnapshotList, SnapshotReceipt, StoreCheck, StoreSession, TakeSnapshot,
+    VolumesBackedUp,
 };
 use crate::{
-    AdmitRequest, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
-    CertificateStatus, CommandRequest, DocumentLogLine, EchoReport, EchoRequest, ExecEvent,
-    ExecRequest, ExportImage, FindImages, FindLayers, ImageContent, ImageReport, IssuedTicket,
-    JsonLines, LayerReport, LoadReport, LogRecord, LogsRequest, MemberReport, MeshView,
-    MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage, Presence, SshInfo, TaskAction,
-    TaskCommand, TerminalRequest, TicketRequest, TicketRow, Update, UpgradedStream, VolumeReport,
-    VolumeRequest, WatchRequest, WriteRequest,
+    AdmitRequest, AgentError, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo,
+    BringImage, CertificateStatus, CommandRequest, DocumentLogLine, EchoReport, EchoRequest,
+    ExecEvent, ExecRequest, ExportImage, FindImages, FindLayers, ImageContent, ImageReport,
+    IssuedTicket, JsonLines, LayerReport, LoadReport, LogRecord, LogsRequest, MemberReport,
+    MeshView, MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage, Presence, SshInfo,
+    TaskAction, TaskCommand, TerminalRequest, TicketRequest, TicketRow, Update, UpgradedStream,
+    VolumeReport, VolumeRequest, WatchRequest, WriteRequest,
 };
 
 /// A request to an agent.
@@ -100,6 +101,7 @@ routes! {
     GET    "/v1/members"                      ListMembers => Vec<Member>, QUICK;
     POST   "/v1/members"                      AdmitRequest => BootstrapInfo, SLOW;
     DELETE "/v1/members/{node}"               Evict => Member, SLOW;
+    POST   "/v1/eviction-notice"              DeliverEviction => bool, QUICK;
     POST   "/v1/peers"                        BootstrapInfo => (), SLOW;
     POST   "/v1/rejoin"                       Rejoin => (), SLOW;
     GET    "/v1/tickets"                      ListTickets => Vec<TicketRow>, QUICK;
@@ -154,9 +156,12 @@ routes! {
     POST   "/v1/volumes/backup/fetch"         FetchAppFiles => Vec<String>, UNLIMITED;
     POST   "/v1/volumes/recover"              RecoverVolume => Recovery, UNLIMITED;
     GET    "/v1/computers"                    GetComputers => Computers, SLOW;
+    GET    "/v1/computers/engine"             GetEngineId => Option<String>, QUICK;
     POST   "/v1/evacuations/plan"             PlanEvacuation => EvacuationPlan, SLOW;
+    POST   "/v1/evacuations/refuse-data"      RefuseData => (), SLOW;
     POST   "/v1/moves/plan"                   PlanMoves => MovePlan, SLOW;
     POST   "/v1/moves"                        MoveData => Moved, UNLIMITED;
+    POST   "/v1/moves/drain"                  DrainMember => Vec<Result<Moved, AgentError>>, UNLIMITED;
     GET    "/v1/snapshots"                    ListSnapshots => SnapshotList, SLOW;
     POST   "/v1/snapshots"                    TakeSnapshot => SnapshotReceipt, UNLIMITED;
     DELETE "/v1/snapshots"                    ForgetSnapshot => (), UNLIMITED;
@@ -222,11 +227,22 @@ pub struct StopAgent {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListMembers;
 
-/// Removes a member's key from the cluster. See [`crate::ApiClient::evict`].
+/// Removes a member's key from the cluster. See [`crate::ApiClient::send_eviction`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Evict {
     /// A name, an id, or a unique prefix of an id.
     pub node: String,
+    /// Skips the check that the member has no data left.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
+}
+
+/// Shows an agent the proof of its own eviction. The fields come from its record in another member's document.
+/// The response is true if the proof is valid. The agent then removes its tasks, and exits.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DeliverEviction {
+    pub added_at: Timestamp,
+    pub eviction_proof: Value,
 }
 
 /// Makes the agent reconnect to missing members at once.

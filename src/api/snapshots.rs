@@ -10,6 +10,8 @@ use raptor_planner::services::copies::RecoveryPlan;
 use raptor_planner::services::plan::DataMove;
 use serde::{Deserialize, Serialize};
 
+use crate::WriteRequest;
+
 /// The stores of all members.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListSnapshots;
@@ -58,6 +60,10 @@ pub struct SnapshotReceipt {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetComputers;
 
+/// Asks a member for the id of its Docker engine. The response is `None` if no engine responds.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetEngineId;
+
 /// Asks which data must move before some members are removed, and which data would be lost.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct PlanEvacuation {
@@ -65,6 +71,19 @@ pub struct PlanEvacuation {
     pub leaving: BTreeMap<NodeId, Name>,
     /// Those of them whose machines are destroyed, together with any members that run inside.
     pub destroyed: BTreeSet<NodeId>,
+    /// True if the removal follows at once. The leaving members get [`RefuseData`] first, so that a plan
+    /// without moves and losses stays true.
+    #[serde(default)]
+    pub is_final: bool,
+}
+
+/// Makes a member that is about to be removed accept no data for a minute.
+///
+/// The response is a conflict if the receiver or `node` itself knows that services have data on `node`. If
+/// `node` is unreachable, only the receiver's document counts.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RefuseData {
+    pub node: NodeId,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -239,6 +258,14 @@ pub enum PlanMoves {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct MoveData(pub DataMove);
+
+/// Marks a member as drained, and carries out the moves in order, even if the caller hangs up. No further move
+/// begins once the mark is removed. The response has the result of each move.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DrainMember {
+    pub mark: WriteRequest,
+    pub moves: Vec<DataMove>,
+}
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Moved {

@@ -12,7 +12,9 @@ use std::fmt;
 
 use raptor_model::snapshot::{Snapshot, StoreId, StoreReport};
 use raptor_model::volume_history::VolumeHistory;
-use raptor_model::{AppRecord, AppRecords, MachineRecord, MachineRecords, Name, NodeId};
+use raptor_model::{
+    AppRecord, AppRecords, MachineAccess, MachineRecord, MachineRecords, Name, NodeId,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::machines::ADOPTED;
@@ -42,14 +44,27 @@ impl EvacuationPlan {
     pub fn is_complete(&self) -> bool {
         self.moves.is_empty() && self.losses.is_empty()
     }
+
+    /// Names all data that is lost if the members are removed right now.
+    pub fn remaining_data(&self) -> Vec<String> {
+        let mut subjects: Vec<String> = self.losses.iter().map(Loss::subject).collect();
+        for planned in &self.moves {
+            for volume in &planned.volumes {
+                subjects.push(format!("{volume} of {} on {}", planned.app, planned.source_name));
+            }
+        }
+        subjects
+    }
 }
 
-/// The copied volumes of one app whose owner is removed. Its `Display` names the command that recovers them.
+/// An app whose volumes lose their owner in a removal, but have a copy on a member that stays.
+///
+/// The app's services wait until the operator recovers the volumes. `Display` prints the command for that.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Orphan {
     pub app: String,
     pub owner: NodeId,
-    /// One of the volumes. Its recovery takes the others along.
+    /// The volume to name in `volume recover`, which also recovers the app's other volumes of this owner.
     pub volume: String,
 }
 
@@ -79,7 +94,9 @@ pub fn orphans(
                 latest_copy(record, volume, remaining).is_some()
             });
 
-            if let Some(volume) = copied.or(group.volumes.first().filter(|_| has_standby)) {
+            // A standby that has not listed its stores may still have a copy.
+            let presumed = if has_standby { group.volumes.first() } else { None };
+            if let Some(volume) = copied.or(presumed) {
                 orphans.push(Orphan {
                     app: app.clone(),
                     owner: group.owner,
@@ -132,6 +149,8 @@ pub struct Departure {
     pub reachable: BTreeSet<NodeId>,
     pub stores: Vec<StoreReport>,
     pub volumes: BTreeMap<NodeId, VolumeListing>,
+    /// The id of the Docker engine of each worker whose machine is destroyed, as the worker reports it.
+    pub worker_engines: BTreeMap<NodeId, String>,
     /// For each reachable owner that leaves, how it can be drained, or why that could not be planned.
     pub drains: BTreeMap<NodeId, Result<MovePlan, String>>,
 }
@@ -146,6 +165,7 @@ impl Departure {
             member.check_unused_data();
             member.check_last_copies();
             member.check_named_snapshots();
+            member.check_guests_of_worker();
         }
 
         EvacuationPlan {
@@ -468,6 +488,29 @@ impl<'a> LeavingMember<'a> {
         let with_member = content(own.chain(departure.staying_stores()).collect());
         let without_member = content(departure.staying_stores().collect());
         with_member != without_member
+    }
+
+    /// Checks the members that run in a worker's Docker engine. The worker may lie, so its report stops the
+    /// removal instead of moving the data of those members.
+    fn check_guests_of_worker(&mut self) {
+        let departure = self.departure;
+        let Some(engine) = departure.worker_engines.get(&self.node) else { return };
+        let is_in_engine =
+            |machine: &MachineRecord| machine.lifecycle.driver_scope.as_ref() == Some(engine);
+
+        // The engine outlives a worker that is only a process beside it, or one of its containers.
+        if self
+            .machines()
+            .any(|own| is_in_engine(own) || matches!(own.access, Some(MachineAccess::Local { .. })))
+        {
+            return;
+        }
+
+        for machine in departure.machines.values() {
+            if is_in_engine(machine) && machine.node.is_some_and(|node| departure.stays(node)) {
+                self.lose(None, machine.name.as_str(), LossReason::Guest);
+            }
+        }
     }
 
     /// Checks the snapshots that only an operator may delete, including forks.
