@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use raptor_model::volume_history::{ForkCheck, Generation, KeptSnapshots, Origin, VolumeHistory};
+use raptor_model::volume_history::{
+    ForkCheck, Generation, KeptSnapshots, Origin, PendingDeletion, VolumeHistory,
+};
 use raptor_model::{AppRecord, AppRecords, FieldPath, MachineRecords, NodeId, Timestamp};
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::survey::DataPlan;
@@ -78,6 +80,11 @@ impl HistoryWriter<'_> {
             return DocumentChange::Unset { path };
         }
         DocumentChange::Set { path, value: json!(kept) }
+    }
+
+    /// Replaces the list of volumes that the removal of the app has yet to delete.
+    pub fn set_pending_deletions(self, pending: &[PendingDeletion]) -> DocumentChange {
+        self.set(&["pending_deletions"], json!(pending))
     }
 
     /// Saves the standbys and snapshot holders of an app whose record is about to be removed.
@@ -215,6 +222,12 @@ impl DeletedVolume<'_> {
                     changes.extend(writer.end(key));
                     changes.push(deploy::unset(app, &["unnamed_volumes", key]));
                 }
+            }
+
+            let mut pending = record.data.pending_deletions.clone();
+            pending.retain(|deletion| deletion.name != name || deletion.node != node);
+            if pending != record.data.pending_deletions {
+                changes.push(writer.set_pending_deletions(&pending));
             }
 
             for (key, owners) in &record.global_volumes {

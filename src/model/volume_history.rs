@@ -24,6 +24,18 @@ pub struct DataRecord {
     /// The snapshots that each member has kept after a removal of the app.
     #[serde(deserialize_with = "readable_entries", skip_serializing_if = "BTreeMap::is_empty")]
     pub kept_snapshots: BTreeMap<NodeId, KeptSnapshots>,
+    /// The volumes that the last removal of the app has yet to delete.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pending_deletions: Vec<PendingDeletion>,
+}
+
+/// A volume that a user has asked `service rm --volumes` to delete.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingDeletion {
+    pub name: String,
+    pub node: NodeId,
+    /// True for a Docker volume, and false for a directory that raptor manages.
+    pub is_container: bool,
 }
 
 /// What one member stores of a removed app. The removal records it, and the member keeps it up to date.
@@ -68,6 +80,7 @@ impl DataRecord {
             histories,
             app_removed_at: serde_json::from_value(record["app_removed_at"].clone()).ok(),
             kept_snapshots: entries_of(&record["kept_snapshots"]),
+            pending_deletions: Vec::new(),
         }
     }
 

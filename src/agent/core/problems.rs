@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use raptor_api::member_overview;
 use raptor_model::{Facts, Name, Problem, ProblemKind};
+use raptor_planner::services::deletions::deletion_problems;
 use raptor_planner::services::forks::{FormerOwner, leftover_problems};
 use raptor_planner::workers::{WORKER_MARK, mark_worker_text};
 use raptor_sys::clock::wall_clock;
@@ -217,6 +218,13 @@ impl Core {
         leftover_problems(&apps, find_member, wall_clock())
     }
 
+    fn deletion_problems(&self) -> Vec<Problem> {
+        let apps = self.fleet_records().apps_with_removed().collect();
+        deletion_problems(&apps, |node| {
+            Some(self.document_members().members.get(&node)?.name.clone())
+        })
+    }
+
     /// All but those of the apps, of the modules and of the plan for the machines.
     pub(super) fn known_problems(&self) -> Vec<Problem> {
         use ProblemKind::{Clock, Document, Journal, Member, Network};
@@ -249,6 +257,7 @@ impl Core {
         }
         own.extend(self.parts.repairs.iter().map(|repair| Problem::new(Document, repair, wait)));
         own.extend(self.leftover_problems());
+        own.extend(self.deletion_problems());
         let journal = controller.journal.problems();
         own.extend(journal.iter().map(|it| Problem::from_error(Journal, it, "check that disk")));
         for notice in self.recent_notices() {

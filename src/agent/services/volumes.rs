@@ -215,7 +215,13 @@ impl OwnVolumes {
                     Err(why) => Err(AgentError::Unavailable(why)),
                 }
             }
-            VolumeDriver::Docker => docker(&["volume", "rm", "--", name]).await.map(drop),
+            VolumeDriver::Docker => {
+                let removed = docker(&["volume", "rm", "--", name]).await;
+                if removed.is_err() && matches!(self.find(driver, name).await, Ok(None)) {
+                    return Err(AgentError::NotFound(format!("there is no volume {name}")));
+                }
+                removed.map(drop)
+            }
         }?;
         for note in self.guard.notes(&self.guard.key(driver, name)) {
             // One that stays makes a later start ask for `volume create`.

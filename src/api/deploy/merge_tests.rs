@@ -298,3 +298,24 @@ fn owner_that_a_user_lets_continue_beats_a_concurrent_failover() {
     let current = partition.heal().generation(VOLUME).unwrap().clone();
     assert_eq!((current.owner, current.epoch), (owner, 2));
 }
+
+#[test]
+fn pending_deletion_survives_a_merge_and_ends_with_its_volume() {
+    use raptor_model::volume_history::PendingDeletion;
+
+    use crate::volume_history::DeletedVolume;
+
+    let mut partition = Partition::after(&[Command::Deploy(1), Accept, Remove]);
+    let record = partition.record(0);
+    let node = record.volumes[VOLUME];
+    let pending = [PendingDeletion { name: VOLUME.to_owned(), node, is_container: true }];
+    let change = HistoryWriter { app: APP, record: &record }.set_pending_deletions(&pending);
+    partition.write(0, vec![change]);
+    partition.heal();
+    assert_eq!(partition.record(1).data.pending_deletions, pending);
+
+    let apps = AppRecords::from([(APP.to_owned(), partition.record(1))]);
+    let deleted = DeletedVolume { name: VOLUME, node, had_files: true };
+    partition.write(1, deleted.changes(&apps, &MachineRecords::new()));
+    assert!(partition.record(1).data.pending_deletions.is_empty());
+}

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
 use raptor_agent::certificates::ROOT_SECRET;
-use raptor_api::deploy::{app_path, records, removal_changes};
+use raptor_api::deploy::{app_path, records, records_with_removed, removal_changes};
 use raptor_api::request::{GetSshInfo, ListCertificates, ListVolumes};
 use raptor_api::snapshots::PlanMoves;
 use raptor_api::{
@@ -15,6 +15,7 @@ use raptor_api::{
     VolumeReport, WriteRequest,
 };
 use raptor_model::{EventKind, FieldPath, Name, Revision, SecretRecord, Timestamp};
+use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
 use raptor_store::document::{CERTIFICATES, DRAINED, SECRETS};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -40,7 +41,8 @@ use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::journal::{self, AuditEvent};
 use crate::cli::operations::secrets::only_of_app;
 use crate::cli::operations::volumes::{
-    describe, kept_folders, leave_app_data, own_volumes, remove_volume,
+    describe, kept_folders, leave_app_data, own_volumes, record_deletions, remove_volume,
+    undeleted_volumes,
 };
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::progress::progress;
@@ -151,7 +153,8 @@ pub enum ServiceCommand {
     Certificates(CertificatesArguments),
     /// Stop all services of an app and remove them; volumes stay
     ///
-    /// The exit status is 3 if a service may still run on a member that is unreachable.
+    /// The exit status is 3 if a service may still run on a member that is unreachable. If the command is
+    /// interrupted before it has deleted the volumes, run it again.
     #[command(after_long_help = "Examples:
   raptor service rm shop
   raptor service rm shop --volumes     also its data")]
@@ -265,9 +268,7 @@ pub async fn run(
             changer.roll_back(globals, app, revision).await
         }
         ServiceCommand::Rm { app, volumes } => {
-            check_app(&apps, &app).map_err(|error| {
-                if volumes { error.with_hint(LEFT_VOLUMES_HINT) } else { error }
-            })?;
+            check_removable(&changer.client, &apps, &app, volumes).await?;
             changer.remove(globals, app, volumes).await
         }
         _ => Ok(Outcome::ENDED),
@@ -504,7 +505,11 @@ impl Changer {
         let Self { client, interrupt } = self;
         let document = client.document().await?;
         let listed = client.call(&ListVolumes).await?;
-        let own = own_volumes(&document, &app, &listed, &client.members().await?);
+        let members = client.members().await?;
+        let all_apps = records_with_removed(&document);
+
+        let mut own = own_volumes(&document, &app, &listed, &members);
+        own.extend(undeleted_volumes(&all_apps, &app, &listed, &members));
         let (deleted, volumes) = if with_volumes {
             (own.clone(), OwnVolumes::Deleted(own))
         } else {
@@ -515,7 +520,8 @@ impl Changer {
         let copied = statuses.filter(|it| it.copied_at.is_some()).map(|it| it.volume).min();
         let mut changes = removal_changes(&app, &records(&document), &listed, wall_clock());
         changes.extend(leave_app_data(&document, &app));
-        for sentence in kept_folders(&document, &app, &client.members().await?) {
+        changes.extend(record_deletions(&all_apps, &app, &deleted, &members));
+        for sentence in kept_folders(&document, &app, &members) {
             globals.note(&sentence);
         }
         for secret in only_of_app(&document, &app) {
@@ -554,15 +560,57 @@ impl Changer {
             };
             stopped.map_err(|error| with_left_volumes(error, &app, &deleted))?;
 
-            for (index, volume) in deleted.iter().enumerate() {
-                let removed = remove_volume(&client, volume).await;
-                removed.map_err(|error| with_left_volumes(error, &app, &deleted[index..]))?;
-            }
+            delete_volumes(&client, &app, &deleted).await?;
 
             let services = before.as_ref().map_or(&[][..], |status| &status.services);
             let unconfirmed = Unconfirmed::find(&client, services).await?;
             Ok(AppRemoved { removed: app, volumes, copied, unconfirmed }.into())
         }))
+    }
+}
+
+/// Fails if `service rm` has nothing to do for `app`.
+async fn check_removable(
+    client: &ApiClient,
+    apps: &[AppStatus],
+    app: &str,
+    with_volumes: bool,
+) -> Result<(), CliError> {
+    let all_apps = records_with_removed(&client.document().await?);
+    if !pending_deletions(&all_apps.iter().collect(), app).is_empty() {
+        return Ok(());
+    }
+    if !with_volumes {
+        return check_app(apps, app);
+    }
+
+    // An app is still listed while its last tasks stop, but its file no longer tells which volumes are its own.
+    if all_apps.get(app).is_some_and(|record| record.is_removed() && !record.volumes.is_empty()) {
+        return Err(
+            CliError::user(format!("{app} is already removed")).with_hint(LEFT_VOLUMES_HINT)
+        );
+    }
+    check_app(apps, app).map_err(|error| error.with_hint(LEFT_VOLUMES_HINT))
+}
+
+/// Tries to delete every volume, so that one unreachable member does not block the others.
+async fn delete_volumes(
+    client: &ApiClient,
+    app: &str,
+    volumes: &[VolumeReport],
+) -> Result<(), CliError> {
+    let mut first_error = None;
+    let mut left = Vec::new();
+    for volume in volumes {
+        if let Err(error) = remove_volume(client, volume).await {
+            first_error = first_error.or(Some(error));
+            left.push(volume.clone());
+        }
+    }
+
+    match first_error {
+        Some(error) => Err(with_left_volumes(error, app, &left)),
+        None => Ok(()),
     }
 }
 
@@ -576,7 +624,7 @@ fn with_left_volumes(error: CliError, app: &str, left: &[VolumeReport]) -> CliEr
             "{app} is removed, but these volumes were not deleted: {}",
             describe(left)
         ))
-        .with_hint(LEFT_VOLUMES_HINT)
+        .with_hint(deletion_remedy(app))
 }
 
 #[derive(Debug, Args)]

@@ -5,11 +5,15 @@ use std::collections::BTreeSet;
 use raptor_api::deploy::{leave_data, left_data_path, records, records_with_removed};
 use raptor_api::request::RemoveVolume;
 use raptor_api::volume_history::{DeletedVolume, HistoryWriter};
-use raptor_api::{ApiClient, DocumentChange, VolumeReport, VolumeRequest, WriteRequest};
+use raptor_api::{
+    AgentError, ApiClient, ClientError, DocumentChange, VolumeDriver, VolumeReport, VolumeRequest,
+    WriteRequest,
+};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::shell::hint_argument;
-use raptor_model::volume_history::Origin;
+use raptor_model::volume_history::{Origin, PendingDeletion};
 use raptor_model::{AppRecords, EventKind, MachineRecords, Member, Name, NodeId};
+use raptor_planner::services::deletions::pending_deletions;
 use raptor_planner::services::volumes::{
     AppVolume, app_data, app_volumes, data_name, project_volume,
 };
@@ -43,6 +47,58 @@ pub fn own_volumes(
     own.retain(|report| report.name != project_volume(app));
     own.sort_by_key(|report| report.error.is_some());
     own
+}
+
+/// The change that records which `volumes` the removal of `app` is going to delete. Every removal writes it, so
+/// that a removal without `--volumes` cancels an earlier deletion. Returns `None` for an unknown app.
+pub fn record_deletions(
+    apps: &AppRecords,
+    app: &str,
+    volumes: &[VolumeReport],
+    members: &[Member],
+) -> Option<DocumentChange> {
+    let record = apps.get(app)?;
+    let mut pending = Vec::new();
+    for volume in volumes {
+        if let Some(member) =
+            members.iter().find(|member| Some(&member.name) == volume.node.as_ref())
+        {
+            let is_container = volume.driver == VolumeDriver::Docker;
+            pending.push(PendingDeletion {
+                name: volume.name.clone(),
+                node: member.id,
+                is_container,
+            });
+        }
+    }
+    Some(HistoryWriter { app, record }.set_pending_deletions(&pending))
+}
+
+/// The volumes that an interrupted `service rm --volumes` has left of `app`. `apps` includes the removed apps.
+pub fn undeleted_volumes(
+    apps: &AppRecords,
+    app: &str,
+    known: &[VolumeReport],
+    members: &[Member],
+) -> Vec<VolumeReport> {
+    let mut volumes = Vec::new();
+    for deletion in pending_deletions(&apps.iter().collect(), app) {
+        let driver =
+            if deletion.is_container { VolumeDriver::Docker } else { VolumeDriver::Folder };
+        let member = members.iter().find(|member| member.id == deletion.node);
+        let node = member.map(|member| member.name.clone());
+
+        let listed = known.iter().find(|report| {
+            report.name == deletion.name && report.driver == driver && report.node == node
+        });
+        let size_bytes = listed.and_then(|report| report.size_bytes);
+        volumes.push(VolumeReport {
+            node,
+            size_bytes,
+            ..VolumeReport::named(&deletion.name, driver)
+        });
+    }
+    volumes
 }
 
 /// What even `service rm --volumes` leaves of an app, as sentences.
@@ -120,7 +176,11 @@ pub async fn remove_volume(client: &ApiClient, volume: &VolumeReport) -> Result<
     let VolumeReport { name, driver, node, .. } = volume;
     if node.is_some() && !volume.is_missing {
         let request = VolumeRequest { name: name.clone(), driver: *driver, node: node.clone() };
-        return Ok(client.call(&RemoveVolume(request)).await?);
+        match client.call(&RemoveVolume(request)).await {
+            // The agent that deleted the volume may have crashed before it recorded that.
+            Err(ClientError::Refused(AgentError::NotFound(_))) => {}
+            result => return Ok(result?),
+        }
     }
 
     let members = client.members().await?;

@@ -3,6 +3,7 @@
 pub mod build_platform;
 pub mod changes;
 pub mod copies;
+pub mod deletions;
 pub mod desired;
 pub mod evacuation;
 pub mod exposure;

@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::e2e::services::Shop;
@@ -192,4 +193,35 @@ fn commands_run_before_and_after_the_start_and_before_the_stop() {
     wait_for("pre_start 1, pre_start 2, run, post_start hello, ");
     shop.sandbox.raptor(["service", "stop", "shop/web"]).success();
     wait_for("pre_start 1, pre_start 2, run, post_start hello, pre_stop, ");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn killed_removal_is_named_by_status_and_completed_by_the_same_command() {
+    let shop = Shop::new(1);
+    let sandbox = &shop.sandbox;
+
+    // The task cannot stop before the test creates this file, so the command is killed while it waits.
+    let gate = sandbox.path().join("may-stop");
+    let pre_stop = format!(
+        "    user: '${{RAPTOR_TEST_UID}}'
+    pre_stop: [{{command: [timeout, '60', sh, -c, 'until test -e {}; do sleep 0.1; done']}}]
+    volumes:",
+        gate.display()
+    );
+    shop.write("keeper.sh", KEEPER);
+    shop.write("compose.yaml", &COMPOSE.replace("    volumes:", &pre_stop));
+    shop.deploy(&[]).success();
+
+    let remove = ["service", "rm", "shop", "--volumes", "--yes"];
+    let is_named = || sandbox.raptor(["status"]).run().stdout.contains("not deleted yet");
+    let running = sandbox.raptor(remove).start();
+    wait_until(LIMIT, "the warning", || is_named().then_some(()).ok_or("no warning"));
+    running.signal(Signal::KILL);
+    fs::write(&gate, "").unwrap();
+
+    assert!(volume(sandbox, "local-1").is_some());
+    sandbox.raptor(remove).success();
+    assert!(volume(sandbox, "local-1").is_none());
+    assert!(!is_named());
 }

@@ -1,0 +1,107 @@
+//! Finds the volumes that an interrupted `service rm --volumes` has left.
+//!
+//! The members never delete these volumes by themselves. The removal may come from the other side of a network
+//! partition, and a merge must not delete data. Instead, `status` names the volumes until the user repeats the command.
+
+use std::collections::BTreeMap;
+
+use raptor_model::shell::hint_argument;
+use raptor_model::volume_history::PendingDeletion;
+use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind};
+
+use crate::services::volumes::volumes_of;
+
+/// The volumes of `app` that remain to be deleted. `apps` includes the removed apps.
+pub fn pending_deletions(apps: &BTreeMap<&String, &AppRecord>, app: &str) -> Vec<PendingDeletion> {
+    let mut pending = Vec::new();
+    for (name, record) in apps {
+        // A new deploy of the app cancels the deletion.
+        if name.as_str() == app && record.is_removed() {
+            pending.clone_from(&record.data.pending_deletions);
+        }
+    }
+
+    // Another app may have adopted a volume since.
+    for (other, record) in apps.iter().filter(|(other, _)| other.as_str() != app) {
+        pending.retain(|deletion| {
+            let is_owned = record.volumes.get(&deletion.name) == Some(&deletion.node);
+            let is_used = volumes_of(other, record).iter().any(|used| used.name == deletion.name);
+            !is_owned && !is_used
+        });
+    }
+    pending
+}
+
+/// Describes the pending deletions of all apps for `status`. `name_of` returns `None` for a former member.
+pub fn deletion_problems(
+    apps: &BTreeMap<&String, &AppRecord>,
+    name_of: impl Fn(NodeId) -> Option<Name>,
+) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for app in apps.keys() {
+        let mut places = Vec::new();
+        for deletion in pending_deletions(apps, app) {
+            if let Some(member) = name_of(deletion.node) {
+                places.push(format!("{} on {member}", deletion.name));
+            }
+        }
+        if places.is_empty() {
+            continue;
+        }
+
+        // This is only a warning, because the command may still be running.
+        let message =
+            format!("{app} is removed, but its volumes are not deleted yet: {}", places.join(", "));
+        problems.push(Problem::new(ProblemKind::Volume, message, deletion_remedy(app)).warning());
+    }
+    problems
+}
+
+/// Tells the user how to complete or cancel the pending deletions of `app`.
+pub fn deletion_remedy(app: &str) -> String {
+    let app = hint_argument(app);
+    format!(
+        "`raptor service rm {app} --volumes` deletes them, and `raptor service rm {app}` keeps them"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::AppRecords;
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    fn interrupted_removal() -> AppRecords {
+        let deletion = PendingDeletion {
+            name: "shop_db".to_owned(),
+            node: key(1).node_id(),
+            is_container: true,
+        };
+        let mut record = AppRecord::default();
+        record.data.pending_deletions.push(deletion);
+        [("shop".to_owned(), record)].into()
+    }
+
+    fn problems(apps: &AppRecords) -> Vec<Problem> {
+        deletion_problems(&apps.iter().collect(), |_| "web-1".parse().ok())
+    }
+
+    #[test]
+    fn pending_deletion_is_reported_until_the_app_is_deployed_again() {
+        let mut apps = interrupted_removal();
+        assert!(problems(&apps)[0].message.contains("shop_db on web-1"));
+
+        apps.get_mut("shop").unwrap().desired = "a".into();
+        assert!(problems(&apps).is_empty());
+    }
+
+    #[test]
+    fn pending_deletion_spares_a_volume_that_another_app_has_adopted() {
+        let mut apps = interrupted_removal();
+        let volumes = [("shop_db".to_owned(), key(1).node_id())].into();
+        apps.insert("store".to_owned(), AppRecord { volumes, ..AppRecord::default() });
+
+        assert!(problems(&apps).is_empty());
+    }
+}
