@@ -34,8 +34,8 @@ use crate::snapshots::{
     BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetComputers,
     GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData,
     Moved, OpenStore, PlanEvacuation, PlanMoves, PutStoreFile, RecoverVolume, Recovery,
-    RequestLease, RestoreSnapshots, Restored, RevokeLease, SnapshotList, SnapshotReceipt,
-    StoreCheck, StoreSession, TakeSnapshot, VolumesBackedUp,
+    RequestLease, RestoreSnapshots, RestoreVolumes, Restored, RevokeLease, SnapshotList,
+    SnapshotReceipt, StoreCheck, StoreSession, TakeSnapshot, VolumesBackedUp,
 };
 use crate::{
     AdmitRequest, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo, BringImage,
@@ -161,6 +161,7 @@ routes! {
     POST   "/v1/snapshots"                    TakeSnapshot => SnapshotReceipt, UNLIMITED;
     DELETE "/v1/snapshots"                    ForgetSnapshot => (), UNLIMITED;
     POST   "/v1/snapshots/check"              CheckStore => StoreCheck, UNLIMITED;
+    POST   "/v1/volumes/restore"              RestoreVolumes => Restored, UNLIMITED;
     POST   "/v1/snapshots/restore"            RestoreSnapshots => Restored, UNLIMITED;
 
     GET    "/v1/images"                       ListImages => Vec<AppImage>, QUICK;

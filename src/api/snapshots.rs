@@ -93,6 +93,15 @@ pub struct StoreCheck {
     pub damaged: Vec<String>,
 }
 
+/// Performs `restore` for a user, and then records the new owner of each volume that no app uses. The agent
+/// completes both steps even if the client disconnects.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RestoreVolumes {
+    pub restore: RestoreSnapshots,
+    /// The snapshot from which all of the volumes are restored.
+    pub snapshot: Snapshot,
+}
+
 /// Unpacks snapshots into volumes of `node`. What they replace is saved first, and the tasks that use it
 /// start again afterwards.
 #[derive(Debug, Serialize, Deserialize)]

@@ -6,6 +6,7 @@ use raptor_model::volume_history::{
     ForkCheck, Generation, KeptSnapshots, Origin, PendingDeletion, VolumeHistory,
 };
 use raptor_model::{AppRecord, AppRecords, FieldPath, MachineRecords, NodeId, Timestamp};
+use raptor_planner::services::copies::snapshot_origin;
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::{app_volumes, data_name, histories_of, is_exclusive};
@@ -14,6 +15,7 @@ use serde_json::{Value, json};
 
 use crate::DocumentChange;
 use crate::deploy::{self, left_data_path};
+use crate::snapshots::{RestoreMode, RestoreVolumes};
 
 /// Builds the changes of the volume histories of one app, which may have been removed. Every `key` is a
 /// key of [`AppRecord::volumes`].
@@ -162,6 +164,64 @@ pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<Do
                 || used.iter().any(|volume| volume.app == *other && volume.name == *key);
             if record.volumes.get(key) == Some(node) && !is_used {
                 changes.extend(HistoryWriter { app: other, record }.end(key));
+            }
+        }
+    }
+    changes
+}
+
+/// A volume with a history that no deployed app uses, as after `service rm`.
+pub struct KeptVolume<'a> {
+    pub history: HistoryWriter<'a>,
+    /// The key in [`AppRecord::volumes`].
+    pub key: &'a str,
+    /// `None` if the volume was deleted.
+    pub owner: Option<NodeId>,
+}
+
+impl<'a> KeptVolume<'a> {
+    /// Finds the kept volumes that are called `name`. `apps` includes the removed apps.
+    pub fn find(apps: &'a AppRecords, name: &str) -> Vec<Self> {
+        let mut found = Vec::new();
+        if app_volumes(apps).iter().any(|volume| volume.name == name) {
+            return found;
+        }
+        for (app, record) in apps {
+            for key in record.data.histories.keys().filter(|key| data_name(app, key) == name) {
+                let owner = record.volumes.get(key).copied();
+                found.push(Self { history: HistoryWriter { app, record }, key, owner });
+            }
+        }
+
+        // An app whose volume another app has adopted has no more say.
+        if found.iter().any(|kept| kept.owner.is_some()) {
+            found.retain(|kept| kept.owner.is_some());
+        }
+        found
+    }
+
+    /// The change that lets the next deploy use the volume on `node`. `None` if `node` is the owner.
+    pub fn give_to(&self, node: NodeId, origin: Origin) -> Option<DocumentChange> {
+        (self.owner != Some(node)).then(|| self.history.add_generation(self.key, node, origin))
+    }
+}
+
+/// The changes that let the next deploy use the restored volumes that no app uses now. `apps` includes the removed
+/// apps.
+pub fn restore_changes(apps: &AppRecords, request: &RestoreVolumes) -> Vec<DocumentChange> {
+    let RestoreVolumes { restore, snapshot } = request;
+    let mut changes = Vec::new();
+    if restore.mode != RestoreMode::Replace {
+        return changes;
+    }
+
+    for volume in &restore.volumes {
+        for kept in KeptVolume::find(apps, &volume.name) {
+            let KeptVolume { history, key, .. } = kept;
+            let origin = snapshot_origin(history.app, history.record, key, &volume.store, snapshot);
+            // The snapshot lacks the paths of a project directory that other members have.
+            if origin != Origin::Unrelated {
+                changes.extend(kept.give_to(restore.node, origin));
             }
         }
     }

@@ -3,14 +3,17 @@
 use axum::Json;
 use axum::body::to_bytes;
 use axum::response::IntoResponse;
-use raptor_api::AgentError;
 use raptor_api::snapshots::{
     BackUpVolumes, CheckStore, CloseStore, FetchAppFiles, ForgetSnapshot, GetStoreFile,
     ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData, PutStoreFile,
-    RecoverVolume, RestoreSnapshots, TakeSnapshot,
+    RecoverVolume, RestoreSnapshots, RestoreVolumes, Restored, TakeSnapshot,
 };
+use raptor_api::volume_history::restore_changes;
+use raptor_api::{AgentError, WriteRequest};
 use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
 
+use crate::AgentContext;
+use crate::handle::Command;
 use crate::http::files::detached;
 use crate::http::server::Routes;
 use crate::services::copies::{blocking, list_all, move_data, offsite, recover, restore, take_now};
@@ -35,6 +38,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
             }
             detached(async move { restore(&agent, &request).await }).await
         })
+        .json(|agent, request: RestoreVolumes| detached(restore_and_record(agent, request)))
         .json(|agent, request: MoveData| async move {
             if request.0.source != agent.me() {
                 return agent.call_member(request.0.source, &request).await;
@@ -57,6 +61,26 @@ pub(super) fn routes(routes: Routes) -> Routes {
             )
             .await
         })
+}
+
+async fn restore_and_record(
+    agent: AgentContext,
+    request: RestoreVolumes,
+) -> Result<Restored, AgentError> {
+    let node = request.restore.node;
+    let restored = if node == agent.me() {
+        restore(&agent, &request.restore).await?
+    } else {
+        agent.call_member(node, &request.restore).await?
+    };
+
+    let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
+    let changes = restore_changes(&apps, &request);
+    if !changes.is_empty() {
+        let note = format!("restore the volumes of {} on another member", request.restore.app);
+        agent.handle().ask(|reply| Command::Write(WriteRequest { note, changes }, reply)).await?;
+    }
+    Ok(restored)
 }
 
 /// A change that has reached the disk must reach the memory, too.

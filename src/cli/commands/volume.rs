@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use raptor_api::deploy::{records, records_with_removed};
 use raptor_api::request::{CreateVolume, ListVolumes};
-use raptor_api::volume_history::HistoryWriter;
+use raptor_api::volume_history::{HistoryWriter, KeptVolume};
 use raptor_api::{VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::lease::FailoverStatus;
@@ -27,7 +27,7 @@ use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::check_readable;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::volumes::{
-    KeptVolume, describe, forget_absent, forget_path, leave, remove_volume, uses, write_forgetting,
+    describe, forget_absent, forget_path, leave, remove_volume, uses, write_forgetting,
 };
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, bytes, format_duration};

@@ -11,12 +11,10 @@ use raptor_api::{
 };
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::shell::hint_argument;
-use raptor_model::volume_history::{Origin, PendingDeletion};
+use raptor_model::volume_history::PendingDeletion;
 use raptor_model::{AppRecords, EventKind, MachineRecords, Member, Name, NodeId};
 use raptor_planner::services::deletions::pending_deletions;
-use raptor_planner::services::volumes::{
-    AppVolume, app_data, app_volumes, data_name, project_volume,
-};
+use raptor_planner::services::volumes::{AppVolume, app_data, app_volumes, project_volume};
 use serde_json::Value;
 
 use crate::cli::error::CliError;
@@ -222,42 +220,6 @@ pub async fn write_forgetting(
     let note = format!("forgot the missing volume {name}");
     let event = AuditEvent::new(EventKind::Volume, name, &note);
     Ok(journal::write_document(client, &WriteRequest { note, changes }, Some(event)).await?)
-}
-
-/// A volume with a history that no deployed app uses, as after `service rm`.
-pub struct KeptVolume<'a> {
-    pub history: HistoryWriter<'a>,
-    /// The key in [`raptor_model::AppRecord::volumes`].
-    pub key: &'a str,
-    /// `None` if the volume was deleted.
-    pub owner: Option<NodeId>,
-}
-
-impl<'a> KeptVolume<'a> {
-    /// Finds those that are called `name`. `apps` includes the removed apps.
-    pub fn find(apps: &'a AppRecords, name: &str) -> Vec<Self> {
-        let mut found = Vec::new();
-        if !uses(apps, name).is_empty() {
-            return found;
-        }
-        for (app, record) in apps {
-            for key in record.data.histories.keys().filter(|key| data_name(app, key) == name) {
-                let owner = record.volumes.get(key).copied();
-                found.push(Self { history: HistoryWriter { app, record }, key, owner });
-            }
-        }
-
-        // An app whose volume another app has adopted has no more say.
-        if found.iter().any(|kept| kept.owner.is_some()) {
-            found.retain(|kept| kept.owner.is_some());
-        }
-        found
-    }
-
-    /// The change that lets the next deploy use the volume on `node`. `None` if `node` is the owner.
-    pub fn give_to(&self, node: NodeId, origin: Origin) -> Option<DocumentChange> {
-        (self.owner != Some(node)).then(|| self.history.add_generation(self.key, node, origin))
-    }
 }
 
 /// Adds the data that a removal of machines takes from the cluster to its plan or question.

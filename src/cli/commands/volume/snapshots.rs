@@ -8,16 +8,14 @@ use raptor_api::deploy::{records, records_with_removed};
 use raptor_api::request::ListImages;
 use raptor_api::snapshots::{
     CheckStore, FetchAppFiles, ForgetSnapshot, GetComputers, ListBackedUpSnapshots, ListSnapshots,
-    RecoverVolume, Recovery, RestoreMode, RestoreSnapshots, Restored, StoreCheck, TakeSnapshot,
-    VolumeRestore,
+    RecoverVolume, Recovery, RestoreMode, RestoreSnapshots, RestoreVolumes, Restored, StoreCheck,
+    TakeSnapshot, VolumeRestore,
 };
-use raptor_api::{ApiClient, WriteRequest};
+use raptor_api::volume_history::KeptVolume;
 use raptor_model::display::abridged_list;
 use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::{CopyStatus, Snapshot, SnapshotKind, StoreId, is_plain_name};
-use raptor_model::volume_history::Origin;
 use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
-use raptor_planner::services::copies::snapshot_origin;
 use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup, volume_group};
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use raptor_sys::clock::wall_clock;
@@ -36,7 +34,7 @@ use crate::cli::operations::apps::copies::omissions;
 use crate::cli::operations::apps::readiness::unready_services;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::journal::{self, AuditEvent};
-use crate::cli::operations::volumes::{KeptVolume, uses};
+use crate::cli::operations::volumes::uses;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, bytes, parse_duration};
 
@@ -647,45 +645,18 @@ impl PlannedRestore {
             confirm(globals, &format!("restore {what} (what is there is saved first{restarts})"))
                 .await?;
         }
+
+        let request = RestoreVolumes { restore: request, snapshot: snapshot.clone() };
         let unpacking = connection.client.call(&request);
         let Restored { saved_as, warnings, .. } =
             until_interrupted("the snapshot to be unpacked", unpacking, interrupt).await?;
         warn(globals, &warnings);
-        if replaces {
-            record_kept_volumes(&connection.client, &request, &snapshot).await?;
-        }
         let event = AuditEvent::new(EventKind::Volume, &name, &format!("restored {what}"));
         journal::record(&connection.client, vec![event]).await;
         warn(globals, &unready_services(&connection.client, (&services, &node), interrupt).await?);
         let (snapshot, at) = (snapshot.label().to_owned(), snapshot.at);
         Ok(SnapshotRestored { restored: name, others, node, snapshot, at, saved_as })
     }
-}
-
-/// Lets the next deploy use the restored volumes that no app uses now.
-async fn record_kept_volumes(
-    client: &ApiClient,
-    request: &RestoreSnapshots,
-    snapshot: &Snapshot,
-) -> Result<(), CliError> {
-    let apps = records_with_removed(&client.document().await?);
-    let mut changes = Vec::new();
-    for volume in &request.volumes {
-        for kept in KeptVolume::find(&apps, &volume.name) {
-            let KeptVolume { history, key, .. } = kept;
-            let origin = snapshot_origin(history.app, history.record, key, &volume.store, snapshot);
-            // The snapshot lacks the paths of a project directory that other members have.
-            if origin != Origin::Unrelated {
-                changes.extend(kept.give_to(request.node, origin));
-            }
-        }
-    }
-
-    if !changes.is_empty() {
-        let note = format!("restore the volumes of {} on another member", request.app);
-        client.write(&WriteRequest { note, changes }).await?;
-    }
-    Ok(())
 }
 
 pub(super) async fn until_interrupted<T>(
