@@ -310,6 +310,7 @@ fn remove<'a>(
     let path = FieldPath::root().join(SECRETS).join(name.as_str()).to_string();
     let request = WriteRequest { note, changes: vec![DocumentChange::Unset { path }] };
     Outcome::change(request.clone(), async move {
+        warn_if_cut_off(globals, &connection);
         if !users.is_empty() {
             confirm(globals, &request.note).await?;
         }

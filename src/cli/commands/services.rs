@@ -109,6 +109,10 @@ impl Report for Services {
 pub async fn services(globals: &GlobalOptions, arguments: ServicesArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
     let apps = list_apps(&connection).await?;
+    if let Some(warning) = Unconfirmed::find(&connection.client, &[]).await?.warning() {
+        globals.note_for_people(&format!("warning: {warning}"));
+    }
+
     let Some(target) = arguments.target else { return Ok(Services(apps).into()) };
 
     let (app, service) = target.find(&apps)?;

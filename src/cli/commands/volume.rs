@@ -501,7 +501,14 @@ fn find<'v>(
             .with_hint("name the member: --node NAME")),
         (None, _) => {
             let known = volumes.iter().map(|volume| volume.name.as_str());
-            Err(CliError::unknown("volume", name, known, "`raptor volume ls` lists them"))
+            let mut error =
+                CliError::unknown("volume", name, known, "`raptor volume ls` lists them");
+            for unlisted in volumes.iter().filter(|volume| volume.name.is_empty()) {
+                if let (Some(member), Some(cause)) = (&unlisted.node, &unlisted.error) {
+                    error = error.with_detail(format!("the volume may be on {member}: {cause}"));
+                }
+            }
+            Err(error)
         }
     }
 }

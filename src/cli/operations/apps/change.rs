@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raptor_api::deploy::{self, DeployResult, app_path};
 use raptor_api::jobs::trigger;
-use raptor_api::{ApiClient, AppStatus, DocumentChange, ServiceReport, WriteRequest};
+use raptor_api::{ApiClient, AppState, AppStatus, DocumentChange, ServiceReport, WriteRequest};
 use raptor_model::{
     AppRecord, Attempt, Deploy, EventKind, JobState, NodeId, Progress, Revision, Timestamp,
 };
@@ -206,6 +206,11 @@ fn run_again(target @ (app, service): AppService<'_>) -> ServiceWrite {
 }
 
 pub fn restart(target: AppService<'_>) -> Result<ServiceWrite, CliError> {
+    // Without the list of the old tasks, the restart would seem complete before it has begun.
+    if target.0.state == AppState::Unreachable {
+        let message = format!("cannot restart {}: its tasks are unknown", name_of(target));
+        return Err(CliError::remote(message).with_hint("`raptor status` says why; then try again"));
+    }
     if target.1.job.is_some() {
         return Ok(run_again(target));
     }
