@@ -206,3 +206,29 @@ async fn tcp_connection_outlives_the_draining_of_its_task() {
     drop(client);
     until(async || gateway.open("old").await == 0).await;
 }
+
+/// A server may use its whole `stop_grace_period` for a request, long after its drain has timed out.
+#[tokio::test]
+async fn open_request_finishes_after_its_task_has_left_the_table() {
+    static ARRIVED: tokio::sync::Notify = tokio::sync::Notify::const_new();
+    static MAY_RESPOND: tokio::sync::Notify = tokio::sync::Notify::const_new();
+
+    let gateway = Fixture::start().await;
+    let task = Task::http("old", |_| async {
+        ARRIVED.notify_one();
+        MAY_RESPOND.notified().await;
+        Response::new("x".repeat(BODY_SIZE))
+    })
+    .await;
+    let mut browser = Browser::new(gateway.publish(Protocol::Http, &[task.ready()]).await);
+
+    let request = browser.ask("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi");
+    let stop = async {
+        ARRIVED.notified().await;
+        gateway.publish(Protocol::Http, &[]).await;
+        MAY_RESPOND.notify_one();
+    };
+    let (response, ()) = tokio::join!(request, stop);
+
+    assert!(matches!(response, Ok((200, body)) if body.len() == BODY_SIZE));
+}
