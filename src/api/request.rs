@@ -34,7 +34,7 @@ use crate::snapshots::{
     BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot,
     GetComputers, GetEngineId, GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots,
     ListSnapshots, ListStoreFiles, MoveData, Moved, OpenStore, PlanEvacuation, PlanMoves,
-    PutStoreFile, RecoverVolume, Recovery, RefuseData, RequestLease, RestoreSnapshots, Restored,
+    PutStoreFile, RecoverVolume, Recovery, RefuseData, RequestLease, RestoreSnapshots, RestoreVolumes, Restored,
     RevokeLease, SnapshotList, SnapshotReceipt, StoreCheck, StoreSession, TakeSnapshot,
     VolumesBackedUp,
 };
@@ -166,6 +166,7 @@ routes! {
     POST   "/v1/snapshots"                    TakeSnapshot => SnapshotReceipt, UNLIMITED;
     DELETE "/v1/snapshots"                    ForgetSnapshot => (), UNLIMITED;
     POST   "/v1/snapshots/check"              CheckStore => StoreCheck, UNLIMITED;
+    POST   "/v1/volumes/restore"              RestoreVolumes => Restored, UNLIMITED;
     POST   "/v1/snapshots/restore"            RestoreSnapshots => Restored, UNLIMITED;
 
     GET    "/v1/images"                       ListImages => Vec<AppImage>, QUICK;

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use raptor_model::volume_history::{
-    DataOrigin, ForkCheck, Generation, KeptSnapshots, VolumeHistory,
+    ForkCheck, Generation, KeptSnapshots, DataOrigin, PendingDeletion, VolumeHistory,
 };
 use raptor_model::{AppRecord, AppRecords, FieldPath, MachineRecords, NodeId, Timestamp};
+use raptor_planner::services::copies::snapshot_origin;
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::{app_volumes, data_name, histories_of, is_exclusive};
@@ -14,6 +15,7 @@ use serde_json::{Value, json};
 
 use crate::DocumentChange;
 use crate::deploy::{self, left_data_path};
+use crate::snapshots::{RestoreMode, RestoreVolumes};
 
 /// Builds the changes of the volume histories of one app, which may have been removed. Every `key` is a
 /// key of [`AppRecord::volumes`].
@@ -85,6 +87,11 @@ impl HistoryWriter<'_> {
             return DocumentChange::Unset { path };
         }
         DocumentChange::Set { path, value: json!(kept) }
+    }
+
+    /// Replaces the list of volumes that the removal of the app has yet to delete.
+    pub fn set_pending_deletions(self, pending: &[PendingDeletion]) -> DocumentChange {
+        self.set(&["pending_deletions"], json!(pending))
     }
 
     /// Saves the standbys and snapshot holders of an app whose record is about to be removed.
@@ -168,6 +175,72 @@ pub fn adoption_changes(app: &str, apps: &AppRecords, plan: &DataPlan) -> Vec<Do
     changes
 }
 
+/// A volume with a history that no deployed app uses, as after `service rm`.
+pub struct KeptVolume<'a> {
+    pub history: HistoryWriter<'a>,
+    /// The key in [`AppRecord::volumes`].
+    pub key: &'a str,
+    /// `None` if the volume was deleted.
+    pub owner: Option<NodeId>,
+}
+
+impl<'a> KeptVolume<'a> {
+    /// Finds the kept volumes that are called `name`. `apps` includes the removed apps.
+    pub fn find(apps: &'a AppRecords, name: &str) -> Vec<Self> {
+        let mut found = Vec::new();
+        if app_volumes(apps).iter().any(|volume| volume.name == name) {
+            return found;
+        }
+        for (app, record) in apps {
+            for key in record.data.histories.keys().filter(|key| data_name(app, key) == name) {
+                let owner = record.volumes.get(key).copied();
+                found.push(Self { history: HistoryWriter { app, record }, key, owner });
+            }
+        }
+
+        // An app whose volume another app has adopted has no more say.
+        if found.iter().any(|kept| kept.owner.is_some()) {
+            found.retain(|kept| kept.owner.is_some());
+        }
+        found
+    }
+
+    /// The change that lets the next deploy use the volume on `node`. `None` if `node` is the owner.
+    pub fn give_to(&self, node: NodeId, origin: DataOrigin) -> Option<DocumentChange> {
+        (self.owner != Some(node)).then(|| self.history.add_generation(self.key, node, origin))
+    }
+}
+
+/// The changes that record the restored volumes that no app uses now. `apps` includes the removed apps.
+pub fn restore_changes(
+    apps: &AppRecords,
+    machines: &MachineRecords,
+    request: &RestoreVolumes,
+) -> Vec<DocumentChange> {
+    let RestoreVolumes { restore, snapshot } = request;
+    let mut changes = Vec::new();
+
+    for volume in &restore.volumes {
+        if restore.mode == RestoreMode::Create {
+            // A removal must know of the new volume even while its member is unreachable.
+            changes.extend(deploy::leave_data(machines, restore.node, &volume.name, &restore.app));
+        }
+        if restore.mode != RestoreMode::Replace {
+            continue;
+        }
+
+        for kept in KeptVolume::find(apps, &volume.name) {
+            let KeptVolume { history, key, .. } = kept;
+            let origin = snapshot_origin(history.app, history.record, key, &volume.store, snapshot);
+            // The snapshot lacks the paths of a project directory that other members have.
+            if origin != DataOrigin::Unrelated {
+                changes.extend(kept.give_to(restore.node, origin));
+            }
+        }
+    }
+    changes
+}
+
 /// A volume that no longer exists on a member.
 #[derive(Debug, Clone, Copy)]
 pub struct DeletedVolume<'a> {
@@ -222,6 +295,12 @@ impl DeletedVolume<'_> {
                     changes.extend(writer.end(key));
                     changes.push(deploy::unset(app, &["unnamed_volumes", key]));
                 }
+            }
+
+            let mut pending = record.data.pending_deletions.clone();
+            pending.retain(|deletion| deletion.name != name || deletion.node != node);
+            if pending != record.data.pending_deletions {
+                changes.push(writer.set_pending_deletions(&pending));
             }
 
             for (key, owners) in &record.global_volumes {

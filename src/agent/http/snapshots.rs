@@ -3,12 +3,12 @@
 use axum::Json;
 use axum::body::to_bytes;
 use axum::response::IntoResponse;
-use raptor_api::deploy::leave_data;
 use raptor_api::snapshots::{
     BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot,
     GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData,
-    Moved, PutStoreFile, RecoverVolume, RestoreMode, RestoreSnapshots, Restored, TakeSnapshot,
+    Moved, PutStoreFile, RecoverVolume, RestoreSnapshots, RestoreVolumes, Restored, TakeSnapshot,
 };
+use raptor_api::volume_history::restore_changes;
 use raptor_api::{AgentError, WriteRequest};
 use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
 
@@ -33,14 +33,12 @@ pub(super) fn routes(routes: Routes) -> Routes {
             take_now(&agent, &request).await
         })
         .json(|agent, request: RestoreSnapshots| async move {
-            if request.mode == RestoreMode::Create {
-                return detached(restore_as_new(agent, request)).await;
-            }
             if request.node != agent.me() {
                 return agent.call_member(request.node, &request).await;
             }
             detached(async move { restore(&agent, &request).await }).await
         })
+        .json(|agent, request: RestoreVolumes| detached(restore_and_record(agent, request)))
         .json(|agent, request: MoveData| async move {
             if request.0.source != agent.me() {
                 return agent.call_member(request.0.source, &request).await;
@@ -88,28 +86,22 @@ async fn drain(
     Ok(results)
 }
 
-/// Restores into new volumes, and records them. No app names these volumes, so a removal would otherwise not
-/// know of them while their member is unreachable.
-async fn restore_as_new(
+async fn restore_and_record(
     agent: AgentContext,
-    request: RestoreSnapshots,
+    request: RestoreVolumes,
 ) -> Result<Restored, AgentError> {
-    let restored = if request.node == agent.me() {
-        restore(&agent, &request).await?
+    let node = request.restore.node;
+    let restored = if node == agent.me() {
+        restore(&agent, &request.restore).await?
     } else {
-        agent.call_member(request.node, &request).await?
+        agent.call_member(node, &request.restore).await?
     };
 
-    // A worker cannot write the document, so the member that passes the request on records the volumes too.
-    let fleet = agent.handle().ask(Command::Fleet).await?;
-    let may_write = fleet.members.get(&agent.me()).is_some_and(|me| !me.role.is_worker());
-    let changes: Vec<_> = request
-        .volumes
-        .iter()
-        .filter_map(|volume| leave_data(&fleet.machines, request.node, &volume.name, &request.app))
-        .collect();
-    if may_write && !changes.is_empty() {
-        let note = format!("record a restored volume of {}", request.app);
+    let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
+    let machines = agent.handle().ask(Command::Fleet).await?.machines;
+    let changes = restore_changes(&apps, &machines, &request);
+    if !changes.is_empty() {
+        let note = format!("record the restored volumes of {}", request.restore.app);
         agent.handle().ask(|reply| Command::Write(WriteRequest { note, changes }, reply)).await?;
     }
     Ok(restored)

@@ -5,14 +5,16 @@ use std::collections::BTreeSet;
 use raptor_api::deploy::{leave_data, left_data_path, records, records_with_removed};
 use raptor_api::request::RemoveVolume;
 use raptor_api::volume_history::{DeletedVolume, HistoryWriter};
-use raptor_api::{ApiClient, DocumentChange, VolumeReport, VolumeRequest, WriteRequest};
+use raptor_api::{
+    AgentError, ApiClient, ClientError, DocumentChange, VolumeDriver, VolumeReport, VolumeRequest,
+    WriteRequest,
+};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::shell::hint_argument;
-use raptor_model::volume_history::DataOrigin;
+use raptor_model::volume_history::PendingDeletion;
 use raptor_model::{AppRecords, EventKind, MachineRecords, Member, Name, NodeId};
-use raptor_planner::services::volumes::{
-    AppVolume, app_data, app_volumes, data_name, project_volume,
-};
+use raptor_planner::services::deletions::pending_deletions;
+use raptor_planner::services::volumes::{AppVolume, app_data, app_volumes, project_volume};
 use serde_json::Value;
 
 use crate::cli::error::CliError;
@@ -43,6 +45,58 @@ pub fn own_volumes(
     own.retain(|report| report.name != project_volume(app));
     own.sort_by_key(|report| report.error.is_some());
     own
+}
+
+/// The change that records which `volumes` the removal of `app` is going to delete. Every removal writes it, so
+/// that a removal without `--volumes` cancels an earlier deletion. Returns `None` for an unknown app.
+pub fn record_deletions(
+    apps: &AppRecords,
+    app: &str,
+    volumes: &[VolumeReport],
+    members: &[Member],
+) -> Option<DocumentChange> {
+    let record = apps.get(app)?;
+    let mut pending = Vec::new();
+    for volume in volumes {
+        if let Some(member) =
+            members.iter().find(|member| Some(&member.name) == volume.node.as_ref())
+        {
+            let is_container = volume.driver == VolumeDriver::Docker;
+            pending.push(PendingDeletion {
+                name: volume.name.clone(),
+                node: member.id,
+                is_container,
+            });
+        }
+    }
+    Some(HistoryWriter { app, record }.set_pending_deletions(&pending))
+}
+
+/// The volumes that an interrupted `service rm --volumes` has left of `app`. `apps` includes the removed apps.
+pub fn undeleted_volumes(
+    apps: &AppRecords,
+    app: &str,
+    known: &[VolumeReport],
+    members: &[Member],
+) -> Vec<VolumeReport> {
+    let mut volumes = Vec::new();
+    for deletion in pending_deletions(&apps.iter().collect(), app) {
+        let driver =
+            if deletion.is_container { VolumeDriver::Docker } else { VolumeDriver::Folder };
+        let member = members.iter().find(|member| member.id == deletion.node);
+        let node = member.map(|member| member.name.clone());
+
+        let listed = known.iter().find(|report| {
+            report.name == deletion.name && report.driver == driver && report.node == node
+        });
+        let size_bytes = listed.and_then(|report| report.size_bytes);
+        volumes.push(VolumeReport {
+            node,
+            size_bytes,
+            ..VolumeReport::named(&deletion.name, driver)
+        });
+    }
+    volumes
 }
 
 /// What even `service rm --volumes` leaves of an app, as sentences.
@@ -120,7 +174,11 @@ pub async fn remove_volume(client: &ApiClient, volume: &VolumeReport) -> Result<
     let VolumeReport { name, driver, node, .. } = volume;
     if node.is_some() && !volume.is_missing {
         let request = VolumeRequest { name: name.clone(), driver: *driver, node: node.clone() };
-        return Ok(client.call(&RemoveVolume(request)).await?);
+        match client.call(&RemoveVolume(request)).await {
+            // The agent that deleted the volume may have crashed before it recorded that.
+            Err(ClientError::Refused(AgentError::NotFound(_))) => {}
+            result => return Ok(result?),
+        }
     }
 
     let members = client.members().await?;
@@ -162,42 +220,6 @@ pub async fn write_forgetting(
     let note = format!("forgot the missing volume {name}");
     let event = AuditEvent::new(EventKind::Volume, name, &note);
     Ok(journal::write_document(client, &WriteRequest { note, changes }, Some(event)).await?)
-}
-
-/// A volume with a history that no deployed app uses, as after `service rm`.
-pub struct KeptVolume<'a> {
-    pub history: HistoryWriter<'a>,
-    /// The key in [`raptor_model::AppRecord::volumes`].
-    pub key: &'a str,
-    /// `None` if the volume was deleted.
-    pub owner: Option<NodeId>,
-}
-
-impl<'a> KeptVolume<'a> {
-    /// Finds those that are called `name`. `apps` includes the removed apps.
-    pub fn find(apps: &'a AppRecords, name: &str) -> Vec<Self> {
-        let mut found = Vec::new();
-        if !uses(apps, name).is_empty() {
-            return found;
-        }
-        for (app, record) in apps {
-            for key in record.data.histories.keys().filter(|key| data_name(app, key) == name) {
-                let owner = record.volumes.get(key).copied();
-                found.push(Self { history: HistoryWriter { app, record }, key, owner });
-            }
-        }
-
-        // An app whose volume another app has adopted has no more say.
-        if found.iter().any(|kept| kept.owner.is_some()) {
-            found.retain(|kept| kept.owner.is_some());
-        }
-        found
-    }
-
-    /// The change that lets the next deploy use the volume on `node`. `None` if `node` is the owner.
-    pub fn give_to(&self, node: NodeId, origin: DataOrigin) -> Option<DocumentChange> {
-        (self.owner != Some(node)).then(|| self.history.add_generation(self.key, node, origin))
-    }
 }
 
 /// Adds the data that a removal of machines takes from the cluster to its plan or question.
