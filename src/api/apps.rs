@@ -171,7 +171,7 @@ pub struct ServiceReport {
     /// member, why, and the remedy.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub engine_problems: BTreeSet<String>,
-    /// The unreachable members that may run the service. Their tasks are not listed.
+    /// The unreachable members on which it was last seen. Their tasks are not listed, and may still run.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable_nodes: BTreeSet<Name>,
     /// What is wrong, or what it waits for.

@@ -494,7 +494,7 @@ impl Coordinator {
                 report.problems.extend(members.values().filter_map(|it| firewall_warning(app, it)));
             }
             note_full_members(&mut report, plan, seen);
-            note_unreachable_members(&mut report, name, &term.known[name].record, seen, members);
+            note_unreachable_members(&mut report, &term.known[name].record, seen, members);
             reports.insert(name.clone(), report);
         }
         self.apps.reports.send_if_modified(|known| {

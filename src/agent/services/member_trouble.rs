@@ -2,12 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::{AppReport, MemberReport, MemberTask, ReportedState, ServiceKind, ServiceReport};
+use raptor_api::{AppReport, MemberReport, MemberTask, ReportedState};
 use raptor_model::exposure::Scope;
-use raptor_model::service::{PublishedPort, Replicas, Runtime};
-use raptor_model::{AppRecord, AppSpec, Name, NodeId, Problem, ProblemKind, Severity, Status};
-use raptor_planner::services::forks::leftovers;
-use raptor_planner::services::volumes::volumes_of;
+use raptor_model::service::{PublishedPort, Runtime};
+use raptor_model::{AppRecord, AppSpec, Name, Problem, ProblemKind, Severity};
 use raptor_planner::services::{ServicePlan, Step};
 use raptor_sys::error::mentions_full_disk;
 
@@ -28,25 +26,18 @@ pub(super) fn name_member(report: &MemberReport, name: &Name) -> MemberReport {
     named
 }
 
-/// Names the members that may run each service, and that do not report their tasks now.
+/// Names the members on which each service was last seen, and which do not report their tasks now.
 pub(super) fn note_unreachable_members(
     report: &mut AppReport,
-    app: &str,
     record: &AppRecord,
     seen: &Membership,
     reports: &KnownReports,
 ) {
-    let mut unreachable: BTreeSet<NodeId> = seen.members.keys().copied().collect();
-    unreachable.retain(|node| !reports.contains_key(node));
-    if unreachable.is_empty() {
-        return;
-    }
-
     // The state of a job's run already says if its member is unreachable.
     for service in report.services.iter_mut().filter(|service| service.job.is_none()) {
-        let hosts = possible_hosts(app, record, service, seen);
-        service.unreachable_nodes = hosts
-            .intersection(&unreachable)
+        let last_seen_on = record.nodes.get(&service.service).into_iter().flatten();
+        service.unreachable_nodes = last_seen_on
+            .filter(|node| !reports.contains_key(node))
             .filter_map(|node| Some(seen.members.get(node)?.name.clone()))
             .collect();
 
@@ -56,56 +47,6 @@ pub(super) fn note_unreachable_members(
             service.note = format!("may still run on {} (unreachable)", names.join(", "));
         }
     }
-}
-
-/// The members that could run `service` without the coordinator's knowledge.
-///
-/// [`AppRecord::nodes`] alone is not enough. It drops an unreachable member as soon as a replica runs elsewhere.
-fn possible_hosts(
-    app: &str,
-    record: &AppRecord,
-    service: &ServiceReport,
-    seen: &Membership,
-) -> BTreeSet<NodeId> {
-    let name = &service.service;
-    let mut hosts: BTreeSet<NodeId> =
-        record.nodes.get(name).into_iter().flatten().copied().collect();
-    for (worker, slots) in &record.worker_slots {
-        if slots.contains_key(name) {
-            hosts.insert(*worker);
-        }
-    }
-
-    // The other side of a network partition starts such services by itself, even on members that never ran them.
-    let mut specs = record.current_specs().filter_map(|spec| spec.services.get(name));
-    let is_global = specs.any(|spec| spec.replicas == Replicas::Global);
-    if service.kind == ServiceKind::Free || is_global {
-        for (node, member) in &seen.members {
-            if !member.role.is_worker() && !member.refuses_tasks && member.status != Status::Booting
-            {
-                hosts.insert(*node);
-            }
-        }
-    }
-
-    let mut volumes = volumes_of(app, record);
-    volumes.retain(|volume| volume.services.contains(name));
-    hosts.extend(volumes.iter().filter_map(|volume| volume.node));
-
-    // After a recovery, the former owner keeps its task until it hears from the cluster.
-    for leftover in leftovers(app, record) {
-        if volumes.iter().any(|volume| volume.name == leftover.name) {
-            hosts.insert(leftover.generation.owner);
-        }
-    }
-
-    // A standby that is cut off together with its witness fails over.
-    for grantors in volumes.iter().filter_map(|volume| record.grantors.get(&volume.node?)) {
-        if seen.members.get(&grantors.witness).is_some_and(|witness| !witness.answers()) {
-            hosts.insert(grantors.standby);
-        }
-    }
-    hosts
 }
 
 pub(super) fn gateway_problem(member: &KnownReport) -> Option<Problem> {

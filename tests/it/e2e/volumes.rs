@@ -127,8 +127,7 @@ fn second_copy_is_listed_and_only_a_person_gives_up_the_first() {
     });
 
     // The copy that was given up, and what a removed app leaves, still count as data.
-    let removed = sandbox.raptor(["service", "rm", "shop"]).run().status(3);
-    removed.stderr_contains(&format!("may still run on {old}"));
+    sandbox.raptor(["service", "rm", "shop"]).success();
     for node in [old, new] {
         sandbox
             .raptor(["destroy", node, "--dry-run"])

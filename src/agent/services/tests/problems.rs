@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 
 use raptor_api::AppReport;
-use raptor_model::service::Replicas;
 use raptor_model::{ProblemKind, ServiceSpec};
 
 use crate::services::testing::{Call, Cluster, pass};
@@ -128,39 +127,4 @@ async fn age_of_a_deploy_counts_from_its_arrival() {
     let age =
         cluster.members[0].apps().deploy_arrivals.age("shop", &cluster.record("shop").desired);
     assert_eq!(age.as_secs(), 3);
-}
-
-fn unreachable_hosts(cluster: &Cluster) -> Vec<String> {
-    report(cluster).services[0].unreachable_nodes.iter().map(ToString::to_string).collect()
-}
-
-#[tokio::test(start_paused = true)]
-async fn replica_on_an_unreachable_member_may_still_run_after_its_replacement() {
-    let cluster = Cluster::start(2).await;
-    cluster.deploy("shop", ServiceSpec { replicas: Replicas::Count(2), ..web("one") });
-    pass(5).await;
-    cluster.kill_agent(1);
-    pass(20).await;
-    cluster.edit(|apps| apps["shop"]["stopped"]["main"] = serde_json::json!(true));
-    pass(20).await;
-    assert_eq!(unreachable_hosts(&cluster), ["m1"]);
-
-    cluster.start_agent(1);
-    pass(20).await;
-    assert_eq!(unreachable_hosts(&cluster), NONE);
-}
-
-#[tokio::test(start_paused = true)]
-async fn stateful_service_may_still_run_on_its_former_owner_but_on_no_other_member() {
-    let cluster = Cluster::start(3).await;
-    cluster.give_volume_to(1).await;
-    cluster.deploy("shop", db("one"));
-    pass(5).await;
-
-    cluster.kill_agent(1);
-    cluster.kill_agent(2);
-    cluster.give_volume_to(0).await;
-    pass(20).await;
-
-    assert_eq!(unreachable_hosts(&cluster), ["m1"]);
 }

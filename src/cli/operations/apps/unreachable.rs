@@ -17,7 +17,7 @@ use crate::cli::output::Text;
 pub struct Unconfirmed {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     unreachable: BTreeSet<Name>,
-    /// The unreachable members that may run a service that should have stopped.
+    /// The unreachable members on which a service that should have stopped was last seen.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     may_still_run_on: BTreeSet<Name>,
 }
