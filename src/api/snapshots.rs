@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::lease::{Lease, LeaseAction};
-use raptor_model::snapshot::{LeftOut, Snapshot, SnapshotKind, StoreId, StoreReport, StoreSpace};
+use raptor_model::snapshot::{DataName, LeftOut, Snapshot, SnapshotKind, StoreId, StoreReport, StoreSpace};
 use raptor_model::{Name, NodeId, Timestamp};
 use raptor_planner::services::copies::RecoveryPlan;
 use raptor_planner::services::plan::DataMove;
@@ -51,7 +51,7 @@ pub struct SnapshotReceipt {
     /// The members that have stored the snapshot.
     pub holders: Vec<NodeId>,
     /// The volumes that the snapshot lacks, by name.
-    pub left_out: BTreeMap<String, LeftOut>,
+    pub left_out: BTreeMap<DataName, LeftOut>,
 }
 
 /// Asks which members share a computer.
@@ -139,7 +139,7 @@ pub struct VolumeRestore {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Restored {
     /// The name of the snapshot with what was replaced.
-    pub saved_as: Option<String>,
+    pub saved_as: Option<DataName>,
     pub warnings: Vec<String>,
     /// The volumes that stay as they are, because their last owner uses the same Docker engine.
     #[serde(default)]

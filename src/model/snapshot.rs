@@ -1,5 +1,6 @@
 //! Snapshots of volumes: what a file asks for, and what the members report.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
@@ -36,6 +37,47 @@ pub fn is_valid_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.len() <= NAME_LENGTH_MAX
         && is_plain_name(name)
+}
+
+/// The name of a volume or a snapshot that has passed [`is_valid_name`]. A message with an invalid name in a
+/// field of this type cannot be parsed.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct DataName(String);
+
+/// The error for a text that is not a [`DataName`]. It omits the text, which may be hostile.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the name of a volume or snapshot must begin with a letter or digit, and have at most 255 \
+     letters, digits, '_', '.' and '-'"
+)]
+pub struct InvalidDataName;
+
+impl TryFrom<String> for DataName {
+    type Error = InvalidDataName;
+
+    fn try_from(name: String) -> Result<Self, Self::Error> {
+        if is_valid_name(&name) { Ok(Self(name)) } else { Err(InvalidDataName) }
+    }
+}
+
+impl From<DataName> for String {
+    fn from(name: DataName) -> Self {
+        name.0
+    }
+}
+
+/// Allows lookups by the names in an app's record, which are strings.
+impl Borrow<String> for DataName {
+    fn borrow(&self) -> &String {
+        &self.0
+    }
+}
+
+impl fmt::Display for DataName {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(&self.0)
+    }
 }
 
 /// `x-raptor` of a volume. What is none comes from the app's `x-raptor.volumes`, else it is the default.

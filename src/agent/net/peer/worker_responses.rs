@@ -146,7 +146,6 @@ fn rule_for(request: &RawRequest) -> Option<Rule> {
         bound::<PerformActions>(request, bind_report),
         bound::<ListOwnVolumes>(request, bind_volumes),
         bound::<TakeSnapshot>(request, |worker, receipt| {
-            receipt.left_out.retain(|name, _| is_valid_name(name));
             receipt.holders.retain(|holder| *holder != worker.member.id);
         }),
         // A worker has no veto. It still protects its own addresses and logins from the ban.
@@ -269,6 +268,7 @@ fn bind_report(worker: &Worker, report: &mut MemberReport) {
 }
 
 fn bind_volumes(worker: &Worker, volumes: &mut Vec<VolumeReport>) {
+    // This name is not a `DataName`, because even an honest member lists directories such as `lost+found`.
     volumes.retain(|volume| volume.name.is_empty() || is_valid_name(&volume.name));
     for volume in volumes {
         volume.node = Some(worker.member.name.clone());
@@ -281,7 +281,6 @@ fn bind_volumes(worker: &Worker, volumes: &mut Vec<VolumeReport>) {
 }
 
 fn bind_restored(worker: &Worker, asked: &RestoreSnapshots, restored: &mut Restored) {
-    restored.saved_as.take_if(|name| !is_valid_name(name));
     // The previous owner keeps no copy of a volume that both members share.
     restored
         .shared

@@ -12,7 +12,7 @@ use raptor_api::snapshots::{
 };
 use raptor_api::{AgentError, TaskAction, VolumeDriver};
 use raptor_model::manifest::location;
-use raptor_model::snapshot::{LeftOut, SnapshotKind};
+use raptor_model::snapshot::{DataName, LeftOut, SnapshotKind};
 use raptor_model::{EventKind, TaskId};
 use raptor_planner::services::copies::superseded_contents;
 use raptor_planner::services::desired::owning_service;
@@ -197,7 +197,7 @@ async fn remove_unused(
     agent: &AgentContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
-) -> Result<Option<String>, AgentError> {
+) -> Result<Option<DataName>, AgentError> {
     let (app, mut unused) = (&request.app, Vec::new());
     for volume in &request.volumes {
         let (driver, name) = (driver(volume), &volume.name);
@@ -420,7 +420,7 @@ pub(super) async fn stop_tasks(agent: &AgentContext, uses: &[AppVolume]) -> Resu
 #[derive(Default)]
 struct Saved {
     /// The name of the snapshot; none if there was nothing, only known contents, or an error.
-    name: Option<String>,
+    name: Option<DataName>,
     /// The volumes whose files must be kept because no snapshot has all of them, each with the reason.
     unsaved: BTreeMap<String, String>,
 }
@@ -438,6 +438,7 @@ async fn save(
         Some(worker) => format!("before-restore-{}-{}", worker.member.name, wall_clock().compact()),
         None => format!("before-restore-{}", wall_clock().compact()),
     };
+    let checked_name = DataName::try_from(name.clone()).map_err(|error| AgentError::Bug(error.to_string()))?;
     let volume = |volume: &VolumeRestore| AppVolume {
         app: app.to_owned(),
         services: Vec::new(),
@@ -471,7 +472,7 @@ async fn save(
             saved
                 .unsaved
                 .extend(round.left_out.into_iter().map(|(name, why)| (name, why.to_string())));
-            saved.name = round.is_added.then_some(name);
+            saved.name = round.is_added.then_some(checked_name);
         }
         Err(error) => {
             check_unwritten(agent, &sources).await.map_err(|error| unsaved(&error.to_string()))?;

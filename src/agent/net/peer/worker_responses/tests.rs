@@ -159,14 +159,34 @@ async fn worker_cannot_claim_to_share_a_volume_or_to_keep_a_snapshot() {
     });
     let restore =
         json!({"node": node, "app": "shop", "volumes": [volume], "mode": RestoreMode::TakeOver});
-    let lie = json!({"saved_as": "a && reboot", "warnings": [], "shared": ["db"]});
+    let lie = json!({"saved_as": "s1", "warnings": [], "shared": ["db"]});
     let restored = ask(parse::<RestoreSnapshots>(&restore).unwrap(), lie).await;
-    assert!(restored.saved_as.is_none() && restored.shared.is_empty(), "{restored:?}");
+    assert!(restored.saved_as.is_some() && restored.shared.is_empty(), "{restored:?}");
 
     let take = json!({"node": node, "app": "shop", "kind": "manual", "name": "s1"});
-    let lie = json!({"holders": [node], "left_out": {"a b": "missing"}});
+    let lie = json!({"holders": [node], "left_out": {"db": "missing"}});
     let receipt = ask(parse::<TakeSnapshot>(&take).unwrap(), lie).await;
-    assert!(receipt.holders.is_empty() && receipt.left_out.is_empty());
+    assert!(receipt.holders.is_empty());
+    assert_eq!(receipt.left_out.len(), 1);
+}
+
+#[tokio::test]
+async fn response_with_an_invalid_volume_or_snapshot_name_is_rejected() {
+    let node = key(1).node_id();
+    let restore = json!({"node": node, "app": "shop", "volumes": [], "mode": RestoreMode::Replace});
+    let restore: RestoreSnapshots = parse(&restore).unwrap();
+    let take = json!({"node": node, "app": "shop", "kind": "manual", "name": "s1"});
+    let take: TakeSnapshot = parse(&take).unwrap();
+
+    for name in ["a && reboot", "../db", "--all", ""] {
+        let lie = json!({"saved_as": name, "warnings": []});
+        let response = liar(StatusCode::OK, lie.to_string()).call(&restore).await;
+        assert!(matches!(response, Err(ClientError::Malformed { .. })), "{name}");
+
+        let lie = json!({"holders": [], "left_out": {name: "missing"}});
+        let response = liar(StatusCode::OK, lie.to_string()).call(&take).await;
+        assert!(matches!(response, Err(ClientError::Malformed { .. })), "{name}");
+    }
 }
 
 #[tokio::test]
