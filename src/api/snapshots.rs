@@ -266,7 +266,7 @@ pub struct StoreSession {
     pub password: String,
     /// The latest snapshot that is whole.
     pub latest: Option<Snapshot>,
-    /// What an upload may add. `None` if the disk does not report its size.
+    /// What an upload may add. `None` without [`OpenStore::may_create`], or if the disk does not report its size.
     pub space: Option<StoreSpace>,
     /// The present ids of snapshots, by the ids that they had before the store got a new key.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -333,10 +333,10 @@ impl fmt::Display for LeftOut {
     }
 }
 
-/// How many bytes uploads may add to the stores of a member.
+/// How many bytes uploads may add to a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreSpace {
-    /// The free space of its disk, less the reserve.
+    /// The free space of its disk, less the reserve and what the store must leave for other stores.
     pub free_bytes: u64,
     /// The part of that which only small uploads may use, so that one large volume cannot crowd out the rest.
     pub headroom_bytes: u64,

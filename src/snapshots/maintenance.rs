@@ -10,6 +10,7 @@ use rustic_core::{LimitOption, PruneOptions, RepairIndexOptions, RepairSnapshots
 use crate::error::SnapshotError;
 use crate::files::{FileKind, StoreFiles, StoreFolder, id_of};
 use crate::store::Store;
+use crate::untrusted::RewriteTarget;
 use crate::verify::check_distinct_ids;
 
 /// How much of a store may be unused before packs are written anew, in percent.
@@ -30,7 +31,7 @@ impl StoreFolder {
             (true, Span::new(), true);
         options.max_unused = LimitOption::Percentage(UNUSED_MAX);
         options.max_repack = LimitOption::Percentage(if has_room { 50 } else { 5 });
-        Store::new(self.clone(), password, None).with(|repository| {
+        Store::new(RewriteTarget::new(self, self.clone())?, password, None).with(|repository| {
             check_distinct_ids(&repository)?;
             Ok(repository.prune(&options, repository.prune_plan(&options)?)?)
         })

@@ -6,6 +6,7 @@ use crate::error::{SnapshotError, shown};
 use crate::files::{FileKind, StoreFiles as _, StoreFolder};
 use crate::room::fits_beside_reserve;
 use crate::store::Store;
+use crate::untrusted::RewriteTarget;
 use crate::verify::{check_distinct_ids, verify_snapshots};
 
 impl StoreFolder {
@@ -28,7 +29,7 @@ impl StoreFolder {
             return Err(SnapshotError::NoRoom(shown(&self.0)));
         }
 
-        let target = Store::new(target, new_password, None);
+        let target = Store::new(RewriteTarget::new(self, target)?, new_password, None);
         target.create()?;
         let new_ids: BTreeMap<String, String> =
             Store::new(self.clone(), password, None).with(|source| {

@@ -1,17 +1,24 @@
 //! Checks on the content of a snapshot, which a worker or a container may have chosen (decision 46).
 
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
 use rustic_core::repofile::{BlobType, Node};
 use rustic_core::{IndexedFullStatus, Repository, TreeId};
 use serde::{Deserialize, Serialize};
 
 use crate::error::SnapshotError;
-use crate::files::id_of;
+use crate::files::{FileKind, StoreFiles, StoreFolder, id_of};
 
 /// `ModeSetuid` and `ModeSetgid` of Go's `io/fs`, in which restic stores modes.
 const GO_SET_ID_BITS: u32 = (1 << 23) | (1 << 22);
 
 /// Prefixes of the extended attributes that any owner of a file may set (xattr(7)).
 const UNPRIVILEGED_ATTRIBUTES: [&str; 2] = ["user.", "system.posix_acl_"];
+
+/// The bytes that even the rewrite of an empty store may write.
+const REWRITE_BYTES_MIN: u64 = 1 << 20;
 
 /// Whether unpacked files keep their setuid and setgid bits, capabilities and security labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,4 +58,49 @@ pub(crate) fn verify_tree(
         return Err(SnapshotError::Damaged("a directory does not match its hash".to_owned()));
     }
     Ok(())
+}
+
+/// The target of a prune or of a copy, which accepts little more than the size of the source.
+///
+/// A forged index can list the same bytes under any number of ids. Writing each of them would fill the disk.
+pub(crate) struct RewriteTarget {
+    target: StoreFolder,
+    bytes_max: u64,
+    written_bytes: AtomicU64,
+}
+
+impl RewriteTarget {
+    pub(crate) fn new(source: &StoreFolder, target: StoreFolder) -> Result<Self, SnapshotError> {
+        let mut bytes = 0;
+        for kind in [FileKind::Index, FileKind::Snapshot, FileKind::Pack] {
+            let files = source.list(kind).map_err(SnapshotError::file("list", &source.0))?;
+            bytes += files.iter().map(|(_, size)| u64::from(*size)).sum::<u64>();
+        }
+
+        // A copy compresses the data again, which may give a larger result.
+        let bytes_max = REWRITE_BYTES_MIN + bytes + bytes / 4;
+        Ok(Self { target, bytes_max, written_bytes: AtomicU64::new(0) })
+    }
+}
+
+impl StoreFiles for RewriteTarget {
+    fn list(&self, kind: FileKind) -> io::Result<Vec<(String, u32)>> {
+        self.target.list(kind)
+    }
+
+    fn read(&self, kind: FileKind, id: &str) -> io::Result<Bytes> {
+        self.target.read(kind, id)
+    }
+
+    fn write(&self, kind: FileKind, id: &str, content: Bytes) -> io::Result<()> {
+        let bytes = content.len() as u64;
+        if self.written_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > self.bytes_max {
+            return Err(io::Error::other("the store's index lists more data than the store has"));
+        }
+        self.target.write(kind, id, content)
+    }
+
+    fn remove(&self, kind: FileKind, id: &str) -> io::Result<()> {
+        self.target.remove(kind, id)
+    }
 }

@@ -1,7 +1,9 @@
 //! Snapshots of volumes, and the files of their stores.
 
+use std::convert::Infallible;
+
 use axum::Json;
-use axum::body::to_bytes;
+use axum::body::{Body, Bytes, to_bytes};
 use axum::response::IntoResponse;
 use raptor_api::AgentError;
 use raptor_api::snapshots::{
@@ -10,10 +12,14 @@ use raptor_api::snapshots::{
     RecoverVolume, RestoreSnapshots, TakeSnapshot,
 };
 use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
+use tokio::sync::OwnedMutexGuard;
 
 use crate::http::files::detached;
 use crate::http::server::Routes;
 use crate::services::copies::{blocking, list_all, move_data, offsite, recover, restore, take_now};
+
+/// The size of the pieces in which a worker receives a file, in bytes.
+const PIECE_SIZE: usize = 64 * 1024;
 
 /// What changes data goes on when its caller hangs up: half a restore helps nobody.
 pub(super) fn routes(routes: Routes) -> Routes {
@@ -90,29 +96,75 @@ fn store_routes(routes: Routes) -> Routes {
             detached(async move { agent.copies().stores.close(&agent, &session, outcome).await })
         })
         .json(|agent, ListStoreFiles { session, kind }| async move {
-            let (files, kind) =
-                (agent.copies().stores.files(&agent, &session, false)?, parse(kind)?);
+            let kind = parse(kind)?;
+            let files = agent.copies().stores.files(&agent, &session)?;
             blocking(move || files.list(kind)).await
         })
         .raw(|agent, GetStoreFile { session, kind, id }, _| async move {
-            let (files, kind) =
-                (agent.copies().stores.files(&agent, &session, false)?, parse(kind)?);
-            Ok(blocking(move || files.read(kind, &id)).await?.into_response())
+            let kind = parse(kind)?;
+            let stores = &agent.copies().stores;
+            let turn = stores.transfer_turn(&agent, &session).await?;
+            let files = stores.files(&agent, &session)?;
+
+            let read = move || files.read(kind, &id).map(|content| file_body(content, turn));
+            Ok(blocking(read).await?.into_response())
         })
         .raw(|agent, PutStoreFile(GetStoreFile { session, kind, id }), http| async move {
-            let (stores, kind) = (&agent.copies().stores, parse(kind)?);
-            stores.files(&agent, &session, false)?;
+            let kind = parse(kind)?;
+            let stores = &agent.copies().stores;
+            let turn = stores.transfer_turn(&agent, &session).await?;
             if matches!(kind, FileKind::Config | FileKind::Key) {
                 return Err(AgentError::Forbidden("a store keeps its key".to_owned()));
             }
+
             let content = to_bytes(http.into_body(), StoreFolder::FILE_SIZE_MAX).await;
             let content = content.map_err(|error| AgentError::Unavailable(error.to_string()))?;
-            stores.count_received(&session, content.len());
-            let files = stores.files(&agent, &session, true)?;
-            Ok(Json(blocking(move || files.write(kind, &id, content)).await?).into_response())
+            let files = stores.admit_file(&agent, &session, content.len() as u64).await?;
+
+            // The thread continues even if the caller hangs up.
+            let write = move || {
+                let _turn = turn;
+                files.write(kind, &id, content)
+            };
+            Ok(Json(blocking(write).await?).into_response())
         })
+}
+
+/// Returns a body that holds a worker's `turn` until the worker has received `content`.
+fn file_body(content: Bytes, turn: Option<OwnedMutexGuard<()>>) -> Body {
+    if turn.is_none() {
+        return Body::from(content);
+    }
+
+    let pieces = (0..content.len()).step_by(PIECE_SIZE).map(move |start| {
+        // This use moves the guard into the closure.
+        let _ = turn.as_ref();
+        // A slice in the send buffer would keep the whole file in memory after the turn.
+        let end = content.len().min(start + PIECE_SIZE);
+        Ok::<_, Infallible>(Bytes::copy_from_slice(&content[start..end]))
+    });
+    Body::from_stream(futures_util::stream::iter(pieces))
 }
 
 fn parse(kind: String) -> Result<FileKind, AgentError> {
     serde_json::from_value(kind.into()).map_err(|error| AgentError::Invalid(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn worker_gets_no_second_file_before_it_has_read_the_first() {
+        let turns = Arc::new(tokio::sync::Mutex::new(()));
+        let content = Bytes::from(vec![7_u8; 2 * PIECE_SIZE + 1]);
+
+        let body = file_body(content.clone(), Some(Arc::clone(&turns).lock_owned().await));
+        assert!(turns.try_lock().is_err());
+
+        assert_eq!(to_bytes(body, usize::MAX).await.unwrap(), content);
+        assert!(turns.try_lock().is_ok());
+    }
 }

@@ -11,7 +11,8 @@ use serde_json::json;
 
 use super::{Fixture, Forged};
 use crate::files::id_of;
-use crate::{FileKind, Privileges, SnapshotError, StoreFiles as _};
+use crate::untrusted::RewriteTarget;
+use crate::{FileKind, Privileges, SnapshotError, StoreFiles as _, StoreFolder};
 
 fn forge(fixture: &Fixture, nodes: Vec<(&'static str, Node)>) -> SnapshotFile {
     let forged = fixture.store().with(|repository| {
@@ -80,4 +81,18 @@ fn forged_index_cannot_change_an_earlier_snapshot() {
     let error = fixture.store().unpack(&honest.id.to_hex(), "db", &fixture.volume).unwrap_err();
     assert!(matches!(&error, SnapshotError::Damaged(why) if why.contains("hash")), "{error}");
     assert_eq!(fs::read_dir(&fixture.volume).unwrap().count(), 0);
+}
+
+#[test]
+fn rewrite_of_a_store_cannot_multiply_its_size() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = StoreFolder(directory.path().join("repository"));
+    let pack = bytes::Bytes::from(vec![0_u8; 2 << 20]);
+    let id = id_of(&pack);
+    store.write(FileKind::Pack, &id, pack.clone()).unwrap();
+
+    let target = RewriteTarget::new(&store, store.clone()).unwrap();
+
+    target.write(FileKind::Pack, &id, pack.clone()).unwrap();
+    target.write(FileKind::Pack, &id, pack).unwrap_err();
 }

@@ -4,7 +4,9 @@
 //! Only the snapshots in the catalog count, so a draft or an interrupted upload is never offered. Nothing is
 //! deleted from a repository while a session is open, and a session that has ended cannot add to the catalog.
 
+mod isolation;
 pub(super) mod rekey;
+mod shares;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
@@ -25,7 +27,7 @@ use raptor_planner::services::copies::{
 use raptor_planner::services::forks::{ForkedUntil, StoreReview};
 use raptor_planner::services::volumes::data_name;
 use raptor_runtime::NamedLocks;
-use raptor_snapshots::{StoreFolder, is_short_of_room, store_space};
+use raptor_snapshots::{StoreFolder, is_short_of_room};
 use raptor_sys::clock::{random, wall_clock};
 use raptor_sys::files::{create_folder, sync_folder, write_atomic};
 use raptor_sys::sync::lock;
@@ -34,6 +36,8 @@ use serde_json::Value;
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, timeout};
 
+use self::isolation::{WorkerUpkeep, author_role};
+use self::shares::Shares;
 use crate::AgentContext;
 use crate::core::problems::Subsystem;
 use crate::handle::{Command, Fact};
@@ -51,6 +55,12 @@ const SNAPSHOT_SIZE_MAX: usize = 64 * 1024;
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(60);
 const SESSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long sessions may keep a store from its upkeep before `status` reports that.
+const BUSY_WARNING_AFTER: Duration = Duration::from_secs(6 * 3600);
+
+/// How long a requested check waits for the open sessions to finish.
+const CHECK_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// A prune reads all trees, so it waits until it is worth that.
 const EXPIRED_MIN: usize = 6;
@@ -97,7 +107,12 @@ pub(crate) struct Stores {
     /// By the id of a store: for a change of its catalog, and for a prune or a check.
     catalog_locks: NamedLocks,
     upkeep_locks: NamedLocks,
+    /// See [`Self::transfer_turn`].
+    transfer_locks: NamedLocks,
     sessions: Mutex<BTreeMap<String, OpenSession>>,
+    /// Since when every attempt at upkeep has found each store in use.
+    busy_since: Mutex<BTreeMap<StoreId, Instant>>,
+    shares: Mutex<Shares>,
     changed: Notify,
 }
 
@@ -108,7 +123,10 @@ impl Stores {
             folder,
             catalog_locks: NamedLocks::default(),
             upkeep_locks: NamedLocks::default(),
+            transfer_locks: NamedLocks::default(),
             sessions: Mutex::default(),
+            busy_since: Mutex::default(),
+            shares: Mutex::default(),
             changed: Notify::new(),
         }
     }
@@ -236,12 +254,18 @@ impl Stores {
             let notice = self.set_aside_if_broken(&store).await?;
             if !self.path(&store, "").exists() {
                 self.create(&store, rekey::new_password(agent)?, notice).await?;
+                lock(&self.shares).invalidate(&store);
             }
         }
         let (catalog, password) = (self.catalog(&store).await?, self.password(&store).await?);
         let whole = catalog.snapshots.into_iter().filter(|snapshot| !snapshot.is_damaged);
         let latest = whole.max_by_key(|snapshot| snapshot.kind.is_of_live_data());
-        if self.open_sessions(&store) >= SESSIONS_MAX {
+        let space = if may_create {
+            self.space_for(&store, author_role(agent, &store)).await?
+        } else {
+            None
+        };
+        if !self.has_free_session(&store, agent.caller()) {
             return Err(AgentError::Unavailable("too many sessions use the store".to_owned()));
         }
         let (id, caller) = (random_text()?, agent.caller());
@@ -260,7 +284,7 @@ impl Stores {
             id,
             password,
             latest,
-            space: store_space(&self.folder),
+            space,
             new_ids: catalog.new_ids,
         })
     }
@@ -317,10 +341,17 @@ impl Stores {
         .await
     }
 
-    fn open_sessions(&self, store: &StoreId) -> usize {
+    /// Returns the caller of each open session.
+    fn users_of(&self, store: &StoreId) -> Vec<Caller> {
         let mut sessions = lock(&self.sessions);
         sessions.retain(|_, session| session.used_at.elapsed() < SESSION_TIMEOUT);
-        sessions.values().filter(|session| session.store == *store).count()
+        let open = sessions.values().filter(|session| session.store == *store);
+        open.map(|session| session.caller).collect()
+    }
+
+    /// A worker's sessions count separately, so that it cannot lock out a restore or a backup.
+    fn has_free_session(&self, store: &StoreId, caller: Caller) -> bool {
+        self.users_of(store).into_iter().filter(|user| *user == caller).count() < SESSIONS_MAX
     }
 
     fn renew(&self, agent: &AgentContext, session: &str) -> Result<OpenSession, AgentError> {
@@ -331,30 +362,37 @@ impl Stores {
         Ok(open.clone())
     }
 
-    /// The repository of a session. To `write` to it needs room.
-    pub(crate) fn files(
-        &self,
-        agent: &AgentContext,
-        session: &str,
-        write: bool,
-    ) -> Result<StoreFolder, AgentError> {
+    /// Returns the repository of a session, for reading.
+    pub(crate) fn files(&self, agent: &AgentContext, session: &str) -> Result<StoreFolder, AgentError> {
         let open = self.renew(agent, session)?;
-        if write && open.is_read_only {
+        Ok(StoreFolder(self.path(&open.store, "repository")))
+    }
+
+    /// Returns the repository of a session, if the session may add a file of this many bytes.
+    pub(crate) async fn admit_file(&self, agent: &AgentContext, session: &str, bytes: u64) -> Result<StoreFolder, AgentError> {
+        let open = self.renew(agent, session)?;
+        if open.is_read_only {
             return Err(AgentError::Forbidden("the store was opened only for reading".to_owned()));
         }
 
-        let folder = self.path(&open.store, "repository");
-        if write && is_short_of_room(&folder) {
-            return Err(AgentError::Unavailable(
-                "its disk has no room for snapshots; free space there, or add a member".to_owned(),
-            ));
-        }
-        Ok(StoreFolder(folder))
+        self.count_received(session, bytes);
+        self.claim_space(&open.store, author_role(agent, &open.store), bytes).await?;
+        self.files(agent, session)
     }
 
-    pub(crate) fn count_received(&self, session: &str, bytes: usize) {
+    /// Lets a worker transfer one file per store at a time, because each file is held in memory. The turn
+    /// lasts until the guard is dropped. Other callers do not wait, and get no guard.
+    pub(crate) async fn transfer_turn(&self, agent: &AgentContext, session: &str) -> Result<Option<OwnedMutexGuard<()>>, AgentError> {
+        let open = self.renew(agent, session)?;
+        if !matches!(open.caller, Caller::Worker(_)) {
+            return Ok(None);
+        }
+        Ok(Some(self.transfer_locks.lock(&open.store.to_string()).await))
+    }
+
+    fn count_received(&self, session: &str, bytes: u64) {
         if let Some(open) = lock(&self.sessions).get_mut(session) {
-            open.received_bytes += bytes as u64;
+            open.received_bytes += bytes;
         }
     }
 
@@ -397,7 +435,27 @@ impl Stores {
     /// None while a session is open.
     async fn exclusive(&self, store: &StoreId) -> Option<OwnedMutexGuard<()>> {
         let alone = self.upkeep_locks.lock(&store.to_string()).await;
-        (self.open_sessions(store) == 0).then_some(alone)
+        if self.users_of(store).is_empty() {
+            lock(&self.busy_since).remove(store);
+            return Some(alone);
+        }
+
+        lock(&self.busy_since).entry(store.clone()).or_insert_with(Instant::now);
+        None
+    }
+
+    /// Fails if sessions have kept [`Self::exclusive`] from succeeding for longer than `limit`. The sessions stay
+    /// open, because an honest transfer over a slow link can take days.
+    fn check_not_held(&self, store: &StoreId, limit: Duration) -> Result<(), AgentError> {
+        let held_for = lock(&self.busy_since).get(store).map_or(Duration::ZERO, Instant::elapsed);
+        if held_for <= limit {
+            return Ok(());
+        }
+        Err(AgentError::Unavailable(format!(
+            "transfers have kept the store open for more than {} minutes, which delays its pruning, \
+             checks and key changes",
+            limit.as_secs() / 60
+        )))
     }
 
     pub(crate) async fn check_now(
@@ -408,10 +466,11 @@ impl Stores {
     ) -> Result<StoreCheck, AgentError> {
         if !only_locates {
             let _alone = loop {
-                match self.exclusive(store).await {
-                    Some(alone) => break alone,
-                    None => sleep(SESSION_POLL_INTERVAL).await,
+                if let Some(alone) = self.exclusive(store).await {
+                    break alone;
                 }
+                self.check_not_held(store, CHECK_WAIT_MAX)?;
+                sleep(SESSION_POLL_INTERVAL).await;
             };
             let checked = self.check(agent, store).await;
             self.publish(agent).await;
@@ -435,7 +494,7 @@ impl Stores {
         let (kept, folder) = (self.change(store, begin).await?, self.path(store, "repository"));
         let job = Job::Check { password: self.password(store).await?, folder, kept };
         let damaged: BTreeMap<String, Option<String>> =
-            job.run(&mut ()).await.map_err(|error| unavailable(&error))?;
+            self.run_job(agent, store, job).await.map_err(|error| unavailable(&error))?;
         let notice = format!("a check has found {} damaged snapshots", damaged.len());
         if !damaged.is_empty() {
             agent.journal().record(EventKind::Volume, &store.app, notice.clone(), None);
@@ -504,7 +563,7 @@ impl Stores {
     /// Lets snapshots expire, and prunes or checks the store if that is due.
     async fn keep_up(&self, agent: &AgentContext, store: &StoreId) -> Result<(), AgentError> {
         let needed = self.review(agent, store).await?;
-        let Some(_alone) = self.exclusive(store).await else { return Ok(()) };
+        let Some(_alone) = self.exclusive(store).await else { return self.check_not_held(store, BUSY_WARNING_AFTER); };
         let (now, folder) = (wall_clock(), self.path(store, "repository"));
         let is_short_of_room = is_short_of_room(&folder);
         let retention = Retention { now, needed };
@@ -516,26 +575,27 @@ impl Stores {
             && since_prune > SESSION_TIMEOUT
         {
             let (place, old) = (self.path(store, ""), self.folder.join(format!(".new-{store}")));
-            return blocking(move || {
-                fs::rename(place, &old).and_then(|()| fs::remove_dir_all(old))
-            })
-            .await;
+            let remove = move || fs::rename(place, &old).and_then(|()| fs::remove_dir_all(old));
+            let removed = blocking(remove).await;
+            lock(&self.shares).invalidate(store);
+            return removed;
         }
         if since_check > CHECK_INTERVAL
             || (catalog.is_check_wanted && since_check > CHECK_INTERVAL_MIN)
         {
             return self.check(agent, store).await;
         }
+        let needs_space = is_short_of_room || lock(&self.shares).has_overflowed(store);
         // Without a snapshot, a prune would delete what an interrupted first upload continues from.
         let is_worth_it = catalog.expired >= EXPIRED_MIN
-            || (catalog.expired > 0 && (since_prune > PRUNE_INTERVAL || is_short_of_room))
-            || (is_short_of_room && since_prune > UPKEEP_INTERVAL);
+            || (catalog.expired > 0 && (since_prune > PRUNE_INTERVAL || needs_space))
+            || (needs_space && since_prune > UPKEEP_INTERVAL);
         if !is_worth_it {
             return Ok(());
         }
         let (password, kept) = (self.password(store).await?, catalog.ids());
         let job = Job::Prune { password, folder, kept, has_room: !is_short_of_room };
-        let pruned = job.run::<()>(&mut ()).await.map_err(|error| unavailable(&error));
+        let pruned = self.run_job::<()>(agent, store, job).await.map_err(|error| unavailable(&error));
         self.change(store, |after| {
             (after.expired, after.pruned_at) = (after.expired.saturating_sub(catalog.expired), now);
             after.is_check_wanted |= pruned.is_err();
@@ -659,11 +719,23 @@ async fn histories_changed(agent: &AgentContext, known: &AppRecords) {
     drop(records.wait_for(|apps| !apps.as_deref().is_none_or(is_known)).await);
 }
 
+/// Keeps up one store. A failure becomes the store's notice.
+async fn keep_up_or_note(agent: AgentContext, store: StoreId) {
+    let stores = &agent.copies().stores;
+    if let Err(error) = stores.keep_up(&agent, &store).await {
+        tracing::warn!(%store, %error, "a store of snapshots cannot be kept up");
+        let notice = Some((wall_clock(), error.to_string()));
+        // The report tells if the catalog is at fault.
+        let _ = stores.change(&store, |catalog| Ok(replace(&mut catalog.notice, notice))).await;
+    }
+}
+
 /// Keeps up all stores, as long as the agent runs.
 pub(super) async fn run(agent: &AgentContext) {
     let stores = &agent.copies().stores;
     // Without the document, no snapshot would seem to be needed.
     drop(agent.apps().records.subscribe().wait_for(Option::is_some).await);
+    let mut worker_upkeep = WorkerUpkeep::default();
     loop {
         let known = records(agent);
         stores.publish(agent).await;
@@ -673,11 +745,12 @@ pub(super) async fn run(agent: &AgentContext) {
             {
                 continue;
             }
-            if let Err(error) = stores.keep_up(agent, &store).await {
-                tracing::warn!(%store, %error, "a store of snapshots cannot be kept up");
-                let notice = Some((wall_clock(), error.to_string()));
-                // The report tells if the catalog is at fault.
-                let _ = stores.change(&store, |it| Ok(replace(&mut it.notice, notice))).await;
+
+            if author_role(agent, &store).is_worker() {
+                let worker = store.owner;
+                worker_upkeep.take_turn(worker, keep_up_or_note(agent.clone(), store)).await;
+            } else {
+                keep_up_or_note(agent.clone(), store).await;
             }
         }
         stores.publish(agent).await;
@@ -691,7 +764,40 @@ pub(super) async fn run(agent: &AgentContext) {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::identity::testing::key;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn worker_that_holds_its_store_open_is_reported_and_locks_nobody_out() {
+        let home = tempfile::tempdir().unwrap();
+        let stores = Stores::new(home.path().to_owned());
+        let store = StoreId { app: "shop".to_owned(), owner: key(1).node_id() };
+        let worker = Caller::Worker(store.owner);
+        let session = OpenSession {
+            store: store.clone(),
+            caller: worker,
+            is_read_only: true,
+            opened_at: Instant::now(),
+            used_at: Instant::now(),
+            received_bytes: 0,
+        };
+        for number in 0..SESSIONS_MAX {
+            lock(&stores.sessions).insert(number.to_string(), session.clone());
+        }
+        assert!(!stores.has_free_session(&store, worker));
+        assert!(stores.has_free_session(&store, Caller::Owner));
+
+        let limit = SESSION_TIMEOUT / 4;
+        assert!(stores.exclusive(&store).await.is_none());
+        tokio::time::advance(2 * limit).await;
+        assert!(stores.exclusive(&store).await.is_none());
+        assert!(stores.check_not_held(&store, limit).is_err());
+
+        lock(&stores.sessions).clear();
+        assert!(stores.exclusive(&store).await.is_some());
+        assert!(stores.check_not_held(&store, limit).is_ok());
+    }
 
     #[test]
     fn snapshot_is_found_by_its_id_from_before_two_key_changes() {

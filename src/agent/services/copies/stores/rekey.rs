@@ -17,6 +17,7 @@ use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{create_folder, sync_folder, write_atomic};
 use tokio::time::{Instant, timeout};
 
+use super::isolation::{TURN_TIMEOUT, author_role};
 use super::{Catalog, SESSION_POLL_INTERVAL, Stores, UPKEEP_INTERVAL, random_text};
 use crate::AgentContext;
 use crate::services::copies::copier::Job;
@@ -58,11 +59,15 @@ pub(in crate::services::copies) async fn run(agent: &AgentContext) {
     loop {
         let mut pause = UPKEEP_INTERVAL;
         failed_at.retain(|_, at| at.elapsed() < RETRY_INTERVAL);
-        for store in stores.ids().unwrap_or_default() {
+
+        // Workers go last, because a forged store can use up its whole timeout.
+        let mut ids = Vec::from_iter(stores.ids().unwrap_or_default());
+        ids.sort_by_cached_key(|store| author_role(agent, store).is_worker());
+        for store in ids {
             if failed_at.contains_key(&store) || !stores.has_outdated_key(agent, &store).await {
                 continue;
             }
-            let Some(_alone) = stores.exclusive(&store).await else {
+            let Ok(Some(_alone)) = timeout(TURN_TIMEOUT, stores.exclusive(&store)).await else {
                 pause = SESSION_POLL_INTERVAL;
                 continue;
             };
@@ -105,7 +110,7 @@ impl Stores {
             new_password: password.clone(),
             new_folder: staging.join("repository"),
         };
-        let new_ids: BTreeMap<String, String> = job.run(&mut ()).await?;
+        let new_ids: BTreeMap<String, String> = self.run_job(agent, store, job).await?;
 
         // Read the catalog again, because a snapshot may have been forgotten during the copy.
         let _no_change = self.catalog_locks.lock(&store.to_string()).await;
