@@ -21,7 +21,7 @@ pub struct Addition {
     pub word: &'static str,
 }
 
-/// All since [`PROTOCOL_MIN`]. No agent writes one of them before every member has its protocol.
+/// All since [`PROTOCOL_MIN`]. No agent writes one of them before every full member has its protocol.
 pub const ADDITIONS: &[Addition] = &[];
 
 impl Addition {

@@ -8,7 +8,7 @@ use raptor_machines::config::Artefact;
 use raptor_machines::program;
 use raptor_model::display::printable_prefix;
 use raptor_model::version::{ADDITIONS, PROTOCOL_MIN};
-use raptor_model::{Facts, FieldChange, Moment, NodeId, Status, is_mass_failure};
+use raptor_model::{Facts, FieldChange, Moment, NodeId, Role, Status, is_mass_failure};
 use raptor_planner::upgrade::{ProgramFile, UpgradeMember, UpgradeProgress, UpgradeView};
 use raptor_planner::workers::mark_worker_text;
 use serde::Deserialize as _;
@@ -140,13 +140,12 @@ impl Core {
         statuses
     }
 
-    /// Refuses what a member could not read. One that is unknown or may still go back counts as the oldest.
+    /// Rejects changes that a full member could not read.
     pub(super) fn check_all_can_read(&self, changes: &[FieldChange]) -> Result<(), AgentError> {
         let used = ADDITIONS.iter().filter(|addition| changes.iter().any(|it| addition.is_in(it)));
         let Some(newest) = used.max_by_key(|addition| addition.protocol) else { return Ok(()) };
         for (node, member) in &self.document_members().members {
-            let facts = self.parts.gossip.facts(*node).filter(|facts| !is_switching(facts));
-            if facts.map_or(PROTOCOL_MIN, |facts| facts.protocol) < newest.protocol {
+            if holds_back(member.role, self.parts.gossip.facts(*node), newest.protocol) {
                 return Err(AgentError::Conflict(format!(
                     "`{}` needs a newer raptor than {} is known to run; `raptor upgrade` upgrades all members",
                     newest.word, member.name
@@ -181,6 +180,18 @@ impl Core {
     }
 }
 
+/// Returns whether a member keeps the cluster from writing what needs `protocol`.
+fn holds_back(role: Role, facts: Option<&Facts>, protocol: u32) -> bool {
+    // A worker can claim any version. An honest worker reports the records that it cannot read.
+    if role.is_worker() {
+        return false;
+    }
+
+    // A member that is unknown, or may still roll its upgrade back, counts as the oldest version.
+    let settled = facts.filter(|facts| !is_switching(facts));
+    settled.map_or(PROTOCOL_MIN, |facts| facts.protocol) < protocol
+}
+
 fn shown(text: &str) -> String {
     printable_prefix(text, TEXT_LENGTH_MAX)
 }
@@ -192,4 +203,15 @@ fn progress_of(facts: &Facts) -> Option<UpgradeProgress> {
 
 pub(super) fn is_switching(facts: &Facts) -> bool {
     progress_of(facts).is_some_and(|progress| progress.phase.is_switching())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_of_a_worker_blocks_no_write() {
+        assert!(holds_back(Role::Full, None, PROTOCOL_MIN + 1));
+        assert!(!holds_back(Role::Worker, None, PROTOCOL_MIN + 1));
+    }
 }
