@@ -131,9 +131,13 @@ pub struct TaskSpec {
     /// their mount.
     #[serde(default)]
     pub carried: BTreeMap<String, PathBuf>,
-    /// Environment variables with the values of secrets.
+    /// Environment variables. For a container, they include the values of secrets.
     #[serde(default)]
     pub environment: BTreeMap<String, String>,
+    /// For a process, the file in memory with the environment variables whose values are secrets, as a JSON
+    /// object. They are kept apart because this specification is written to disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret_variables: Option<PathBuf>,
     /// The folder with the service's secrets: one file for each, named as the secret, with its final mode and
     /// owner.
     #[serde(default)]

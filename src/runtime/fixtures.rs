@@ -23,6 +23,7 @@ pub(super) fn spec(id: &str, command: &[&str]) -> TaskSpec {
         carried: BTreeMap::new(),
         environment: BTreeMap::new(),
         secrets: None,
+        secret_variables: None,
         registry_logins: None,
         hosts: BTreeMap::new(),
         lease: None,

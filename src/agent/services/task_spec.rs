@@ -11,7 +11,7 @@ use raptor_api::error::chain;
 use raptor_model::service::{Runtime, SECRET_REFERENCE, ServiceSpec};
 use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
 use raptor_runtime::process::TaskFolder;
-use raptor_sys::files::{FileError, create_folder};
+use raptor_sys::files::{FileError, create_folder, write_atomic};
 use raptor_sys::memory_folder;
 use raptor_sys::sync::lock;
 
@@ -68,6 +68,7 @@ impl TaskPreparer {
             networks: app.networks.clone(),
             carried: BTreeMap::new(),
             environment: self.environment(&app.name, &service)?,
+            secret_variables: self.write_secret_variables(&task.id, &service)?,
             secrets: self.secrets(&task.id, &service, self.secrets_folder(&task.id))?,
             registry_logins: self.registry_logins(&task.id, &service)?,
             hosts: BTreeMap::new(),
@@ -113,6 +114,10 @@ impl TaskPreparer {
         id: &TaskId,
         service: &ServiceSpec,
     ) -> Result<(), String> {
+        if memory_folder::find(&self.memory()).is_none() || !self.variables_file(id).exists() {
+            self.write_secret_variables(id, service)?;
+        }
+
         let folder = self.secrets_folder(id);
         let is_there =
             |name| memory_folder::find(&self.memory()).is_some() && folder.join(name).exists();
@@ -137,6 +142,9 @@ impl TaskPreparer {
                 let _ = fs::remove_dir_all(self.in_memory(kind, id));
             }
         }
+        if memory_folder::find(&self.memory()).is_some() {
+            let _ = fs::remove_file(self.variables_file(id));
+        }
         if fs::read_dir(self.memory()).is_ok_and(|mut entries| entries.next().is_none()) {
             memory_folder::remove(&self.memory());
         }
@@ -154,6 +162,12 @@ impl TaskPreparer {
         self.in_memory("secrets", id)
     }
 
+    /// The file is not in the directory of the secrets. The task's user owns that directory, and could make root
+    /// follow a link there.
+    fn variables_file(&self, id: &TaskId) -> PathBuf {
+        self.in_memory("variables", id)
+    }
+
     fn secret(&self, app: &str, name: &str) -> Result<String, String> {
         self.vault.open_for(app, name).map(|text| text.to_string())
     }
@@ -163,14 +177,41 @@ impl TaskPreparer {
         app: &str,
         service: &ServiceSpec,
     ) -> Result<BTreeMap<String, String>, String> {
-        let resolve = |(key, value): (&String, &String)| {
-            let value = match value.strip_prefix(SECRET_REFERENCE) {
-                Some(secret) => self.secret(app, secret)?,
-                None => value.clone(),
-            };
-            Ok((key.clone(), value))
-        };
-        service.environment.iter().map(resolve).collect()
+        let mut variables = service.environment.clone();
+        variables.retain(|_, value| !value.starts_with(SECRET_REFERENCE));
+        if !matches!(service.runtime, Runtime::Process) {
+            variables.extend(self.secret_variables(app, service)?);
+        }
+        Ok(variables)
+    }
+
+    /// Returns the environment variables that refer to secrets, with the values of those secrets.
+    fn secret_variables(&self, app: &str, service: &ServiceSpec) -> Result<BTreeMap<String, String>, String> {
+        let mut variables = BTreeMap::new();
+        for (name, value) in &service.environment {
+            if let Some(secret) = value.strip_prefix(SECRET_REFERENCE) {
+                variables.insert(name.clone(), self.secret(app, secret)?);
+            }
+        }
+        Ok(variables)
+    }
+
+    /// Writes the file [`TaskSpec::secret_variables`], if the task needs it.
+    fn write_secret_variables(&self, id: &TaskId, service: &ServiceSpec) -> Result<Option<PathBuf>, String> {
+        if !matches!(service.runtime, Runtime::Process) {
+            return Ok(None);
+        }
+        let variables = self.secret_variables(id.app(), service)?;
+        if variables.is_empty() {
+            return Ok(None);
+        }
+
+        let path = self.variables_file(id);
+        let written = in_memory_folder(&self.folder, || {
+            write_atomic(&path, &serde_json::to_vec(&variables)?).map_err(|error| error.source)
+        });
+        written.map_err(|error| format!("cannot write its secrets to {}: {error}", path.display()))?;
+        Ok(Some(path))
     }
 
     fn secrets(

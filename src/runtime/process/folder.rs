@@ -183,11 +183,9 @@ impl TaskFolder {
 
     /// True after a boot, until the agent has written the task's secrets again.
     pub(super) fn awaits_secrets(&self) -> bool {
-        let secrets = self.spec().ok().and_then(|spec| spec.secrets);
-        // Another user may have made a folder of the old name.
-        let is_foreign = |link: &Path| link.is_symlink() && memory_folder::find(link).is_none();
-        secrets.is_some_and(|folder| !folder.exists() || folder.parent().is_some_and(is_foreign))
-            && self.stop_request().is_none()
+        let Ok(spec) = self.spec() else { return false };
+        let mut paths = spec.secrets.iter().chain(&spec.secret_variables);
+        paths.any(|path| is_lost(path)) && self.stop_request().is_none()
     }
 
     /// Replaces the links to single files that nobody writes by copies. Programs such as Python look for
@@ -335,6 +333,23 @@ impl TaskFolder {
         let written = written.and_then(|mut file| file.write_all(&to_json(value)));
         written.and_then(|()| fs::rename(&staging, &path)).map_err(FileError::new("write", &path))
     }
+}
+
+/// Returns whether a boot has removed a path in memory. Another user may have created it again since.
+fn is_lost(path: &Path) -> bool {
+    let is_foreign = |link: &Path| link.is_symlink() && memory_folder::find(link).is_none();
+    !path.exists() || path.parent().is_some_and(is_foreign)
+}
+
+/// Reads [`TaskSpec::secret_variables`].
+pub(super) fn secret_variables(spec: &TaskSpec) -> io::Result<BTreeMap<String, String>> {
+    let Some(path) = &spec.secret_variables else { return Ok(BTreeMap::new()) };
+    if is_lost(path) {
+        return Err(io::Error::other("the agent has not restored the task's secrets yet"));
+    }
+
+    let bytes = read_bounded(path, FILE_SIZE_MAX).map_err(|error| error.source)?;
+    Ok(serde_json::from_slice(&bytes)?)
 }
 
 /// These types have only keys of text, so that this cannot fail.

@@ -16,7 +16,7 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
-use crate::process::folder::{ProgramRecord, TaskFolder};
+use crate::process::folder::{ProgramRecord, TaskFolder, secret_variables};
 use crate::process::user::{User, run_as, sees};
 
 /// Names the task's folder in the environment of its program, so that a new supervisor finds the program.
@@ -43,7 +43,7 @@ pub(super) fn environment(
     folder: &TaskFolder,
     spec: &TaskSpec,
     ports: &BTreeMap<u16, u16>,
-) -> BTreeMap<String, String> {
+) -> io::Result<BTreeMap<String, String>> {
     let mut variables = BTreeMap::new();
     if let Some(secrets) = &spec.secrets {
         variables.insert(SECRETS_VARIABLE.to_owned(), secrets.display().to_string());
@@ -56,8 +56,9 @@ pub(super) fn environment(
     }
     let given = spec.environment.iter();
     variables.extend(given.map(|(name, value)| (name.clone(), with_ports(value, spec, ports))));
+    variables.extend(secret_variables(spec)?);
     variables.insert(FOLDER_VARIABLE.to_owned(), folder.path().display().to_string());
-    variables
+    Ok(variables)
 }
 
 /// The free port for the service's main port.
@@ -101,7 +102,7 @@ pub(super) fn command(
         let home = if home.is_dir() { home.clone() } else { folder.work() };
         command.env("HOME", home).env("USER", name).env("LOGNAME", name).env_remove("TMPDIR");
     }
-    command.envs(environment(folder, spec, ports)).current_dir(folder.work());
+    command.envs(environment(folder, spec, ports)?).current_dir(folder.work());
     Ok(command)
 }
 
@@ -279,7 +280,7 @@ mod tests {
         let command = command(&folder, &spec, &ports, None, &argv).unwrap();
         let arguments: Vec<_> = command.get_args().collect();
         assert_eq!(arguments, ["--listen=:40002,:40002,:40001"]);
-        let variables = environment(&folder, &spec, &ports);
+        let variables = environment(&folder, &spec, &ports).unwrap();
         assert_eq!(variables["PORT"], "40002");
         assert_eq!(variables["PORT_80"], "40001");
         assert_eq!(variables["URL"], "http://localhost:40002");
@@ -291,5 +292,21 @@ mod tests {
             assert_eq!(parse_signal(text), Some(Signal::QUIT), "{text}");
         }
         assert_eq!([parse_signal("SIGNAL"), parse_signal("0"), parse_signal("")], [None; 3]);
+    }
+
+    #[test]
+    fn process_waits_for_its_secret_variables_and_reads_them_from_memory() {
+        let home = tempfile::tempdir().unwrap();
+        let file = home.path().join("variables");
+        let mut spec = spec("shop.web.1.1", &["serve"]);
+        spec.secret_variables = Some(file.clone());
+        let folder = TaskFolder::create::<raptor_sys::files::FileError>(home.path(), &spec, |_| Ok(())).unwrap();
+        let ports = BTreeMap::from([(80, 40_001)]);
+        assert!(folder.awaits_secrets());
+        assert!(environment(&folder, &spec, &ports).is_err());
+
+        std::fs::write(file, r#"{"TOKEN": "a$PORT"}"#).unwrap();
+        assert!(!folder.awaits_secrets());
+        assert_eq!(environment(&folder, &spec, &ports).unwrap()["TOKEN"], "a$PORT");
     }
 }

@@ -29,6 +29,7 @@ pub fn task(id: &str, command: &[&str]) -> TaskSpec {
         carried: BTreeMap::new(),
         environment: BTreeMap::new(),
         secrets: None,
+        secret_variables: None,
         registry_logins: None,
         hosts: BTreeMap::new(),
         lease: None,

@@ -38,6 +38,8 @@ fn worker_gets_only_its_secrets_and_restarts_its_tasks_while_no_full_member_live
     let tasks = shop.service("web")["tasks"].clone();
     assert!(tasks.as_array().unwrap().iter().all(|task| task["node"] == "local-1"), "{tasks}");
     assert_eq!(holders(&shop, "word"), json!(["local-1"]));
+    let task = sandbox.machine("local-1").join("services/tasks").join(tasks[0]["id"].as_str().unwrap());
+    assert!(!std::fs::read_to_string(task.join("task.json")).unwrap().contains("sealed-word"));
 
     write_certificate(&shop, &["shop.test"]);
     let more = "    x-machines: [vps]
@@ -62,6 +64,8 @@ secrets: {cert: {file: cert.pem}, key: {file: key.pem}}
         sandbox.processes_with(&[program]).iter().for_each(Process::kill);
     }
     let home = sandbox.machine("vps");
+    // A boot also removes the secrets from memory.
+    raptor_sys::memory_folder::remove(&home.join("services/memory"));
     sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "start"]).success();
     let way = format!("::127.0.0.1:{https}");
     expect(&shop, &["--connect-to", &way, "https://shop.test/"], "sealed-word");
