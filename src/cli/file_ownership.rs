@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use raptor_machines::ssh::shell::quote;
+use raptor_model::shell::hint_argument;
 use raptor_sys::os::{O_PATH, fchown};
 use rustix::fs::{Dir, Mode, OFlags, Stat};
 use rustix::process::{Gid, Uid};
@@ -90,7 +90,7 @@ pub fn chown_hint(path: &Path) -> Option<String> {
     // If the user owns the file, the problem is its permissions, not its owner.
     fs::symlink_metadata(&first).ok().filter(|metadata| metadata.uid() != user.as_raw())?;
     let target = if first == path { own } else { first.as_path() };
-    let (group, target) = (rustix::process::getegid(), quote(&target.display().to_string()));
+    let (group, target) = (rustix::process::getegid(), hint_argument(target.display()));
     let (user, group) = (user.as_raw(), group.as_raw());
     Some(format!("`sudo chown -R {user}:{group} {target}` gives it back to you"))
 }

@@ -13,6 +13,7 @@ use raptor_machines::config::Home;
 use raptor_machines::provision::install::{self, UninstallReport};
 use raptor_machines::ssh::{InstallPaths, openssh};
 use raptor_model::Name;
+use raptor_model::shell::hint_argument;
 use raptor_sys::memory_folder;
 use serde::Serialize;
 
@@ -143,8 +144,9 @@ fn run_below(
     if installed_elsewhere {
         let (library, home) = (layout.library(), layout.home());
         globals.note(&format!(
-            "raptor is also installed on this machine, in {library} and {home}: `sudo raptor --home {home} \
-             clean` removes it"
+            "raptor is also installed on this machine, in {library} and {home}: `sudo raptor --home {} \
+             clean` removes it",
+hint_argument(&home)
         ));
     }
     let plan = Cleanup {

@@ -10,6 +10,7 @@ use raptor_machines::compute::plugin::process::{self, FoundPlugin};
 use raptor_machines::compute::plugin::{PluginDriver, PluginSettings};
 use raptor_machines::compute::{Catalog, CatalogEntry, MachineSize};
 use raptor_machines::config::Home;
+use raptor_model::shell::hint_argument;
 use serde::Serialize;
 
 use crate::cli::commands::compute::conformance::ConformanceArguments;
@@ -281,7 +282,8 @@ impl Report for MachineImage {
         }
         text.line(image);
         text.note(format!(
-            "to use the image: raptor config set compute_types.{compute_type}.image {image}"
+            "to use the image: raptor config set compute_types.{compute_type}.image {}",
+hint_argument(image)
         ));
     }
 }

@@ -1,6 +1,7 @@
 //! `[USER@]NODE`, as `ssh`, `exec` and `cp` take it.
 
 use raptor_api::ApiClient;
+use raptor_model::shell::hint_argument;
 use raptor_model::{Member, Selector};
 
 use crate::cli::error::CliError;
@@ -46,6 +47,7 @@ pub async fn check_user(
     }
     Err(CliError::user(format!("the agent of {node} works as the user {own}, not as {user}"))
         .with_hint(format!(
-            "leave out `{user}@`; `raptor ssh {node} su - {user}` changes the user"
+            "leave out `{user}@`; `raptor ssh {node} su - {}` changes the user",
+hint_argument(user)
         )))
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use data_encoding::BASE32_NOPAD;
+use raptor_model::shell::hint_argument;
 use raptor_model::{IdentityError, SecretKey};
 use raptor_sys::files::{FileError, create_folder, read_bounded, write_atomic};
 use zeroize::Zeroizing;
@@ -21,7 +22,8 @@ pub enum IdentityFileError {
     #[error(transparent)]
     File(#[from] FileError),
     #[error(
-        "other users can read the key {path} (mode {mode:04o}); if nobody did, run: chmod 600 {path}"
+        "other users can read the key {path} (mode {mode:04o}); if nobody did, run: chmod 600 {}",
+        hint_argument(path.display())
     )]
     Exposed { path: PathBuf, mode: u32 },
     #[error("{path} does not contain a raptor key")]

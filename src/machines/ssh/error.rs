@@ -5,8 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raptor_model::SshDestination;
-
-use crate::ssh::shell::quote;
+use raptor_model::shell::hint_argument;
 
 #[derive(Debug, thiserror::Error)]
 #[error("{machine}: {step} failed")]
@@ -253,10 +252,10 @@ impl SshCause {
                  (PermitRootLogin), use a user with sudo"
             ),
             Self::KeyLocked { file } => {
-                format!("unlock it: `ssh-add {}`", quote(&file.display().to_string()))
+                format!("unlock it: `ssh-add {}`", hint_argument(file.display()))
             }
             Self::KeyUnprotected { file } => {
-                format!("make it private: `chmod 600 {}`", quote(&file.display().to_string()))
+                format!("make it private: `chmod 600 {}`", hint_argument(file.display()))
             }
             Self::TooManyKeys => {
                 "name the right one with -i KEY: then ssh tries no other".to_owned()
