@@ -12,6 +12,7 @@ use raptor_model::time::millis;
 use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
 
 use crate::services::copies::{VolumeGroup, is_of_present_data, latest_copy, volume_groups};
+use crate::services::forks::leftovers;
 use crate::services::volumes::{AppVolume, project_volume};
 
 const NAMES_MAX: usize = 3;
@@ -289,7 +290,13 @@ impl<'a> Assessment<'a> {
                 );
             }
         }
-        for member in self.members.values() {
+
+        let leftovers = leftovers(self.app, self.record);
+        for (node, member) in self.members {
+            // Only a former owner has writes to save. A worker could claim this about any app.
+            if !leftovers.iter().any(|leftover| leftover.generation.owner == *node) {
+                continue;
+            }
             let own = member.report.and_then(|report| report.owned.get(self.app));
             if let Some(error) = own.and_then(|own| own.fork_error.as_ref()) {
                 let (name, error) = (member.name, printable_prefix(error, REASON_LENGTH_MAX));

@@ -315,6 +315,18 @@ fn copy_on_the_computer_of_the_owner_is_no_protection() {
 }
 
 #[test]
+fn worker_cannot_report_unsaved_writes_of_an_app_that_it_never_owned() {
+    let name: Name = "vps".parse().unwrap();
+    let lie = OwnerReport { fork_error: Some("forged".to_owned()), ..OwnerReport::default() };
+    let report = CopyReport { owned: [("shop".to_owned(), lie)].into(), ..CopyReport::default() };
+    let worker = CopyMember { name: &name, report: Some(&report), silent_since: None };
+
+    let (_, problems) = assess(("shop", &shop()), &[(node(9), worker)].into(), at(1));
+
+    assert!(problems.iter().all(|problem| !problem.to_string().contains("forged")), "{problems:?}");
+}
+
+#[test]
 fn restarted_owner_does_not_say_that_a_silent_standby_has_no_copy() {
     let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
     let owned = [("shop".to_owned(), OwnerReport::default())].into();

@@ -17,7 +17,7 @@ use raptor_snapshots::FileKind;
 use raptor_store::secrets::age;
 use raptor_sys::clock::{random, wall_clock};
 use tokio::io::AsyncReadExt as _;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use zeroize::Zeroizing;
 
 use crate::AgentContext;
@@ -36,6 +36,9 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a standby may take to start encrypting a store for a new recovery key.
 const REKEY_TIMEOUT: Duration = Duration::from_secs(20);
 const REKEY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a backup waits for the upkeep of a worker's store, which the worker can prolong.
+const WORKER_UPKEEP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A file needs only those of later kinds. They are listed in this order, and sent in the opposite one.
 const KINDS: [FileKind; 5] =
@@ -161,11 +164,22 @@ impl<'a> Upload<'a> {
         self.save().await
     }
 
+    async fn open_store(&self, store: &StoreReport) -> Result<Session<'a>, AgentError> {
+        let opening = Session::open(self.agent, (store.holder, &store.id), false);
+        if self.agent.peers().table().is_trusted_author(store.id.owner) {
+            return opening.await;
+        }
+
+        let why = "its standby is still pruning or checking its snapshots; the next backup tries again";
+        let opened = timeout(WORKER_UPKEEP_TIMEOUT, opening).await;
+        opened.map_err(|_| AgentError::Unavailable(why.to_owned()))?
+    }
+
     /// Opens a store, unless its key predates the recovery key. A thief may know such a key.
     async fn open_with_current_key(&self, store: &StoreReport) -> Result<Session<'a>, AgentError> {
         let deadline = Instant::now() + REKEY_TIMEOUT;
         while Instant::now() < deadline {
-            let session = Session::open(self.agent, (store.holder, &store.id), false).await?;
+            let session = self.open_store(store).await?;
             if self.folder.accepts_password(&session.store.password) {
                 return Ok(session);
             }
