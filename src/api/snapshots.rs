@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::lease::{Lease, LeaseAction};
-use raptor_model::snapshot::{DataName, LeftOut, Snapshot, SnapshotKind, StoreId, StoreReport, StoreSpace};
+use raptor_model::snapshot::{
+    DataName, LeftOut, Snapshot, SnapshotKind, StoreId, StoreReport, StoreSpace,
+};
 use raptor_model::{Name, NodeId, Timestamp};
 use raptor_planner::services::copies::RecoveryPlan;
 use raptor_planner::services::plan::DataMove;

@@ -50,7 +50,9 @@ impl Core {
             let status =
                 if *node == self.me() { Some(Status::Alive) } else { self.status_of(*node) };
             let mut progress = facts.and_then(progress_of);
-            if let Some(progress) = progress.as_mut().filter(|_| record.role.is_worker()) {
+            if record.role.is_worker()
+                && let Some(progress) = &mut progress
+            {
                 progress.reason = mark_worker_text(&progress.reason);
             }
             members.push(UpgradeMember {

@@ -186,7 +186,11 @@ impl TaskPreparer {
     }
 
     /// Returns the environment variables that refer to secrets, with the values of those secrets.
-    fn secret_variables(&self, app: &str, service: &ServiceSpec) -> Result<BTreeMap<String, String>, String> {
+    fn secret_variables(
+        &self,
+        app: &str,
+        service: &ServiceSpec,
+    ) -> Result<BTreeMap<String, String>, String> {
         let mut variables = BTreeMap::new();
         for (name, value) in &service.environment {
             if let Some(secret) = value.strip_prefix(SECRET_REFERENCE) {
@@ -197,7 +201,11 @@ impl TaskPreparer {
     }
 
     /// Writes the file [`TaskSpec::secret_variables`], if the task needs it.
-    fn write_secret_variables(&self, id: &TaskId, service: &ServiceSpec) -> Result<Option<PathBuf>, String> {
+    fn write_secret_variables(
+        &self,
+        id: &TaskId,
+        service: &ServiceSpec,
+    ) -> Result<Option<PathBuf>, String> {
         if !matches!(service.runtime, Runtime::Process) {
             return Ok(None);
         }
@@ -210,7 +218,8 @@ impl TaskPreparer {
         let written = in_memory_folder(&self.folder, || {
             write_atomic(&path, &serde_json::to_vec(&variables)?).map_err(|error| error.source)
         });
-        written.map_err(|error| format!("cannot write its secrets to {}: {error}", path.display()))?;
+        written
+            .map_err(|error| format!("cannot write its secrets to {}: {error}", path.display()))?;
         Ok(Some(path))
     }
 

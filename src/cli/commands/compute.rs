@@ -283,7 +283,7 @@ impl Report for MachineImage {
         text.line(image);
         text.note(format!(
             "to use the image: raptor config set compute_types.{compute_type}.image {}",
-hint_argument(image)
+            hint_argument(image)
         ));
     }
 }

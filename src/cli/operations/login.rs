@@ -48,6 +48,6 @@ pub async fn check_user(
     Err(CliError::user(format!("the agent of {node} works as the user {own}, not as {user}"))
         .with_hint(format!(
             "leave out `{user}@`; `raptor ssh {node} su - {}` changes the user",
-hint_argument(user)
+            hint_argument(user)
         )))
 }

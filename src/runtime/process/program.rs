@@ -300,7 +300,9 @@ mod tests {
         let file = home.path().join("variables");
         let mut spec = spec("shop.web.1.1", &["serve"]);
         spec.secret_variables = Some(file.clone());
-        let folder = TaskFolder::create::<raptor_sys::files::FileError>(home.path(), &spec, |_| Ok(())).unwrap();
+        let folder =
+            TaskFolder::create::<raptor_sys::files::FileError>(home.path(), &spec, |_| Ok(()))
+                .unwrap();
         let ports = BTreeMap::from([(80, 40_001)]);
         assert!(folder.awaits_secrets());
         assert!(environment(&folder, &spec, &ports).is_err());

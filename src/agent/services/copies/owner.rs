@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use raptor_api::snapshots::{SessionOutcome, SnapshotReceipt, TakeSnapshot};
 use raptor_api::{AgentError, VolumeDriver};
 use raptor_model::snapshot::{
-    DataName,    LeftOut, OwnerReport, Snapshot, SnapshotKind, StoreId, UNASKED_SIZE_MAX,
+    DataName, LeftOut, OwnerReport, Snapshot, SnapshotKind, StoreId, UNASKED_SIZE_MAX,
 };
 use raptor_model::time::backoff;
 use raptor_model::{AppRecord, NodeId};
@@ -316,7 +316,8 @@ pub(crate) async fn take_now(
             receipt.holders.push(holder);
         }
         for (volume, reason) in round.left_out {
-            let volume = DataName::try_from(volume).map_err(|error| AgentError::Invalid(error.to_string()))?;
+            let volume = DataName::try_from(volume)
+                .map_err(|error| AgentError::Invalid(error.to_string()))?;
             receipt.left_out.insert(volume, reason);
         }
     }

@@ -438,7 +438,8 @@ async fn save(
         Some(worker) => format!("before-restore-{}-{}", worker.member.name, wall_clock().compact()),
         None => format!("before-restore-{}", wall_clock().compact()),
     };
-    let checked_name = DataName::try_from(name.clone()).map_err(|error| AgentError::Bug(error.to_string()))?;
+    let checked_name =
+        DataName::try_from(name.clone()).map_err(|error| AgentError::Bug(error.to_string()))?;
     let volume = |volume: &VolumeRestore| AppVolume {
         app: app.to_owned(),
         services: Vec::new(),

@@ -280,13 +280,7 @@ impl Stores {
             received_bytes: 0,
         };
         lock(&self.sessions).insert(id.clone(), session);
-        Ok(StoreSession {
-            id,
-            password,
-            latest,
-            space,
-            new_ids: catalog.new_ids,
-        })
+        Ok(StoreSession { id, password, latest, space, new_ids: catalog.new_ids })
     }
 
     /// Makes way for a new store if this one has lost its catalog or its password. Returns a notice then.
@@ -363,13 +357,22 @@ impl Stores {
     }
 
     /// Returns the repository of a session, for reading.
-    pub(crate) fn files(&self, agent: &AgentContext, session: &str) -> Result<StoreFolder, AgentError> {
+    pub(crate) fn files(
+        &self,
+        agent: &AgentContext,
+        session: &str,
+    ) -> Result<StoreFolder, AgentError> {
         let open = self.renew(agent, session)?;
         Ok(StoreFolder(self.path(&open.store, "repository")))
     }
 
     /// Returns the repository of a session, if the session may add a file of this many bytes.
-    pub(crate) async fn admit_file(&self, agent: &AgentContext, session: &str, bytes: u64) -> Result<StoreFolder, AgentError> {
+    pub(crate) async fn admit_file(
+        &self,
+        agent: &AgentContext,
+        session: &str,
+        bytes: u64,
+    ) -> Result<StoreFolder, AgentError> {
         let open = self.renew(agent, session)?;
         if open.is_read_only {
             return Err(AgentError::Forbidden("the store was opened only for reading".to_owned()));
@@ -382,7 +385,11 @@ impl Stores {
 
     /// Lets a worker transfer one file per store at a time, because each file is held in memory. The turn
     /// lasts until the guard is dropped. Other callers do not wait, and get no guard.
-    pub(crate) async fn transfer_turn(&self, agent: &AgentContext, session: &str) -> Result<Option<OwnedMutexGuard<()>>, AgentError> {
+    pub(crate) async fn transfer_turn(
+        &self,
+        agent: &AgentContext,
+        session: &str,
+    ) -> Result<Option<OwnedMutexGuard<()>>, AgentError> {
         let open = self.renew(agent, session)?;
         if !matches!(open.caller, Caller::Worker(_)) {
             return Ok(None);
@@ -563,7 +570,9 @@ impl Stores {
     /// Lets snapshots expire, and prunes or checks the store if that is due.
     async fn keep_up(&self, agent: &AgentContext, store: &StoreId) -> Result<(), AgentError> {
         let needed = self.review(agent, store).await?;
-        let Some(_alone) = self.exclusive(store).await else { return self.check_not_held(store, BUSY_WARNING_AFTER); };
+        let Some(_alone) = self.exclusive(store).await else {
+            return self.check_not_held(store, BUSY_WARNING_AFTER);
+        };
         let (now, folder) = (wall_clock(), self.path(store, "repository"));
         let is_short_of_room = is_short_of_room(&folder);
         let retention = Retention { now, needed };
@@ -595,7 +604,8 @@ impl Stores {
         }
         let (password, kept) = (self.password(store).await?, catalog.ids());
         let job = Job::Prune { password, folder, kept, has_room: !is_short_of_room };
-        let pruned = self.run_job::<()>(agent, store, job).await.map_err(|error| unavailable(&error));
+        let pruned =
+            self.run_job::<()>(agent, store, job).await.map_err(|error| unavailable(&error));
         self.change(store, |after| {
             (after.expired, after.pruned_at) = (after.expired.saturating_sub(catalog.expired), now);
             after.is_check_wanted |= pruned.is_err();

@@ -70,7 +70,10 @@ fn check_worker(
     let Caller::Worker(node) = agent.caller() else { return Ok(()) };
     let foreign = || AgentError::Forbidden("a worker uses only its own stores".to_owned());
 
-    let worker = agent.worker(node).filter(|_| store.owner == node).ok_or_else(foreign)?;
+    if store.owner != node {
+        return Err(foreign());
+    }
+    let worker = agent.worker(node).ok_or_else(foreign)?;
     let apps = records(agent);
     let record = apps.get(&store.app).ok_or_else(foreign)?;
 

@@ -14,7 +14,9 @@ use raptor_api::snapshots::{
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_model::display::abridged_list;
 use raptor_model::shell::hint_argument;
-use raptor_model::snapshot::{CopyStatus, DataName, Snapshot, SnapshotKind, StoreId, is_plain_name};
+use raptor_model::snapshot::{
+    CopyStatus, DataName, Snapshot, SnapshotKind, StoreId, is_plain_name,
+};
 use raptor_model::volume_history::Origin;
 use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::snapshot_origin;

@@ -38,7 +38,8 @@ fn worker_gets_only_its_secrets_and_restarts_its_tasks_while_no_full_member_live
     let tasks = shop.service("web")["tasks"].clone();
     assert!(tasks.as_array().unwrap().iter().all(|task| task["node"] == "local-1"), "{tasks}");
     assert_eq!(holders(&shop, "word"), json!(["local-1"]));
-    let task = sandbox.machine("local-1").join("services/tasks").join(tasks[0]["id"].as_str().unwrap());
+    let task =
+        sandbox.machine("local-1").join("services/tasks").join(tasks[0]["id"].as_str().unwrap());
     assert!(!std::fs::read_to_string(task.join("task.json")).unwrap().contains("sealed-word"));
 
     write_certificate(&shop, &["shop.test"]);

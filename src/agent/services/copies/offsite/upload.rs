@@ -170,7 +170,8 @@ impl<'a> Upload<'a> {
             return opening.await;
         }
 
-        let why = "its standby is still pruning or checking its snapshots; the next backup tries again";
+        let why =
+            "its standby is still pruning or checking its snapshots; the next backup tries again";
         let opened = timeout(WORKER_UPKEEP_TIMEOUT, opening).await;
         opened.map_err(|_| AgentError::Unavailable(why.to_owned()))?
     }

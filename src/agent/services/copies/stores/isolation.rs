@@ -41,7 +41,11 @@ pub(super) struct WorkerUpkeep(BTreeMap<NodeId, JoinHandle<()>>);
 
 impl WorkerUpkeep {
     /// Starts `work` and waits briefly for it. Does nothing while earlier work for `worker` still runs.
-    pub(super) async fn take_turn(&mut self, worker: NodeId, work: impl Future<Output = ()> + Send + 'static) {
+    pub(super) async fn take_turn(
+        &mut self,
+        worker: NodeId,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
         self.0.retain(|_, task| !task.is_finished());
         if self.0.contains_key(&worker) {
             return;
@@ -60,7 +64,12 @@ impl Drop for WorkerUpkeep {
 
 impl Stores {
     /// Runs a job that reads the content of `store`. The caller must have exclusive use of the store.
-    pub(super) async fn run_job<T: DeserializeOwned>(&self, agent: &AgentContext, store: &StoreId, job: Job) -> Result<T, SnapshotError> {
+    pub(super) async fn run_job<T: DeserializeOwned>(
+        &self,
+        agent: &AgentContext,
+        store: &StoreId,
+        job: Job,
+    ) -> Result<T, SnapshotError> {
         let result = if author_role(agent, store).is_worker() {
             let size = self.size_of(store).await;
             let bytes = size.map_err(|error| SnapshotError::Unavailable(error.to_string()))?;
@@ -75,7 +84,10 @@ impl Stores {
 }
 
 /// Limits the duration of a job on a worker's store, and marks the errors that may quote the store's files.
-async fn confine<T>(store_bytes: u64, job: impl Future<Output = Result<T, SnapshotError>>) -> Result<T, SnapshotError> {
+async fn confine<T>(
+    store_bytes: u64,
+    job: impl Future<Output = Result<T, SnapshotError>>,
+) -> Result<T, SnapshotError> {
     let limit = JOB_TIMEOUT_MIN + Duration::from_secs(store_bytes / BYTES_PER_SECOND_MIN);
     match timeout(limit, job).await {
         Ok(Err(SnapshotError::Damaged(why))) => Err(SnapshotError::Damaged(mark_worker_text(&why))),

@@ -74,7 +74,11 @@ impl Shares {
 
 impl Stores {
     /// Returns what an upload may add to `store`, or `None` if the disk does not report its size.
-    pub(super) async fn space_for(&self, store: &StoreId, role: Role) -> Result<Option<StoreSpace>, AgentError> {
+    pub(super) async fn space_for(
+        &self,
+        store: &StoreId,
+        role: Role,
+    ) -> Result<Option<StoreSpace>, AgentError> {
         self.measure(store, role).await?;
 
         let Some(disk) = store_space(&self.folder) else { return Ok(None) };
@@ -83,14 +87,20 @@ impl Stores {
     }
 
     /// Enforces [`Self::space_for`] on one file, because the owner's own check may be wrong or missing.
-    pub(super) async fn claim_space(&self, store: &StoreId, role: Role, file_bytes: u64) -> Result<(), AgentError> {
+    pub(super) async fn claim_space(
+        &self,
+        store: &StoreId,
+        role: Role,
+        file_bytes: u64,
+    ) -> Result<(), AgentError> {
         self.measure(store, role).await?;
 
         let Some(disk) = store_space(&self.folder) else { return Ok(()) };
         if lock(&self.shares).try_add(store, role, disk.free_bytes, file_bytes) {
             return Ok(());
         }
-        let why = "its disk has no room for snapshots of this app; free space there, or add a member";
+        let why =
+            "its disk has no room for snapshots of this app; free space there, or add a member";
         Err(AgentError::Unavailable(why.to_owned()))
     }
 
@@ -113,7 +123,9 @@ impl Stores {
             return self.size_of(store).await.map(drop);
         }
 
-        let ids = self.ids().map_err(|error| AgentError::Unavailable(format!("cannot list its snapshots: {error}")))?;
+        let ids = self.ids().map_err(|error| {
+            AgentError::Unavailable(format!("cannot list its snapshots: {error}"))
+        })?;
         for other in ids {
             if other.owner == store.owner {
                 self.size_of(&other).await?;
