@@ -34,9 +34,9 @@ use crate::snapshots::{
     BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot,
     GetComputers, GetEngineId, GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots,
     ListSnapshots, ListStoreFiles, MoveData, Moved, OpenStore, PlanEvacuation, PlanMoves,
-    PutStoreFile, RecoverVolume, Recovery, RefuseData, RequestLease, RestoreSnapshots, RestoreVolumes, Restored,
-    RevokeLease, SnapshotList, SnapshotReceipt, StoreCheck, StoreSession, TakeSnapshot,
-    VolumesBackedUp,
+    PutStoreFile, RecoverVolume, Recovery, RefuseData, RequestLease, RestoreSnapshots,
+    RestoreVolumes, Restored, RevokeLease, SnapshotList, SnapshotReceipt, StoreCheck, StoreSession,
+    TakeSnapshot, VolumesBackedUp,
 };
 use crate::{
     AdmitRequest, AgentError, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo,

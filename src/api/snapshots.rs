@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::lease::{Lease, LeaseAction};
-use raptor_model::snapshot::{LeftOut, Snapshot, SnapshotKind, StoreId, StoreReport, StoreSpace};
+use raptor_model::snapshot::{
+    DataName, LeftOut, Snapshot, SnapshotKind, StoreId, StoreReport, StoreSpace,
+};
 use raptor_model::{Name, NodeId, Timestamp};
 use raptor_planner::services::copies::RecoveryPlan;
 use raptor_planner::services::plan::DataMove;
@@ -53,7 +55,7 @@ pub struct SnapshotReceipt {
     /// The members that have stored the snapshot.
     pub holders: Vec<NodeId>,
     /// The volumes that the snapshot lacks, by name.
-    pub left_out: BTreeMap<String, LeftOut>,
+    pub left_out: BTreeMap<DataName, LeftOut>,
 }
 
 /// Asks which members share a computer.
@@ -167,7 +169,7 @@ pub struct VolumeRestore {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Restored {
     /// The name of the snapshot with what was replaced.
-    pub saved_as: Option<String>,
+    pub saved_as: Option<DataName>,
     pub warnings: Vec<String>,
     /// The volumes that stay as they are, because their last owner uses the same Docker engine.
     #[serde(default)]
@@ -302,7 +304,7 @@ pub struct StoreSession {
     pub password: String,
     /// The latest snapshot that is whole.
     pub latest: Option<Snapshot>,
-    /// What an upload may add. `None` if the disk does not report its size.
+    /// What an upload may add. `None` without [`OpenStore::may_create`], or if the disk does not report its size.
     pub space: Option<StoreSpace>,
     /// The present ids of snapshots, by the ids that they had before the store got a new key.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use raptor_model::volume_history::{
-    ForkCheck, Generation, KeptSnapshots, DataOrigin, PendingDeletion, VolumeHistory,
+    DataOrigin, ForkCheck, Generation, KeptSnapshots, PendingDeletion, VolumeHistory,
 };
 use raptor_model::{AppRecord, AppRecords, FieldPath, MachineRecords, NodeId, Timestamp};
 use raptor_planner::services::copies::snapshot_origin;

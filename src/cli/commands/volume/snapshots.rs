@@ -14,7 +14,9 @@ use raptor_api::snapshots::{
 use raptor_api::volume_history::KeptVolume;
 use raptor_model::display::abridged_list;
 use raptor_model::shell::hint_argument;
-use raptor_model::snapshot::{CopyStatus, Snapshot, SnapshotKind, StoreId, is_plain_name};
+use raptor_model::snapshot::{
+    CopyStatus, DataName, Snapshot, SnapshotKind, StoreId, is_plain_name,
+};
 use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup, volume_group};
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
@@ -428,7 +430,7 @@ struct SnapshotRestored {
     node: Name,
     snapshot: String,
     at: Timestamp,
-    saved_as: Option<String>,
+    saved_as: Option<DataName>,
 }
 
 impl Report for SnapshotRestored {
