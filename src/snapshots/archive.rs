@@ -1,4 +1,4 @@
-//! Compares inventories with the trees of a store, and writes the trees and chunks that the store lacks.
+//! Compares scanned volumes with the trees of a store, and writes the trees and chunks that the store lacks.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -15,9 +15,9 @@ use sha2::{Digest as _, Sha256};
 use crate::capture::{NodeReader, OpenNode, Phase};
 use crate::chunks::{Chunk, Chunks};
 use crate::error::{Failure, SnapshotError};
-use crate::inventory::{Directory, Entry, Inventory, State};
 use crate::listing::Stamp;
 use crate::packs::Packs;
+use crate::scan::{Directory, Entry, ScannedVolume, State};
 use crate::shadow::Shadow;
 use crate::tree_blob::{TREE_PREFIX, TreeReader, TreeWriter};
 
@@ -72,7 +72,7 @@ fn hash_content(hash: &mut Sha256, node: &Node) -> Result<(), SnapshotError> {
 /// Captured entries are read from the shadow, and changed entries from the volume itself. Afterwards, the
 /// entries that had settled are [`State::Stored`], and the others are [`State::Changed`].
 pub(crate) fn archive(
-    volumes: &mut [Inventory],
+    volumes: &mut [ScannedVolume],
     phase: Phase,
     packs: &mut Packs,
 ) -> Result<Id, Failure> {

@@ -15,8 +15,8 @@ use rustic_core::jiff::Timestamp;
 
 use crate::chunks::FILE_LENGTH_MAX;
 use crate::error::{Failure, SnapshotError, shown};
-use crate::inventory::{Directory, Entry, Inventory, ReadNode, State};
 use crate::listing::{Stamp, VolumeRoot, is_gone, plain_node};
+use crate::scan::{Directory, Entry, ReadNode, ScannedVolume, State};
 use crate::shadow::Shadow;
 use crate::watch::{Watch, open_inodes};
 
@@ -54,16 +54,16 @@ pub enum Pause {
 }
 
 /// When the volumes were as the snapshot shows them.
-pub(crate) struct Moment {
+pub(crate) struct CapturePoint {
     pub(crate) at: Instant,
     pub(crate) pause: Duration,
 }
 
 /// Captures every entry that the store lacks, so that all entries are of one moment.
 pub(crate) fn capture(
-    volumes: &mut [Inventory],
+    volumes: &mut [ScannedVolume],
     writers: &mut dyn Writers,
-) -> Result<Moment, Failure> {
+) -> Result<CapturePoint, Failure> {
     let watches: Vec<Option<Watch>> = volumes.iter().map(watch).collect();
     let is_watched = watches.iter().any(Option::is_some);
     let mut capture = Capture { volumes, watches };
@@ -82,7 +82,7 @@ pub(crate) fn capture(
         }
         let at = Instant::now();
         if !capture.pass(Phase::Running, None)? {
-            return Ok(Moment { at, pause: Duration::ZERO });
+            return Ok(CapturePoint { at, pause: Duration::ZERO });
         }
     }
 
@@ -95,12 +95,12 @@ pub(crate) fn capture(
     let needed_seconds = at.elapsed().as_secs_f64();
 
     match writers.resume()? {
-        Pause::Lasted(pause) => passed.map(|_| Moment { at, pause }),
+        Pause::Lasted(pause) => passed.map(|_| CapturePoint { at, pause }),
         Pause::Expired => Err(SnapshotError::PauseTooShort { needed_seconds }.into()),
     }
 }
 
-fn watch(volume: &Inventory) -> Option<Watch> {
+fn watch(volume: &ScannedVolume) -> Option<Watch> {
     if !volume.trusts_times || volume.count(|_| true) < WATCHED_FILES_MIN {
         return None;
     }
@@ -117,7 +117,7 @@ pub(crate) enum Phase {
 }
 
 struct Capture<'a> {
-    volumes: &'a mut [Inventory],
+    volumes: &'a mut [ScannedVolume],
     /// One for each volume.
     watches: Vec<Option<Watch>>,
 }

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use crate::archive::needs_new_tree;
 use crate::chunks::{Chunk, Chunks};
 use crate::error::{Failure, SnapshotError, shown};
-use crate::inventory::{Directory, Inventory, State};
 use crate::packs::{Packs, hash_of, short_id};
+use crate::scan::{Directory, ScannedVolume, State};
 use crate::store::CHUNK_SIZE;
 use crate::tree_blob::TREE_SIZE_MAX;
 
@@ -52,7 +52,7 @@ impl Measurement {
     }
 }
 
-/// What the inventory alone tells about an upload, in bytes.
+/// What the scan alone tells about an upload, in bytes.
 #[derive(Default)]
 struct Demand {
     trees: u64,
@@ -93,7 +93,7 @@ impl Demand {
 /// Fails for the volume that needs the most, unless all fit. Measurements are remembered in files whose
 /// names start with `notes`.
 pub(crate) fn check_fit(
-    volumes: &[Inventory],
+    volumes: &[ScannedVolume],
     space: StoreSpace,
     packs: &mut Packs,
     notes: &Path,
@@ -137,7 +137,7 @@ fn read_note(path: &Path) -> Option<Measurement> {
 }
 
 fn measure(
-    volume: &Inventory,
+    volume: &ScannedVolume,
     demand: &Demand,
     space: StoreSpace,
     packs: &mut Packs,

@@ -10,12 +10,12 @@ mod chunks;
 mod error;
 mod files;
 mod fit;
-mod inventory;
 mod listing;
 mod maintenance;
 mod packs;
 mod rekey;
 mod room;
+mod scan;
 mod shadow;
 mod store;
 #[cfg(test)]

@@ -24,7 +24,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::files::id_of;
-use crate::inventory::Inventory;
+use crate::scan::ScannedVolume;
 
 mod untrusted;
 mod verify;
@@ -394,7 +394,7 @@ fn folder_that_has_become_a_link_is_not_followed() {
     let fixture = Fixture::new();
     symlink("/etc", fixture.volume.join("folder")).unwrap();
     let request = fixture.request();
-    let volume = Inventory::open(&request.sources[0], &request.scratch).unwrap();
+    let volume = ScannedVolume::open(&request.sources[0], &request.scratch).unwrap();
     assert!(volume.root.open(Path::new("db/folder/passwd")).is_err());
     assert_eq!(volume.count(|_| true), 2);
 }

@@ -13,11 +13,11 @@ use rustic_core::{Id, OpenStatus, Repository};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::{archive, compare};
-use crate::capture::{Moment, Phase, SETTLING_TIME, Writers, capture};
+use crate::capture::{CapturePoint, Phase, SETTLING_TIME, Writers, capture};
 use crate::error::{Failure, SnapshotError, shown};
 use crate::fit::check_fit;
-use crate::inventory::{Inventory, listing_hash};
 use crate::packs::Packs;
+use crate::scan::{ScannedVolume, listing_hash};
 use crate::shadow::{ShadowPlaces, remove_older};
 use crate::store::Store;
 
@@ -145,12 +145,12 @@ fn take_all(
     sources: &[&SourceVolume],
     writers: &mut dyn Writers,
 ) -> Result<TakenSnapshot, Failure> {
-    let mut moment = Moment { at: Instant::now(), pause: Duration::ZERO };
+    let mut moment = CapturePoint { at: Instant::now(), pause: Duration::ZERO };
     let mut taken = TakenSnapshot::default();
     let mut volumes = Vec::new();
     for source in sources {
         let volume =
-            Inventory::open(source, &request.scratch).map_err(Failure::of(&source.name))?;
+            ScannedVolume::open(source, &request.scratch).map_err(Failure::of(&source.name))?;
         if source.size_max.is_some_and(|limit| volume.size_bytes() > limit) {
             taken.left_out.insert(volume.name, LeftOut::TooLarge);
         } else {
@@ -195,7 +195,7 @@ fn take_all(
 fn prepare(
     request: &SnapshotRequest,
     repository: &Repository<OpenStatus>,
-    volumes: &mut [Inventory],
+    volumes: &mut [ScannedVolume],
     packs: &mut Packs,
 ) -> Result<(), Failure> {
     if let Some(id) = &request.parent
@@ -214,7 +214,7 @@ fn prepare(
 }
 
 /// Uploads changed files straight from the volume, as long as that halves what the shadow has to take.
-fn send_drafts(volume: &mut Inventory, packs: &mut Packs) -> Result<(), Failure> {
+fn send_drafts(volume: &mut ScannedVolume, packs: &mut Packs) -> Result<(), Failure> {
     let mut previous_backlog = u64::MAX;
     while volume.trusts_times {
         let mut backlog = 0_u64;
@@ -241,7 +241,7 @@ fn send_drafts(volume: &mut Inventory, packs: &mut Packs) -> Result<(), Failure>
 
 fn write_snapshot(
     request: &SnapshotRequest,
-    volumes: &mut [Inventory],
+    volumes: &mut [ScannedVolume],
     packs: &mut Packs,
 ) -> Result<Id, Failure> {
     let is_draft = request.consistency == Consistency::Draft;
@@ -269,7 +269,7 @@ fn write_snapshot(
 }
 
 /// Describes volumes that have been archived.
-fn summarise(volumes: &[Inventory]) -> Snapshot {
+fn summarise(volumes: &[ScannedVolume]) -> Snapshot {
     let mut snapshot = Snapshot::default();
     for volume in volumes {
         let summary = SnapshotVolume {

@@ -29,7 +29,7 @@ use crate::watch::Changes;
 /// Each level of directories costs a file descriptor and some stack.
 const DEPTH_MAX: usize = 128;
 
-pub(crate) struct Inventory {
+pub(crate) struct ScannedVolume {
     pub(crate) name: String,
     pub(crate) root: VolumeRoot,
     pub(crate) shadow: Shadow,
@@ -182,11 +182,11 @@ impl Directory {
     }
 }
 
-impl Inventory {
+impl ScannedVolume {
     /// Lists all files of a volume. They all start as [`State::Changed`].
     pub(crate) fn open(source: &SourceVolume, scratch: &Path) -> Result<Self, SnapshotError> {
         let root = VolumeRoot::new(&source.folder)?;
-        let mut inventory = Self {
+        let mut volume = Self {
             name: source.name.clone(),
             trusts_times: times_mapped_writes(&root.handle),
             root,
@@ -198,8 +198,8 @@ impl Inventory {
             has_mounts: false,
             skipped: None,
         };
-        inventory.scan(None)?;
-        Ok(inventory)
+        volume.scan(None)?;
+        Ok(volume)
     }
 
     /// Brings the entries up to date. With `changes`, it skips the settled entries that are not among them.
@@ -263,7 +263,7 @@ impl Inventory {
 }
 
 /// See [`raptor_model::snapshot::Snapshot::listing`].
-pub(crate) fn listing_hash(volumes: &[Inventory]) -> Option<String> {
+pub(crate) fn listing_hash(volumes: &[ScannedVolume]) -> Option<String> {
     let mut hash = Sha256::new();
     for volume in volumes {
         if !volume.trusts_times {
