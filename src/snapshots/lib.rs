@@ -30,7 +30,7 @@ mod watch;
 pub use capture::{Pause, Writers};
 pub use error::SnapshotError;
 pub use files::{FileKind, StoreFiles, StoreFolder};
-pub use room::{data_bytes, is_short_of_room, store_space};
+pub use room::{data_bytes, is_exhausted, is_short_of_room, store_space};
 pub use store::Store;
 pub use untrusted::Privileges;
 pub use upload::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot, take};

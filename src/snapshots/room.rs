@@ -35,9 +35,19 @@ impl Disk {
         }
         Some(Self {
             free: disk.f_bavail.saturating_mul(disk.f_frsize),
-            reserve: (disk.f_blocks.saturating_mul(disk.f_frsize) / 5).min(RESERVE_MAX),
+            reserve: reserve_of(disk.f_blocks.saturating_mul(disk.f_frsize)),
         })
     }
+}
+
+fn reserve_of(disk_bytes: u64) -> u64 {
+    (disk_bytes / 5).min(RESERVE_MAX)
+}
+
+/// Whether a disk is so full that an unpacking may have stopped for that reason.
+pub fn is_exhausted(free_bytes: u64, disk_bytes: u64) -> bool {
+    // This is a little above the floor of `Room`, because other programs change the free space, too.
+    free_bytes < reserve_of(disk_bytes) / 3
 }
 
 /// True if less than the reserve is free on the disk with `path`.

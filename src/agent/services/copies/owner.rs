@@ -18,7 +18,9 @@ use raptor_planner::services::copies::{
     VolumeGroup, epoch, holders_for_workers, policy, volume_group,
 };
 use raptor_planner::services::volumes::{AppVolume, restore_marker};
-use raptor_snapshots::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot};
+use raptor_snapshots::{
+    Consistency, SnapshotRequest, SourceVolume, TakenSnapshot, is_short_of_room,
+};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::file_id;
 use tokio::task::{AbortHandle, JoinSet};
@@ -151,6 +153,23 @@ impl<'a> SnapshotPlan<'a> {
         Ok(())
     }
 
+    /// A pause needs space for a shadow. Volumes without writers need no pause, so an operator or a restore
+    /// can save a volume that has filled its disk.
+    async fn consistency(&self, agent: &AgentContext, sources: &[SourceVolume]) -> Consistency {
+        if self.stopped_at.is_some() || self.kind == SnapshotKind::BeforeRestore {
+            return Consistency::Stopped;
+        }
+
+        // A task that starts meanwhile fails such a snapshot, so a pause is better while there is space.
+        if self.required.is_some()
+            && is_short_of_room(&agent.copies().scratch(self.app))
+            && check_unwritten(agent, sources).await.is_ok()
+        {
+            return Consistency::Stopped;
+        }
+        Consistency::Pause
+    }
+
     /// Takes the snapshot into the store on `holder`. Needs the app's lock.
     pub(super) async fn take(
         &self,
@@ -166,13 +185,14 @@ impl<'a> SnapshotPlan<'a> {
         }
         let store = StoreId { app: self.app.to_owned(), owner: agent.me() };
         let mut session = Session::open(agent, (holder, &store), true).await?;
+        let consistency = self.consistency(agent, &sources).await;
         let latest = session.store.latest.clone();
         let is_same = |it: &&Snapshot| {
             self.kind == SnapshotKind::Scheduled && self.describe(agent, (*it).clone()) == **it
         };
         let request = SnapshotRequest {
             sources: sources.clone(),
-            consistency: self.stopped_at.map_or(Consistency::Pause, |_| Consistency::Stopped),
+            consistency,
             scratch: agent.copies().scratch(self.app),
             parent: latest.as_ref().map(|snapshot| snapshot.id.clone()),
             unless_listing: latest.as_ref().filter(is_same).and_then(|it| it.listing.clone()),

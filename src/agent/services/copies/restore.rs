@@ -12,12 +12,13 @@ use raptor_api::snapshots::{
 };
 use raptor_api::{AgentError, TaskAction, VolumeDriver};
 use raptor_model::manifest::location;
+use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::{LeftOut, SnapshotKind};
 use raptor_model::{EventKind, TaskId};
 use raptor_planner::services::copies::superseded_contents;
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::volumes::{AppVolume, app_data};
-use raptor_snapshots::{Privileges, SourceVolume};
+use raptor_snapshots::{Privileges, SourceVolume, is_exhausted};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
@@ -147,21 +148,10 @@ async fn restore_with(
             && request.volumes.iter().all(|it| earlier.snapshot_of(it).is_some())
     });
     let mut restored = Restored { shared, ..Restored::default() };
-    if earlier.is_none() {
-        remove_staged(own, &staged_list(agent, app)).await;
-        if request.mode == RestoreMode::Stage {
-            restored.saved_as = remove_unused(agent, own, request).await?;
-        }
-        note_staged(agent, request).await?;
+    if let Err(error) = stage(agent, own, request, earlier.as_ref(), &mut restored).await {
+        return Err(explain_full_disk(own, request, error).await);
     }
-    for volume in &request.volumes {
-        let base = earlier.as_ref().and_then(|it| it.snapshot_of(volume));
-        let mut unpacked = unpack(agent, own, (request, volume), base.clone()).await;
-        if unpacked.is_err() && base.is_some() {
-            unpacked = unpack(agent, own, (request, volume), None).await;
-        }
-        restored.warnings.extend(unpacked?);
-    }
+
     if request.mode != RestoreMode::Stage {
         replace(agent, request, &mut restored).await?;
     } else if !request.volumes.is_empty() {
@@ -170,6 +160,64 @@ async fn restore_with(
         spawn(expire(agent.clone(), app.clone()));
     }
     Ok(restored)
+}
+
+/// Unpacks each snapshot beside its volume. No task stops, and no volume that is in use changes.
+async fn stage(
+    agent: &AgentContext,
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+    earlier: Option<&Staged>,
+    restored: &mut Restored,
+) -> Result<(), AgentError> {
+    if earlier.is_none() {
+        remove_staged(own, &staged_list(agent, &request.app)).await;
+        if request.mode == RestoreMode::Stage {
+            restored.saved_as = remove_unused(agent, own, request).await?;
+        }
+        note_staged(agent, request).await?;
+    }
+
+    for volume in &request.volumes {
+        let base = earlier.and_then(|earlier| earlier.snapshot_of(volume));
+        let mut unpacked = unpack(agent, own, (request, volume), base.clone()).await;
+        if unpacked.is_err() && base.is_some() {
+            unpacked = unpack(agent, own, (request, volume), None).await;
+        }
+        restored.warnings.extend(unpacked?);
+    }
+    Ok(())
+}
+
+/// Adds the remedy to an `error` of [`stage`] if the disk of a volume is full. That shows as an error of
+/// whichever step writes next, so the disk is measured instead, before the staged files are removed.
+async fn explain_full_disk(
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+    error: AgentError,
+) -> AgentError {
+    if request.mode != RestoreMode::Replace || !matches!(error, AgentError::Unavailable(_)) {
+        return error;
+    }
+
+    for volume in &request.volumes {
+        let Ok(directory) = own.folder_of(driver(volume), &volume.name).await else { continue };
+        let space = FileWork::Space(directory.clone()).run::<Option<(u64, u64)>>().await;
+        if let Ok(Some((free_bytes, disk_bytes))) = space
+            && is_exhausted(free_bytes, disk_bytes)
+        {
+            let app = hint_argument(&request.app);
+            let name = hint_argument(&volume.name);
+            return AgentError::Conflict(format!(
+                "{error}. Nothing was changed. The disk is too full to unpack the snapshot beside {name}. \
+                 To free space, run `raptor service stop {app}`, save the present data with \
+                 `raptor volume snapshot {name}` if you need it, and delete files inside {}. \
+                 Then restore again, and run `raptor service start {app}`",
+                directory.display()
+            ));
+        }
+    }
+    error
 }
 
 /// The source of a move may die.
