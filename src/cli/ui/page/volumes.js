@@ -69,6 +69,11 @@ function useSnapshots(app, volumes) {
   return answer;
 }
 
+/** An incomplete volume lacks paths that were too long, too deep or too large. */
+function snapshotVolume([name, { is_incomplete }]) {
+  return html`<div key=${name}>${name} ${is_incomplete && html`<${State} state="incomplete" />`}</div>`;
+}
+
 function snapshotRow({ id, name, at, volumes, is_damaged, holder }) {
   const size = Object.values(volumes).reduce((sum, volume) => sum + volume.size_bytes, 0);
   return html`
@@ -77,7 +82,7 @@ function snapshotRow({ id, name, at, volumes, is_damaged, holder }) {
         <code>${name || id.slice(0, 8)}</code> ${is_damaged && html`<${State} state="damaged" />`}
       </th>
       <td><time datetime=${at}>${day(at)}, ${clock(at)}</time></td>
-      <td class="wrap">${Object.keys(volumes).join(", ")}</td>
+      <td class="wrap">${Object.entries(volumes).map(snapshotVolume)}</td>
       <td><${MemberLink} name=${members.value.find((member) => member.id === holder)?.name} /></td>
       <td class="number">${bytes(size)}</td>
     </tr>`;

@@ -10,7 +10,7 @@ const COPIED_MS = 1500;
 const TONES = {
   good: ["alive", "ready", "succeeded", "copied"],
   warning: ["suspect", "degraded", "rolled_back", "unhealthy", "unreachable", "unknown", "not_ready"],
-  bad: ["failed", "late", "damaged"],
+  bad: ["failed", "late", "damaged", "incomplete"],
   busy: [
     "booting", "deploying", "rolling_back", "removing", "starting", "draining", "stopping",
     "pending", "running",
