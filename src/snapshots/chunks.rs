@@ -93,7 +93,9 @@ impl<'a> Chunks<'a> {
     fn read_next_data(&mut self) -> io::Result<()> {
         self.data_offset = self.offset;
         loop {
-            if self.data_offset >= self.extent.end && self.length > CHUNK_BYTES {
+            // Small files need this, too. On ext4 a seek waits for a write in progress, and a read does not.
+            // A stalled write has set the file's times long ago, so nothing else would reveal it.
+            if self.data_offset >= self.extent.end {
                 self.extent = next_extent(self.file, self.data_offset..self.length);
                 self.data_offset = self.extent.start - self.extent.start % CHUNK_BYTES;
             }

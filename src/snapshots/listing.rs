@@ -46,6 +46,9 @@ pub(crate) struct Stamp {
     pub(crate) modified: i128,
     pub(crate) changed: i128,
     pub(crate) inode: u64,
+    /// 0 unless the file has several names. A restore links the names that have the same device and inode. A
+    /// reboot can renumber devices, so nodes from before and after it must not be mixed.
+    pub(crate) device: u64,
 }
 
 // The fields of `Stat` have other types on each architecture.
@@ -54,12 +57,14 @@ impl From<&Stat> for Stamp {
     fn from(stat: &Stat) -> Self {
         let kind = FileType::from_raw_mode(stat.st_mode);
         let time = |seconds: i128, nanoseconds: i128| seconds * 1_000_000_000 + nanoseconds;
+        let has_other_names = !kind.is_dir() && stat.st_nlink > 1;
         Self {
             kind,
-            size: u64::try_from(stat.st_size).ok().filter(|_| kind.is_file()).unwrap_or(0),
+            size: if kind.is_file() { u64::try_from(stat.st_size).unwrap_or(0) } else { 0 },
             modified: time(stat.st_mtime.into(), stat.st_mtime_nsec.into()),
             changed: time(stat.st_ctime.into(), stat.st_ctime_nsec.into()),
             inode: stat.st_ino.into(),
+            device: if has_other_names { u64::try_from(stat.st_dev).unwrap_or(0) } else { 0 },
         }
     }
 }
@@ -77,7 +82,7 @@ impl From<&Node> for Stamp {
         };
         let time = |time: Option<Timestamp>| time.map_or(0, Timestamp::as_nanosecond);
         let (modified, changed) = (time(meta.mtime), time(meta.ctime));
-        Self { kind, size: meta.size, modified, changed, inode: meta.inode }
+        Self { kind, size: meta.size, modified, changed, inode: meta.inode, device: meta.device_id }
     }
 }
 
@@ -92,6 +97,7 @@ impl Stamp {
         hasher.write_u64(self.kind.as_raw_mode().into());
         hasher.write_u64(self.size);
         hasher.write_u64(self.inode);
+        hasher.write_u64(self.device);
         hasher.write_i128(modified);
         hasher.write_i128(self.changed);
         hasher.finish()
@@ -231,7 +237,7 @@ fn node(path: &Path, kind: NodeType, stat: &Stat) -> Node {
         uid: Some(stat.st_uid),
         gid: Some(stat.st_gid),
         inode: stamp.inode,
-        device_id: if links > 1 { u64::try_from(stat.st_dev).unwrap_or_default() } else { 0 },
+        device_id: stamp.device,
         size: stamp.size,
         links,
         ..Metadata::default()

@@ -8,6 +8,7 @@ use rustic_core::CheckOptions;
 
 use super::*;
 use crate::capture::WATCHED_FILES_MIN;
+use crate::listing::{Stamp, plain_node};
 use crate::shadow::ShadowPlaces;
 
 impl Fixture {
@@ -179,6 +180,21 @@ fn snapshot_that_reuses_trees_equals_one_that_reads_everything() {
     assert_eq!(tree(&fixture.unpack(&incremental)), tree(&fixture.volume));
     fixture.last = None;
     assert_eq!(fixture.take().volumes, incremental.volumes);
+}
+
+#[test]
+fn hard_link_is_read_again_after_its_device_is_renumbered() {
+    let fixture = Fixture::new();
+    let path = fixture.write("file", "rows");
+    fs::hard_link(&path, fixture.volume.join("link")).unwrap();
+    let file = File::open(&path).unwrap();
+    let present = Stamp::from(&rustix::fs::fstat(&file).unwrap()).fingerprint();
+
+    let mut stored = plain_node(&path, &file).unwrap();
+    assert_eq!(Stamp::from(&stored).fingerprint(), present);
+
+    stored.meta.device_id += 1;
+    assert_ne!(Stamp::from(&stored).fingerprint(), present);
 }
 
 /// A process that has mapped a file and closed its descriptor. It reads its input into the mapping.
