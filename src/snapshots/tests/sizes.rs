@@ -197,6 +197,29 @@ fn hard_link_is_read_again_after_its_device_is_renumbered() {
     assert_ne!(Stamp::from(&stored).fingerprint(), present);
 }
 
+#[test]
+#[cfg(target_os = "linux")]
+fn shadow_is_on_the_disk_with_more_free_space() {
+    let fixture = Fixture::new();
+    let memory = tempfile::tempdir_in("/dev/shm").unwrap();
+    let mut disks = [fixture.root.path(), memory.path()];
+    disks.sort_by_key(|disk| crate::room::free_bytes(disk));
+    let [small, large] = disks;
+
+    let place = |home: &Path, volume: PathBuf| {
+        fs::create_dir_all(&volume).unwrap();
+        let shadow = ShadowPlaces::new(&home.join("scratch"), "db", &volume).open().unwrap();
+        shadow.file(Path::new("db/table"))
+    };
+    let beside = place(small, large.join("db/_data"));
+    assert!(beside.starts_with(large.join("db")));
+    assert!(!beside.starts_with(large.join("db/_data")));
+    assert!(place(large, small.join("db/_data")).starts_with(large.join("scratch")));
+
+    // Nobody would delete a shadow beside a volume that is not Docker's.
+    assert!(place(small, large.join("plain")).starts_with(small.join("scratch")));
+}
+
 /// A process that has mapped a file and closed its descriptor. It reads its input into the mapping.
 struct MappedWriter(Child);
 

@@ -1,6 +1,9 @@
 //! What the commands say about the snapshots that an operator asks for.
 
 use std::fs;
+use std::process::Command;
+
+use raptor_model::snapshot::UNASKED_SIZE_MAX;
 
 use crate::e2e::copies::LIMIT;
 use crate::e2e::services::Shop;
@@ -40,4 +43,29 @@ fn snapshot_commands_claim_no_volume_and_no_protection_that_is_not_there() {
     sandbox.raptor(["config", "set", "backup.targets.nas", &target.to_string()]).success();
     let backup = sandbox.raptor(["volume", "backup", "shop_media"]).run();
     backup.status(1).stderr_contains("shop_media: it is missing");
+}
+
+#[test]
+#[ignore = "needs 10 GB of free space: run by ./runtests.sh --all"]
+fn volume_above_the_size_limit_is_in_the_snapshot_that_names_it() {
+    let shop = Shop::new(2);
+    let sandbox = &shop.sandbox;
+    shop.write("compose.yaml", COMPOSE);
+    shop.deploy(&[]).success();
+
+    // Allocated blocks count towards the size, but nothing has to write or read them.
+    let size = UNASKED_SIZE_MAX + 1;
+    let owner = sandbox.machine(shop.service("db")["nodes"][0].as_str().unwrap());
+    let film = owner.join("volumes/shop_media/film");
+    let allocated = Command::new("fallocate").args(["-l", &size.to_string()]).arg(film).status();
+    assert!(allocated.unwrap().success());
+
+    let snapshot = |volume, name| sandbox.raptor(["volume", "snapshot", volume, name]);
+    snapshot("shop_db", "small").success().stderr_contains("lacks shop_media");
+    snapshot("shop_media", "large").success();
+
+    let history = sandbox.raptor(["volume", "history", "shop_media", "-o", "json"]).success();
+    let rows = history.stdout_json();
+    let large = rows.as_array().unwrap().iter().find(|row| row["name"] == "large").unwrap();
+    assert_eq!(large["size_bytes"], size);
 }
