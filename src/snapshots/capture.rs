@@ -244,7 +244,10 @@ impl<'a> NodeReader<'a> {
         let is_old =
             self.started.as_nanosecond().abs_diff(stamp.changed) >= SETTLING_TIME.as_nanos();
         let is_settled = self.may_settle && is_old && stamp.fingerprint() == entry.fingerprint;
-        let file = file.filter(|_| stamp.size > 0);
+        if stamp.size == 0 {
+            file = None;
+        }
+
         // A program writes to a mapped page unnoticed until the page has been flushed.
         if is_settled
             && !self.is_flushed

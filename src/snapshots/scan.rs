@@ -204,7 +204,7 @@ impl ScannedVolume {
 
     /// Brings the entries up to date. With `changes`, it skips the settled entries that are not among them.
     pub(crate) fn scan(&mut self, changes: Option<&Changes>) -> Result<Differences, SnapshotError> {
-        let changes = changes.filter(|_| !self.has_mounts);
+        let changes = if self.has_mounts { None } else { changes };
         if let Some(changes) = changes {
             self.tree.mark(&changes.inodes.iter().copied().collect::<Vec<_>>());
         } else {

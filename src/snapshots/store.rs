@@ -174,7 +174,7 @@ impl ReadBackend for Backend {
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
-        let cache = self.cache.as_ref().filter(|_| kind == FileType::Index);
+        let cache = if kind == FileType::Index { self.cache.as_ref() } else { None };
         match cache.and_then(|cache| cache.read(id, 0, None)) {
             Some(content) => Ok(content),
             None => self.fetch(kind, id, cache),
@@ -189,7 +189,7 @@ impl ReadBackend for Backend {
         offset: u32,
         length: u32,
     ) -> RusticResult<Bytes> {
-        let cache = self.cache.as_ref().filter(|_| is_cacheable);
+        let cache = if is_cacheable { self.cache.as_ref() } else { None };
         if let Some(content) = cache.and_then(|cache| cache.read(id, offset, Some(length))) {
             return Ok(content);
         }

@@ -171,7 +171,9 @@ fn visit_nodes(
     visit(folder.to_owned(), top)?;
     let mut firsts = HashMap::new();
     read_tree(repository, (tree, Path::new(volume)), &mut |path, node| {
-        if let Some(subtree) = node.subtree.filter(|_| node.is_dir()) {
+        if node.is_dir()
+            && let Some(subtree) = node.subtree
+        {
             verify_tree(repository, subtree)?;
         }
         // In a draft, the names of one file may differ in content. They all get that of the first.
