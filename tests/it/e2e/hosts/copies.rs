@@ -82,6 +82,48 @@ fn databases_under_load_pass_their_own_checks_after_restic_has_restored_them() {
     try_docker(&["image", "rm", "--no-prune", &app.name]).unwrap();
 }
 
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn restore_on_a_full_disk_changes_nothing_and_its_remedy_loses_nothing() {
+    const DATA: &str = "/var/lib/raptor/volumes/full_data";
+    const COMPOSE: &str = "services:
+  db:
+    provider: {type: process, options: {command: sleep 1000}}
+    volumes: ['data:data']
+    x-machines: [a]
+volumes: {data: {x-raptor: {pause: 30s}}}
+";
+    let site = site();
+    let small = ["--tmpfs", "/var/lib/raptor:exec,size=40m"];
+    let owner = Container::start_with("a", &site.network, &site.key, &small);
+    let standby = site.host("b");
+    site.slave(&[&site.destination(&owner), &site.destination(&standby)]).success();
+
+    let project = site.sandbox.path().join("full");
+    fs::create_dir(&project).unwrap();
+    fs::write(project.join("compose.yaml"), COMPOSE).unwrap();
+    let raptor = |line: &str| site.sandbox.raptor(line.split(' ')).limit(WORK_LIMIT);
+    raptor("deploy").current_dir(&project).success();
+    owner.sh(&format!("echo old >{DATA}/table"));
+    raptor("volume snapshot full_data good").success();
+
+    owner.sh(&format!("echo new >{DATA}/table; yes >{DATA}/log 2>/dev/null || true"));
+    let restore = "volume restore full_data --at good --yes";
+    let failed = raptor(restore).run().status(1);
+    failed.stderr_contains("`raptor service stop full`").stderr_contains(DATA);
+    assert_eq!(owner.sh(&format!("cat {DATA}/table")).trim(), "new");
+
+    raptor("service stop full --yes").success();
+    raptor("volume snapshot full_data kept").success();
+    owner.sh(&format!("rm {DATA}/*"));
+    raptor(restore).success();
+    raptor("service start full").success();
+    assert_eq!(owner.sh(&format!("cat {DATA}/table")).trim(), "old");
+
+    raptor("volume restore full_data --at kept --as saved --node b").success();
+    assert_eq!(standby.sh("cat /var/lib/raptor/volumes/saved/table").trim(), "new");
+}
+
 /// Fills its volume and its folder once, with what is hard to copy. Then it adds ten lines a second.
 const WRITER: &str = "cd /data
 [ -e odd ] || {
