@@ -1,7 +1,12 @@
-//! Copies of volumes, with a database of 300 MB: the pause, the copier's memory, the bytes of a round
-//! beside restic and rsync, a recovery, and moves between two hosts (only these with `--moves`). Also a million
-//! files and a sparse file of 100 GB (only these with `--sizes`; a tenth of the files with `--small`).
-//! It needs root, and the programs `restic` and `rsync`.
+//! Copies of volumes. Options select the cases, and without any, all cases run.
+//!
+//! - `--sizes`: a sparse file of 100 GB and a million files, beside restic. `--small` uses a tenth of the files.
+//! - `--update`: the downtime of an update whose image travels for 30 s, beside a restart.
+//! - `--moves`: moves of a database between two hosts.
+//! - `--database`: the pause, the copier's memory, the bytes of a round beside restic and rsync, and a recovery.
+//!
+//! It needs root, `restic`, `rsync`, and `/tmp` on ext4 or XFS. `RAPTOR_ENGINE_IMAGE` can name an image of the
+//! hosts that has Docker already.
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a measurement ends where it cannot go on")]
 
@@ -9,10 +14,10 @@ mod support;
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use serde_json::Value;
@@ -37,17 +42,24 @@ struct Bank {
 }
 
 fn main() {
-    if !is_asked("--moves") {
-        many_files();
+    let has_selection = ["--sizes", "--update", "--moves", "--database"].into_iter().any(is_asked);
+    let is_selected = |case: &str| !has_selection || is_asked(case);
+    if is_selected("--sizes") {
         sparse_file();
+        many_files();
     }
-    if is_asked("--sizes") {
-        return;
+    if is_selected("--update") {
+        update();
     }
-    moves();
-    if is_asked("--moves") {
-        return;
+    if is_selected("--moves") {
+        moves();
     }
+    if is_selected("--database") {
+        database();
+    }
+}
+
+fn database() {
     let (user, folder) = (User::new(), tempfile::tempdir().unwrap());
     fs::write(folder.path().join("Dockerfile"), format!("FROM {}\n{DATABASES}", image())).unwrap();
     fs::write(folder.path().join("databases.sh"), include_str!("../tests/support/databases.sh"))
@@ -169,35 +181,43 @@ volumes: {{db: {{x-raptor: {{every: 1h, pause: 10s}}}}}}
 
 fn many_files() {
     let count = if is_asked("--small") { 100_000 } else { 1_000_000 };
-    measure_volume(
-        &format!("{count} quiet files and a busy log"),
-        "echo line >>data/busy",
-        |volume| {
-            for number in 0..count {
-                let directory = volume.join((number / 1000).to_string());
-                fs::create_dir_all(&directory).unwrap();
-                fs::write(directory.join(format!("photo-{number}.jpg")), number.to_string())
-                    .unwrap();
+    println!("{count} quiet files and a busy log:");
+    measure_volume("echo line >>data/busy", LIMIT, |content| {
+        for album in 0..count / 1000 {
+            let directory = content.join(format!("photos/{album}"));
+            fs::create_dir_all(&directory).unwrap();
+            for number in 0..1000 {
+                let name = format!("photo-{album}-{number}.jpg");
+                fs::write(directory.join(&name), &name).unwrap();
             }
-        },
-    );
-}
-
-fn sparse_file() {
-    measure_volume("a busy sparse file of 100 GB", "date 1<>data/busy", |volume| {
-        let file = fs::File::options().write(true).open(volume.join("busy")).unwrap();
-        file.set_len(100_000_000_000).unwrap();
-        let mut random = fs::File::open("/dev/urandom").unwrap();
-        let mut extent = vec![0; 100_000];
-        for number in 0..1000 {
-            random.read_exact(&mut extent).unwrap();
-            file.write_all_at(&extent, number * 100_000_000).unwrap();
         }
     });
 }
 
+fn sparse_file() {
+    println!("a busy sparse file of 100 GB with 100 MB of data:");
+    // restic reads all holes, which takes many minutes.
+    measure_volume("date 1<>data/busy", Duration::from_secs(60), |content| {
+        let file = fs::File::create(content.join("busy")).unwrap();
+        // The task does not run as root.
+        file.set_permissions(fs::Permissions::from_mode(0o666)).unwrap();
+        file.set_len(100_000_000_000).unwrap();
+        for number in 0..1000 {
+            file.write_all_at(&random_bytes(100_000), number * 100_000_000).unwrap();
+        }
+    });
+}
+
+fn random_bytes(length: usize) -> Vec<u8> {
+    let mut bytes = vec![0; length];
+    fs::File::open("/dev/urandom").unwrap().read_exact(&mut bytes).unwrap();
+    bytes
+}
+
 /// Takes snapshots with the default settings, while a task runs the command `write` three times a second.
-fn measure_volume(title: &str, write: &str, fill: impl FnOnce(&Path)) {
+/// `fill` creates the volume's files in the directory that it gets.
+fn measure_volume(write: &str, restic_timeout: Duration, fill: impl FnOnce(&Path)) {
+    const ROUNDS: usize = 4;
     const COMPOSE_FILE: &str = "name: sizes
 services:
   writer:
@@ -205,6 +225,11 @@ services:
     volumes: ['data:data']
 volumes: {data: {}}
 ";
+    // raptor cannot pause this program, so writing into the volume itself would fail the scheduled snapshots.
+    let content = tempfile::tempdir_in("/tmp").unwrap();
+    fill(content.path());
+    run(Command::new("sync").arg("--file-system").arg(content.path()));
+
     let user = User::new();
     let machines = user.spawn_local(2);
     let project = tempfile::tempdir().unwrap();
@@ -217,40 +242,71 @@ volumes: {data: {}}
     let rows: Vec<Value> = serde_json::from_slice(&listed.stdout).unwrap();
     let row = rows.iter().find(|row| row["name"] == "sizes_data").unwrap();
     let volume = row["path"].as_str().unwrap();
-    until(LIMIT, "the first write", || Path::new(volume).join("busy").exists());
-    fill(Path::new(volume));
-
-    let snapshot = |name: &str| {
-        time(|| drop(run(&mut user.raptor(&["volume", "snapshot", "sizes_data", name]))))
-    };
-    let (first, first_peak) = with_peak_memory(|| snapshot("first"));
-    let (rounds, later_peak) = with_peak_memory(|| {
-        Samples::from(
-            (0..COUNT).map(|number| snapshot(&format!("round-{number}"))).collect::<Vec<_>>(),
-        )
-    });
-
-    let list = machines[0].api().get("/v1/snapshots").unwrap();
-    let snapshots = list["stores"][0]["snapshots"].as_array().unwrap();
-    let pause_ms = snapshots.iter().filter_map(|taken| taken["pause_ms"].as_u64()).max().unwrap();
-    // The command tries again after a failure, so only the log shows one.
-    let failures: usize =
-        machines.iter().map(|machine| machine.log().matches("a snapshot has failed").count()).sum();
-    let peak = first_peak.max(later_peak);
-    println!("{title}:");
-    println!("  failed rounds: {failures}  {}", verdict(failures == 0, "0"));
-    println!("  longest pause: {pause_ms} ms  {}", verdict(pause_ms < 1000, "1 s"));
-    println!("  copier: at most {peak:.0} MB  {}", verdict(peak < 250.0, "250 MB"));
-    println!("  first snapshot: {first:.1?}; later rounds: {:.1?}", rounds.median());
-
-    let repository = project.path().join("restic");
-    restic(&repository, &["init"]);
-    for round in ["first", "second"] {
-        let backup = || time(|| restic(&repository, &["backup", volume]));
-        let (took, peak) = with_peak_memory_of(&["backup", volume], backup);
-        println!("  restic's {round} snapshot, without a pause: {took:.1?}, at most {peak:.0} MB");
+    until(LIMIT, "the first scheduled snapshot", || !pauses_ms(&machines[0]).is_empty());
+    for entry in fs::read_dir(&content).unwrap() {
+        let entry = entry.unwrap();
+        fs::rename(entry.path(), Path::new(volume).join(entry.file_name())).unwrap();
     }
-    run(&mut user.raptor(&["service", "rm", "sizes", "--volumes"]));
+
+    let mut peak = 0.0_f64;
+    let mut failures = 0;
+    for round in 1..=ROUNDS {
+        let mut command =
+            user.raptor(&["volume", "snapshot", "sizes_data", &format!("round-{round}")]);
+        let started = Instant::now();
+        let (output, memory) = with_peak_memory(|| command.output().unwrap());
+        println!("  round {round}: {:.1?}, at most {memory:.0} MB", started.elapsed());
+        peak = peak.max(memory);
+        if !output.status.success() {
+            println!("{}", String::from_utf8_lossy(&output.stderr));
+            failures += 1;
+            break;
+        }
+    }
+
+    // The command tries again after a failure, so only the log shows every failure.
+    for machine in &machines {
+        for line in machine.log().lines().filter(|line| line.contains("a snapshot has failed")) {
+            println!("  {line}");
+            failures += 1;
+        }
+    }
+    let pauses = pauses_ms(&machines[0]);
+    // A snapshot without a pause would mean that the task does not write.
+    let are_short = pauses.len() > 1 && pauses.iter().all(|pause| (1..1000).contains(pause));
+    println!("  failed attempts: {failures}  {}", verdict(failures == 0, "0"));
+    println!("  pauses: {pauses:?} ms  {}", verdict(are_short, "1 s"));
+    println!("  copier: at most {peak:.0} MB  {}", verdict(peak < 250.0, "250 MB"));
+
+    measure_restic(&project.path().join("restic"), volume, restic_timeout);
+}
+
+/// The pauses of all snapshots in the cluster.
+fn pauses_ms(machine: &LocalMachine) -> Vec<u64> {
+    let list = machine.api().get("/v1/snapshots").unwrap();
+    let stores = list["stores"].as_array().unwrap();
+    let snapshots = stores.iter().flat_map(|store| store["snapshots"].as_array().unwrap());
+    snapshots.map(|snapshot| snapshot["pause_ms"].as_u64().unwrap()).collect()
+}
+
+fn measure_restic(repository: &Path, volume: &str, timeout: Duration) {
+    restic(repository, &["init"]);
+    for round in 1..=2 {
+        let mut command = Command::new("timeout");
+        command.arg(timeout.as_secs().to_string()).args(["restic", "--no-cache", "backup", volume]);
+        command.env("RESTIC_PASSWORD", "bench").env("RESTIC_REPOSITORY", repository);
+
+        let started = Instant::now();
+        let (output, peak) = with_peak_memory_of(&["backup", volume], || command.output().unwrap());
+        println!(
+            "  restic, round {round}, without a pause: {:.1?}, at most {peak:.0} MB",
+            started.elapsed()
+        );
+        if !output.status.success() {
+            println!("  restic did not finish within {timeout:?} ({})", output.status);
+            return;
+        }
+    }
 }
 
 const ENGINE: &str = "RUN apt-get -qq update \
@@ -263,7 +319,7 @@ const POSTGRES: &str = "RUN apt-get -qq update && apt-get -qq install -y --no-in
  && rm -rf /var/lib/apt/lists/* /var/lib/postgresql/* /usr/lib/*/libLLVM* /usr/lib/*/libz3*";
 
 /// What a container needs to run an engine.
-const NESTING: &str = "--init --cap-add=ALL --cap-drop=SYS_RESOURCE --volume=/var/lib/docker \
+const NESTING: &str = "--init --dns=127.0.0.53 --cap-add=ALL --cap-drop=SYS_RESOURCE --volume=/var/lib/docker \
 --security-opt=seccomp=unconfined --security-opt=systempaths=unconfined";
 
 const SERVER: &str = "services:
@@ -292,13 +348,10 @@ for row in $(seq ${RATE}00000 ${RATE}99999); do
 done";
 
 /// Members on one computer would share their engine, so these are hosts with one each.
-fn deploy_on_two_hosts() -> (Hosts, User) {
-    let (folder, mut hosts) = (tempfile::tempdir().unwrap(), Hosts::prepare());
-    let build = |lines: &str, options: &[&str]| {
-        fs::write(folder.path().join("Dockerfile"), format!("FROM {}\n{lines}", image())).unwrap();
-        docker(&[&["build", "--quiet", folder.path().to_str().unwrap()], options].concat())
-    };
-    let (engine, _) = (build(ENGINE, &[]), build(POSTGRES, &["--tag", IMAGE]));
+fn two_hosts() -> (Hosts, User) {
+    let mut hosts = Hosts::prepare();
+    let engine = std::env::var("RAPTOR_ENGINE_IMAGE")
+        .unwrap_or_else(|_| build(tempfile::tempdir().unwrap().path(), ENGINE, &[]));
     let options: Vec<&str> = NESTING.split(' ').chain(["--device-cgroup-rule=a *:* rwm"]).collect();
     hosts.boot_from(2, &engine, &options);
     let (user, key) = (User::new().leaving_its_machines(), hosts.key().display().to_string());
@@ -312,13 +365,75 @@ fn deploy_on_two_hosts() -> (Hosts, User) {
         });
         run(&mut user.raptor(&["slave", "-i", &key, "--name", name, &format!("root@{address}")]));
     }
-    fs::write(folder.path().join("compose.yaml"), SERVER.replace("IMAGE", IMAGE)).unwrap();
-    run(user.raptor(&["deploy", "--app", "bank"]).current_dir(&folder));
     (hosts, user)
 }
 
+/// Builds an image that adds the Dockerfile's `lines` to the image of the hosts, and returns its id.
+fn build(directory: &Path, lines: &str, options: &[&str]) -> String {
+    fs::write(directory.join("Dockerfile"), format!("FROM {}\n{lines}", image())).unwrap();
+    docker(&[&["build", "--quiet", directory.to_str().unwrap()], options].concat())
+}
+
+/// Writes the time into its volume twenty times a second, so a gap between two lines is its downtime.
+const CLOCK: &str = "name: clock
+services:
+  clock:
+    image: raptor-bench-clock
+    command: [sh, -c, 'trap exit TERM; while sleep 0.05; do cat /proc/uptime >>/data/ticks; done']
+    volumes: ['data:/data']
+    x-machines: [b]
+volumes: {data: {}}
+";
+
+fn update() {
+    const TICKS: &str = "/var/lib/docker/volumes/clock_data/_data/ticks";
+    const SLOW_LINK: &str = "tc qdisc add dev eth0 root tbf rate 4mbit burst 16k limit 100k";
+    /// What that link carries in 30 s.
+    const LAYER_BYTES: usize = 15_000_000;
+
+    let (hosts, user) = two_hosts();
+    let project = tempfile::tempdir().unwrap();
+    fs::write(project.path().join("compose.yaml"), CLOCK).unwrap();
+    let build_image = |bytes: usize| {
+        fs::write(project.path().join("payload"), random_bytes(bytes)).unwrap();
+        build(project.path(), "COPY payload /payload", &["--tag", "raptor-bench-clock"]);
+    };
+    let raptor = |arguments: &[&str]| drop(run(user.raptor(arguments).current_dir(&project)));
+    build_image(0);
+    raptor(&["deploy"]);
+
+    // `deploy` gives the image to the first member, which sends it on to the member with the data.
+    docker(&["exec", &hosts.ids[0], "sh", "-c", SLOW_LINK]);
+
+    let ticks = || -> Vec<f64> {
+        let text = docker(&["exec", &hosts.ids[1], "cat", TICKS]);
+        text.lines().filter_map(|line| line.split_once(' ')?.0.parse().ok()).collect()
+    };
+    let downtime = |arguments: &[&str]| {
+        let start = ticks().len().saturating_sub(1);
+        let took = time(|| raptor(arguments));
+        let end = ticks().len();
+        until(LIMIT, "a tick of the new task", || ticks().len() > end);
+
+        let gap = ticks()[start..].windows(2).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max);
+        println!("{}: took {took:.1?}, down for {gap:.2} s", arguments.join(" "));
+        Duration::from_secs_f64(gap)
+    };
+    let restarted = Samples::of(3, || downtime(&["service", "restart", "clock/clock"]));
+    let updated = Samples::of(3, || {
+        build_image(LAYER_BYTES);
+        downtime(&["deploy"])
+    });
+    print_beside("downtime of an update", &updated, ("restart", &restarted), Aim::Ratio(1.0));
+}
+
 fn moves() {
-    let (mut hosts, user) = deploy_on_two_hosts();
+    let (mut hosts, user) = two_hosts();
+    let project = tempfile::tempdir().unwrap();
+    build(project.path(), POSTGRES, &["--tag", IMAGE]);
+    fs::write(project.path().join("compose.yaml"), SERVER.replace("IMAGE", IMAGE)).unwrap();
+    run(user.raptor(&["deploy", "--app", "bank"]).current_dir(&project));
+
     let server = format!("--env=PGHOST={}", hosts.addresses[0]);
     let client = |mode: &str, line: &str| {
         docker(&["run", mode, &server, "--env=PGUSER=postgres", IMAGE, "sh", "-c", line])
@@ -366,7 +481,7 @@ fn moves() {
 
 /// Also returns the most resident memory that a copier has had meanwhile, in MB.
 fn with_peak_memory<T: Send>(work: impl FnOnce() -> T + Send) -> (T, f64) {
-    with_peak_memory_of(&["agent", "task", "copy"], work)
+    with_peak_memory_of(&["agent task copy"], work)
 }
 
 /// The same for the processes with these arguments.
