@@ -422,7 +422,10 @@ fn update() {
     let restarted = Samples::of(3, || downtime(&["service", "restart", "clock/clock"]));
     let updated = Samples::of(3, || {
         build_image(LAYER_BYTES);
-        downtime(&["deploy"])
+        let started = Instant::now();
+        let gap = downtime(&["deploy"]);
+        assert!(started.elapsed() >= Duration::from_secs(30), "the image bypassed the slow link");
+        gap
     });
     print_beside("downtime of an update", &updated, ("restart", &restarted), Aim::Ratio(1.0));
 }
