@@ -50,11 +50,12 @@ esac"#;
 const ID_SCRIPT: &str = r#"stat -L -c %d:%i -- "$path" || echo"#;
 const DIGEST_SCRIPT: &str = r#"[ -f "$path" ] && head -c 4194304 -- "$path" | sha256sum || echo"#;
 
-/// Lists the firewall's rules, which only root may do. A kernel may lack IPv6, or one of the two backends.
+/// Lists the firewall's rules. Fails if an installed tool fails, because the other tool may not see its rules.
+/// For example, the agent's sandbox does not permit the legacy `iptables`. A kernel may lack IPv6.
 const FIREWALL_SCRIPT: &str = "PATH=$PATH:/usr/sbin:/sbin; exec 2>/dev/null; status=1
-iptables -w -S && status=0
+if command -v iptables >/dev/null; then iptables -w -S || exit; status=0; fi
 ip6tables -w -S
-nft --terse list ruleset && status=0
+if command -v nft >/dev/null; then nft --terse list ruleset || exit; status=0; fi
 exit $status";
 const FIREWALL_TIMEOUT: Duration = Duration::from_secs(4);
 const FIREWALL_BYTES_MAX: usize = 4 * 1024 * 1024;

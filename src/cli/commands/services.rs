@@ -8,7 +8,7 @@ use raptor_api::problems::CONSENT_REMEDY;
 use raptor_api::{
     AppState, AppStatus, JobReport, LogRecord, LogsRequest, ServiceKind, ServiceReport, TaskReport,
 };
-use raptor_model::exposure::{OpenPorts, Scope};
+use raptor_model::exposure::OpenPorts;
 use raptor_model::{JobState, Name};
 use serde::{Serialize, Serializer};
 
@@ -16,6 +16,7 @@ use crate::cli::connect::agent;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::apps::unreachable::Unconfirmed;
 use crate::cli::operations::apps::{CURRENT_APP, ServiceSelector, list_apps};
+use crate::cli::operations::port_check::firewall_caveat;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text, print_line, printable};
 
@@ -92,14 +93,12 @@ impl Report for Services {
             for ServiceReport { service, open, .. } in services {
                 for ports in open {
                     let remark = if ports.awaits_consent {
-                        ["; ", CONSENT_REMEDY]
-                    } else if ports.scope == Scope::Public {
-                        [", ", "unless a firewall blocks it"]
+                        format!("; {CONSENT_REMEDY}")
                     } else {
-                        [""; 2]
+                        firewall_caveat(ports).to_owned()
                     };
                     text.push(std::mem::take(&mut gap));
-                    text.line(format!("{app}/{service} {ports}{}", remark.concat()));
+                    text.line(format!("{app}/{service} {ports}{remark}"));
                 }
             }
         }

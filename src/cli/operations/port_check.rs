@@ -25,6 +25,11 @@ const PORTS_MAX: usize = 64;
 pub const REMEDY: &str = "unless that is intended, change the firewall of the host or its provider; \
                           unlike Docker, raptor does not bypass ufw, firewalld or INPUT";
 
+/// The text that follows "open to all". raptor knows whom its gateway accepts, but not what reaches it.
+pub fn firewall_caveat(ports: &OpenPorts) -> &'static str {
+    if ports.scope == Scope::Public { ", unless a firewall blocks it" } else { "" }
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum PortCheck {
     /// No port that should accept this computer has failed.

@@ -30,37 +30,48 @@ impl HostFirewall {
     pub fn from_rules(listing: &str) -> Self {
         let mut firewall = Self::default();
         let mut is_skipped_table = false;
+        let mut chain = "";
         let mut hook = "";
 
-        for line in listing.lines().filter(|line| !line.contains("raptor0")) {
+        for line in listing.lines() {
             let words: Vec<&str> =
                 line.split([' ', '\t', ';']).filter(|word| !word.is_empty()).collect();
             match words.as_slice() {
-                ["-A", "DOCKER-USER", "-j", "RETURN"] | ["-A", "INPUT", .., "ACCEPT"] => {}
-                ["-A", "DOCKER-USER", ..] => firewall.filters_forwarding = true,
+                ["-A", "DOCKER-USER", "-j", "RETURN"] | ["-A", _, .., "ACCEPT"] => {}
+                ["-A", "FORWARD", .., target] if spares_published_ports(target) => {}
+                ["-A", "DOCKER-USER" | "FORWARD", ..] => firewall.filters_forwarding = true,
                 ["-P", "INPUT", "DROP"] | ["-A", "INPUT", ..] => firewall.filters_input = true,
                 ["table", _, name, ..] => {
                     let prefixes = ["raptor-", "raptor_", "docker", "netavark"];
                     is_skipped_table = prefixes.iter().any(|prefix| name.starts_with(*prefix));
                 }
-                ["chain", ..] => hook = "",
+                ["chain", name, ..] => {
+                    chain = *name;
+                    hook = "";
+                }
                 ["type", "filter", "hook", name, ..] if !is_skipped_table => hook = *name,
                 _ => {}
             }
 
-            let drops = words.contains(&"drop") || words.contains(&"reject");
-            if hook == "input" && (drops || words.contains(&"jump")) {
-                firewall.filters_input = true;
-            }
-            // Docker itself drops forwarded packets, but not by their port or source.
-            let is_selective =
-                ["dport", "proto-dst", "saddr"].iter().any(|word| words.contains(word));
-            if hook == "forward" && is_selective {
-                firewall.filters_forwarding = true;
+            let has_any = |wanted: &[&str]| wanted.iter().any(|word| words.contains(word));
+            let may_drop = has_any(&["drop", "reject", "jump", "goto", "vmap"]);
+            match hook {
+                "input" => firewall.filters_input |= may_drop,
+                // Docker itself drops packets in this chain, but not by their port or source.
+                "forward" if chain == "FORWARD" => {
+                    firewall.filters_forwarding |= has_any(&["dport", "proto-dst", "saddr"]);
+                }
+                "forward" => firewall.filters_forwarding |= may_drop,
+                _ => {}
             }
         }
         firewall
     }
+}
+
+/// Whether this target of a `FORWARD` rule belongs to the engine, or to ufw, which the engine bypasses.
+fn spares_published_ports(target: &str) -> bool {
+    ["DOCKER", "NETAVARK", "ufw"].iter().any(|prefix| target.starts_with(*prefix))
 }
 
 /// Adds to the question of a takeover on `member` how it may change who reaches the app's ports.
@@ -99,6 +110,7 @@ pub(super) fn check_firewall(spec: &AppSpec, member: &MemberInventory, plan: &mu
         && let Some(question) = &mut plan.question
     {
         *question = format!("{question}, which may {} {ports}", risks.join(" or "));
+        plan.may_change_ports = true;
     }
 }
 

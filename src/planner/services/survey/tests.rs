@@ -572,10 +572,16 @@ fn takeover_asks_before_other_firewall_rules_apply() {
     let chain = "chain in {\n\ttype filter hook input priority 0; policy accept;\n\treject\n}";
     let firewalld = format!("table inet firewalld {{\n{chain}\n}}");
     let own = format!("table inet raptor-bans {{\n{chain}\n}}");
+    let forward = firewalld.replace("hook input", "hook forward");
 
     for (rules, risk) in [
         ("-P INPUT ACCEPT\n-P FORWARD DROP\n-A DOCKER-USER -j RETURN", ""),
         ("-A DOCKER-USER ! -s 10.0.0.1/32 -p tcp --dport 8500 -j DROP", opens),
+        ("-A FORWARD -j DOCKER-USER\n-A FORWARD -i docker0 -j ACCEPT", ""),
+        ("-A DOCKER-USER -i raptor0 -j ACCEPT", ""),
+        ("-A DOCKER-USER ! -i raptor0 -j DROP", opens),
+        ("-A FORWARD -i eth0 -j DROP", opens),
+        (forward.as_str(), opens),
         ("-P INPUT DROP", closes),
         ("-A INPUT -j REJECT --reject-with icmp-host-prohibited", closes),
         (firewalld.as_str(), closes),
@@ -587,6 +593,7 @@ fn takeover_asks_before_other_firewall_rules_apply() {
         case.db().ports.push(PublishedPort { published: Some(8500), ..PublishedPort::default() });
         let question = "take over the Compose project shop on m2";
         assert_eq!(case.plan().question.unwrap(), format!("{question}{risk}"), "{rules}");
+        assert_eq!(case.plan().may_change_ports, !risk.is_empty(), "{rules}");
 
         case.db().ports[0].host_ip = Some("127.0.0.1".parse().unwrap());
         assert_eq!(case.plan().question.unwrap(), question);

@@ -142,7 +142,8 @@ fn deploy_and_doctor_name_the_port_that_a_firewall_blocks() {
 
     let warning = format!("nas publishes {}:8082, which", nas.address(&site.network));
     let raptor = |command: &str| site.sandbox.raptor([command]).limit(WORK_LIMIT);
-    raptor("deploy").current_dir(&project).success().stderr_contains(&warning);
+    let deployed = raptor("deploy").current_dir(&project).success();
+    deployed.stderr_contains("open to all, unless a firewall blocks it").stderr_contains(&warning);
     raptor("doctor").run().stdout_contains(&warning);
 
     nas.sh("iptables -D INPUT -p tcp --dport 8082 -j DROP");
