@@ -130,6 +130,9 @@ fn engine_trouble(cause: &DockerError, compute_type: &str) -> (&'static str, Str
         (DockerError::EngineUnreachable { .. }, _) => {
             return ("has a Docker engine that does not answer", "start it there".to_owned());
         }
+        (DockerError::Unsupported(reason), _) => {
+            return ("has an engine that raptor cannot use", reason.remedy().to_owned());
+        }
         (_, LOCAL_DRIVER) => "install Docker on its computer".to_owned(),
         (_, ADOPTED) => "`raptor slave USER@HOST --server-type docker` installs it".to_owned(),
         _ => format!(
@@ -142,6 +145,17 @@ fn engine_trouble(cause: &DockerError, compute_type: &str) -> (&'static str, Str
 /// Whether a registry answered that it has no such image, or none for us.
 fn is_unknown_there(cause: &DockerError) -> bool {
     matches!(cause, DockerError::Refused { status, .. } if [401, 403, 404].contains(&status.as_u16()))
+}
+
+/// Podman cannot look up a tag without pulling the image. If no digest is known, each member pulls the tag.
+fn pin_without_registry(request: &PinImage) -> PinnedImage {
+    let known = request.last.as_ref().or(request.local.as_ref());
+    let problem = "Podman cannot look up tags; to update the image, name another tag or a digest";
+    PinnedImage {
+        image: known.unwrap_or(&request.image).clone(),
+        architectures: BTreeSet::new(),
+        problem: Some(problem.to_owned()),
+    }
 }
 
 fn unavailable(error: &dyn std::error::Error) -> AgentError {
@@ -303,6 +317,9 @@ impl Images {
             if let Some(pinned) = self.pin_elsewhere(request).await {
                 return pinned;
             }
+        }
+        if is_unknown_there(&cause) && self.shared.docker.is_podman().await {
+            return Ok(pin_without_registry(request));
         }
         let last = request.last.as_ref().filter(|_| !is_unknown_there(&cause));
         let why = chain(&cause);

@@ -94,7 +94,7 @@ impl DockerError {
                      deploy` sends a local image again"
                 )
             }
-            Self::Unsupported(_) => UnsupportedEngine::REMEDY.to_owned(),
+            Self::Unsupported(reason) => reason.remedy().to_owned(),
             Self::NameTaken => "remove or rename that container".to_owned(),
             // The command is named by its first words only, and nobody could repeat it.
             Self::Refused { .. } | Self::System(SystemError::Command { .. }) => {
@@ -450,8 +450,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The description of a container has some kilobytes.
 const ENGINE_ANSWER_SIZE_MAX: usize = 16 * 1024 * 1024;
 
+/// Where the service of Podman listens if it runs as root.
+pub const PODMAN_SOCKET: &str = "/run/podman/podman.sock";
+
 /// Where engines listen if no client program knows: Docker and podman.
-const SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
+const SOCKETS: [&str; 2] = ["/var/run/docker.sock", PODMAN_SOCKET];
 
 /// An engine on this computer.
 #[derive(Debug, Clone)]
@@ -476,9 +479,7 @@ impl Engine {
             // Podman has no contexts: version 4 fails, and version 5 prints nothing.
             Ok(_) | Err(DockerError::System(SystemError::Command { .. })) => {
                 let Some(socket) = SOCKETS.iter().find(|path| Path::new(path).exists()) else {
-                    let message =
-                        "it has no socket; Podman needs `systemctl enable --now podman.socket`";
-                    return Err(DockerError::EngineUnreachable { message: message.to_owned() });
+                    return Err(UnsupportedEngine::NoSocket.into());
                 };
                 format!("unix://{socket}")
             }

@@ -8,6 +8,8 @@ pub struct EngineProfile {
     pub is_podman: bool,
     /// Whether containers can only read files that are labelled for them.
     pub uses_selinux: bool,
+    /// Whether systemd stops the containers at a shutdown, because the engine leaves them running.
+    pub systemd_stops_containers: bool,
 }
 
 /// An engine, or a setting of an engine, with which raptor cannot run tasks.
@@ -19,10 +21,25 @@ pub enum UnsupportedEngine {
     Desktop,
     #[error("userns-remap is not supported, because it shifts the owners of secrets and volumes")]
     UserRemapping,
+    #[error("the container engine has no socket")]
+    NoSocket,
+    #[error("Podman is installed, but the command `docker` is missing")]
+    NoClient,
 }
 
 impl UnsupportedEngine {
-    pub const REMEDY: &str = "use Docker Engine or Podman as root, without userns-remap";
+    /// What the operator can do about it.
+    pub fn remedy(self) -> &'static str {
+        match self {
+            Self::Rootless | Self::Desktop | Self::UserRemapping => {
+                "use Docker Engine or Podman as root, without userns-remap"
+            }
+            Self::NoSocket => {
+                "start Docker, or for Podman run `systemctl enable --now podman.socket`"
+            }
+            Self::NoClient => "install the package podman-docker",
+        }
+    }
 }
 
 impl EngineProfile {
@@ -49,7 +66,12 @@ impl EngineProfile {
 
         // Podman adds this field to Docker's API.
         let is_podman = info["Rootless"].is_boolean();
-        Ok(Self { is_podman, uses_selinux: has_option("name=selinux") })
+        let outlive_engine = is_podman || info["LiveRestoreEnabled"] == true;
+        Ok(Self {
+            is_podman,
+            uses_selinux: has_option("name=selinux"),
+            systemd_stops_containers: outlive_engine && info["CgroupDriver"] == "systemd",
+        })
     }
 }
 
@@ -71,12 +93,23 @@ mod tests {
     }
 
     #[test]
+    fn systemd_stops_dockers_containers_only_with_live_restore() {
+        for (driver, live_restore, expected) in
+            [("systemd", true, true), ("systemd", false, false), ("cgroupfs", true, false)]
+        {
+            let info = json!({"CgroupDriver": driver, "LiveRestoreEnabled": live_restore});
+            assert_eq!(EngineProfile::from_info(&info).unwrap().systemd_stops_containers, expected);
+        }
+    }
+
+    #[test]
     fn podman_and_selinux_are_recognized() {
         let docker = json!({"SecurityOptions": ["name=seccomp,profile=default"]});
         assert_eq!(EngineProfile::from_info(&docker), Ok(EngineProfile::default()));
 
-        let podman = json!({"Rootless": false, "SecurityOptions": ["name=selinux"]});
-        let expected = EngineProfile { is_podman: true, uses_selinux: true };
+        let podman = json!({"Rootless": false, "SecurityOptions": ["name=selinux"], "CgroupDriver": "systemd"});
+        let expected =
+            EngineProfile { is_podman: true, uses_selinux: true, systemd_stops_containers: true };
         assert_eq!(EngineProfile::from_info(&podman), Ok(expected));
     }
 }

@@ -5,7 +5,11 @@ use tokio::process::Command;
 const PROGRAM: &str = "systemd-run";
 
 /// The units that stop the containers at a shutdown. systemd ignores those that do not exist.
-pub const ENGINE_UNITS: &str = "docker.service snap.docker.dockerd.service podman-restart.service";
+pub const ENGINE_UNITS: &str = "docker.service snap.docker.dockerd.service";
+
+/// The slice of containers that outlive their engine, as with Podman or Docker's `live-restore`. A shutdown
+/// stops them with this slice. The engines' default slices start too early to be ordered after the agent.
+pub const TASK_SLICE: &str = "raptor_tasks.slice";
 
 /// Decides when a unit stops at a shutdown. systemd stops units in the reverse of their start order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +36,7 @@ impl SystemdRun {
             UnitRole::Workload => run.property("After=raptor.service network.target"),
             UnitRole::Gateway => run
                 .property("After=network.target")
-                .property(&format!("Before=raptor.service {ENGINE_UNITS}")),
+                .property(&format!("Before=raptor.service {ENGINE_UNITS} {TASK_SLICE}")),
             UnitRole::Fence => {
                 run.property("DefaultDependencies=no").property("IgnoreOnIsolate=yes")
             }

@@ -206,8 +206,8 @@ async fn ask_engine(
     inventory: &mut Inventory,
 ) -> Result<(), Failure> {
     let client = DockerClient::new(DOCKER);
-    let engine = client.engine().await?;
-    match engine.profile().await {
+    let profile = async { client.engine().await?.profile().await };
+    match profile.await {
         Ok(_) => {}
         Err(error @ DockerError::Unsupported(_)) => {
             inventory.unsupported_engine = Some(format!("{error}; {}", error.hint()));
@@ -215,6 +215,7 @@ async fn ask_engine(
         Err(error) => return Err(error.into()),
     }
 
+    let engine = client.engine().await?;
     for (name, kind) in &survey.data {
         if *kind == DataKind::DockerVolume
             && let Some(volume) = engine.get::<Value>(&format!("/volumes/{}", encode(name))).await?

@@ -3,7 +3,8 @@
 //! systemd sandboxes the agent. Programs of users run in their own units without the sandbox: see
 //! `docs/decisions/0005-agent-confined-programs-not.md`.
 
-use raptor_sys::systemd::ENGINE_UNITS;
+use raptor_sys::docker::PODMAN_SOCKET;
+use raptor_sys::systemd::{ENGINE_UNITS, TASK_SLICE};
 
 use crate::ssh::InstallPaths;
 use crate::ssh::shell::quote;
@@ -99,7 +100,7 @@ fn systemd(layout: &InstallPaths) -> Service {
          Wants=network-online.target\n\
          After=network-online.target\n\
          # Units stop in reverse order, and containers need the mesh until they have exited.\n\
-         Before={ENGINE_UNITS}\n\
+         Before={ENGINE_UNITS} {TASK_SLICE}\n\
          StartLimitIntervalSec=0\n\
          \n\
          [Service]\n\
@@ -119,6 +120,8 @@ fn systemd(layout: &InstallPaths) -> Service {
          LimitNOFILE=65536\n\
          # Programs of users run in their own units, so the sandbox only limits the agent.\n\
          Environment=RAPTOR_RUN_THROUGH=systemd\n\
+         # If `docker` is Podman, it must use its service: the sandbox does not let it act as an engine.\n\
+         Environment=CONTAINER_HOST=unix://{PODMAN_SOCKET}\n\
          ReadWritePaths=-{home}\n\
          # This may be a link to a larger disk.\n\
          ReadWritePaths=-{home}/snapshots\n\

@@ -8,6 +8,7 @@ use raptor_model::service::{
 };
 use raptor_model::{ClusterId, NodeId, TaskSpec};
 use raptor_sys::engine_profile::EngineProfile;
+use raptor_sys::systemd::TASK_SLICE;
 use serde_json::{Value, json};
 
 use crate::docker::status::{
@@ -132,6 +133,9 @@ pub(super) fn container(
         let driver = if engine.is_podman { "json-file" } else { "local" };
         arguments.push(format!("--log-driver={driver}"));
         arguments.extend(LOG_OPTIONS.map(str::to_owned));
+    }
+    if engine.systemd_stops_containers {
+        arguments.push(format!("--cgroup-parent={TASK_SLICE}"));
     }
     let (environment_file, environment) = environment(&spec.environment);
     arguments.extend(environment.iter().map(|(name, _)| format!("--env={name}")));

@@ -236,9 +236,10 @@ impl DockerImages {
         let name = ImageReference::parse(request.image).short();
         stage(&format!("pulling {name}"));
         let platform = request.platform.map(|platform| format!("--platform={platform}"));
+        let image = with_registry(request.image);
         let mut arguments = vec!["pull"];
         arguments.extend(platform.as_deref());
-        arguments.push(request.image);
+        arguments.push(&image);
         let (mut known, mut done) = (0, 0);
         let on_line = |line: &str| {
             // The first line comes when the registry has described the image.
@@ -292,6 +293,12 @@ impl DockerImages {
         let Distribution { descriptor, platforms } = answer.json(&path).await?;
         let platforms = platforms.into_iter().flatten().filter(|platform| platform.os == "linux");
         Ok((descriptor.digest, platforms.map(|platform| platform.architecture).collect()))
+    }
+
+    /// Whether the engine is known to be Podman, which does not implement [`Self::registry_digest`].
+    pub async fn is_podman(&self) -> bool {
+        let Ok(engine) = self.engine().await else { return false };
+        engine.profile().await.is_ok_and(|profile| profile.is_podman)
     }
 
     /// The architecture of the engine's machine, such as `amd64`.
@@ -382,6 +389,12 @@ impl DockerImages {
             _ => answer.done("remove an image").await.map(|_| true),
         }
     }
+}
+
+/// Names the registry that Docker assumes. Podman would reject a short name, or search other registries.
+fn with_registry(image: &str) -> String {
+    let prefix = format!("{}/", ImageReference::parse(image).registry());
+    if image.starts_with(&prefix) { image.to_owned() } else { format!("{prefix}{image}") }
 }
 
 /// The needed parts of `GET /images/NAME/json`.
@@ -484,6 +497,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn short_names_are_pulled_from_dockers_registry() {
+        assert_eq!(with_registry("team/web:1"), "docker.io/team/web:1");
+        for image in ["docker.io/web", "localhost/web", "registry.test:5000/web:1"] {
+            assert_eq!(with_registry(image), image);
+        }
+    }
 
     #[test]
     fn health_check_of_an_image_is_read() {

@@ -124,9 +124,11 @@ impl Container {
         container
     }
 
-    /// Starts a host with systemd and cgroup v2, on which a Docker engine can run.
+    /// Starts a host with systemd and cgroup v2, on which Docker or Podman can run.
     pub fn start_with_cgroup2(image: &str, name: &str, network: &Network, key: &KeyPair) -> Self {
         let mut arguments = NESTING_RIGHTS.to_vec();
+        // Like Docker, Podman cannot keep its layers on the container's own overlay file system.
+        arguments.extend(["--volume", "/var/lib/containers"]);
         arguments.extend(["--cgroupns", "private", "--tmpfs", "/run", "--tmpfs", "/run/lock"]);
         let container = Self::run(image, name, network, key, &arguments, BOOT_CGROUP2);
         container.wait_for_systemd();

@@ -197,9 +197,15 @@ async fn pin(
         Err(error) => return Err(error.into()),
     };
     let is_kept = request.last.as_ref() == Some(&pinned.image);
-    let problem = pinned.problem.as_ref().filter(|_| is_kept);
-    let warning =
-        problem.map(|problem| format!("{image} stays as it was deployed last: {problem}"));
+    let warning = match &pinned.problem {
+        Some(problem) if is_kept => {
+            Some(format!("{image} stays as it was deployed last: {problem}"))
+        }
+        Some(problem) if ImageReference::parse(&pinned.image).digest.is_none() => {
+            Some(format!("{image} is not pinned to a digest: {problem}"))
+        }
+        _ => None,
+    };
     let is_local = pinned.problem.is_some() && request.local.as_ref() == Some(&pinned.image);
     let local = here.filter(|_| is_local);
     Ok(Pinned {

@@ -196,6 +196,12 @@ impl Machine {
     }
 
     fn unsupported_engine(&self) -> Option<UnsupportedEngine> {
+        match self.section("podman") {
+            Some("no_client") => return Some(UnsupportedEngine::NoClient),
+            Some("no_socket") => return Some(UnsupportedEngine::NoSocket),
+            _ => {}
+        }
+
         let info: Value = serde_json::from_str(self.section("engine")?).ok()?;
         EngineProfile::from_info(&info).err()
     }
@@ -681,7 +687,7 @@ impl<'a> Judge<'a> {
         } else if let Some(reason) = machine.unsupported_engine() {
             let message = format!("containers cannot run on {}: {reason}", machine.name());
             self.add(Verdict::Warning, Check::Docker, Some(machine), message)
-                .remedy(UnsupportedEngine::REMEDY);
+                .remedy(reason.remedy());
         } else if !said.is_empty() {
             self.ok(Check::Docker, machine);
         }

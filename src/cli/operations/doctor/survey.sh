@@ -46,6 +46,13 @@ if ! grep -qs '"compute_type": "local"' "$home/agent/agent.json"; then
     said=$(within 8 docker version --format 'version {{.Server.Version}}' 2>&1) && echo "$said" \
       || echo "failed: $(echo "$said" | grep -v '^version\|^Killed' | tail -n 1)"
   fi
+  section podman
+  if has podman && ! has docker; then
+    echo no_client
+  elif has podman && within 3 docker --version 2>/dev/null | grep -q '^podman'; then
+    # Podman's own client works without the socket, but the agent does not.
+    [ -S /run/podman/podman.sock ] || echo no_socket
+  fi
   section engine
   case ${said:-} in
     'version '[0-9]*) within 3 docker info \

@@ -170,11 +170,16 @@ fn podman_gets_only_options_that_it_implements() {
     let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
     let mount = Mount { target: "/data".to_owned(), source, read_only: false, options: Vec::new() };
     spec.service.mounts = vec![mount];
-    let podman = EngineProfile { is_podman: true, uses_selinux: false };
+    let podman =
+        EngineProfile { is_podman: true, uses_selinux: false, systemd_stops_containers: true };
 
     let words =
         container(&spec, "web:1", &node(), &Readiness::default(), podman).unwrap().arguments;
-    for expected in ["--log-driver=json-file", "--mount=type=volume,target=/data,source=shop_db"] {
+    for expected in [
+        "--cgroup-parent=raptor_tasks.slice",
+        "--log-driver=json-file",
+        "--mount=type=volume,target=/data,source=shop_db",
+    ] {
         assert!(words.iter().any(|word| word == expected), "{words:?}");
     }
     assert_eq!(volume_requests(&spec)[0]["Labels"]["raptor.volume"], "db");
@@ -184,7 +189,7 @@ fn podman_gets_only_options_that_it_implements() {
 fn selinux_label_goes_on_raptors_copies_but_not_on_host_paths() {
     let mut spec = spec();
     spec.carried.insert("/a".to_owned(), "/copy".into());
-    let engine = EngineProfile { is_podman: false, uses_selinux: true };
+    let engine = EngineProfile { uses_selinux: true, ..EngineProfile::default() };
     let argument = |source| {
         let mount = Mount { target: "/a".to_owned(), source, read_only: true, options: Vec::new() };
         mount_argument(&spec, &mount, engine).unwrap()

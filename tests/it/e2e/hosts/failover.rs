@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::e2e::hosts::images::{add, allow_containers, host, site};
-use crate::e2e::hosts::{WORK_LIMIT, text};
+use crate::e2e::hosts::images::{PACKAGES, add, allow_containers, host, site};
+use crate::e2e::hosts::{Site, WORK_LIMIT, text};
 use crate::support::container::Container;
-use crate::support::docker::small_image;
+use crate::support::docker::{docker, image_with, small_image};
 use crate::support::wait::{stays, wait_until};
 
 /// All hosts have the clock of this computer's kernel.
@@ -16,9 +16,14 @@ const WRITER: &str = "trap 'exit 0' TERM
 while :; do read now _ < /proc/uptime; echo $HOSTNAME $now >> /data/log; sleep 0.1; done
 ";
 
+const LOG: &str = "/var/lib/docker/volumes/cut_data/_data/log";
+
 /// Each line's container and time.
 fn log(host: &Container) -> Vec<(String, f64)> {
-    let text = host.sh("cat /var/lib/docker/volumes/cut_data/_data/log 2>/dev/null || true");
+    parse_log(&host.sh(&format!("cat {LOG} 2>/dev/null || true")))
+}
+
+fn parse_log(text: &str) -> Vec<(String, f64)> {
     let line = |line: &str| {
         line.split_once(' ').and_then(|(id, at)| Some((id.to_owned(), at.parse().ok()?)))
     };
@@ -117,4 +122,60 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: {seconds}s}}}}}}
     wait_for_lines(standby);
     assert_eq!(is_down(), Ok(()));
     assert_eq!(log(standby).pop().unwrap().0, first.0, "its container was replaced");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn fence_kills_a_task_that_outlasts_its_lease_during_a_shutdown() {
+    let site = Site::new();
+    let image = image_with(PACKAGES);
+    let hosts = ["a", "b", "c"]
+        .map(|name| Container::start_with_cgroup2(&image, name, &site.network, &site.key));
+    for host in &hosts {
+        host.sh("systemctl start docker.service");
+        site.slave(&[&site.destination(host)]).success();
+    }
+
+    let directory = site.sandbox.path().join("cut");
+    let compose = format!(
+        "services:
+  db:
+    image: {}
+    command: sh /writer.sh
+    stop_grace_period: 120s
+    volumes: ['data:/data', './writer.sh:/writer.sh:ro']
+volumes: {{data: {{x-raptor: {{pause: 30s, failover: 20s}}}}}}
+",
+        small_image()
+    );
+    fs::create_dir_all(&directory).unwrap();
+    fs::write(directory.join("compose.yaml"), compose).unwrap();
+    // This writer ignores SIGTERM.
+    fs::write(directory.join("writer.sh"), WRITER.replace("exit 0", "")).unwrap();
+    site.sandbox.raptor(["deploy"]).current_dir(&directory).limit(3 * WORK_LIMIT).success();
+
+    let copy = wait_until(WORK_LIMIT, "the lease", || {
+        let volumes = site.sandbox.raptor(["volume", "ls", "-o", "json"]).success().stdout_json();
+        let copy = volumes[0]["copy"].clone();
+        if copy["failover"]["is_ready"] == true { Ok(copy) } else { Err(copy) }
+    });
+    let find = |name: &Value| hosts.iter().find(|host| host.name == text(name)).unwrap();
+    let owner = find(&copy["owner"]);
+    let standby = find(&copy["standbys"][0]);
+    wait_until(WORK_LIMIT, "the image on the standby", || {
+        if standby.sh("docker images --quiet").is_empty() { Err("none") } else { Ok(()) }
+    });
+
+    // Without the agent, nothing renews the lease, and only the fence can stop the task in time.
+    let writer = log(owner).remove(0).0;
+    owner.sh("systemctl stop raptor.service");
+    owner.shut_down();
+    let first = wait_until(WORK_LIMIT, "the failover", || {
+        log(standby).into_iter().find(|line| line.0 != writer).ok_or("none")
+    });
+
+    let old_log = site.sandbox.path().join("old-log");
+    docker(&["cp", &format!("{}:{LOG}", owner.id), old_log.to_str().unwrap()]);
+    let last = parse_log(&fs::read_to_string(old_log).unwrap()).pop().unwrap();
+    assert!(last.1 < first.1, "two writers: {last:?} and {first:?}");
 }

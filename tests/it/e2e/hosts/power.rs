@@ -53,10 +53,22 @@ fn slave_repairs_the_only_member_if_its_installation_is_damaged() {
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn agent_and_gateway_outlive_the_tasks_at_a_shutdown_and_destroy_names_the_volume() {
+    shut_down_and_destroy("{}");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn agent_and_gateway_outlive_the_tasks_even_with_live_restore() {
+    shut_down_and_destroy(r#"{"live-restore": true}"#);
+}
+
+/// `settings` is the content of Docker's `daemon.json`.
+fn shut_down_and_destroy(settings: &str) {
     let site = Site::new();
     let host =
         Container::start_with_cgroup2(&image_with(PACKAGES), "one", &site.network, &site.key);
-    host.sh("systemctl start docker.service");
+    host.sh(&format!("mkdir -p /etc/docker; echo '{settings}' >/etc/docker/daemon.json"));
+    host.sh("systemctl restart docker.service");
     site.slave(&[&site.destination(&host)]).success();
 
     // The task takes a while to stop, and then records which processes of the host still run.

@@ -288,3 +288,10 @@ fn unsupported_engine_is_not_ok() {
         found(|cluster| set(cluster, "engine", r#"{"SecurityOptions": ["name=userns"]}"#));
     assert_eq!(findings, ["Warning Docker two: "]);
 }
+
+#[test]
+fn podman_without_its_socket_or_a_client_is_not_ok() {
+    for state in ["no_socket", "no_client"] {
+        assert_eq!(found(|cluster| set(cluster, "podman", state)), ["Warning Docker two: "]);
+    }
+}
