@@ -727,6 +727,9 @@ pub(super) async fn uninstall_here(
     uninstall_on(&LocalHost::new("this machine", "/"), false, redundant).await
 }
 
+/// The script alone waits up to a minute for containers to stop. Then it deletes stores, which may be large.
+const UNINSTALL_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// Uninstalls raptor from `host`, whatever cluster it belongs to. Only the `redundant` stores are deleted.
 pub async fn uninstall_on(
     host: &dyn Host,
@@ -736,6 +739,7 @@ pub async fn uninstall_on(
     let script = install::uninstall_script(&InstallPaths::default(), redundant);
     let mut script = Script::new("uninstalling raptor", script);
     script.sudo = needs_sudo;
+    script.timeout = UNINSTALL_TIMEOUT;
     let output = host.script(script).await;
     let output = output.map_err(|error| UninstallError::Raptor(chain(&error.cause)))?;
     match UninstallReport::parse(&output.stdout) {

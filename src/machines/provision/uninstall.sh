@@ -8,7 +8,8 @@ engine() { timeout 20 docker "$@" 3>&-; }
 remove_containers() {
   containers=$(engine ps --all --quiet --filter "$1") || return 1
   [ -n "$containers" ] || return 0
-  timeout 60 docker stop $containers
+  # Podman's `rm --force` would wait for the whole grace period again.
+  timeout 60 docker stop $containers || engine kill $containers
   timeout 60 docker rm --force --volumes $containers
 }
 

@@ -109,6 +109,8 @@ services:
     assert!(seen.contains("agent run") && seen.contains("agent gateway"), "{seen}");
     wait_for_port();
 
+    // This container ignores SIGTERM for longer than the uninstall waits.
+    host.sh("podman run --detach --pull never --stop-timeout 900 --label raptor.home=/var/lib/raptor team/tools:1 sleep 3600");
     raptor("destroy --all").success().stderr_contains("kept the Docker volume shop_data");
     assert_eq!(host.sh("podman ps --all --quiet; podman network ls --quiet"), "podman\n");
 }

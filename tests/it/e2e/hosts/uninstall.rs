@@ -28,24 +28,25 @@ fn standby_keeps_and_names_its_snapshots_only_if_no_remaining_member_has_them() 
         |command: &str| site.sandbox.raptor(["--yes"]).args(command.split(' ')).limit(WORK_LIMIT);
     raptor("deploy").current_dir(&directory).success();
 
-    // Returns the path of the standby's store.
-    let add_standby = |snapshot: &str| {
+    let add_standby = || {
         site.slave(&[&site.destination(&standby)]).success();
-        wait_until(WORK_LIMIT, "the standby", || {
+        wait_until(WORK_LIMIT, "a copy on the standby", || {
             let copy = raptor("volume ls -o json").success().stdout_json()[0]["copy"].clone();
-            if copy["standbys"][0] == "standby" { Ok(()) } else { Err(copy) }
+            if copy["holder"] == "standby" { Ok(()) } else { Err(copy) }
         });
-        raptor("volume snapshot shop_data").arg(snapshot).success().stdout_contains("standby");
-        standby.sh("ls -d /var/lib/raptor/snapshots/*/repository").replace("/repository\n", "")
     };
 
-    // The owner has the same snapshot.
-    add_standby("one");
+    // Scheduled snapshots are redundant while the owner has the volume.
+    add_standby();
     raptor("destroy standby").success();
     assert_eq!(traces(&standby), "");
 
-    let store = add_standby("two");
-    raptor("destroy --all").success().stderr_contains(&format!("standby: kept {store}"));
+    add_standby();
+    raptor("volume snapshot shop_data keep").success().stdout_contains("is on standby");
+    let listing = standby.sh("ls -d /var/lib/raptor/snapshots/shop.*");
+    let store = listing.trim();
+    raptor("destroy standby").run().status(1).stderr_contains("the snapshot keep");
+    raptor("destroy standby --force").success().stderr_contains(&format!("standby: kept {store}"));
     assert_eq!(standby.sh("ls -A /var/lib/raptor"), "snapshots\n");
     standby.sh(&format!("test -s {store}/password; test -s {store}/repository/config"));
 }
