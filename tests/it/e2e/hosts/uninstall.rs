@@ -9,7 +9,7 @@ const COMPOSE: &str = "services:
   db:
     provider: {type: process, options: {command: 'sh task.sh', files: [task.sh]}}
     volumes: ['data:data']
-volumes: {data: {x-raptor: {pause: 30s}}}
+volumes: {data: {x-raptor: {pause: 30s, every: 10s}}}
 ";
 
 #[test]
@@ -31,8 +31,10 @@ fn standby_keeps_and_names_its_snapshots_only_if_no_remaining_member_has_them() 
     let add_standby = || {
         site.slave(&[&site.destination(&standby)]).success();
         wait_until(WORK_LIMIT, "a copy on the standby", || {
-            let copy = raptor("volume ls -o json").success().stdout_json()[0]["copy"].clone();
-            if copy["holder"] == "standby" { Ok(()) } else { Err(copy) }
+            let volumes = raptor("volume ls -o json").success().stdout_json();
+            let rows = volumes.as_array().unwrap();
+            let is_copied = rows.iter().any(|row| row["copy"]["holder"] == "standby");
+            if is_copied { Ok(()) } else { Err(volumes) }
         });
     };
 
