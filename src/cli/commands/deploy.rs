@@ -35,8 +35,7 @@ use crate::cli::output::{Report, Text};
 ///
 /// If Docker Compose runs the app on a member, raptor shows its containers and its data, asks, and takes them
 /// over in place. It also asks before it opens a plain port on a public address of a member that does not run
-/// the service. Without a terminal both need --yes. A takeover that may open or close a port also needs
-/// --accept-port-changes.
+/// the service. Without a terminal both need --yes.
 #[derive(Debug, Args)]
 #[command(arg = positional_files())]
 #[command(after_long_help = "Examples:
@@ -58,17 +57,6 @@ pub struct DeployArguments {
     /// Do not wait until the services are ready
     #[arg(long)]
     pub detach: bool,
-
-    /// With --yes, take over from Compose even if that may open or close a port
-    #[arg(long)]
-    pub accept_port_changes: bool,
-}
-
-/// The flags of [`DeployArguments`] that decide how a deploy proceeds.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct DeployOptions {
-    detach: bool,
-    accept_port_changes: bool,
 }
 
 pub async fn run(
@@ -78,11 +66,7 @@ pub async fn run(
 ) -> CommandResult<'_> {
     let (request, _files) = arguments.compose.open(&arguments.services)?;
     let reading = read(&request, &Project);
-    let options = DeployOptions {
-        detach: arguments.detach,
-        accept_port_changes: arguments.accept_port_changes,
-    };
-    run_reading(globals, reading, &arguments.services, options, interrupt).await
+    run_reading(globals, reading, &arguments.services, arguments.detach, interrupt).await
 }
 
 /// Deploys what was read from files or arguments.
@@ -90,7 +74,7 @@ pub(super) async fn run_reading<'a>(
     globals: &'a GlobalOptions,
     mut reading: Reading,
     only: &[String],
-    options: DeployOptions,
+    detach: bool,
     interrupt: Interrupt,
 ) -> CommandResult<'a> {
     warn(globals, &reading.warnings);
@@ -133,29 +117,17 @@ pub(super) async fn run_reading<'a>(
             (!ports.is_empty()).then(|| format!("open to the internet: {}", ports.join("; ")));
         let questions = [deployment.data.question.as_deref(), deletes, opens.as_deref()];
         let questions: Vec<&str> = questions.into_iter().flatten().collect();
-        // Every unattended takeover needs `--yes`, so that flag says nothing about the ports.
-        if globals.yes && deployment.data.may_change_ports && !options.accept_port_changes {
-            return Err(unaccepted_port_changes(&questions.join("; ")));
-        }
-
         if !questions.is_empty() {
             confirm(globals, &questions.join("; ")).await?;
         } else if std::io::stdin().is_terminal() {
             confirm_unless_no(globals, "deploy").await?;
         }
         let progress = progress(globals);
-        let deployed =
-            deployment.perform(globals, options.detach, progress.as_ref(), &interrupt).await?;
+        let deployed = deployment.perform(globals, detach, progress.as_ref(), &interrupt).await?;
         drop(progress);
         deployment.check_ports(globals, &deployed).await;
         Ok(deployed.into())
     }))
-}
-
-fn unaccepted_port_changes(question: &str) -> CliError {
-    CliError::user("--yes does not let a takeover open or close ports; nothing was changed")
-        .with_detail(format!("this deploy would {question}"))
-        .with_hint("check the firewall and the ports' `x-scope`, then run `raptor deploy --accept-port-changes`")
 }
 
 pub(super) fn warn(globals: &GlobalOptions, warnings: &[impl std::fmt::Display]) {
@@ -422,8 +394,7 @@ pub async fn run_image(
     let path = format!("{}/{FILE_NAME}", folder.trim_end_matches('/'));
     let files = Generated { path: path.clone(), text: compose_file(&arguments).to_string() };
     let reading = read(&Request { files: vec![path], folder, ..Request::default() }, &files);
-    let options = DeployOptions { detach: arguments.detach, ..DeployOptions::default() };
-    run_reading(globals, reading, &[], options, interrupt).await
+    run_reading(globals, reading, &[], arguments.detach, interrupt).await
 }
 
 /// The arguments as a Compose file.

@@ -247,9 +247,6 @@ pub struct DataPlan {
     pub findings: Vec<String>,
     /// What needs an explicit yes.
     pub question: Option<String>,
-    /// Whether the takeover may open or close a port. `--yes` alone does not agree to that.
-    #[serde(skip)]
-    pub may_change_ports: bool,
     pub warnings: Vec<String>,
     pub refusals: Vec<String>,
 }

@@ -13,7 +13,7 @@ use raptor_model::service::Replicas;
 use tokio::time::timeout;
 
 use crate::cli::commands::compose_files::ComposeArguments;
-use crate::cli::commands::deploy::{DeployOptions, run_reading};
+use crate::cli::commands::deploy::run_reading;
 use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
@@ -178,8 +178,7 @@ async fn deploy(
             "deploying what {name} needs; only `raptor deploy` starts {name} itself"
         ));
     }
-    let mut outcome =
-        run_reading(globals, reading, &[name], DeployOptions::default(), interrupt).await?;
+    let mut outcome = run_reading(globals, reading, &[name], false, interrupt).await?;
     loop {
         outcome = match outcome {
             Outcome::Change { perform, .. } if !globals.dry_run => perform.await?,

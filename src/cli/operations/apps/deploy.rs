@@ -250,9 +250,6 @@ impl Deployment {
         self.exposure = exposure::plan(globals, record.as_ref(), spec, networks, &steps);
         self.warnings.extend(exposure::unknown_members(&self.spec, &self.networks));
         exposure::ask_about_loopback(&self.spec, &self.networks, &mut self.data);
-        if self.data.takeover.is_some() && !self.exposure.questions.is_empty() {
-            self.data.may_change_ports = true;
-        }
         for ((service, node), consent) in &self.exposure.consents {
             let keys = ["public_ports", service, &node.to_string()];
             self.writes.push(deploy::set(&self.spec.name, &keys, json!(consent)));

@@ -48,7 +48,6 @@ pub(super) fn ask_about_loopback(spec: &AppSpec, networks: &Networks, plan: &mut
         && let Some(question) = &mut plan.question
     {
         question.push_str("; limit its ports without `x-scope` to loopback");
-        plan.may_change_ports = true;
     }
 }
 

@@ -110,7 +110,6 @@ pub(super) fn check_firewall(spec: &AppSpec, member: &MemberInventory, plan: &mu
         && let Some(question) = &mut plan.question
     {
         *question = format!("{question}, which may {} {ports}", risks.join(" or "));
-        plan.may_change_ports = true;
     }
 }
 

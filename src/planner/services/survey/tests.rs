@@ -593,7 +593,6 @@ fn takeover_asks_before_other_firewall_rules_apply() {
         case.db().ports.push(PublishedPort { published: Some(8500), ..PublishedPort::default() });
         let question = "take over the Compose project shop on m2";
         assert_eq!(case.plan().question.unwrap(), format!("{question}{risk}"), "{rules}");
-        assert_eq!(case.plan().may_change_ports, !risk.is_empty(), "{rules}");
 
         case.db().ports[0].host_ip = Some("127.0.0.1".parse().unwrap());
         assert_eq!(case.plan().question.unwrap(), question);

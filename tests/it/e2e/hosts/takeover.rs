@@ -123,7 +123,6 @@ impl Drop for Project {
 fn compose_app_comes_back_after_a_failed_takeover_and_keeps_its_data_in_a_good_one() {
     const SERVE: &str = "perl /server.pl 8000";
     const MOUNTS: &str = "'/unnamed', './data:/data'";
-    const ACCEPT: [&str; 2] = ["--yes", "--accept-port-changes"];
     let project = Project::start();
     let (shop, name) = (&project.shop, project.name.as_str());
     let data = project.folder().join("data");
@@ -138,17 +137,15 @@ fn compose_app_comes_back_after_a_failed_takeover_and_keeps_its_data_in_a_good_o
     let plan = plan.stdout_contains(&format!("stops the container {name}-web-1"));
     plan.stdout_contains(&format!("uses {} on local-", data.display()));
     shop.deploy(&[]).run().status(1).stderr_contains("needs confirmation");
-    // A local member would limit the port to loopback.
-    shop.deploy(&["--yes"]).run().status(1).stderr_contains("--accept-port-changes");
     assert_eq!(project.state(), "true always");
 
-    shop.deploy(&ACCEPT).run().status(1).stderr_contains("Compose's containers run again");
+    shop.deploy(&["--yes"]).run().status(1).stderr_contains("Compose's containers run again");
     assert_eq!(project.state(), "true always");
     let answer = wait_until(CONVERGENCE_LIMIT, "Compose's answer", || get(shop.port));
     assert!(answer.starts_with("compose "), "{answer}");
 
     project.write(SERVE, MOUNTS);
-    shop.deploy(&ACCEPT).success().stderr_contains("your files are not sent");
+    shop.deploy(&["--yes"]).success().stderr_contains("your files are not sent");
     assert_eq!(project.state(), "false no");
     assert!(get(shop.port).unwrap().starts_with("raptor "));
     assert_eq!(project.files(PLACES), "kept\nkept\nkept\n");
@@ -181,7 +178,7 @@ fn compose_app_comes_back_after_a_failed_takeover_and_keeps_its_data_in_a_good_o
     assert_eq!(project.state(), "false no");
     docker(&["rm", "--volumes", &project.container]);
     project.write(SERVE, "'./data:/data'");
-    shop.deploy(&ACCEPT).success();
+    shop.deploy(&["--yes"]).success();
     assert_eq!(project.files("/db /data"), "kept\nkept\n");
     shop.sandbox.raptor(["service", "rm", name, "--volumes", "--yes"]).success();
     assert_eq!(fs::read_to_string(data.join("file")).unwrap(), "kept\n");
