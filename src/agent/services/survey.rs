@@ -11,7 +11,8 @@ use raptor_api::request::SurveyMember;
 use raptor_model::manifest::location;
 use raptor_model::{ClusterId, Member, Status, Takeover};
 use raptor_planner::services::survey::{
-    ComposeProject, DataKind, EngineState, Found, HostFirewall, Inventory, MemberInventory, Survey,
+    ComposeProject, DataKind, EngineState, Found, HostFirewall, Inventory, MemberInventory,
+    PortBinding, Survey,
 };
 use raptor_planner::services::volumes::project_volume;
 use raptor_sys::docker::{DockerClient, DockerError, Engine, encode};
@@ -277,6 +278,8 @@ async fn find_projects(
         let known: &mut ComposeProject = projects.entry(key).or_insert(new);
         let digest = digests.get(&file).and_then(|line| line.split_whitespace().next());
         known.has_same_file |= digest.is_some() && digest == survey.file_digest.as_deref();
+        let ports = PortBinding::from_engine(&details["HostConfig"]["PortBindings"]);
+        known.ports.get_or_insert_default().extend(ports);
         known.containers.push(container);
     }
     Ok(projects.into_values().collect())

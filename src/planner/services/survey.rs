@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::services::desired::{mounted_data, written_keys};
 
-pub use host::HostFirewall;
+pub use host::{HostFirewall, PortBinding};
 pub use takeover::{find_takeover, use_in_place};
 
 /// `POST /v1/survey`: what every member is asked.
@@ -112,6 +112,9 @@ pub struct ComposeProject {
     pub was_taken_over: bool,
     /// Running or stopped; without those of `docker compose run`.
     pub containers: Vec<Container>,
+    /// The ports that these containers publish. `None` if the project has no containers.
+    #[serde(default)]
+    pub ports: Option<BTreeSet<PortBinding>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,10 +4,14 @@
 //! port, so its packets pass `INPUT`. A takeover therefore changes which rules apply.
 
 use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
 
 use raptor_model::AppSpec;
 use raptor_model::exposure::Scope;
+use raptor_model::service::{PortProtocol, PublishedPort};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::services::exposure::label;
 use crate::services::survey::{DataPlan, MemberInventory, Situation, is_container};
@@ -117,13 +121,99 @@ pub(super) fn check_firewall(spec: &AppSpec, member: &MemberInventory, plan: &mu
 fn external_ports(spec: &AppSpec) -> String {
     let mut labels = BTreeSet::new();
     for port in spec.services.values().flat_map(|service| &service.ports) {
-        let is_internal = port.host_ip.is_some_and(|address| address.is_loopback())
-            || port.limits.scope.is_some_and(|scope| scope <= Scope::Mesh);
-        if !is_internal {
+        if !is_internal(port) {
             labels.insert(label(port));
         }
     }
     labels.into_iter().collect::<Vec<_>>().join(", ")
+}
+
+fn is_internal(port: &PublishedPort) -> bool {
+    port.host_ip.is_some_and(|address| address.is_loopback())
+        || port.limits.scope.is_some_and(|scope| scope <= Scope::Mesh)
+}
+
+/// A port on which a host accepts connections from other hosts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PortBinding {
+    /// `None` if any free port is used.
+    port: Option<u16>,
+    protocol: PortProtocol,
+    /// `None` for all addresses.
+    address: Option<IpAddr>,
+}
+
+impl PortBinding {
+    /// Reads `HostConfig.PortBindings` of a container, such as
+    /// `{"80/tcp": [{"HostIp": "", "HostPort": "8080"}]}`. Bindings to loopback are skipped.
+    pub fn from_engine(bindings: &Value) -> BTreeSet<Self> {
+        let mut found = BTreeSet::new();
+        for (target, entries) in bindings.as_object().into_iter().flatten() {
+            let protocol =
+                if target.ends_with("/udp") { PortProtocol::Udp } else { PortProtocol::Tcp };
+            for entry in entries.as_array().into_iter().flatten() {
+                let address = entry["HostIp"].as_str().and_then(|text| text.parse::<IpAddr>().ok());
+                let port = entry["HostPort"].as_str().and_then(|text| text.parse().ok());
+                if !address.is_some_and(|address| address.is_loopback()) {
+                    found.insert(Self::new(address, port, protocol));
+                }
+            }
+        }
+        found
+    }
+
+    fn new(address: Option<IpAddr>, port: Option<u16>, protocol: PortProtocol) -> Self {
+        Self {
+            port: port.filter(|port| *port != 0),
+            protocol,
+            address: address.filter(|address| !address.is_unspecified()),
+        }
+    }
+}
+
+impl fmt::Display for PortBinding {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.port {
+            Some(port) => write!(formatter, "{port}/{}", self.protocol)?,
+            None => write!(formatter, "a random {} port", self.protocol)?,
+        }
+        match self.address {
+            Some(address) => write!(formatter, " on {address}"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Adds to the question of a takeover how the file's ports differ from those of Compose's containers. The
+/// containers may have been created with an override file or variables that this deploy lacks.
+pub(super) fn check_port_bindings(
+    spec: &AppSpec,
+    before: &BTreeSet<PortBinding>,
+    plan: &mut DataPlan,
+) {
+    let mut after = BTreeSet::new();
+    for port in spec.services.values().flat_map(|service| &service.ports) {
+        let default_port = port.http.as_ref().map(|route| if route.https { 443 } else { 80 });
+        if !is_internal(port) {
+            after.insert(PortBinding::new(
+                port.host_ip,
+                port.published.or(default_port),
+                port.protocol,
+            ));
+        }
+    }
+
+    let opened = after.difference(before).map(|binding| format!("open {binding}"));
+    let closed = before.difference(&after).map(|binding| format!("close {binding}"));
+    let changes = opened.chain(closed).collect::<Vec<_>>().join(", ");
+    if !changes.is_empty()
+        && let Some(question) = &mut plan.question
+    {
+        *question = format!("{question}; {changes}");
+        plan.warnings.push(format!(
+            "the file publishes other ports than Compose's containers, so the takeover will {changes}"
+        ));
+    }
 }
 
 /// Rejects a deploy that needs a member whose engine cannot run tasks.

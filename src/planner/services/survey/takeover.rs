@@ -6,7 +6,7 @@ use raptor_model::manifest::join;
 use raptor_model::service::{MountSource, Replicas, Runtime, paths_overlap};
 use raptor_model::{AppRecord, AppSpec, ImageReference, ServiceSpec, Takeover, UnnamedVolume};
 
-use crate::services::survey::host::check_firewall;
+use crate::services::survey::host::{check_firewall, check_port_bindings};
 use crate::services::survey::{
     Claims, ComposeProject, Container, ContainerMount, DataKind, DataPlan, EngineState,
     MemberInventory, Situation, data_of, is_container, names, one_per_computer,
@@ -186,6 +186,10 @@ pub(super) fn plan<'a>(
         }
     }
     let project = member.projects().iter().find(|it| it.name == *name && it.folder == *folder)?;
+    if let Some(ports) = &project.ports {
+        check_port_bindings(situation.spec, ports, plan);
+    }
+
     for container in &project.containers {
         let verb = if container.is_running { "stops" } else { "leaves stopped" };
         plan.findings.push(format!("{verb} the container {}", container.name));

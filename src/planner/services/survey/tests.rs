@@ -600,6 +600,25 @@ fn takeover_asks_before_other_firewall_rules_apply() {
 }
 
 #[test]
+fn takeover_asks_if_the_containers_publish_other_ports_than_the_file() {
+    for (address, port, changes) in [
+        ("", "8500", ""),
+        ("0.0.0.0", "8500", ""),
+        ("127.0.0.1", "8500", "; open 8500/tcp"),
+        ("10.0.0.2", "8500", "; open 8500/tcp, close 8500/tcp on 10.0.0.2"),
+        ("", "9000", "; open 8500/tcp, close 9000/tcp"),
+    ] {
+        let bindings = serde_json::json!({"80/tcp": [{"HostIp": address, "HostPort": port}]});
+        let mut case = Case::new(&[]);
+        case.compose("shop", &[]).ports = Some(PortBinding::from_engine(&bindings));
+        case.db().ports.push(PublishedPort { published: Some(8500), ..PublishedPort::default() });
+
+        let expected = format!("take over the Compose project shop on m2{changes}");
+        assert_eq!(case.plan().question.unwrap(), expected);
+    }
+}
+
+#[test]
 fn unsupported_engine_is_refused_only_if_the_app_needs_it() {
     let mut case = Case::new(&[]);
     case.on(2).unsupported_engine = Some("rootless".to_owned());
