@@ -175,7 +175,7 @@ impl ApiClient {
     }
 
     /// Evicts a member whatever data it has. The caller must have checked that data, or given it up.
-    pub async fn evict(&self, node: &str) -> Result<(), ClientError> {
+    pub async fn force_evict(&self, node: &str) -> Result<(), ClientError> {
         self.send_eviction(Evict { node: node.to_owned(), force: true }).await
     }
 

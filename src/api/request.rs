@@ -32,9 +32,9 @@ use crate::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, Sta
 use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
 use crate::snapshots::{
     BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot,
-    GetComputers, GetEngineId, GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots,
-    ListSnapshots, ListStoreFiles, MoveData, Moved, OpenStore, PlanEvacuation, PlanMoves,
-    PutStoreFile, RecoverVolume, Recovery, RefuseData, RequestLease, RestoreSnapshots,
+    GetComputers, GetDataRefusal, GetEngineId, GetStoreFile, ListBackedUpSnapshots,
+    ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData, Moved, OpenStore, PlanEvacuation,
+    PlanMoves, PutStoreFile, RecoverVolume, Recovery, RefuseData, RequestLease, RestoreSnapshots,
     RestoreVolumes, Restored, RevokeLease, SnapshotList, SnapshotReceipt, StoreCheck, StoreSession,
     TakeSnapshot, VolumesBackedUp,
 };
@@ -159,6 +159,7 @@ routes! {
     GET    "/v1/computers/engine"             GetEngineId => Option<String>, QUICK;
     POST   "/v1/evacuations/plan"             PlanEvacuation => EvacuationPlan, SLOW;
     POST   "/v1/evacuations/refuse-data"      RefuseData => (), SLOW;
+    GET    "/v1/evacuations/refusal"          GetDataRefusal => bool, QUICK;
     POST   "/v1/moves/plan"                   PlanMoves => MovePlan, SLOW;
     POST   "/v1/moves"                        MoveData => Moved, UNLIMITED;
     POST   "/v1/moves/drain"                  DrainMember => Vec<Result<Moved, AgentError>>, UNLIMITED;

@@ -73,6 +73,9 @@ pub struct PlanEvacuation {
     pub leaving: BTreeMap<NodeId, Name>,
     /// Those of them whose machines are destroyed, together with any members that run inside.
     pub destroyed: BTreeSet<NodeId>,
+    /// Those of them whose machines no longer exist, according to their compute driver.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub vanished: BTreeSet<NodeId>,
     /// True if the removal follows at once. The leaving members get [`RefuseData`] first, so that a plan
     /// without moves and losses stays true.
     #[serde(default)]
@@ -82,11 +85,15 @@ pub struct PlanEvacuation {
 /// Makes a member that is about to be removed accept no data for a minute.
 ///
 /// The response is a conflict if the receiver or `node` itself knows that services have data on `node`. If
-/// `node` is unreachable, only the receiver's document counts.
+/// `node` is unreachable, only the receiver's document counts. If `node` is alive, it must confirm.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RefuseData {
     pub node: NodeId,
 }
+
+/// Asks a full member whether a [`RefuseData`] is in effect on it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetDataRefusal;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ForgetSnapshot {

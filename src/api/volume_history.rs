@@ -275,6 +275,7 @@ impl DeletedVolume<'_> {
                         compared_with: leftover.current.id(),
                         had_files,
                         is_partial: false,
+                        fork_holder: None,
                     };
                     changes.push(writer.set_check(leftover.key, leftover.generation, &check));
                 }
@@ -283,9 +284,10 @@ impl DeletedVolume<'_> {
             for (key, history) in &record.data.histories {
                 if data_name(app, key) == name
                     && let Some(generation) = history.last_on(node)
-                    && let Some(check) = history.check(generation).filter(|check| check.is_partial)
+                    && let Some(check) = history.check(generation)
+                    && (check.is_partial || check.fork_holder.is_some())
                 {
-                    let check = ForkCheck { is_partial: false, ..check.clone() };
+                    let check = ForkCheck { is_partial: false, fork_holder: None, ..check.clone() };
                     changes.push(writer.set_check(key, generation, &check));
                 }
             }

@@ -190,6 +190,10 @@ pub struct Snapshot {
     pub current_at: Timestamp,
     /// When it was taken, by the owner's clock. This orders snapshots that different members keep.
     pub taken_at: Timestamp,
+    /// When a manual snapshot was requested, by the owner's clock. Each standby gets a snapshot of its own,
+    /// whose content may differ, so only this time shows that they belong together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requested_at: Option<Timestamp>,
     /// By name.
     pub volumes: BTreeMap<String, SnapshotVolume>,
     /// A hash of the names, sizes and times of all files; none if a later write may not show in these.
@@ -207,6 +211,17 @@ impl Snapshot {
     /// Whether it is undamaged and has every path of `volume`.
     pub fn has_all_of(&self, volume: &str) -> bool {
         !self.is_damaged && self.volumes.get(volume).is_some_and(|taken| !taken.is_incomplete)
+    }
+
+    /// Whether this snapshot can stand in for `volume` of the named snapshot `other`. The name alone does not
+    /// prove that, because a name can be used again while a holder is unreachable.
+    pub fn is_copy_of(&self, other: &Self, volume: &str) -> bool {
+        let Some(own) = self.volumes.get(volume) else { return false };
+        let has_same_content =
+            other.volumes.get(volume).is_some_and(|taken| taken.content == own.content);
+        let has_same_request =
+            self.requested_at.is_some() && self.requested_at == other.requested_at;
+        self.name == other.name && (has_same_content || has_same_request)
     }
 
     /// Its name, else the beginning of its id.

@@ -263,4 +263,7 @@ pub struct ForkCheck {
     /// True if the fork lacks some paths, which therefore exist only in the old volume.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_partial: bool,
+    /// The member that received the fork, if the files needed a fork.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fork_holder: Option<NodeId>,
 }

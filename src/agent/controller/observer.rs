@@ -42,6 +42,8 @@ pub struct FleetObservation {
     pub drained: BTreeSet<NodeId>,
     /// See [`FleetView::data`].
     pub data: BTreeMap<NodeId, String>,
+    /// The members that may have run while all reachable members were down.
+    pub unobserved: BTreeSet<NodeId>,
     /// The members whose agents have run for less than [`INITIAL_SYNC_MAX`].
     pub started_now: BTreeSet<NodeId>,
     /// The members that must not plan, because their disks take no changes or they cannot read all records.
@@ -369,6 +371,7 @@ mod tests {
             refutation_time: Duration::ZERO,
             drained: BTreeSet::new(),
             data: BTreeMap::new(),
+            unobserved: BTreeSet::new(),
             started_now: BTreeSet::new(),
             unable_to_plan: BTreeSet::new(),
             full: BTreeSet::new(),

@@ -97,7 +97,7 @@ fn summarise(step: &FleetStep, view: &FleetView) -> Option<StepSummary> {
     Some(match step {
         FleetStep::Create { record, .. } => of(record, ("create", None)),
         FleetStep::Enter { record, .. } => of(record, ("create", Some("created"))),
-        FleetStep::Evict { node } => {
+        FleetStep::Evict { node, .. } => {
             let (member, verbs) = (view.members.get(node)?, ("evict", Some("evicted")));
             match view.machines.values().find(|record| record.node == Some(*node)) {
                 Some(record) => of(record, verbs),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use raptor_api::snapshots::RefuseData;
 use raptor_api::{
     AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientError, DocumentChange, WriteRequest,
 };
@@ -102,7 +103,7 @@ impl StepRunner {
             FleetStep::Write(edits) => self.write(edits).await,
             FleetStep::Create { request_id, record } => self.create(request_id, &record).await,
             FleetStep::Enter { request_id, record } => self.enter(request_id, *record).await,
-            FleetStep::Evict { node } => match self.client.evict(&node.to_string()).await {
+            FleetStep::Evict { node, spares_data } => match self.evict(node, spares_data).await {
                 Err(ClientError::Refused(AgentError::NotFound(_))) => {
                     was_needless = true;
                     Ok(())
@@ -134,6 +135,13 @@ impl StepRunner {
             Err(error) => StepOutcome::Failed(executor::error_text(&error)),
         };
         StepResult { outcome, listed, gone, was_needless }
+    }
+
+    async fn evict(&self, node: NodeId, spares_data: bool) -> Result<(), ClientError> {
+        if spares_data {
+            self.client.call(&RefuseData { node }).await?;
+        }
+        self.client.force_evict(&node.to_string()).await
     }
 
     async fn write(&self, edits: ChangeSet) -> Result<()> {

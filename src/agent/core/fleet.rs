@@ -17,6 +17,7 @@ use raptor_model::{
 };
 use raptor_planner::machines::SeenMember;
 use raptor_planner::services::copies::last_copies;
+use raptor_planner::services::evacuation::Contact;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::os::has_cap_net_admin;
 use serde_json::{Value, json};
@@ -44,6 +45,8 @@ const SET_BACK_REPORTED_FOR: Duration = Duration::from_secs(600);
 
 /// A machine that joined so long before a failure was noticed may still be its replacement.
 const REPLACEMENT_LEAD: Duration = Duration::from_secs(10);
+
+const UNKNOWN_DATA: &str = "possibly; too few members are reachable to tell";
 
 /// See [`last_copies`].
 fn with_last_copies(
@@ -111,7 +114,23 @@ impl Core {
         let started_now = members.keys().filter(is_new).copied().collect();
         let records = self.fleet_records();
         let data = with_last_copies(records.data.clone(), &records.apps, &members);
-        let data = with_last_copies(data, &records.removed_apps, &members);
+        let mut data = with_last_copies(data, &records.removed_apps, &members);
+
+        let alive = members.iter().filter(|(_, member)| member.status == Status::Alive);
+        let reachable: BTreeSet<NodeId> = alive.map(|(node, _)| *node).collect();
+        let unobserved = self.unobserved_members(&members, &reachable);
+        let contact = Contact {
+            members: members.iter().map(|(node, member)| (*node, member.role)).collect(),
+            reachable: &reachable,
+            unobserved: &unobserved,
+            machines: &records.machines,
+        };
+        for apps in [&*records.apps, &records.removed_apps] {
+            for node in contact.members_with_unknown_data(apps) {
+                data.entry(node).or_insert_with(|| UNKNOWN_DATA.to_owned());
+            }
+        }
+
         let computers = self.computers();
         let data = computers.with_nested_data(data);
         FleetObservation {
@@ -125,6 +144,7 @@ impl Core {
             refutation_time: self.parts.gossip.refutation_time(),
             drained: records.drained.clone(),
             data,
+            unobserved,
             started_now,
             unable_to_plan,
             full,
@@ -132,6 +152,31 @@ impl Core {
             accepts,
             computers,
         }
+    }
+
+    /// Facts are kept only in memory, and are passed on to every agent that starts. If the facts of a member
+    /// are missing, no running agent has heard from it, not even through others.
+    fn unobserved_members(
+        &self,
+        members: &BTreeMap<NodeId, SeenMember>,
+        reachable: &BTreeSet<NodeId>,
+    ) -> BTreeSet<NodeId> {
+        let gossip = &self.parts.gossip;
+        let observed_since = members
+            .iter()
+            .filter(|(node, member)| reachable.contains(*node) && member.role == Role::Full)
+            .filter_map(|(node, _)| Some(gossip.facts(*node)?.started_at))
+            .min();
+
+        let mut unobserved = BTreeSet::new();
+        for (node, member) in members {
+            // A member that was admitted since then has no facts because it never started.
+            let is_new = observed_since.is_some_and(|since| since <= member.added_at);
+            if !is_new && gossip.facts(*node).is_none() {
+                unobserved.insert(*node);
+            }
+        }
+        unobserved
     }
 
     fn is_settled(&mut self, members: &BTreeMap<NodeId, SeenMember>) -> bool {

@@ -6,10 +6,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raptor_api::request::{Evict, ListOwnVolumes};
-use raptor_api::snapshots::{GetComputers, GetEngineId, PlanEvacuation, PlanMoves, RefuseData};
+use raptor_api::snapshots::{
+    GetComputers, GetDataRefusal, GetEngineId, PlanEvacuation, PlanMoves, RefuseData,
+};
 use raptor_api::{AgentError, VolumeReport};
 use raptor_model::{Member, Name, NodeId, Status};
-use raptor_planner::services::evacuation::{Departure, EvacuationPlan, FoundVolume, VolumeListing};
+use raptor_planner::services::evacuation::{
+    Contact, Departure, EvacuationPlan, FoundVolume, VolumeListing,
+};
+use raptor_planner::services::volumes::is_working_volume;
 use tokio::time::timeout;
 
 use crate::AgentContext;
@@ -23,16 +28,13 @@ use crate::services::volumes::engine_id;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The endings of the volumes that raptor makes for itself. If services write to a project directory, the
-/// document names it.
-const WORKING_SUFFIXES: [&str; 3] = [".raptor-unpacking", ".restoring", ".project"];
-
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .json(plan)
         .json(evict)
         .json(|_, GetEngineId| async { Ok(engine_id().await) })
         .json(|agent, RefuseData { node }| async move { refuse_data(&agent, node).await })
+        .json(|agent, GetDataRefusal| async move { Ok(agent.apps().gates.end_of_refusal().is_some()) })
         .json(|agent, GetComputers| async move {
             Ok(agent.handle().ask(Command::Fleet).await?.computers)
         })
@@ -103,6 +105,11 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
         departure.leaving.contains_key(&store.holder) || targets.contains(&store.holder)
     });
 
+    if request.is_final {
+        let confirmed = confirm_refusals(&agent, &mut departure, &(&sources - &workers)).await;
+        objection = objection.or(confirmed.err());
+    }
+
     // A listing measures every volume, so the other members are asked only if something is at stake.
     departure.volumes = list_volumes(&agent, &sources).await;
     if departure.volumes.values().any(|listing| !listing.found.is_empty())
@@ -133,6 +140,15 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     // The document is read last, because data may have arrived while the members were being asked.
     departure.apps = agent.handle().ask(Command::AppsWithRemoved).await?;
     departure.machines = agent.handle().ask(Command::Fleet).await?.machines;
+    let contact = Contact {
+        members: seen.members.iter().map(|(node, member)| (*node, member.role)).collect(),
+        reachable: &departure.reachable,
+        unobserved: &seen.unobserved,
+        machines: &departure.machines,
+    };
+    departure.with_unknown_data =
+        &contact.members_with_unknown_data(&departure.apps) - &request.vanished;
+
     let drains = reachable_owners(&departure).into_iter().map(|source| {
         let targets =
             targets.iter().copied().filter(|target| departure.outlasts(*target, source)).collect();
@@ -147,6 +163,38 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
         Some(objection) if plan.is_complete() => Err(objection),
         _ => Ok(plan),
     }
+}
+
+/// Drops the stores of members that another command may be removing. Each command makes its own members
+/// refuse data before it asks the others, so at least one of two commands notices the other.
+///
+/// # Errors
+/// Fails if one of the leaving members `sources` does not confirm that it refuses data.
+async fn confirm_refusals(
+    agent: &AgentContext,
+    departure: &mut Departure,
+    sources: &BTreeSet<NodeId>,
+) -> Result<(), AgentError> {
+    let holders: BTreeSet<NodeId> = departure.stores.iter().map(|store| store.holder).collect();
+    let requests = (&holders | sources).into_iter().map(|node| async move {
+        let response = timeout(LIST_TIMEOUT, agent.call(node, &GetDataRefusal)).await;
+        (node, response.ok().and_then(Result::ok))
+    });
+
+    for (node, is_refusing) in join_all(requests).await {
+        match departure.leaving.get(&node) {
+            Some(name) if is_refusing != Some(true) => {
+                return Err(AgentError::Unavailable(format!(
+                    "{name} has not confirmed that it has no data"
+                )));
+            }
+            None if is_refusing != Some(false) => {
+                departure.stores.retain(|store| store.holder != node);
+            }
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// The requested members, and those that run inside a machine that is destroyed.
@@ -207,8 +255,7 @@ fn listing(reports: Vec<VolumeReport>) -> VolumeListing {
         } else if is_missing {
             listing.missing.insert(name);
         } else if error.is_none() {
-            let is_disposable =
-                is_empty || WORKING_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
+            let is_disposable = is_empty || is_working_volume(&name);
             listing.found.push(FoundVolume { name, engine, is_disposable });
         }
     }

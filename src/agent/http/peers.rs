@@ -10,9 +10,9 @@ use raptor_api::request::{
 };
 use raptor_api::ring::{NextLap, OfferToken, PassToken};
 use raptor_api::snapshots::{
-    CheckStore, CloseStore, ForgetSnapshot, GetEngineId, GetStoreFile, ListOwnSnapshots,
-    ListStoreFiles, MoveData, OpenStore, PlanMoves, PutStoreFile, RefuseData, RequestLease,
-    RestoreSnapshots, RevokeLease, TakeSnapshot,
+    CheckStore, CloseStore, ForgetSnapshot, GetDataRefusal, GetEngineId, GetStoreFile,
+    ListOwnSnapshots, ListStoreFiles, MoveData, OpenStore, PlanMoves, PutStoreFile, RefuseData,
+    RequestLease, RestoreSnapshots, RevokeLease, TakeSnapshot,
 };
 use raptor_api::{
     AgentError, BringImage, ExportImage, FindImages, FindLayers, PinImage, PlanRequest,
@@ -68,6 +68,7 @@ static OF_MEMBERS: RouteList = routes_of![
     PlaceRun,
     PlanMoves,
     RefuseData,
+    GetDataRefusal,
     GetEngineId,
     RenewPresence,
     NextLap,

@@ -359,7 +359,7 @@ async fn requests_get_the_same_answers_over_the_socket_the_mesh_and_in_the_proce
         assert_eq!(client.call(&GetDocumentLog { limit: Some(1) }).await.unwrap().len(), 1);
         assert_eq!(client.call(&GetSshInfo { node: node.to_string() }).await.unwrap().node, node);
         assert_eq!(client.run(node, vec!["false".to_owned()]).await, Ok(Some(1)));
-        let error = AgentError::from(client.evict("a/b &c").await.unwrap_err());
+        let error = AgentError::from(client.force_evict("a/b &c").await.unwrap_err());
         assert!(matches!(&error, AgentError::NotFound(why) if why.contains("a/b &c")), "{error}");
     }
 }

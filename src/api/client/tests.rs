@@ -87,7 +87,7 @@ fn serve() -> Server {
 #[tokio::test]
 async fn api_client_escapes_node_names_and_returns_the_server_error() {
     let server = serve();
-    let error = server.client.evict("../../x y").await.unwrap_err();
+    let error = server.client.force_evict("../../x y").await.unwrap_err();
     assert_eq!(error, AgentError::NotFound("no member ../../x y".to_owned()).into());
 
     let error = server.client.call(&ListTickets).await.unwrap_err();

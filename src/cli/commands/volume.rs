@@ -16,7 +16,7 @@ use raptor_model::lease::FailoverStatus;
 use raptor_model::snapshot::CopyStatus;
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{Name, Status};
-use raptor_planner::services::volumes::AppVolume;
+use raptor_planner::services::volumes::{AppVolume, is_working_volume};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
@@ -100,6 +100,9 @@ pub enum VolumeCommand {
         node: Option<Name>,
     },
     /// Delete a snapshot or a fork
+    ///
+    /// The exit status is 3 if an unreachable member may still have it. If different snapshots have the same
+    /// name, use an id.
     #[command(after_long_help = "Examples:
   raptor volume forget shop_db fork-web-1-20261229-143102")]
     Forget {
@@ -320,10 +323,22 @@ pub async fn run(
             offsite::back_up_volume(globals, connection, name, target).await
         }
         VolumeCommand::Restore(RestoreArguments { name, at, new_name, all, node, from }) => {
+            if let Some(new_name) = &new_name {
+                check_new_name(new_name)?;
+            }
             let options = snapshots::RestoreOptions { volume: name, at, new_name, all, node, from };
             options.run(globals, connection, interrupt).await
         }
     }
+}
+
+fn check_new_name(name: &str) -> Result<(), CliError> {
+    if is_working_volume(name) {
+        return Err(CliError::usage(format!("a new volume cannot be called {name:?}")).with_hint(
+            "raptor reserves that suffix for its own working directories; choose another name",
+        ));
+    }
+    Ok(())
 }
 
 async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CliError> {
@@ -567,6 +582,10 @@ async fn create(
     let new_owner = snapshots::find_member(&members, &node)?.id;
     let apps = records_with_removed(&document);
     let mut kept = KeptVolume::find(&apps, &name);
+    if uses.is_empty() && kept.is_empty() {
+        check_new_name(&name)?;
+    }
+
     // If several members have data under this name, only the data of lost members is replaced.
     if kept.windows(2).any(|pair| pair[0].owner != pair[1].owner) {
         let alive = members.iter().filter(|member| member.status == Status::Alive);

@@ -278,7 +278,14 @@ async fn plan_evacuation(
     plan: &Plan,
     force: bool,
 ) -> Result<Option<Evacuation>, CliError> {
-    let request = evacuation_request(known, plan);
+    let mut request = evacuation_request(known, plan);
+    let mut unreachable = request.destroyed.clone();
+    unreachable
+        .retain(|node| known.world.members.get(node).is_some_and(|member| !member.is_alive()));
+    if !unreachable.is_empty() {
+        request.vanished = ask_drivers(globals, known, &unreachable, has_vanished).await;
+    }
+
     match &known.connection {
         Some(connection) if !request.leaving.is_empty() => {
             Ok(Some(Evacuation::plan(globals, &connection.client, request, force).await?))
@@ -397,6 +404,7 @@ async fn end_rules(client: &ApiClient) -> Result<(), CliError> {
 struct Listed {
     /// Where it looked.
     scope: String,
+    existing: BTreeSet<RequestId>,
     running: BTreeSet<RequestId>,
 }
 
@@ -410,7 +418,7 @@ pub(super) async fn check_missing_members(globals: &GlobalOptions, known: &mut C
     let (Some(connection), false) = (&known.connection, gone.is_empty()) else { return };
     let answering: BTreeSet<NodeId> =
         others(globals, connection).await.iter().map(|other| other.status.node).collect();
-    let stopped = stopped_members(globals, known, &gone).await;
+    let stopped = ask_drivers(globals, known, &gone, is_stopped).await;
     for (node, member) in known.world.members.iter_mut().filter(|(node, _)| gone.contains(node)) {
         if answering.contains(node) {
             member.checked = Checked::Answers;
@@ -420,11 +428,12 @@ pub(super) async fn check_missing_members(globals: &GlobalOptions, known: &mut C
     }
 }
 
-/// The members of `gone` whose machines do not run, as their compute types say.
-async fn stopped_members(
+/// The members of `gone` whose machines meet `condition`, as their compute types say.
+async fn ask_drivers(
     globals: &GlobalOptions,
     known: &ClusterSnapshot,
     gone: &BTreeSet<NodeId>,
+    condition: fn(&Listed, RequestId, &MachineRecord) -> bool,
 ) -> BTreeSet<NodeId> {
     let (Some(cluster), Ok(secrets)) = (known.cluster_id, known.secrets(globals)) else {
         return BTreeSet::new();
@@ -439,17 +448,21 @@ async fn stopped_members(
         let listed = list_running(globals, known, compute_type, cluster, secrets.clone()).await;
         lists.extend(listed.map(|listed| (compute_type, listed)));
     }
-    let stopped = of_gone().filter(|(request_id, record)| {
+    let matching = of_gone().filter(|(request_id, record)| {
         let listed = lists.get(record.compute_type.as_str());
-        listed.is_some_and(|listed| is_stopped(listed, **request_id, record))
+        listed.is_some_and(|listed| condition(listed, **request_id, record))
     });
-    stopped.filter_map(|(_, record)| record.node).collect()
+    matching.filter_map(|(_, record)| record.node).collect()
 }
 
 /// True if the compute type sees the machine's place, and no running machine there.
 fn is_stopped(listed: &Listed, request_id: RequestId, record: &MachineRecord) -> bool {
     record.lifecycle.driver_scope.as_ref() == Some(&listed.scope)
         && !listed.running.contains(&request_id)
+}
+
+fn has_vanished(listed: &Listed, request_id: RequestId, record: &MachineRecord) -> bool {
+    is_stopped(listed, request_id, record) && !listed.existing.contains(&request_id)
 }
 
 async fn list_running(
@@ -461,8 +474,9 @@ async fn list_running(
 ) -> Option<Listed> {
     let driver = configuration::open_driver(globals, &known.config, compute_type, secrets).ok()?;
     let (scope, machines) = (driver.scope().await.ok()?, driver.list(cluster).await.ok()?);
+    let existing = machines.iter().map(|machine| machine.request_id).collect();
     let running = machines.into_iter().filter(|machine| machine.running);
-    Some(Listed { scope, running: running.map(|machine| machine.request_id).collect() })
+    Some(Listed { scope, existing, running: running.map(|machine| machine.request_id).collect() })
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -654,6 +668,7 @@ mod tests {
         }))
         .unwrap();
         let listed = |scope: &str, running: &[RequestId]| Listed {
+            existing: running.iter().copied().collect(),
             scope: scope.to_owned(),
             running: running.iter().copied().collect(),
         };

@@ -429,7 +429,7 @@ impl BatchContext {
             reached.rollback.log_end = self.log_end(job, machine).await;
         }
         if let (Some(client), Some(node)) = (self.gate.client(), reached.node)
-            && client.evict(&node.to_string()).await.is_ok()
+            && client.force_evict(&node.to_string()).await.is_ok()
         {
             reached.rollback.undone.push("its key was removed from the cluster".to_owned());
         }

@@ -92,7 +92,7 @@ pub async fn destroy_instance(
 
 /// Evicts a member. It may be gone already.
 pub async fn evict_member(client: &ApiClient, node: NodeId) -> Result<(), ClientError> {
-    match client.evict(&node.to_string()).await {
+    match client.force_evict(&node.to_string()).await {
         Err(ClientError::Refused(AgentError::NotFound(_))) => Ok(()),
         evicted => evicted,
     }
@@ -213,6 +213,15 @@ impl MachineExecutor {
                 outcomes.push(job.spared());
                 continue;
             }
+
+            // The job may get no client, and then cannot ask.
+            if retirement.spares_owners
+                && let Some(why) = objection(&job, client.as_ref()).await
+            {
+                outcomes.push(self.keep_member(&job, why));
+                continue;
+            }
+
             let client = client.as_ref().filter(|_| job.destroy.is_none());
             let is_last = retirement.ends_cluster;
             outcomes.extend(self.destroy_together(vec![job], retirement, is_last, client).await);
@@ -259,6 +268,13 @@ impl MachineExecutor {
         outcomes.into_iter().map(|(_, outcome)| outcome).collect()
     }
 
+    /// Reports a member that stays because of an [`objection`].
+    fn keep_member(&self, job: &DestroyJob, why: String) -> MachineOutcome {
+        self.progress().failed(job.name.as_str(), "not removed");
+        let error = anyhow!(why).context("check its data");
+        job.outcome(Err(error.with_hint("run the command again for a new plan".to_owned())))
+    }
+
     async fn destroy_one(
         &self,
         job: DestroyJob,
@@ -272,10 +288,7 @@ impl MachineExecutor {
         } else if options.spares_owners
             && let Some(why) = objection(&job, client.as_ref()).await
         {
-            self.progress().failed(&name, "not removed");
-            let error = anyhow!(why).context("check its data");
-            return job
-                .outcome(Err(error.with_hint("run the command again for a new plan".to_owned())));
+            return self.keep_member(&job, why);
         } else if job.destroy.is_none() && options.uninstalls {
             self.remove_member(&job, &options, client.as_ref(), &mut notes).await
         } else {
@@ -444,13 +457,10 @@ impl MachineExecutor {
 }
 
 /// Renews the member's refusal of data, because a job may start long after its plan was made. Returns why the
-/// member must stay, if data has arrived on it.
+/// member must stay, if data has arrived on it or the check has failed.
 async fn objection(job: &DestroyJob, client: Option<&ApiClient>) -> Option<String> {
     let request = RefuseData { node: job.evict? };
-    match client?.call(&request).await {
-        Err(ClientError::Refused(AgentError::Conflict(why))) => Some(why),
-        _ => None,
-    }
+    client?.call(&request).await.err().map(|error| error.to_string())
 }
 
 /// Closes the ports that the services of a local machine have published. The gateway of this computer

@@ -471,7 +471,7 @@ impl NewKey<'_> {
         let known = machines(&client.document().await.context("join the cluster")?);
         let former = former_member(&members, &known, self);
         if let Some(former) = former {
-            client.evict(&former.id.to_string()).await.context("join the cluster")?;
+            client.force_evict(&former.id.to_string()).await.context("join the cluster")?;
         }
         // An evicted machine may still have its key.
         let evicted = || known.values().find(|record| record.node == Some(self.node));

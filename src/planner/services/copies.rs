@@ -262,8 +262,8 @@ pub fn accept_later_owners(apps: &AppRecords, stores: &mut [StoreReport]) {
     }
 }
 
-/// The standbys of owners that do not answer, and the members with snapshots that never expire. Each comes
-/// with what it has, for people. No rule may remove these.
+/// The standbys or predecessors of unreachable owners, and the members with snapshots that never expire. Each
+/// comes with what it has, for people. No rule may remove these.
 pub fn last_copies(apps: &AppRecords, answers: impl Fn(NodeId) -> bool) -> Vec<(NodeId, String)> {
     let mut copies = Vec::new();
     for (app, record) in apps {
@@ -271,6 +271,18 @@ pub fn last_copies(apps: &AppRecords, answers: impl Fn(NodeId) -> bool) -> Vec<(
             let others = standbys.iter().filter(|node| *node != owner);
             copies.extend(others.map(|node| (*node, format!("the last copy of {app}'s data"))));
         }
+
+        // A move leaves the old files of a volume without copies behind.
+        for (key, history) in &record.data.histories {
+            if let Some(owner) = history.owner()
+                && !answers(owner)
+                && !record.standbys.contains_key(&owner)
+                && let Some(former) = history.lineage().find(|earlier| earlier.owner != owner)
+            {
+                copies.push((former.owner, format!("the old files of {key} of {app}")));
+            }
+        }
+
         let holders = record.snapshot_holders.iter();
         copies.extend(holders.map(|node| (*node, format!("named snapshots of {app}"))));
     }

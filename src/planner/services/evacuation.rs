@@ -4,6 +4,7 @@
 //! already, or is a [`Loss`]. What cannot be checked counts as a loss.
 
 mod loss;
+mod staleness;
 #[cfg(test)]
 mod tests;
 
@@ -11,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use raptor_model::snapshot::{Snapshot, StoreId, StoreReport};
-use raptor_model::volume_history::VolumeHistory;
 use raptor_model::{
     AppRecord, AppRecords, MachineAccess, MachineRecord, MachineRecords, Name, NodeId,
 };
@@ -24,6 +24,7 @@ use crate::services::plan::{DataMove, MovePlan};
 use crate::services::volumes::{AppVolume, MODULE_DATA, app_data, data_name, volumes_of};
 
 pub use loss::{Loss, LossReason};
+pub use staleness::Contact;
 
 /// What the removal of some members means for the cluster's data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,6 +148,8 @@ pub struct Departure {
     pub machines: MachineRecords,
     /// The members that have listed their stores.
     pub reachable: BTreeSet<NodeId>,
+    /// See [`Contact::members_with_unknown_data`].
+    pub with_unknown_data: BTreeSet<NodeId>,
     pub stores: Vec<StoreReport>,
     pub volumes: BTreeMap<NodeId, VolumeListing>,
     /// The id of the Docker engine of each worker whose machine is destroyed, as the worker reports it.
@@ -161,6 +164,9 @@ impl Departure {
         for (node, name) in &self.leaving {
             let mut member =
                 LeavingMember { departure: self, node: *node, name, losses: &mut losses };
+            if self.with_unknown_data.contains(node) {
+                member.lose(None, "unknown data", LossReason::StaleDocument);
+            }
             member.check_owned_data();
             member.check_unused_data();
             member.check_last_copies();
@@ -402,17 +408,25 @@ impl<'a> LeavingMember<'a> {
 
                 let name = data_name(app, key);
                 // If the history ended here, the next owner did not start from these files.
-                if !last.is_end() {
-                    unused.remove(&name);
+                let has_files = !last.is_end()
+                    && (unused.remove(&name).is_some()
+                        || (key.starts_with('.') && self.lists(&name)));
+                let is_unavailable =
+                    history.owner().is_some_and(|owner| !departure.has_original(owner, &name));
+                if has_files && is_unavailable && !self.is_on_shared_engine(&name) {
+                    self.lose(Some(app), &name, LossReason::LastFiles);
                 }
 
-                let is_partial = history.check(last).is_some_and(|check| check.is_partial);
+                let lacks_fork = history.check(last).is_some_and(|check| {
+                    check.is_partial
+                        || check
+                            .fork_holder
+                            .is_some_and(|holder| !departure.reachable.contains(&holder))
+                });
                 let is_unchecked = leftovers
                     .iter()
                     .any(|leftover| leftover.key == key && leftover.generation.owner == self.node);
-                if (is_unchecked || is_partial || self.may_have_only_fork(record, history))
-                    && !self.lacks(&name)
-                {
+                if (is_unchecked || lacks_fork) && !self.lacks(&name) {
                     self.lose(Some(app), &name, LossReason::FormerOwner);
                 }
             }
@@ -430,11 +444,10 @@ impl<'a> LeavingMember<'a> {
         }
     }
 
-    /// Whether the fork that this member has saved may be on an unreachable member.
-    fn may_have_only_fork(&self, record: &AppRecord, history: &VolumeHistory) -> bool {
-        let own = history.generations.values().filter(|generation| generation.owner == self.node);
-        own.filter_map(|generation| history.check(generation)).any(|check| check.had_files)
-            && !record.snapshot_holders.is_subset(&self.departure.reachable)
+    /// Whether the member has listed a volume of this name, even a disposable volume.
+    fn lists(&self, name: &str) -> bool {
+        let listing = self.departure.volumes.get(&self.node);
+        listing.is_some_and(|listing| listing.found.iter().any(|volume| volume.name == name))
     }
 
     /// Whether the member has confirmed that it has no volume of this name.
@@ -464,7 +477,12 @@ impl<'a> LeavingMember<'a> {
                     && !self.departure.has_original(owner, &volume.name)
                     && self.may_have_last_copy(record, owner, &volume)
                 {
-                    self.lose(Some(app), &volume.name, LossReason::LastCopy);
+                    let reason = if record.is_removed() {
+                        LossReason::LastCopyOfRemovedApp
+                    } else {
+                        LossReason::LastCopy
+                    };
+                    self.lose(Some(app), &volume.name, reason);
                 }
             }
         }
@@ -520,7 +538,7 @@ impl<'a> LeavingMember<'a> {
         if !self.is_reachable() {
             for (app, record) in &departure.apps {
                 if record.snapshot_holders.contains(&node) {
-                    self.lose(Some(app), "named snapshots", LossReason::Unreachable);
+                    self.lose(Some(app), "named snapshots or forks", LossReason::Unreachable);
                 }
             }
         }
@@ -529,9 +547,9 @@ impl<'a> LeavingMember<'a> {
             let app = &store.id.app;
             for snapshot in store.snapshots.iter().filter(|snapshot| !snapshot.kind.expires()) {
                 let is_elsewhere = |volume: &String| {
-                    departure.staying_snapshots(app, store.id.owner).any(|other| {
-                        other.name == snapshot.name && other.volumes.contains_key(volume)
-                    })
+                    departure
+                        .staying_snapshots(app, store.id.owner)
+                        .any(|other| other.is_copy_of(snapshot, volume))
                 };
                 for volume in snapshot.volumes.keys().filter(|volume| !is_elsewhere(volume)) {
                     let snapshot = snapshot.label().to_owned();

@@ -40,6 +40,12 @@ pub fn project_volume(app: &str) -> String {
     format!("{app}.project")
 }
 
+/// Whether `name` ends like the volumes that raptor makes for itself. A removal gives those up, unless the
+/// document names them as data.
+pub fn is_working_volume(name: &str) -> bool {
+    [".raptor-unpacking", ".restoring", ".project"].iter().any(|suffix| name.ends_with(suffix))
+}
+
 /// While a volume of this name exists, a restore has not filled the volume `name` completely.
 pub fn restore_marker(name: &str) -> String {
     format!("{name}.restoring")

@@ -98,8 +98,11 @@ impl World {
             return;
         }
         self.log(|| format!("a person at {who} destroys {request_id}"));
-        let mut steps: VecDeque<FleetStep> =
-            record.node.map(|node| FleetStep::Evict { node }).into_iter().collect();
+        let mut steps: VecDeque<FleetStep> = record
+            .node
+            .map(|node| FleetStep::Evict { node, spares_data: false })
+            .into_iter()
+            .collect();
         steps.push_back(FleetStep::Destroy { request_id, compute_type: CLOUD.to_owned() });
         let reason = "destroyed by a user";
         steps.push_back(FleetStep::Write(ChangeSet::write_tombstone(

@@ -91,7 +91,7 @@ impl World {
                 let then = Work::over(whose, StepOutcome::Done);
                 self.write(who, run, &changes, then);
             }
-            FleetStep::Evict { node } => {
+            FleetStep::Evict { node, .. } => {
                 let changes = [set(&["members", &node.to_string(), "evicted"], json!(true))];
                 let then = Work::over(whose, StepOutcome::Done);
                 self.write(who, run, &changes, then);
@@ -400,7 +400,7 @@ fn describe(step: &FleetStep) -> String {
         FleetStep::Write(edits) => format!("write: {}", edits.note),
         FleetStep::Create { request_id, .. } => format!("create {request_id}"),
         FleetStep::Enter { request_id, .. } => format!("enter {request_id}"),
-        FleetStep::Evict { node } => format!("evict {}", node.short()),
+        FleetStep::Evict { node, .. } => format!("evict {}", node.short()),
         FleetStep::Destroy { request_id, .. } => format!("destroy {request_id}"),
         FleetStep::End { name } => format!("end {name}"),
         FleetStep::List { .. } => "list".to_owned(),

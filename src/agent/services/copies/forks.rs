@@ -43,8 +43,6 @@ struct StoredCheck {
     check: ForkCheck,
     /// The id of the generation that wrote the files.
     generation: String,
-    /// The member that received the fork, if the files needed one.
-    fork_holder: Option<NodeId>,
 }
 
 impl StoredCheck {
@@ -62,7 +60,7 @@ impl StoredCheck {
             return None;
         }
 
-        let is_fork_available = self.fork_holder.is_some_and(is_reachable);
+        let is_fork_available = self.check.fork_holder.is_some_and(is_reachable);
         if self.check.compared_with != current && !is_fork_available {
             return None;
         }
@@ -112,12 +110,9 @@ pub(super) async fn check_leftovers(
                 compared_with: leftover.current.id(),
                 had_files: reason != Some(&LeftOut::NotCreated),
                 is_partial: matches!(reason, Some(LeftOut::Incomplete { .. })),
-            };
-            let stored = StoredCheck {
-                check,
-                generation: leftover.generation.id(),
                 fork_holder: fork.holder,
             };
+            let stored = StoredCheck { check, generation: leftover.generation.id() };
             checks.insert(leftover.key.clone(), stored);
         }
     }
@@ -209,16 +204,17 @@ mod tests {
     use super::*;
 
     fn check(compared_with: &str) -> ForkCheck {
-        ForkCheck { compared_with: compared_with.to_owned(), had_files: true, is_partial: true }
+        ForkCheck {
+            compared_with: compared_with.to_owned(),
+            had_files: true,
+            is_partial: true,
+            fork_holder: Some(key(2).node_id()),
+        }
     }
 
     #[test]
     fn second_recovery_reuses_a_check_only_if_its_fork_is_reachable() {
-        let forked = StoredCheck {
-            check: check("1-b"),
-            generation: "0-a".to_owned(),
-            fork_holder: Some(key(2).node_id()),
-        };
+        let forked = StoredCheck { check: check("1-b"), generation: "0-a".to_owned() };
         assert_eq!(forked.reuse("0-a", "1-b", |_| false), Some(check("1-b")));
         assert_eq!(forked.reuse("0-a", "2-c", |_| true), Some(check("2-c")));
         assert_eq!(forked.reuse("0-a", "2-c", |_| false), None);
@@ -227,7 +223,8 @@ mod tests {
         assert_eq!(forked.reuse("2-a", "3-c", |_| true), None);
 
         // The second recovery may have discarded the state to which the files were identical.
-        let identical = StoredCheck { fork_holder: None, ..forked };
+        let mut identical = forked;
+        identical.check.fork_holder = None;
         assert_eq!(identical.reuse("0-a", "2-c", |_| true), None);
     }
 }

@@ -42,7 +42,7 @@ impl Gates {
     }
 
     /// Returns `None` if this member accepts data.
-    pub(super) fn end_of_refusal(&self) -> Option<Instant> {
+    pub(crate) fn end_of_refusal(&self) -> Option<Instant> {
         lock(&self.refuses_data_until).filter(|end| *end > Instant::now())
     }
 

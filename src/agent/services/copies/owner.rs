@@ -13,7 +13,7 @@ use raptor_model::snapshot::{
     DataName, LeftOut, OwnerReport, Snapshot, SnapshotKind, StoreId, UNASKED_SIZE_MAX,
 };
 use raptor_model::time::backoff;
-use raptor_model::{AppRecord, NodeId};
+use raptor_model::{AppRecord, NodeId, Timestamp};
 use raptor_planner::services::copies::{
     VolumeGroup, epoch, holders_for_workers, policy, volume_group,
 };
@@ -57,6 +57,8 @@ pub(super) struct SnapshotPlan<'a> {
     pub(super) stopped_at: Option<Instant>,
     /// See [`TakeSnapshot::required`].
     pub(super) required: Option<&'a str>,
+    /// See [`Snapshot::requested_at`].
+    pub(super) requested_at: Timestamp,
 }
 
 #[derive(Default)]
@@ -87,6 +89,7 @@ impl<'a> SnapshotPlan<'a> {
             volumes,
             kind: SnapshotKind::Scheduled,
             name: "",
+            requested_at: wall_clock(),
             pause_max: Duration::ZERO,
             known_contents: &NONE,
             stopped_at: None,
@@ -229,6 +232,9 @@ impl<'a> SnapshotPlan<'a> {
         // The standby would remove a remote worker's host, and its snapshots would never seem unchanged.
         let may_share_host = agent.worker(agent.me()).is_none_or(|worker| worker.is_local);
         snapshot.computer = if may_share_host { computer() } else { None };
+        if self.kind == SnapshotKind::Manual {
+            snapshot.requested_at = Some(self.requested_at);
+        }
         for volume in self.volumes {
             if let Some(taken) = snapshot.volumes.get_mut(&volume.name) {
                 (taken.epoch, taken.is_container) =

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_api::snapshots::RefuseData;
-use raptor_model::{NodeId, ServiceSpec, TaskId, TaskPhase};
+use raptor_model::{NodeId, ServiceSpec, Status, TaskId, TaskPhase};
 use raptor_planner::services::volumes::app_data;
 use tokio::time::timeout;
 
@@ -22,7 +22,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Handles [`RefuseData`].
 ///
 /// # Errors
-/// Returns a conflict if services have data on `node`.
+/// Returns a conflict if services have data on `node`. Also fails if `node` is alive, but does not confirm.
 pub(crate) async fn refuse_data(agent: &AgentContext, node: NodeId) -> Result<(), AgentError> {
     // This comes first, because the tasks of an owner must still be able to restart.
     check_has_no_data(agent, node).await?;
@@ -32,14 +32,32 @@ pub(crate) async fn refuse_data(agent: &AgentContext, node: NodeId) -> Result<()
     } else {
         let request = RefuseData { node };
         let response = timeout(RESPONSE_TIMEOUT, agent.call_member(node, &request)).await;
-        // The removal plan decides about a member that is unreachable.
-        if let Ok(Err(objection @ AgentError::Conflict(_))) = response {
-            return Err(objection);
+        match response {
+            Ok(Ok(())) => {}
+            Ok(Err(objection @ AgentError::Conflict(_))) => return Err(objection),
+            Ok(Err(error)) => check_is_unreachable(agent, node, &error.to_string()).await?,
+            Err(_) => check_is_unreachable(agent, node, "the request timed out").await?,
         }
     }
 
     // Data may have arrived just before the refusal began.
     check_has_no_data(agent, node).await
+}
+
+/// A failed request is no consent. Only an unreachable member is left to the removal plan.
+async fn check_is_unreachable(
+    agent: &AgentContext,
+    node: NodeId,
+    cause: &str,
+) -> Result<(), AgentError> {
+    let members = agent.handle().ask(Command::Members).await?;
+    match members.iter().find(|member| member.id == node && member.status == Status::Alive) {
+        Some(member) => Err(AgentError::Unavailable(format!(
+            "{} has not confirmed that it has no data: {cause}",
+            member.name
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Fails while this member refuses data.

@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raptor_api::deploy::leave_data;
 use raptor_api::snapshots::{
     RestoreMode, RestoreSnapshots, Restored, SessionOutcome, VolumeRestore,
 };
-use raptor_api::{AgentError, TaskAction, VolumeDriver};
+use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
 use raptor_model::manifest::location;
 use raptor_model::snapshot::{DataName, LeftOut, SnapshotKind};
 use raptor_model::{EventKind, TaskId};
@@ -24,6 +25,7 @@ use raptor_sys::task::spawn;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
+use crate::handle::Command;
 use crate::services::copies::copier::Job;
 use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::moves::drain_and_stop;
@@ -366,6 +368,11 @@ async fn replace(
             let mut new = staged(volume);
             if let Some(why) = saved.unsaved.get(&volume.name) {
                 new = restage_permanently(&own, volume).await?;
+                // A full disk must not block the restore.
+                if let Err(error) = record_kept_volume(agent, &request.app, &new).await {
+                    restored.warnings.push(format!("scaling rules do not know of {new}: {error}"));
+                }
+
                 let text = format!(
                     "the previous data of {} is kept as the volume {new}, because it cannot be saved as a \
                      snapshot: {why}",
@@ -378,6 +385,15 @@ async fn replace(
         }
     }
     Ok(())
+}
+
+/// Keeps scaling rules from removing this member while it has the unused volume `name`.
+async fn record_kept_volume(agent: &AgentContext, app: &str, name: &str) -> Result<(), AgentError> {
+    let machines = agent.handle().ask(Command::Fleet).await?.machines;
+    let Some(change) = leave_data(&machines, agent.me(), name, app) else { return Ok(()) };
+
+    let request = WriteRequest { note: format!("keep the volume {name}"), changes: vec![change] };
+    agent.handle().ask(|reply| Command::Write(request, reply)).await
 }
 
 /// Moves the unpacked files into a volume that is never cleaned up, and returns its name. The exchange then

@@ -1,7 +1,7 @@
 //! Evictions of members that are unreachable, or that have data.
 
 use raptor_api::request::{DeliverEviction, Evict};
-use raptor_api::snapshots::{RefuseData, RestoreMode, RestoreSnapshots};
+use raptor_api::snapshots::{GetDataRefusal, RefuseData, RestoreMode, RestoreSnapshots};
 
 use super::*;
 
@@ -100,6 +100,10 @@ async fn member_that_is_being_removed_takes_over_no_volume() {
     };
     let error = client.call(&handover).await.unwrap_err();
     assert!(error.to_string().contains("is being removed"), "{error}");
+
+    assert!(!client.call(&GetDataRefusal).await.unwrap());
+    client.call(&RefuseData { node: machines[0].node }).await.unwrap();
+    assert!(client.call(&GetDataRefusal).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

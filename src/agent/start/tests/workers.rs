@@ -57,7 +57,7 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
         api.write(&WriteRequest { note: String::new(), changes: vec![change] }).await.unwrap_err(),
         api.call(&admit).await.unwrap_err(),
         api.call(&TicketRequest { ttl_ms: 60_000, uses: 1, role: Role::Full }).await.unwrap_err(),
-        api.evict(&node.to_string()).await.unwrap_err(),
+        api.force_evict(&node.to_string()).await.unwrap_err(),
     ] {
         assert!(
             matches!(AgentError::from(error), AgentError::Forbidden(why) if why.contains(reason))

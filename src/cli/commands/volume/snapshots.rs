@@ -19,7 +19,7 @@ use raptor_model::snapshot::{
 };
 use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup, volume_group};
-use raptor_planner::services::volumes::{AppVolume, app_volumes};
+use raptor_planner::services::volumes::{AppVolume, app_volumes, project_volume};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announced;
 use serde::Serialize;
@@ -97,6 +97,21 @@ pub(super) async fn history(
     volume: &str,
     from: Option<&String>,
 ) -> Result<Vec<HistoryRow>, CliError> {
+    Ok(read_history(globals, connection, volume, from).await?.rows)
+}
+
+struct History {
+    rows: Vec<HistoryRow>,
+    /// The members that did not list their snapshots.
+    unreachable: Vec<Name>,
+}
+
+async fn read_history(
+    globals: &GlobalOptions,
+    connection: &Connection,
+    volume: &str,
+    from: Option<&String>,
+) -> Result<History, CliError> {
     let client = &connection.client;
     let list = match from.cloned() {
         Some(target) => {
@@ -145,7 +160,7 @@ pub(super) async fn history(
         }
     }
     rows.sort_by_key(|row| row.at);
-    Ok(rows)
+    Ok(History { rows, unreachable: list.silent })
 }
 
 /// The end of the second, minute or day that `word` names in UTC; or so long before `now`.
@@ -197,6 +212,33 @@ fn check_single_fork(rows: &[HistoryRow], word: &str) -> Result<(), CliError> {
     }
     Err(CliError::user(format!("there are several forks: {}", abridged_list(names, NAMES_MAX)))
         .with_hint("name one; `--as NEW` unpacks it, to see what it has"))
+}
+
+/// Fails if `word` names different snapshots. An unreachable member keeps a snapshot that was forgotten, and
+/// its name may have been used again.
+fn check_unique_name(rows: &[HistoryRow], volume: &str, word: &str) -> Result<(), CliError> {
+    // A compromised owner must not block a restore by naming its snapshots like a time.
+    if word == LATEST || parse_time(word, wall_clock()).is_some() {
+        return Ok(());
+    }
+
+    let named: Vec<&HistoryRow> =
+        rows.iter().filter(|row| row.kind == SnapshotKind::Manual && row.name == word).collect();
+    let differ = |one: &HistoryRow, other: &HistoryRow| {
+        let (store, _, snapshot) = &one.place;
+        let (other_store, _, other_snapshot) = &other.place;
+        // Each owner of a project directory takes a snapshot of its own paths.
+        let are_parts = store != other_store && volume == project_volume(&store.app);
+        !are_parts && !snapshot.is_copy_of(other_snapshot, volume)
+    };
+
+    if named.iter().any(|one| named.iter().any(|other| differ(one, other))) {
+        let hint = format!("use an id from `raptor volume history {}`", hint_argument(volume));
+        return Err(
+            CliError::user(format!("{volume} has several snapshots called {word}")).with_hint(hint)
+        );
+    }
+    Ok(())
 }
 
 fn is_named(row: &HistoryRow, word: &str) -> bool {
@@ -300,6 +342,9 @@ pub(super) async fn take(
 struct Forgotten {
     forgotten: String,
     volumes: Vec<String>,
+    /// The members that may still have the snapshot.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unreachable: Vec<Name>,
 }
 
 impl Report for Forgotten {
@@ -309,6 +354,15 @@ impl Report for Forgotten {
             self.forgotten,
             self.volumes.join(", ")
         ));
+        for member in &self.unreachable {
+            text.message(format!(
+                "warning: {member} may still have it; repeat this when it is back"
+            ));
+        }
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        if self.unreachable.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
     }
 }
 
@@ -318,8 +372,26 @@ pub(super) async fn forget(
     volume: String,
     name: String,
 ) -> CommandResult<'_> {
-    let mut rows = history(globals, &connection, &volume, None).await?;
+    let History { mut rows, mut unreachable } =
+        read_history(globals, &connection, &volume, None).await?;
     rows.retain(|row| is_named(row, &name));
+    check_unique_name(&rows, &volume, &name)?;
+
+    // An id stands for one snapshot on one member. A name may also be on any other holder.
+    let apps = records_with_removed(&connection.client.document().await?);
+    let mut holders = BTreeSet::<NodeId>::new();
+    for row in rows.iter().filter(|row| row.name == name) {
+        let (store, ..) = &row.place;
+        if let Some(record) = apps.get(&store.app) {
+            holders.extend(&record.snapshot_holders);
+            holders.extend(record.standbys.get(&store.owner).into_iter().flatten());
+        }
+    }
+    let members = connection.client.members().await?;
+    unreachable.retain(|missing| {
+        members.iter().any(|member| member.name == *missing && holders.contains(&member.id))
+    });
+
     let volumes = rows.first().ok_or_else(|| no_snapshot(&volume, &name, None))?.volumes.clone();
     let what = format!("{name} of {}", volumes.join(", "));
     Ok(Outcome::change(
@@ -335,7 +407,7 @@ pub(super) async fn forget(
                 &format!("deleted the snapshot {what}"),
             );
             journal::record(&connection.client, vec![event]).await;
-            Ok(Forgotten { forgotten: name, volumes }.into())
+            Ok(Forgotten { forgotten: name, volumes, unreachable }.into())
         },
     ))
 }
@@ -535,6 +607,7 @@ impl RestoreOptions {
         rows.retain(|row| !excluded.contains(&row.place.0.owner));
 
         let now = wall_clock();
+        check_unique_name(&rows, &self.volume, &self.at)?;
         check_single_fork(&rows, &self.at)?;
         let row = choose(&rows, &self.at, now)
             .ok_or_else(|| no_snapshot(&self.volume, &self.at, self.from.as_ref()))?;
@@ -886,6 +959,13 @@ mod tests {
         for word in ["good", "30s"] {
             assert_eq!(choose(&rows, word, now).unwrap().id, "10", "{word}");
         }
+
+        let mut rows = rows;
+        for row in &mut rows {
+            row.place.2.volumes.entry("db".to_owned()).or_default().content.clone_from(&row.id);
+        }
+        assert!(check_unique_name(&rows, "db", "good").is_err());
+        assert!(check_unique_name(&rows[1..], "db", "good").is_ok());
     }
 
     #[test]

@@ -41,8 +41,11 @@ pub enum FleetStep {
         request_id: RequestId,
         record: Box<MachineRecord>,
     },
+    /// Evict a member. It may be gone already.
     Evict {
         node: NodeId,
+        /// Whether the step fails if the member objects that it has data.
+        spares_data: bool,
     },
     Destroy {
         request_id: RequestId,
@@ -214,7 +217,12 @@ impl FleetExecutor {
             }
             FleetAction::Machine(PlanAction::Evict { node, .. }) => {
                 let key = OperationKey::Note(action.to_string());
-                self.issue_once(now, key, || FleetStep::Evict { node: *node }, operations);
+                self.issue_once(
+                    now,
+                    key,
+                    || FleetStep::Evict { node: *node, spares_data: false },
+                    operations,
+                );
             }
             note => {
                 if let Some(edits) = ChangeSet::of(note, reason, view) {
@@ -363,7 +371,10 @@ impl MachineOperation {
                 | OperationStage::Marking,
                 _,
             )
-            | (OperationStage::RecordingEviction, StepOutcome::Failed(_)) => return NextStep::End,
+            | (
+                OperationStage::Evicting | OperationStage::RecordingEviction,
+                StepOutcome::Failed(_),
+            ) => return NextStep::End,
             // It was created and joined before, so it may well run: an error of its compute type proves
             // nothing. Ask again.
             (OperationStage::Creating, StepOutcome::Failed(_)) if self.has_joined() => {
@@ -374,8 +385,9 @@ impl MachineOperation {
             (OperationStage::Creating | OperationStage::Entering, StepOutcome::Failed(why)) => {
                 self.end(why, true);
             }
-            // Eviction fails for a member that is gone already, which is fine.
-            (OperationStage::Evicting, _) => self.stage = OperationStage::RecordingEviction,
+            (OperationStage::Evicting, StepOutcome::Done) => {
+                self.stage = OperationStage::RecordingEviction;
+            }
             (OperationStage::RecordingEviction, StepOutcome::Done) => {
                 self.stage = OperationStage::Destroying;
             }
@@ -455,7 +467,10 @@ impl MachineOperation {
             (OperationStage::Releasing, Some(record)) => {
                 FleetStep::Write(ChangeSet::release(request_id, &record.name))
             }
-            (OperationStage::Evicting, _) => FleetStep::Evict { node: self.node? },
+            (OperationStage::Evicting, _) => FleetStep::Evict {
+                node: self.node?,
+                spares_data: !view.ends_with_its_data(request_id),
+            },
             (OperationStage::RecordingEviction, Some(record)) => {
                 let (reason, failed) = self.ending.as_ref()?;
                 FleetStep::Write(ChangeSet::evicted_for(

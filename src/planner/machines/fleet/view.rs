@@ -145,9 +145,14 @@ impl FleetView {
     pub(super) fn data_to_keep(&self, request_id: RequestId) -> Option<&String> {
         let record = self.machines.get(&request_id)?;
         let node = record.node.filter(|node| self.members.contains_key(node))?;
-        let ends =
-            record.lifecycle.warned_at.is_some() || self.tombstones.contains_key(&request_id);
-        self.data.get(&node).filter(|_| !ends)
+        if self.ends_with_its_data(request_id) { None } else { self.data.get(&node) }
+    }
+
+    /// Whether an operator has destroyed the machine, or its lifetime ends.
+    pub(super) fn ends_with_its_data(&self, request_id: RequestId) -> bool {
+        let record = self.machines.get(&request_id);
+        record.is_some_and(|record| record.lifecycle.warned_at.is_some())
+            || self.tombstones.contains_key(&request_id)
     }
 
     pub fn name_of(&self, node: NodeId) -> String {

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use raptor_model::Name;
+use raptor_model::shell::hint_argument;
 use serde::{Deserialize, Serialize};
 
 /// One piece of data that may exist only on a leaving member.
@@ -22,6 +23,8 @@ pub struct Loss {
 pub enum LossReason {
     /// The member does not respond, or was evicted.
     Unreachable,
+    /// The member does not respond, and may have received data that no reachable member has heard of.
+    StaleDocument,
     /// The member responds, but could not list all of its volumes.
     Unlisted,
     /// The data is in use, and no move can take it away.
@@ -32,6 +35,10 @@ pub enum LossReason {
     FormerOwner,
     /// The original is unavailable, and no member that stays is known to have an equally recent copy.
     LastCopy,
+    /// Like [`Self::LastCopy`], but there is no app to recover.
+    LastCopyOfRemovedApp,
+    /// The member has owned the volume before, and the current files are unavailable.
+    LastFiles,
     /// Another member, which `data` names, runs inside the machine of this worker.
     Guest,
     /// A named snapshot or a fork is on no member that stays.
@@ -43,9 +50,9 @@ impl Loss {
     pub fn subject(&self) -> String {
         let Self { member, app, data, reason } = self;
         let part = match reason {
-            LossReason::FormerOwner => "the old files of ".to_owned(),
+            LossReason::FormerOwner | LossReason::LastFiles => "the old files of ".to_owned(),
             LossReason::Guest => "the member ".to_owned(),
-            LossReason::LastCopy => "the copy of ".to_owned(),
+            LossReason::LastCopy | LossReason::LastCopyOfRemovedApp => "the copy of ".to_owned(),
             LossReason::OnlySnapshot { snapshot } => format!("the snapshot {snapshot} of "),
             _ => String::new(),
         };
@@ -56,13 +63,19 @@ impl Loss {
 
 impl fmt::Display for Loss {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { member, reason, .. } = self;
+        let Self { member, data, reason, .. } = self;
+        let volume = hint_argument(data);
         write!(formatter, "{}: ", self.subject())?;
 
         match reason {
             LossReason::Unreachable => {
                 write!(formatter, "{member} is unreachable, so nothing can be saved until it is back")
             }
+            LossReason::StaleDocument => write!(
+                formatter,
+                "{member} may have received data that the reachable members have not heard of; bring back \
+                 the missing members first"
+            ),
             LossReason::Unlisted => {
                 write!(formatter, "{member} cannot list its volumes; `raptor volume ls` shows why")
             }
@@ -72,11 +85,21 @@ impl fmt::Display for Loss {
             ),
             LossReason::FormerOwner => write!(
                 formatter,
-                "they may have writes that the recovered volume lacks; once {member} is back and \
-                 `raptor status` shows no problem, `raptor volume rm` deletes them"
+                "they may have writes that the recovered volume lacks; once {member} is back, save what no fork \
+                 in `raptor volume history` has, then run `raptor volume rm`"
             ),
             LossReason::LastCopy => formatter.write_str(
                 "the volume is unavailable, and this may be its newest copy; run `raptor volume recover` first",
+            ),
+            LossReason::LastCopyOfRemovedApp => write!(
+                formatter,
+                "the volume is unavailable, and this may be its newest copy; first run \
+                 `raptor volume restore {volume} --at latest --node NAME` with a member that stays"
+            ),
+            LossReason::LastFiles => write!(
+                formatter,
+                "the current files are unavailable; bring back their member, run `raptor volume recover`, or \
+                 resume from the old files with `raptor volume create {volume} --node {member}`"
             ),
             LossReason::Guest => {
                 write!(formatter, "it runs inside that machine; destroy it first, which moves its data")

@@ -1,6 +1,8 @@
 use raptor_model::RequestId;
+use raptor_model::Role;
 use raptor_model::Timestamp;
 use raptor_model::identity::testing::key;
+use raptor_model::lease::Grantors;
 use raptor_model::snapshot::{SnapshotKind, SnapshotVolume, StoreId};
 use raptor_model::volume_history::{DataOrigin, ForkCheck, Generation};
 use serde_json::{Value, json};
@@ -207,9 +209,9 @@ fn newest_copy_of_an_unavailable_volume_is_a_loss() {
     deleted.volumes.entry(node(OWNER)).or_default().missing.insert(VOLUME.to_owned());
     let mut removed_app = dead_owner();
     removed_app.shop().desired = "".into();
+    assert_eq!(removed_app.reasons(), [LossReason::LastCopyOfRemovedApp]);
 
     for departure in [
-        removed_app,
         dead_owner(),
         dead_owner().with_unreachable(STANDBY),
         dead_owner().with_snapshot(THIRD, snapshot(4)),
@@ -253,16 +255,17 @@ fn former_owner_stays_until_its_writes_are_saved() {
         compared_with: Generation::id_of(1, node(STANDBY)),
         had_files: true,
         is_partial: false,
+        fork_holder: Some(node(THIRD)),
     };
     let history = forked.shop().data.histories.get_mut(VOLUME).unwrap();
     history.checks.insert(Generation::id_of(0, node(OWNER)), check);
-    forked.shop().snapshot_holders.insert(node(THIRD));
     assert_eq!(forked.reasons(), []);
     assert_eq!(forked.with_unreachable(THIRD).reasons(), [LossReason::FormerOwner]);
 
     // A move keeps the old files of a volume with `copies: 0`.
     let moved = removing(&[OWNER]).with_standby_as_owner(true).with_volume(OWNER, VOLUME, "a");
     assert_eq!(moved.reasons(), []);
+    assert_eq!(moved.with_unreachable(STANDBY).reasons(), [LossReason::LastFiles]);
 }
 
 #[test]
@@ -326,6 +329,7 @@ fn files_of_a_former_owner_that_were_never_copied_are_a_loss() {
         compared_with: Generation::id_of(1, node(STANDBY)),
         had_files: true,
         is_partial: true,
+        fork_holder: None,
     };
     forked.shop().data.histories.get_mut(VOLUME).unwrap().checks.insert(first, check);
     assert_eq!(forked.reasons(), [LossReason::FormerOwner]);
@@ -339,4 +343,64 @@ fn member_inside_a_worker_stops_the_removal_of_that_worker() {
 
     departure.worker_engines.insert(node(THIRD), "inner".to_owned());
     assert_eq!(departure.plan().remaining_data(), ["the member m1 on m3"]);
+}
+
+#[test]
+fn earlier_snapshot_of_the_same_name_is_no_copy() {
+    let named = |time, request| Snapshot {
+        kind: SnapshotKind::Manual,
+        name: "monday".to_owned(),
+        requested_at: Some(Timestamp::from_millis(request)),
+        ..snapshot(time)
+    };
+    let departure = removing(&[STANDBY]).with_snapshot(STANDBY, named(3, 3));
+
+    assert!(departure.clone().with_snapshot(THIRD, named(4, 3)).plan().is_complete());
+    assert!(!departure.with_snapshot(THIRD, named(1, 1)).plan().is_complete());
+}
+
+/// The members with unknown data, if the cluster consists of the usual three members and `reachable`.
+fn unknown(apps: &AppRecords, reachable: &[u64], unobserved: &[u64]) -> Vec<u64> {
+    let usual = [OWNER, STANDBY, THIRD];
+    let contact = Contact {
+        members: usual.iter().chain(reachable).map(|number| (node(*number), Role::Full)).collect(),
+        reachable: &reachable.iter().copied().map(node).collect(),
+        unobserved: &unobserved.iter().copied().map(node).collect(),
+        machines: &MachineRecords::new(),
+    };
+    let found = contact.members_with_unknown_data(apps);
+    usual.into_iter().filter(|number| found.contains(&node(*number))).collect()
+}
+
+#[test]
+fn minority_does_not_know_where_an_unreachable_owner_has_moved_its_data() {
+    let mut departure = removing(&[THIRD]);
+    assert_eq!(unknown(&departure.apps, &[STANDBY], &[]), [THIRD]);
+    assert_eq!(unknown(&departure.apps, &[STANDBY, 4, 5], &[]), [THIRD]);
+    assert!(unknown(&departure.apps, &[OWNER], &[]).is_empty());
+
+    let recovered = removing(&[]).with_standby_as_owner(false);
+    assert_eq!(unknown(&recovered.apps, &[STANDBY], &[]), [THIRD]);
+
+    departure.with_unknown_data.insert(node(THIRD));
+    assert_eq!(departure.reasons(), [LossReason::StaleDocument]);
+}
+
+#[test]
+fn minority_that_was_down_does_not_know_what_was_deployed() {
+    let apps = AppRecords::new();
+
+    assert_eq!(unknown(&apps, &[THIRD], &[OWNER, STANDBY]), [OWNER, STANDBY]);
+    assert!(unknown(&apps, &[THIRD], &[]).is_empty());
+    assert!(unknown(&apps, &[STANDBY, THIRD], &[OWNER]).is_empty());
+}
+
+#[test]
+fn unreachable_standby_and_witness_may_have_failed_over() {
+    let mut departure = removing(&[]);
+    let grantors = Grantors { standby: node(STANDBY), witness: node(THIRD) };
+    departure.shop().grantors.insert(node(OWNER), grantors);
+
+    assert_eq!(unknown(&departure.apps, &[OWNER, 4, 5, 6, 7], &[]), [STANDBY]);
+    assert!(unknown(&departure.apps, &[OWNER, THIRD], &[]).is_empty());
 }

@@ -74,9 +74,10 @@ impl Story {
 
     fn first_owner_checks(mut self, had_files: bool) -> Self {
         let compared_with = self.history().current().unwrap().id();
-        self.history()
-            .checks
-            .insert(first_generation(), ForkCheck { compared_with, had_files, is_partial: false });
+        self.history().checks.insert(
+            first_generation(),
+            ForkCheck { compared_with, had_files, is_partial: false, fork_holder: None },
+        );
         self
     }
 

@@ -262,3 +262,13 @@ fn executor_limits_how_many_machines_are_created_at_once() {
     let made = orders.iter().filter(|order| matches!(order.step, FleetStep::Create { .. }));
     assert_eq!(made.count(), 4);
 }
+
+#[test]
+fn machine_stays_if_its_member_objects_to_the_eviction() {
+    let view = marked().story.0;
+    let mut task = MachineOperation::destroy(&view, request_id(3), "local", "surplus");
+
+    let eviction = FleetStep::Evict { node: node(3), spares_data: true };
+    assert_eq!(task.next_step(&view, request_id(3)), Some(eviction));
+    assert_eq!(task.finished(&StepOutcome::Failed("it has data".to_owned())), NextStep::End);
+}

@@ -1,0 +1,82 @@
+//! Decides when the document is no proof that an unreachable member holds nothing (decision 45).
+//!
+//! There is no quorum, so members that are unreachable now may have deployed or moved data among themselves.
+//! Removal plans and scaling rules share this decision.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_model::{AppRecords, MachineRecords, NodeId, Role};
+
+use crate::services::forks::leftovers;
+use crate::services::volumes::app_data;
+
+/// Which members the asking member is in contact with.
+#[derive(Debug, Clone)]
+pub struct Contact<'a> {
+    pub members: BTreeMap<NodeId, Role>,
+    pub reachable: &'a BTreeSet<NodeId>,
+    /// The members that may have run while all reachable members were down.
+    pub unobserved: &'a BTreeSet<NodeId>,
+    pub machines: &'a MachineRecords,
+}
+
+impl Contact<'_> {
+    /// Returns the unreachable members that may have data which `apps` does not show.
+    pub fn members_with_unknown_data(&self, apps: &AppRecords) -> BTreeSet<NodeId> {
+        let mut unreachable: BTreeSet<NodeId> =
+            self.members.keys().copied().filter(|node| !self.reachable.contains(node)).collect();
+
+        // A machine that a rule is still creating has not been lost.
+        for machine in self.machines.values() {
+            if let Some(node) = machine.node
+                && machine.lifecycle.lease.is_some()
+            {
+                unreachable.remove(&node);
+            }
+        }
+
+        // These two members suffice for a failover, however many others are reachable.
+        let mut found = BTreeSet::new();
+        for grantors in apps.values().flat_map(|record| record.grantors.values()) {
+            if unreachable.contains(&grantors.standby) && unreachable.contains(&grantors.witness) {
+                found.insert(grantors.standby);
+            }
+        }
+        if self.has_clear_majority(&unreachable) {
+            return found;
+        }
+
+        let mut lost_owners = BTreeSet::new();
+        for (app, record) in apps {
+            let current = app_data(app, record).into_iter().map(|(owner, _)| owner);
+            lost_owners.extend(current.filter(|owner| !self.reachable.contains(owner)));
+
+            // A recovery on this side tells nothing about what the owner did on the other side.
+            let former =
+                leftovers(app, record).into_iter().map(|leftover| leftover.generation.owner);
+            lost_owners.extend(former.filter(|owner| unreachable.contains(owner)));
+        }
+
+        for node in unreachable {
+            if self.unobserved.contains(&node) || lost_owners.iter().any(|owner| *owner != node) {
+                found.insert(node);
+            }
+        }
+        found
+    }
+
+    /// Whether two thirds of the full members are reachable. A simple majority is not enough, because a
+    /// minority becomes a majority by replacing the missing machines, without learning anything.
+    fn has_clear_majority(&self, unreachable: &BTreeSet<NodeId>) -> bool {
+        let count_full = |nodes: &BTreeSet<NodeId>| {
+            nodes.iter().filter(|node| self.members.get(*node) == Some(&Role::Full)).count()
+        };
+        let present = count_full(self.reachable);
+        let missing = count_full(unreachable);
+
+        // One half of a cluster has exactly two thirds after it has replaced the other half.
+        let has_replacements =
+            self.machines.values().any(|machine| machine.lifecycle.rule.is_some());
+        if has_replacements { present > 2 * missing } else { present >= 2 * missing }
+    }
+}
