@@ -19,14 +19,15 @@ use raptor_store::backup::{
     AncestorClusters, Archive, ArchiveContent, ArchiveError, ArchiveHeader,
 };
 use raptor_store::document::{
-    ANCESTORS, BACKUPS, CONFIG, MACHINES, MEMBERS, RETIRED, SECRETS, THROWAWAY, TICKETS, UPGRADES,
-    VOLUMES,
+    ANCESTORS, BACKUPS, CONFIG, MACHINES, MEMBERS, RESTORING, RETIRED, SECRETS, THROWAWAY, TICKETS,
+    UPGRADES, VOLUMES,
 };
 use raptor_store::secrets::{
     AgeIdentity, AgeRecipient, BackupMacKey, Decryptor, SealError, seal_key,
 };
 use raptor_sys::clock::{self, RandomError, wall_clock};
 use raptor_sys::files::{FileError, create_folder, write_atomic};
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
@@ -87,6 +88,25 @@ pub fn ancestors(document: &Value) -> AncestorClusters {
     known.into_iter().flatten().filter_map(entry).collect()
 }
 
+/// Marks a cluster that `raptor restore` has created and not finished, so that the same command can continue.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct UnfinishedRestore {
+    /// The file name of the backup.
+    pub backup: String,
+    /// Whether the whole document is written, so that only the volumes remain.
+    pub has_document: bool,
+}
+
+impl UnfinishedRestore {
+    pub fn of(document: &Value) -> Option<Self> {
+        serde_json::from_value(document.get(RESTORING)?.clone()).ok()
+    }
+
+    pub fn to_change(&self) -> DocumentChange {
+        DocumentChange::Set { path: RESTORING.to_owned(), value: json!(self) }
+    }
+}
+
 /// Installs the modules of an archive into `home` and returns their paths. Existing files are kept.
 pub fn install_modules(
     modules: &BTreeMap<String, String>,
@@ -114,9 +134,9 @@ const LOST: &str = "not a member of the restored cluster";
 const BATCH_SIZE_MAX: usize = 512 * 1024;
 
 /// Keys that belong to the cluster itself or are handled separately.
-const OWN: [&str; 12] = [
+const OWN: [&str; 13] = [
     "version", "cluster", MEMBERS, MACHINES, TICKETS, RETIRED, BACKUPS, ANCESTORS, SECRETS, CONFIG,
-    THROWAWAY, UPGRADES,
+    THROWAWAY, UPGRADES, RESTORING,
 ];
 
 #[derive(Debug, thiserror::Error)]
@@ -156,7 +176,6 @@ pub fn restored(
     let mut lost = Vec::new();
     let mut set = |path: String, value: Value| changes.push(DocumentChange::Set { path, value });
     let section = |key: &str| document.get(key).and_then(Value::as_object).into_iter().flatten();
-    // First, so that a repeated restore after an interruption recognises the cluster.
     if let Some(ancestors) = &place.ancestors {
         set(ANCESTORS.to_owned(), json!(ancestors));
     }

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 
 use raptor_api::member_overview;
-use raptor_model::{Facts, Name, Problem, ProblemKind};
+use raptor_model::{Facts, FieldPath, Name, Problem, ProblemKind};
 use raptor_planner::services::deletions::deletion_problems;
 use raptor_planner::services::forks::{FormerOwner, leftover_problems};
 use raptor_planner::workers::{WORKER_MARK, mark_worker_text};
+use raptor_store::document::RESTORING;
 use raptor_sys::clock::wall_clock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -225,6 +226,15 @@ impl Core {
         })
     }
 
+    fn restore_problem(&self) -> Option<Problem> {
+        let backup = self.parts.document.get(&FieldPath::root().join(RESTORING).join("backup"))?;
+        Some(Problem::new(
+            ProblemKind::Backup,
+            format!("the restore of the backup {backup} has not finished"),
+            "if `raptor restore` was interrupted, run it again with that backup",
+        ))
+    }
+
     /// All but those of the apps, of the modules and of the plan for the machines.
     pub(super) fn known_problems(&self) -> Vec<Problem> {
         use ProblemKind::{Clock, Document, Journal, Member, Network};
@@ -258,6 +268,7 @@ impl Core {
         own.extend(self.parts.repairs.iter().map(|repair| Problem::new(Document, repair, wait)));
         own.extend(self.leftover_problems());
         own.extend(self.deletion_problems());
+        own.extend(self.restore_problem());
         let journal = controller.journal.problems();
         own.extend(journal.iter().map(|it| Problem::from_error(Journal, it, "check that disk")));
         for notice in self.recent_notices() {

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use clap::Args;
 use data_encoding::BASE64;
 use futures_util::StreamExt;
-use raptor_agent::backups::{self, install_modules};
-use raptor_api::{ApiClient, WriteRequest};
+use raptor_agent::backups::{self, UnfinishedRestore, install_modules};
+use raptor_api::deploy::records;
+use raptor_api::{ApiClient, DocumentChange, WriteRequest};
 use raptor_machines::compute::Driver;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home};
@@ -19,7 +20,7 @@ use raptor_machines::ssh::shell::quote;
 use raptor_model::shell::hint_argument;
 use raptor_model::{ClusterId, Machine, Name, Status, Timestamp};
 use raptor_store::backup::{Archive, ArchiveError, ArchiveHeader, FoundArchive, catalog, store};
-use raptor_store::document::CONFIG;
+use raptor_store::document::{CONFIG, RESTORING};
 use raptor_store::secrets::AgeIdentity;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::file_lock::FileLock;
@@ -164,12 +165,7 @@ pub async fn run(
     let globals = GlobalOptions { cluster: Some(cluster.clone()), ..globals.clone() };
     // A second restore in the same home must see the cluster of the first.
     let lock = if globals.dry_run { None } else { Some(RestoreLock::take(&globals).await?) };
-    let place = if arguments.drill {
-        check_no_drill(&globals).await?;
-        RestoreDestination::default()
-    } else {
-        find_destination(&globals, &backup, &arguments).await?
-    };
+    let place = find_destination(&globals, &backup, &arguments).await?;
     let plan = RestorePlan {
         cluster,
         document_updates: content.document_updates,
@@ -201,10 +197,22 @@ async fn perform<'a>(
     }
     confirm_backup(&globals, &backup.archive, place.living.is_none()).await?;
     place.give_up_old(&globals, &backup.archive.head.cluster, arguments.destroy_old).await?;
-    globals.note(&format!("restoring {}", summary(&backup)));
+    if let Some(unfinished) = &place.unfinished {
+        globals.note(&format!(
+            "continuing the interrupted restore of {}",
+            output::printable(&unfinished.backup)
+        ));
+        if arguments.destroy_old {
+            globals.note(
+                "warning: a continued restore destroys no old machines; check whether any are left",
+            );
+        }
+    } else {
+        globals.note(&format!("restoring {}", summary(&backup)));
+    }
     install_modules(&backup.archive.content.modules, &Home::new(&globals.home))
         .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
-    let is_founded = place.living.is_none();
+    let is_founded = place.living.is_none() || place.unfinished.is_some();
     let connection = match place.living {
         Some(connection) => connection,
         None => match create_cluster(&mut globals, arguments, &backup, interrupt.clone()).await? {
@@ -212,7 +220,10 @@ async fn perform<'a>(
             Err(status) => return Ok(Outcome::Ended(status)),
         },
     };
-    write(&globals, &connection, &backup, is_founded).await?;
+    // Writing the document again would undo the recoveries that have finished.
+    if place.unfinished.is_none_or(|unfinished| !unfinished.has_document) {
+        write(&globals, &connection, &backup, is_founded).await?;
+    }
     let left =
         if arguments.destroy_old { destroy_old_machines(&globals, place.old).await } else { 0 };
     let mut apps = Recoveries::default();
@@ -221,9 +232,44 @@ async fn perform<'a>(
         apps =
             recover_apps((&globals, &connection.client), (document, arguments), &interrupt).await?;
     }
+    mark_finished(&connection.client).await?;
+
     let members = Members::new(connection.client.members().await?);
     Ok(Restored { members, left, apps, drill: arguments.drill.then(|| drill_next_steps(&globals)) }
         .into())
+}
+
+async fn mark_finished(client: &ApiClient) -> Result<(), CliError> {
+    if UnfinishedRestore::of(&client.document().await?).is_some() {
+        let changes = vec![DocumentChange::Unset { path: RESTORING.to_owned() }];
+        client.write(&WriteRequest { note: "finish the restore".to_owned(), changes }).await?;
+    }
+    Ok(())
+}
+
+/// Returns the interrupted restore that `backup` can finish in the cluster of `connection`.
+async fn find_unfinished(
+    connection: &Connection,
+    backup: &Backup,
+) -> Result<Option<UnfinishedRestore>, CliError> {
+    let document = connection.client.document().await?;
+    let Some(unfinished) = UnfinishedRestore::of(&document) else { return Ok(None) };
+    let is_same_backup = unfinished.backup == backup.name;
+
+    let can_continue = if unfinished.has_document {
+        // The new cluster may have added a backup of its own to the target, which is now the latest.
+        is_same_backup || backup.archive.head.cluster_id == connection.status.cluster_id
+    } else {
+        // Only --force may overwrite what somebody has deployed or recovered in the meantime.
+        let members = connection.client.members().await?;
+        let has_data = groups(&document)
+            .iter()
+            .any(|group| members.iter().any(|member| member.id == group.owner));
+        let backed_up = records(&backup.archive.content.document);
+        let has_new_apps = records(&document).keys().any(|app| !backed_up.contains_key(app));
+        is_same_backup && !has_data && !has_new_apps
+    };
+    Ok(can_continue.then_some(unfinished))
 }
 
 /// Uses the target from which the archive came, if that has volumes.
@@ -246,7 +292,8 @@ async fn recover_apps(
         hint_argument(&target)
     );
     let recovered = recover_all((globals, client), (target, None), interrupt).await;
-    let recovered = recovered.map_err(|error| error.with_hint(hint.clone()))?;
+    let recovered =
+        recovered.map_err(|error| error.with_hint("the same command continues the restore"))?;
     if recovered.exit_status() != ExitStatus::DONE {
         globals.note(&hint);
     }
@@ -319,7 +366,12 @@ async fn create_cluster(
     recovery_key::keep(&home, founding.cluster_id(), &name, &backup.key)
         .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
     let for_drill = arguments.drill.then(|| DRILL_COMPUTE_TYPE.to_owned());
-    let addition = Addition::for_spawn(globals).await?;
+    let mut addition = Addition::for_spawn(globals).await?;
+    let unfinished = UnfinishedRestore { backup: backup.name.clone(), has_document: false };
+    addition.first_write = Some(WriteRequest {
+        note: "record the start of the restore".to_owned(),
+        changes: vec![unfinished.to_change()],
+    });
     let request = addition.spawn_request(arguments.compute_type.clone().or(for_drill), None);
     let plan = addition.plan_spawn(globals, &request)?;
     let report = addition.perform(globals, &plan, false, interrupt).await?;
@@ -350,8 +402,14 @@ async fn write(
     });
     let members = members.into_iter().map(|member| member.id).chain([writer]).collect();
     let place = backups::RestoreTarget { writer, members, ancestors };
-    let restored = backups::restored(&backup.archive.content.document, &backup.key, &place, now)
-        .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+    let mut restored =
+        backups::restored(&backup.archive.content.document, &backup.key, &place, now)
+            .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+    if is_founded && let Some(last) = restored.batches.last_mut() {
+        last.push(
+            UnfinishedRestore { backup: backup.name.clone(), has_document: true }.to_change(),
+        );
+    }
     for changes in restored.batches {
         let note = format!("restore the backup of {}", head.created_at);
         connection.client.write(&WriteRequest { note, changes }).await?;
@@ -372,14 +430,6 @@ const STEM_LENGTH_MAX: usize = 57;
 fn drill_name(cluster: &Name) -> Name {
     let stem: String = cluster.as_str().chars().take(STEM_LENGTH_MAX).collect();
     Name::from_hostname(&format!("{stem}{DRILL_SUFFIX}"))
-}
-
-async fn check_no_drill(globals: &GlobalOptions) -> Result<(), CliError> {
-    match agent::open_if_known(globals).await {
-        Ok(None) => Ok(()),
-        _ => Err(CliError::user("there is a drill of this cluster already")
-            .with_hint(format!("`{}` removes it", drill_removal(globals)))),
-    }
 }
 
 /// Turns off in `document` everything that members do by themselves: pauses the rules, removes hooks
@@ -442,6 +492,8 @@ const DESTROYED_AT_ONCE: usize = 8;
 struct RestoreDestination {
     /// A member of the running cluster; none if a new cluster is to be created.
     living: Option<Connection>,
+    /// Set if this command continues the restore that has created the running cluster.
+    unfinished: Option<UnfinishedRestore>,
     /// Machines of the old cluster that compute types still list.
     old: Vec<(Arc<dyn Driver>, Machine)>,
     /// True if this home knows the old cluster, and must forget it.
@@ -477,6 +529,22 @@ async fn find_destination(
 ) -> Result<RestoreDestination, CliError> {
     let head = &backup.archive.head;
     let known = agent::open_if_known(globals).await;
+    if let Ok(Some(connection)) = &known
+        && let Some(unfinished) = find_unfinished(connection, backup).await?
+    {
+        return Ok(RestoreDestination {
+            living: known?,
+            unfinished: Some(unfinished),
+            ..RestoreDestination::default()
+        });
+    }
+    if arguments.drill {
+        return match known {
+            Ok(None) => Ok(RestoreDestination::default()),
+            _ => Err(CliError::user("there is a drill of this cluster already")
+                .with_hint(format!("`{}` removes it", drill_removal(globals)))),
+        };
+    }
     if let Ok(Some(connection)) = known {
         let updates = backup.archive.content.document_updates;
         check_living(&connection, head, updates, arguments.force).await?;
@@ -529,7 +597,12 @@ async fn find_destination(
     for why in shortened(&survivors.unchecked) {
         globals.note(&format!("ignored, because it could not be checked: {why}"));
     }
-    Ok(RestoreDestination { living: None, old: survivors.machines, is_known: known.is_err() })
+    Ok(RestoreDestination {
+        living: None,
+        unfinished: None,
+        old: survivors.machines,
+        is_known: known.is_err(),
+    })
 }
 
 fn shortened(lines: &[String]) -> Vec<String> {
@@ -551,6 +624,7 @@ async fn check_living(
     let status = &connection.status;
     let document = connection.client.document().await?;
     let is_related = status.cluster_id == head.cluster_id
+        || UnfinishedRestore::of(&document).is_some_and(|unfinished| !unfinished.has_document)
         || head.ancestors.contains_key(&status.cluster_id)
         || backups::ancestors(&document).contains_key(&head.cluster_id);
     if !is_related {

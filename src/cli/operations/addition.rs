@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use raptor_agent::exec::{HookOutcome, hooks};
 use raptor_api::error::chain;
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::check_platform;
 use raptor_machines::config::Home;
 use raptor_machines::executor::batch::{self, MachineToAdd, machine_jobs};
@@ -55,6 +56,8 @@ const SPAWN_COUNT_MAX: usize = 1000;
 pub struct Addition {
     pub known: ClusterSnapshot,
     pub settings: ExecutorSettings,
+    /// What a new cluster gets instead of this computer's settings.
+    pub first_write: Option<WriteRequest>,
     /// Taken before the cluster is read, and held until the new one is in the contexts. So of two commands
     /// that would found a cluster, the second finds that of the first.
     founding: Option<FileLock>,
@@ -106,7 +109,12 @@ impl Addition {
             }
             None => ClusterSnapshot::nothing(globals)?,
         };
-        Ok(Self { settings: machines::settings(globals, &known), known, founding })
+        Ok(Self {
+            settings: machines::settings(globals, &known),
+            known,
+            first_write: None,
+            founding,
+        })
     }
 
     /// The request for one machine. Missing types come from the configuration.
@@ -213,7 +221,7 @@ impl Addition {
         shows_members: bool,
         interrupt: Interrupt,
     ) -> Result<RunReport, CliError> {
-        let Self { known, settings, founding } = self;
+        let Self { known, settings, first_write, founding } = self;
         trust::remember(globals, settings.identity_file.as_deref().map(trust::ssh_key).as_slice());
         let executor = machines::executor(globals, &known, settings, interrupt)?;
         let mut jobs = machine_jobs(plan, &known.world.machines, wall_clock());
@@ -242,10 +250,18 @@ impl Addition {
         for note in &built.notes {
             globals.note(note);
         }
+
+        // Until the endpoints are saved, a repeated command continues the founding and writes this again.
+        if known.connection.is_none() {
+            write_first(globals, built.client.as_ref(), first_write).await;
+        }
         save_endpoints(globals, &built, known.connection.as_ref());
-        // For a restored cluster, the user has the key already, and the backup contains the settings.
+        if built.genesis.is_some() {
+            PendingCluster::forget(&Home::new(&globals.home), &known.cluster);
+        }
+
+        // For a restored cluster, the user has the key already.
         if known.connection.is_none() && globals.assumed_document.is_none() {
-            initial_settings::write(globals, built.client.as_ref()).await;
             let is_brief = expiry.is_some() && known.config.backup.targets.is_empty();
             if let Some(genesis) = built.genesis.as_ref().filter(|_| !is_brief) {
                 throwaway::print_key(globals, genesis.cluster_id());
@@ -260,6 +276,23 @@ impl Addition {
         let report =
             RunReport { is_new_cluster: known.connection.is_none(), ..RunReport::from(outcomes) };
         Ok(if shows_members { report.with_members(globals, members).await } else { report })
+    }
+}
+
+/// Writes `request` into a new cluster, or else this computer's settings.
+async fn write_first(
+    globals: &GlobalOptions,
+    client: Option<&ApiClient>,
+    request: Option<WriteRequest>,
+) {
+    let Some(request) = request else {
+        initial_settings::write(globals, client).await;
+        return;
+    };
+    if let Some(client) = client
+        && let Err(error) = client.write(&request).await
+    {
+        globals.note(&format!("warning: cannot {}: {}", request.note, chain(&error)));
     }
 }
 

@@ -56,6 +56,8 @@ pub(super) struct BatchContext {
 impl MachineExecutor {
     /// Creates or adds the machines of `jobs`. Without a `client`, one of them bootstraps the cluster. An
     /// error means that nothing has been done.
+    ///
+    /// After a bootstrap, call [`PendingCluster::forget`] once the cluster's endpoints are saved.
     pub async fn build(
         &self,
         mut jobs: Vec<MachineToAdd>,
@@ -113,7 +115,8 @@ impl MachineExecutor {
                 "{name} of an earlier attempt may still exist; `raptor destroy {name}` removes it"
             )
         }));
-        if client.is_some() || self.settle_pending(&mut outcomes) {
+        let has_founded = client.is_some() && batch.founding.is_some();
+        if !has_founded && (client.is_some() || self.settle_pending(&mut outcomes)) {
             PendingCluster::forget(self.home(), self.cluster());
             // An existing recovery key may still open backups.
             if client.is_none() && makes_key {

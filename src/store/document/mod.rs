@@ -49,8 +49,8 @@ pub use ipv4_addresses::Ipv4Addresses;
 pub use store::{DocumentStore, DocumentStoreError, OpenedStore};
 pub use typed_records::{
     ANCESTORS, APPS, BACKUPS, CERTIFICATES, CONFIG, DRAINED, HOST_KEYS, MACHINES, MEMBERS,
-    MalformedRecord, MemberRecord, RECOVERY, RETIRED, REVOKED_SSH_KEYS, SECRETS, SSH_KEYS,
-    THROWAWAY, TICKETS, TicketRecord, UPGRADES, VOLUMES,
+    MalformedRecord, MemberRecord, RECOVERY, RESTORING, RETIRED, REVOKED_SSH_KEYS, SECRETS,
+    SSH_KEYS, THROWAWAY, TICKETS, TicketRecord, UPGRADES, VOLUMES,
 };
 
 /// Most bytes of batches. Writes that would exceed it are refused; what other members have is taken.

@@ -46,6 +46,9 @@ pub const BACKUPS: &str = "backups";
 /// Top-level key of the clusters from whose backups this one was restored: time by cluster id.
 pub const ANCESTORS: &str = "ancestors";
 
+/// Top-level key that is set until the `raptor restore` that created this cluster has finished.
+pub const RESTORING: &str = "restoring";
+
 /// Top-level key of the configuration's last layer.
 pub const CONFIG: &str = "config";
 

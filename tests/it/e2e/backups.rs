@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use raptor_api::{ApiClient, DocumentChange, WriteRequest};
 use raptor_store::backup::Archive;
 use raptor_store::secrets::AgeIdentity;
 use serde_json::{Value, json};
@@ -111,6 +112,33 @@ fn lost_cluster_is_restored_from_a_backup_and_the_recovery_key() {
     sandbox.raptor(["restore", place, "--force"]).success();
     sandbox.raptor(["config", "get", "user.motto"]).success().stdout_is("\"kept\"\n");
     assert_eq!(sandbox.wait_for_alive(3).len(), 3);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn restore_that_was_killed_after_founding_is_finished_by_the_same_command() {
+    let old = Sandbox::new();
+    old.spawn(1);
+    old.raptor(["config", "set", "user.motto", "\"kept\""]).success();
+    let place = old.path().join("backups").display().to_string();
+    old.raptor(["backup", &place]).success();
+    let key = old.raptor(["secret", "recovery"]).success().stdout.trim().to_owned();
+
+    // The killed command leaves an empty cluster with this record.
+    let new = Sandbox::new();
+    new.spawn(1);
+    let value = json!({"backup": archives(Path::new(&place))[0], "has_document": false});
+    let changes = vec![DocumentChange::Set { path: "restoring".to_owned(), value }];
+    let request = WriteRequest { note: "begin".to_owned(), changes };
+    let socket = new.machine("local-1").join("agent/agent.sock");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(async { ApiClient::new(&socket).unwrap().write(&request).await }).unwrap();
+    new.raptor(["status"]).run().stdout_contains("has not finished");
+
+    let restore = ["restore", &place, "--key", &key];
+    new.raptor(restore).success().stderr_contains("continuing the interrupted restore");
+    new.raptor(["config", "get", "user.motto"]).success().stdout_is("\"kept\"\n");
+    new.raptor(restore).run().status(1).stderr_contains("is running");
 }
 
 /// The command between the backquotes in the line that ends with `ending`.
