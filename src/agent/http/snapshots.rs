@@ -4,6 +4,7 @@ use std::convert::Infallible;
 
 use axum::Json;
 use axum::body::{Body, Bytes, to_bytes};
+use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use raptor_api::snapshots::{
     BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot,
@@ -143,10 +144,17 @@ fn store_routes(routes: Routes) -> Routes {
         .json(|agent, CloseStore { session, outcome }| {
             detached(async move { agent.copies().stores.close(&agent, &session, outcome).await })
         })
-        .json(|agent, ListStoreFiles { session, kind }| async move {
+        .raw(|agent, ListStoreFiles { session, kind }, _| async move {
             let kind = parse(kind)?;
-            let files = agent.copies().stores.files(&agent, &session)?;
-            blocking(move || files.list(kind)).await
+            let stores = &agent.copies().stores;
+            let turn = stores.transfer_turn(&agent, &session).await?;
+            let files = stores.files(&agent, &session)?;
+
+            let list = move || -> std::io::Result<Body> {
+                let json = serde_json::to_vec(&files.list(kind)?)?;
+                Ok(file_body(json.into(), turn))
+            };
+            Ok(([(CONTENT_TYPE, "application/json")], blocking(list).await?).into_response())
         })
         .raw(|agent, GetStoreFile { session, kind, id }, _| async move {
             let kind = parse(kind)?;

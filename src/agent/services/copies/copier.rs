@@ -29,6 +29,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 
 use crate::exec::process::RunningProgram;
 use crate::services::copies::guard::{PauseGuard, WriterList};
+use crate::services::copies::memory_limit;
 use crate::services::file_work::end_with_agent;
 
 /// [`perform`] shows the answer to each. It has no `Debug`, so that no log gets a password.
@@ -76,6 +77,8 @@ pub(super) enum Job {
         folder: PathBuf,
         kept: BTreeSet<String>,
     },
+    /// A job on a store that a worker may have forged. Its memory is limited.
+    Untrusted(Box<Job>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -257,6 +260,10 @@ impl Writers for GuardedWriters<'_> {
 fn perform(job: Job) -> Result<Value, SnapshotError> {
     let alone = |folder: &Path| wait_for_folder(folder).map_err(|error| broken(&error));
     Ok(match job {
+        Job::Untrusted(job) => {
+            memory_limit::enforce().map_err(|error| broken(&error))?;
+            perform(*job)?
+        }
         Job::Take { password, request, pause_max } => {
             let (_alone, scratch) = (alone(&request.scratch)?, request.scratch.as_path());
             let store = Store::new(Agent, &password, Some(&scratch.join("cache")));
@@ -264,6 +271,9 @@ fn perform(job: Job) -> Result<Value, SnapshotError> {
             json!(take(&store, &request, &mut writers)?)
         }
         Job::Unpack { password, scratch, base, snapshot, volume, folder, privileges } => {
+            if privileges == Privileges::Drop {
+                memory_limit::enforce().map_err(|error| broken(&error))?;
+            }
             let (_alone, cache) = (alone(&scratch)?, scratch.join("cache"));
             let store = Store::new(Agent, &password, Some(&cache));
             json!(store.unpack_over(base.as_deref(), &snapshot, &volume, &folder, privileges)?)

@@ -8,6 +8,7 @@ mod forks;
 mod gate;
 mod guard;
 mod holdings;
+mod memory_limit;
 mod moves;
 pub(crate) mod offsite;
 mod omissions;

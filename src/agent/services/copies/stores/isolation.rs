@@ -73,7 +73,7 @@ impl Stores {
         let result = if author_role(agent, store).is_worker() {
             let size = self.size_of(store).await;
             let bytes = size.map_err(|error| SnapshotError::Unavailable(error.to_string()))?;
-            confine(bytes, job.run(&mut ())).await
+            confine(bytes, Job::Untrusted(Box::new(job)).run(&mut ())).await
         } else {
             job.run(&mut ()).await
         };
