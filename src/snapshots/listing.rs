@@ -13,6 +13,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
 use data_encoding::BASE64;
+use raptor_sys::untrusted_files::open_below;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{Metadata, Node, NodeType};
 use rustic_core::{IndexedTree, Repository, TreeId};
@@ -140,18 +141,9 @@ impl VolumeRoot {
 
     /// Opens a regular file or a folder. Opening a device could have effects.
     pub(crate) fn open(&self, path: &Path) -> io::Result<File> {
-        let (folder, name) = self.locate(path)?;
-        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-        let is_plain = |stat: Stat| {
-            matches!(Stamp::from(&stat).kind, FileType::RegularFile | FileType::Directory)
-        };
-        if is_plain(statat(&folder, name, AtFlags::SYMLINK_NOFOLLOW)?) {
-            let file = openat(&folder, name, flags, Mode::empty())?;
-            if is_plain(fstat(&file)?) {
-                return Ok(file.into());
-            }
-        }
-        Err(Errno::NOENT.into())
+        let mut names = path.iter();
+        let _volume = names.next();
+        open_below(&self.handle, names.as_path())?.ok_or_else(|| Errno::NOENT.into())
     }
 
     /// The node of a link, a pipe or a device.

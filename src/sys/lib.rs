@@ -25,4 +25,5 @@ pub mod systemd;
 pub mod task;
 #[doc(hidden)]
 pub mod testing;
+pub mod untrusted_files;
 pub mod wait;

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
 
@@ -16,6 +16,7 @@ use raptor_model::manifest::{Content, Entry, Manifest, Tree, is_plain, subtree};
 use raptor_store::secrets::AppKey;
 use raptor_sys::files::{FileError, sha256, sha256_of_copy};
 use raptor_sys::os::{O_PATH, syncfs};
+use raptor_sys::untrusted_files::{path_of, remove_tree};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, openat, readlinkat, utimensat};
 use rustix::io::Errno;
 
@@ -81,11 +82,11 @@ impl<'m> Merge<'m> {
     pub(super) fn run(&self, changes: &Changes, applied: &mut Tree) -> io::Result<Vec<String>> {
         let staging = self.root.join(".new");
         // An agent that died may have left one.
-        let _ = fs::remove_dir_all(&staging);
+        let _ = remove_tree(&staging);
         fs::DirBuilder::new().mode(0o700).create(&staging)?;
         let kept = self.run_in(&staging, changes, applied);
         // The next merge tries again.
-        let _ = fs::remove_dir_all(&staging);
+        let _ = remove_tree(&staging);
         kept
     }
 
@@ -205,13 +206,14 @@ impl<'m> Merge<'m> {
                 owner = found_owner;
             }
         }
+        // A container must not get a setuid program of another user.
+        let safe_mode = mode & (new.mode | 0o1777);
         let is_link = matches!(new.content, Content::Link(_));
         if step == Step::Keep
             && let Some(found) =
                 alike.filter(|found| !is_link && found.attributes() != (mode, owner))
         {
-            // A container must not get a setuid program of another user.
-            set_attributes(&found.path(), mode & (new.mode | 0o1777), owner)?;
+            set_attributes(&found.path(), safe_mode, owner)?;
         }
         if step != Step::Replace {
             return Ok(step);
@@ -223,7 +225,7 @@ impl<'m> Merge<'m> {
             // Only root can give a link away, and nothing depends on its owner.
             let _ = lchown(staged, Some(owner.0), Some(owner.1));
         } else {
-            set_attributes(staged, mode, owner)?;
+            set_attributes(staged, safe_mode, owner)?;
         }
         // A folder and a file cannot replace each other in one step.
         if let Some(found) = found.filter(|found| found.metadata.is_dir() || new.is_folder())
@@ -347,7 +349,7 @@ impl Handle {
     }
 
     fn path(&self) -> PathBuf {
-        PathBuf::from(format!("/proc/self/fd/{}", self.file.as_raw_fd()))
+        path_of(&self.file)
     }
 
     fn attributes(&self) -> (u32, (u32, u32)) {

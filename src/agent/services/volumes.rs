@@ -20,6 +20,7 @@ use raptor_sys::error::SystemError;
 use raptor_sys::files::{FileError, create_folder, sync_folder};
 use raptor_sys::os::syncfs;
 use raptor_sys::process::boot_id;
+use raptor_sys::untrusted_files::{open_below, path_of, remove_tree};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -336,6 +337,13 @@ impl OwnVolumes {
         }))
     }
 
+    /// Whether the user of a process task can enter the volumes of `driver` that it owns, mounted or not.
+    pub(super) fn are_open_to_tasks(&self, driver: VolumeDriver) -> bool {
+        // The mask of an ACL appears as the group's permissions.
+        let is_closed = fs::metadata(&self.folder).is_ok_and(|found| found.mode() & 0o011 == 0);
+        driver == VolumeDriver::Folder && !is_closed
+    }
+
     /// How apps use this volume, on whichever member.
     pub(super) fn uses(&self, driver: VolumeDriver, name: &str) -> Vec<AppVolume> {
         let mut uses = app_volumes(&self.apps);
@@ -369,7 +377,7 @@ async fn measured(mut reports: Vec<VolumeReport>) -> Vec<VolumeReport> {
 
 /// False if there is none.
 pub(super) fn remove_folder(folder: &Path) -> Result<bool, FileError> {
-    match fs::remove_dir_all(folder) {
+    match remove_tree(folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         removed => removed.map(|()| true).map_err(FileError::new("remove", folder)),
     }
@@ -429,20 +437,30 @@ pub(super) fn replace(old: &Path, new: &Path) -> Result<(), FileError> {
 
 /// Does that for one path in both folders. No link may lead out of them: tasks have written both.
 pub(super) fn replace_part(old: &Path, new: &Path, part: &Path) -> Result<(), FileError> {
-    for root in [old, new] {
-        let above: Vec<PathBuf> = part.ancestors().skip(1).map(|it| root.join(it)).collect();
-        for folder in above.iter().rev() {
-            let _ = fs::create_dir(folder);
-            if !folder.symlink_metadata().is_ok_and(|found| found.is_dir()) {
-                return Err(FileError::new("open", folder)(ErrorKind::NotADirectory.into()));
-            }
-        }
-    }
+    let old_parent = create_parents(old, part).map_err(FileError::new("open", &old.join(part)))?;
+    let new_parent = create_parents(new, part).map_err(FileError::new("open", &new.join(part)))?;
+    let name = part.file_name().unwrap_or_default();
+    let source = path_of(&new_parent).join(name);
+
     // A folder above it may have brought it along.
-    if new.join(part).symlink_metadata().is_err() {
+    if source.symlink_metadata().is_err() {
         return Ok(());
     }
-    replace(&old.join(part), &new.join(part))
+    replace(&path_of(&old_parent).join(name), &source)
+        .map_err(|error| FileError { path: old.join(part), ..error })
+}
+
+/// Creates the directories above `part` in `root`, and opens the innermost.
+fn create_parents(root: &Path, part: &Path) -> std::io::Result<File> {
+    let mut directory = File::open(root)?;
+    for name in part.parent().into_iter().flatten() {
+        let _ = fs::create_dir(path_of(&directory).join(name));
+        directory = match open_below(&directory, Path::new(name))? {
+            Some(inner) if inner.metadata()?.is_dir() => inner,
+            _ => return Err(ErrorKind::NotADirectory.into()),
+        };
+    }
+    Ok(directory)
 }
 
 /// The engine's own id, which the records of the machines that run in it have as their scope.
@@ -553,6 +571,21 @@ mod tests {
             assert!(!obstructs(point.as_ref(), old, new), "{point}");
         }
         assert_eq!(obstructing_mount("/proc/self".as_ref(), "/".as_ref()), Some("/proc".into()));
+    }
+
+    #[test]
+    fn part_of_a_volume_is_replaced_but_not_through_a_link() {
+        let directory = tempfile::tempdir().unwrap();
+        let old = directory.path().join("old");
+        let new = directory.path().join("new");
+        fs::create_dir(&old).unwrap();
+        fs::create_dir_all(new.join("files/data")).unwrap();
+        std::os::unix::fs::symlink("files", old.join("link")).unwrap();
+
+        replace_part(&old, &new, Path::new("files/data")).unwrap();
+
+        assert!(old.join("files/data").is_dir());
+        assert!(replace_part(&old, &new, Path::new("link/data")).is_err());
     }
 
     #[test]

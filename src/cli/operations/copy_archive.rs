@@ -16,6 +16,7 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
+use raptor_sys::untrusted_files::open_below;
 use serde::{Deserialize, Serialize};
 use tar::{Archive, Builder, Entry, EntryType, Header};
 use walkdir::WalkDir;
@@ -87,6 +88,24 @@ fn unreadable(error: walkdir::Error) -> io::Error {
     }
 }
 
+/// Opens `path`, which is `source` or inside it. A task may have replaced a part of it since it was listed.
+fn open_source(source: &Path, path: &Path) -> io::Result<(File, fs::Metadata)> {
+    let metadata = fs::metadata(path).map_err(at(path))?;
+    let mut file = None;
+    if metadata.is_file() || metadata.is_dir() {
+        let top = File::open(source).map_err(at(source))?;
+        let inner = path.strip_prefix(source).map_err(io::Error::other)?;
+        file =
+            if path == source { Some(top) } else { open_below(&top, inner).map_err(at(path))? };
+    }
+
+    let Some(file) = file else {
+        return refuse(format!("{} is neither a file nor a folder", path.display()));
+    };
+    let metadata = file.metadata().map_err(at(path))?;
+    Ok((file, metadata))
+}
+
 /// Goes on after what cannot be read, and fails at the end, as scp does. But links in a folder stay links: a
 /// container or member may have planted one, to get this computer's files when the folder is copied back.
 pub fn pack(source: &Path, output: &mut impl Write) -> io::Result<()> {
@@ -103,12 +122,7 @@ pub fn pack(source: &Path, output: &mut impl Write) -> io::Result<()> {
             archive.append_link(&mut header, name, fs::read_link(path).map_err(at(path))?)?;
             continue;
         }
-        let opened = fs::metadata(path).map_err(at(path)).and_then(|metadata| {
-            if !metadata.is_file() && !metadata.is_dir() {
-                return refuse(format!("{} is neither a file nor a folder", path.display()));
-            }
-            Ok((File::open(path).map_err(at(path))?, metadata))
-        });
+        let opened = open_source(source, path);
         let Ok((file, metadata)) = opened.map_err(|error| skipped.push(error)) else {
             continue;
         };

@@ -26,6 +26,7 @@ use raptor_model::{Health, TaskId, TaskPhase, TaskSpec, TaskStatus, Timestamp};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::{FileError, SocketPath, create_folder, read_bounded, write_atomic};
 use raptor_sys::memory_folder;
+use raptor_sys::untrusted_files::remove_tree;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::process::{Flock, FlockType, Pid, Signal, fcntl_getlk, geteuid};
 use serde::de::DeserializeOwned;
@@ -156,7 +157,7 @@ impl TaskFolder {
             let name = entry.file_name();
             let name = name.to_string_lossy();
             if (name.starts_with(STAGING_PREFIX) || name.starts_with(REMOVED_PREFIX))
-                && let Err(error) = fs::remove_dir_all(entry.path())
+                && let Err(error) = remove_tree(&entry.path())
             {
                 tracing::warn!(%error, folder = %entry.path().display(), "files of a removed task stay");
             }
@@ -306,12 +307,12 @@ impl TaskFolder {
 
     pub(super) fn remove(&self) -> Result<(), FileError> {
         let removed = self.remains();
-        let _ = fs::remove_dir_all(&removed);
+        let _ = remove_tree(&removed);
         match fs::rename(&self.path, &removed) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             renamed => renamed.map_err(FileError::new("remove", &self.path))?,
         }
-        match fs::remove_dir_all(&removed) {
+        match remove_tree(&removed) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
             deleted => deleted.map_err(FileError::new("remove", &removed)),
         }

@@ -9,7 +9,9 @@ use raptor_model::TaskSpec;
 use raptor_model::service::{Mount, ServiceSpec};
 use raptor_model::shell::hint_argument;
 use raptor_sys::files::outermost_home;
-use raptor_sys::os::{allow_search, set_thread_user};
+use raptor_sys::os::{O_PATH, allow_search, fchown, set_thread_user};
+use raptor_sys::untrusted_files::path_of;
+use rustix::fs::{Mode, OFlags};
 use rustix::process::{Gid, Uid, getegid, geteuid};
 
 use crate::process::folder::TaskFolder;
@@ -176,16 +178,19 @@ impl User {
     /// Gives away what root owns. A folder comes after its content, so that the user cannot change it
     /// meanwhile, and an interrupted run goes on.
     fn take(&self, path: &Path) -> io::Result<()> {
-        let found = path.symlink_metadata()?;
+        // A running task may be allowed to write to a directory of root, and replace its entries with links.
+        let flags = O_PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let handle = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+        let found = handle.metadata()?;
         if found.uid() != 0 {
             return Ok(());
         }
         if found.is_dir() {
-            for entry in fs::read_dir(path)? {
+            for entry in fs::read_dir(path_of(&handle))? {
                 self.take(&entry?.path())?;
             }
         }
-        lchown(path, Some(self.uid), Some(self.gid))
+        Ok(fchown(&handle, Some(Uid::from_raw(self.uid)), Some(Gid::from_raw(self.gid)))?)
     }
 }
 

@@ -61,6 +61,14 @@ pub fn short_path(folder: &Path) -> io::Result<(PathBuf, PathGuard)> {
 
 pub type PathGuard = OwnedFd;
 
+/// Opens the very file that `handle` names, which was opened with [`O_PATH`].
+pub fn reopen_for_reading(handle: &File) -> io::Result<File> {
+    // Without `NONBLOCK`, the holder of a lease on the file could delay this call.
+    let flags = OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let path = format!("/proc/self/fd/{}", handle.as_raw_fd());
+    Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
+}
+
 /// Also for a file that was opened with [`O_PATH`].
 pub fn fchown(file: impl AsFd, user: Option<Uid>, group: Option<Gid>) -> Result<()> {
     rustix::fs::chownat(file, "", user, group, AtFlags::EMPTY_PATH)

@@ -110,6 +110,10 @@ pub fn total_memory() -> Option<u64> {
     None
 }
 
+pub fn reopen_for_reading(handle: &File) -> io::Result<File> {
+    handle.try_clone()
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::net::{UnixListener, UnixStream};

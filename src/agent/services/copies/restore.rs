@@ -279,9 +279,13 @@ async fn unpack(
     agent: &AgentContext,
     own: &OwnVolumes,
     (request, volume): (&RestoreSnapshots, &VolumeRestore),
-    base: Option<String>,
+    mut base: Option<String>,
 ) -> Result<Vec<String>, AgentError> {
     let (driver, staged) = (driver(volume), staged(volume));
+    // A task could have planted links in the staged volume, through which root would write.
+    if own.are_open_to_tasks(driver) {
+        base = None;
+    }
     if base.is_none() {
         if own.find(driver, &staged).await?.is_some() {
             own.remove(driver, &staged).await?;

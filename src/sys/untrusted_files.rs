@@ -1,0 +1,139 @@
+//! Opens and removes files that a task controls. A task can replace any name with a link, a pipe or a device
+//! at any time, and can nest directories to any depth.
+
+use std::ffi::{CStr, OsStr};
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, openat, renameat, statat, unlinkat};
+
+use crate::{clock, os};
+
+const DIRECTORY_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+
+/// Each level of a removal costs two file descriptors and some stack.
+const DEPTH_MAX: usize = 32;
+
+/// Opens the regular file or directory at the relative `path` for reading, without following any link.
+/// Returns `None` for other kinds of files.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read, or if anything but directories leads to it.
+pub fn open_below(top: impl AsFd, path: &Path) -> io::Result<Option<File>> {
+    let mut names = path.iter();
+    let last = names.next_back().unwrap_or(OsStr::new("."));
+    let mut directory = top.as_fd().try_clone_to_owned()?;
+    for name in names {
+        directory = openat(&directory, name, DIRECTORY_FLAGS, Mode::empty())?;
+    }
+
+    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    // Opening a device has effects: a watchdog reboots the host. `O_PATH` does not reach the driver.
+    let handle = File::from(openat(&directory, last, flags | os::O_PATH, Mode::empty())?);
+    let metadata = handle.metadata()?;
+    if !metadata.is_file() && !metadata.is_dir() {
+        return Ok(None);
+    }
+    os::reopen_for_reading(&handle).map(Some)
+}
+
+/// Returns a path that leads to `file` while it is open, whatever happens to its name. Only Linux has it.
+pub fn path_of(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+/// Like [`fs::remove_dir_all`], which runs out of file descriptors or overflows the stack in a deep tree.
+///
+/// # Errors
+///
+/// Fails if `path` does not exist, or at the first file that cannot be removed.
+pub fn remove_tree(path: &Path) -> io::Result<()> {
+    if path.is_symlink() {
+        return fs::remove_file(path);
+    }
+
+    let top = openat(CWD, path, DIRECTORY_FLAGS, Mode::empty())?;
+    while remove_entries(&top, &top, 0)? {}
+    fs::remove_dir(path)
+}
+
+/// Empties `directory`. Directories that are too deep move to `top` instead. Returns whether any have moved.
+fn remove_entries(top: &OwnedFd, directory: &OwnedFd, depth: usize) -> io::Result<bool> {
+    let mut has_moved = false;
+    for entry in Dir::read_from(directory)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        if name == c"." || name == c".." {
+            continue;
+        }
+        match remove_entry(top, directory, name, depth) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            removed => has_moved |= removed?,
+        }
+    }
+    Ok(has_moved)
+}
+
+fn remove_entry(top: &OwnedFd, parent: &OwnedFd, name: &CStr, depth: usize) -> io::Result<bool> {
+    let stat = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    if !FileType::from_raw_mode(stat.st_mode).is_dir() {
+        unlinkat(parent, name, AtFlags::empty())?;
+        return Ok(false);
+    }
+    if depth == DEPTH_MAX {
+        let number = u64::from_le_bytes(clock::random().map_err(io::Error::other)?);
+        renameat(parent, name, top, format!("deep-{number}"))?;
+        return Ok(true);
+    }
+
+    let directory = openat(parent, name, DIRECTORY_FLAGS, Mode::empty())?;
+    let has_moved = remove_entries(top, &directory, depth + 1)?;
+    unlinkat(parent, name, AtFlags::REMOVEDIR)?;
+    Ok(has_moved)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use rustix::fs::mkdirat;
+
+    use super::*;
+
+    #[test]
+    fn deep_tree_is_removed_with_a_small_stack_and_without_following_links() {
+        let outside = tempfile::tempdir().unwrap();
+        let volume = outside.path().join("volume");
+        fs::create_dir(&volume).unwrap();
+        fs::write(outside.path().join("kept"), "").unwrap();
+        symlink(outside.path(), volume.join("link")).unwrap();
+        let mut directory = openat(CWD, &volume, DIRECTORY_FLAGS, Mode::empty()).unwrap();
+        for _ in 0..3000 {
+            mkdirat(&directory, "d", Mode::RWXU).unwrap();
+            directory = openat(&directory, "d", DIRECTORY_FLAGS, Mode::empty()).unwrap();
+        }
+        drop(directory);
+
+        let thread = std::thread::Builder::new().stack_size(256 * 1024);
+        thread.spawn(move || remove_tree(&volume)).unwrap().join().unwrap().unwrap();
+
+        assert!(!outside.path().join("volume").exists());
+        assert!(outside.path().join("kept").exists());
+    }
+
+    #[test]
+    fn file_of_a_task_is_not_opened_through_a_link_or_as_a_device() {
+        let volume = tempfile::tempdir().unwrap();
+        fs::write(volume.path().join("file"), "text").unwrap();
+        symlink(".", volume.path().join("link")).unwrap();
+        let top = File::open(volume.path()).unwrap();
+
+        let file = open_below(&top, Path::new("file")).unwrap().unwrap();
+        assert_eq!(io::read_to_string(file).unwrap(), "text");
+        assert!(open_below(&top, Path::new("link/file")).is_err());
+        assert!(open_below(File::open("/dev").unwrap(), Path::new("null")).unwrap().is_none());
+    }
+}
