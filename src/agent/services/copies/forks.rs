@@ -167,22 +167,22 @@ async fn save_fork(
     let _alone = agent.copies().work.lock(app).await;
     let owners: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| volume.node).collect();
     check_complete(&plan.sources(agent).await?.1)?;
-    let (holder, mut round) = plan.take_anywhere(agent, owners).await?;
-    let left_out = round.left_out.clone();
+    let (holder, round) = plan.take_anywhere(agent, owners).await?;
     if round.is_added {
         let text = format!("kept the newer writes of {app} on {me} as {name}");
         agent.journal().record(EventKind::Volume, app, text, None);
-        // Another attempt would only add the same fork again. The old volume keeps the remaining paths.
-        round.left_out.retain(|_, reason| !matches!(reason, LeftOut::Incomplete { .. }));
     }
 
     check_complete(&round.left_out)?;
-    Ok(SavedFork { holder: round.is_added.then_some(holder), left_out })
+    Ok(SavedFork { holder: round.is_added.then_some(holder), left_out: round.left_out })
 }
 
-/// Fails if a volume that exists cannot be part of the fork.
+/// Fails if a volume that exists cannot be part of the fork. A volume that lacks only some paths passes,
+/// because another attempt would lack them too. Its check is partial, which protects the old volume.
 fn check_complete(left_out: &BTreeMap<String, LeftOut>) -> Result<(), AgentError> {
-    match left_out.iter().find(|(_, reason)| **reason != LeftOut::NotCreated) {
+    let is_final =
+        |reason: &LeftOut| matches!(reason, LeftOut::NotCreated | LeftOut::Incomplete { .. });
+    match left_out.iter().find(|(_, reason)| !is_final(reason)) {
         Some((name, reason)) => Err(AgentError::Unavailable(format!("{name}: {reason}"))),
         None => Ok(()),
     }
@@ -210,6 +210,13 @@ mod tests {
 
     fn check(compared_with: &str) -> ForkCheck {
         ForkCheck { compared_with: compared_with.to_owned(), had_files: true, is_partial: true }
+    }
+
+    #[test]
+    fn path_that_no_snapshot_can_hold_does_not_block_the_check() {
+        let deep = LeftOut::Incomplete { path: "deep".to_owned() };
+        assert!(check_complete(&[("db".to_owned(), deep)].into()).is_ok());
+        assert!(check_complete(&[("db".to_owned(), LeftOut::Unreadable)].into()).is_err());
     }
 
     #[test]
