@@ -158,9 +158,13 @@ pub struct VolumeRestore {
     pub snapshot: String,
     /// The volume's name in the snapshot.
     pub source: String,
-    /// In a recovery, its keys in the app's record.
+    /// Its keys in the app's record. Only these paths of a project directory are replaced. Without keys, the
+    /// whole volume is replaced.
     #[serde(default)]
     pub keys: BTreeSet<String>,
+    /// Paths of a project directory that keep their files, besides those that the deployed app has there.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub kept_paths: BTreeSet<String>,
     /// In a recovery, [`Snapshot::computer`].
     #[serde(default)]
     pub computer: Option<String>,

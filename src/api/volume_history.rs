@@ -233,7 +233,8 @@ pub fn restore_changes(
             let KeptVolume { history, key, .. } = kept;
             let origin = snapshot_origin(history.app, history.record, key, &volume.store, snapshot);
             // The snapshot lacks the paths of a project directory that other members have.
-            if origin != DataOrigin::Unrelated {
+            let is_restored = volume.keys.is_empty() || volume.keys.contains(key);
+            if is_restored && origin != DataOrigin::Unrelated {
                 changes.extend(kept.give_to(restore.node, origin));
             }
         }

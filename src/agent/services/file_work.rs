@@ -23,6 +23,7 @@ use tokio::task::spawn_blocking;
 
 use crate::disks;
 use crate::exec::{is_systemd_unit, process};
+use crate::services::project_folder::parts::PathSelection;
 use crate::services::project_folder::{ProjectFolders, remove_copies};
 use crate::services::{boot_marker, data_guard, hosts_file, task_spec, volumes};
 use crate::upgrade::library::Library;
@@ -67,10 +68,14 @@ pub(crate) enum FileWork {
         old: PathBuf,
         new: PathBuf,
     },
-    ReplacePart {
+    PruneProject {
+        root: PathBuf,
+        selection: PathSelection,
+    },
+    ExchangePaths {
         old: PathBuf,
         new: PathBuf,
-        part: PathBuf,
+        selection: PathSelection,
     },
     Sizes(Vec<String>),
     Space(PathBuf),
@@ -118,6 +123,8 @@ impl FileWork {
             | Self::RemoveCopies { .. }
             | Self::RemoveFolder(_)
             | Self::AddRelease { .. }
+            | Self::PruneProject { .. }
+            | Self::ExchangePaths { .. }
             | Self::Exchange { .. } => LONG_TIMEOUT,
             _ => SHORT_TIMEOUT,
         };
@@ -156,9 +163,8 @@ impl FileWork {
             }
             Self::Exchange { old, new } => outcome(volumes::exchange(&old, &new)),
             Self::Replace { old, new } => outcome(volumes::replace(&old, &new)),
-            Self::ReplacePart { old, new, part } => {
-                outcome(volumes::replace_part(&old, &new, &part))
-            }
+            Self::PruneProject { root, selection } => outcome(selection.prune(&root)),
+            Self::ExchangePaths { old, new, selection } => outcome(selection.exchange(&old, &new)),
             Self::Sizes(folders) => answer(
                 folders
                     .iter()

@@ -3,6 +3,8 @@
 //! A path that nobody writes is a copy that never changes, so an old task keeps its files during an update.
 //! The written paths of an app are in the volume `APP.project`, into which each start merges the manifest.
 
+pub(super) mod parts;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, Read as _, Write};

@@ -31,6 +31,7 @@ use crate::secrets::Vault;
 use crate::services::DOCKER;
 use crate::services::data_guard::{DataGuard, identity_of};
 use crate::services::file_work::FileWork;
+use crate::services::project_folder::parts::PathSelection;
 
 const NAME_LENGTH_MAX: usize = 128;
 
@@ -277,27 +278,22 @@ impl OwnVolumes {
         Ok(is_swapped)
     }
 
-    /// Gives `name` the content of `with`, or only the paths `parts` of it.
+    /// Gives `name` the content of `with`, or only the selected paths of a project directory.
     pub(super) async fn replace(
         &self,
         (driver, name): (VolumeDriver, &str),
         with: &str,
-        parts: &[String],
+        selection: Option<PathSelection>,
     ) -> Result<(), AgentError> {
-        if parts.is_empty() && self.swap(driver, name, with).await? {
+        if selection.is_none() && self.swap(driver, name, with).await? {
             return Ok(());
         }
         let (old, new) = (self.folder_of(driver, name).await?, self.folder_of(driver, with).await?);
-        if parts.is_empty() {
+        let Some(selection) = selection else {
             FileWork::Replace { old, new }.run::<()>().await.map_err(AgentError::Unavailable)?;
             return self.remove(driver, &restore_marker(name)).await;
-        }
-        for part in parts {
-            let work =
-                FileWork::ReplacePart { old: old.clone(), new: new.clone(), part: part.into() };
-            work.run::<()>().await.map_err(AgentError::Unavailable)?;
-        }
-        Ok(())
+        };
+        FileWork::ExchangePaths { old, new, selection }.run().await.map_err(AgentError::Unavailable)
     }
 
     pub(super) async fn folder_of(
@@ -396,7 +392,7 @@ fn mount_points() -> Vec<PathBuf> {
 }
 
 /// A file system that is mounted inside a folder would move with it, and be emptied with the old data.
-fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
+pub(super) fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
     let Ok(folder) = folder.canonicalize() else { return Ok(()) };
     let inside = mount_points().into_iter().find(|it| it.starts_with(&folder) && *it != folder);
     inside.map_or(Ok(()), |point| {
@@ -425,24 +421,6 @@ pub(super) fn replace(old: &Path, new: &Path) -> Result<(), FileError> {
     rename(new, old)?;
     is_there.then(|| rename(&aside, new)).transpose()?;
     sync_folder(old.parent().unwrap_or(old))
-}
-
-/// Does that for one path in both folders. No link may lead out of them: tasks have written both.
-pub(super) fn replace_part(old: &Path, new: &Path, part: &Path) -> Result<(), FileError> {
-    for root in [old, new] {
-        let above: Vec<PathBuf> = part.ancestors().skip(1).map(|it| root.join(it)).collect();
-        for folder in above.iter().rev() {
-            let _ = fs::create_dir(folder);
-            if !folder.symlink_metadata().is_ok_and(|found| found.is_dir()) {
-                return Err(FileError::new("open", folder)(ErrorKind::NotADirectory.into()));
-            }
-        }
-    }
-    // A folder above it may have brought it along.
-    if new.join(part).symlink_metadata().is_err() {
-        return Ok(());
-    }
-    replace(&old.join(part), &new.join(part))
 }
 
 /// The engine's own id, which the records of the machines that run in it have as their scope.

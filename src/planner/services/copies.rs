@@ -1,6 +1,7 @@
 //! Copies of volumes: which are made, which snapshots stay, how safe each is, and what a recovery does.
 
 mod failover;
+mod project_paths;
 mod protection;
 mod recovery;
 mod retention;
@@ -18,12 +19,13 @@ use raptor_model::volume_history::{Generation, VolumeHistory};
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
 
 use crate::services::desired::volume_name;
-use crate::services::volumes::{AppVolume, project_volume, volumes_of};
+use crate::services::volumes::{AppVolume, histories_of, project_volume, volumes_of};
 
 pub use failover::{
     SilentOwner, asked_failover, failover, is_fresh, keep_tasks_until_release, lease_terms,
     may_fail_over, needs_lease, plan_failover, shared_volume, tenure,
 };
+pub use project_paths::{authored_paths, paths_on, split_by_path};
 pub use protection::{assess_protection, protecting_standbys};
 pub use recovery::{
     RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption, snapshot_origin,
@@ -213,7 +215,8 @@ fn is_of_present_data(record: &AppRecord, volume: &AppVolume, snapshot: &Snapsho
 }
 
 /// The snapshot from which a volume is recovered. One of its present data beats all of earlier owners, and a
-/// later epoch an earlier one, whatever the clocks say.
+/// later epoch an earlier one, whatever the clocks say. For a project directory, the snapshot has at least one
+/// of the paths; see [`split_by_path`].
 pub fn latest_copy<'a>(
     record: &AppRecord,
     volume: &AppVolume,
@@ -231,9 +234,14 @@ pub fn latest_copy<'a>(
         snapshot.kind.is_of_live_data()
             && snapshot.volumes.get(&volume.name).is_some_and(|taken| taken.epoch >= first_epoch)
     };
+    let is_project = volume.placed_by.iter().any(|key| key.starts_with('.'));
     // Of equals, the last one wins.
     let latest = stores.filter_map(|store| {
-        Some((store, store.snapshots.iter().filter(is_usable).max_by_key(|it| !it.is_damaged)?))
+        let usable = store.snapshots.iter().filter(is_usable).filter(|snapshot| {
+            !is_project
+                || !authored_paths(record, &store.id, snapshot).is_disjoint(&volume.placed_by)
+        });
+        Some((store, usable.max_by_key(|snapshot| !snapshot.is_damaged)?))
     });
     latest.max_by_key(|(store, snapshot)| {
         let epoch = snapshot.volumes.get(&volume.name).map(|it| it.epoch);
@@ -247,6 +255,13 @@ pub fn latest_copy<'a>(
 pub fn accept_later_owners(apps: &AppRecords, stores: &mut [StoreReport]) {
     for (app, record) in apps {
         for volume in volume_groups(app, record).iter().flat_map(|group| &group.volumes) {
+            // If several members own paths of a project directory, an epoch does not tell which have moved.
+            let mut owners =
+                histories_of(app, record, &volume.name).filter_map(VolumeHistory::owner);
+            if owners.any(|owner| Some(owner) != volume.node) {
+                continue;
+            }
+
             let known = latest_copy(record, volume, &*stores).map(|(_, it)| it.current_at);
             let is_later = |snapshot: &Snapshot| {
                 let taken = snapshot.volumes.get(&volume.name);

@@ -18,7 +18,7 @@ use raptor_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::machines::ADOPTED;
-use crate::services::copies::{latest_copy, volume_groups};
+use crate::services::copies::{latest_copy, split_by_path, volume_groups};
 use crate::services::forks::leftovers;
 use crate::services::plan::{DataMove, MovePlan};
 use crate::services::volumes::{AppVolume, MODULE_DATA, app_data, data_name, volumes_of};
@@ -480,14 +480,16 @@ impl<'a> LeavingMember<'a> {
                     .is_some_and(|standbys| standbys.contains(&self.node));
         }
 
-        let content = |stores: Vec<&'a StoreReport>| {
-            let (_, snapshot) = latest_copy(record, volume, stores)?;
+        let content = |part: &AppVolume, stores: Vec<&'a StoreReport>| {
+            let (_, snapshot) = latest_copy(record, part, stores)?;
             Some((&snapshot.volumes.get(&volume.name)?.content, snapshot.has_all_of(&volume.name)))
         };
-        let own = departure.stores.iter().filter(|store| store.holder == self.node);
-        let with_member = content(own.chain(departure.staying_stores()).collect());
-        let without_member = content(departure.staying_stores().collect());
-        with_member != without_member
+        split_by_path(volume).iter().any(|part| {
+            let own = departure.stores.iter().filter(|store| store.holder == self.node);
+            let with_member = content(part, own.chain(departure.staying_stores()).collect());
+            let without_member = content(part, departure.staying_stores().collect());
+            with_member != without_member
+        })
     }
 
     /// Checks the members that run in a worker's Docker engine. The worker may lie, so its report stops the

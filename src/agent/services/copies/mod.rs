@@ -12,6 +12,7 @@ mod moves;
 pub(crate) mod offsite;
 mod omissions;
 mod owner;
+mod project_restore;
 mod recovery;
 mod refusal;
 mod restore;

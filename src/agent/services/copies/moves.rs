@@ -5,6 +5,7 @@
 //! writes the new generation. After any failure before that write, the coordinator starts the tasks here
 //! again.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_api::snapshots::{Moved, PlanMoves, RestoreMode, RestoreSnapshots, VolumeRestore};
@@ -262,6 +263,12 @@ impl Transfer<'_> {
         let Some(snapshot) = &self.parent else { return Ok(Vec::new()) };
         self.moved.sent_bytes += snapshot.sent_bytes;
         let sent = self.volumes.iter().filter(|it| sources.iter().any(|s| s.name == it.name));
+        // The target drops every path of a project directory that the request does not name.
+        let keys_of = |volume: &AppVolume| -> BTreeSet<String> {
+            let moving =
+                self.plan.keys.iter().filter(|key| data_name(&volume.app, key) == volume.name);
+            moving.chain(&volume.placed_by).cloned().collect()
+        };
         let restore = |volume: &AppVolume| VolumeRestore {
             name: volume.name.clone(),
             is_container: volume.is_container,
@@ -269,7 +276,8 @@ impl Transfer<'_> {
             holder: self.session.holder,
             snapshot: snapshot.id.clone(),
             source: volume.name.clone(),
-            keys: volume.placed_by.clone(),
+            keys: keys_of(volume),
+            kept_paths: BTreeSet::new(),
             computer: computer(),
         };
         Ok(sent.map(restore).collect())

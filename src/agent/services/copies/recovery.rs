@@ -1,6 +1,7 @@
 //! Recovers the volumes of a dead member. Any full member does it: it lets the new owner unpack the
 //! copies, and then writes the new generation, which the services follow.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -108,7 +109,8 @@ pub(super) async fn commit(
     restored: Restored,
 ) -> Result<Recovery, AgentError> {
     let (app, owner) = (&plan.app, &plan.owner_name);
-    let names: Vec<&str> = plan.volumes.iter().map(|volume| volume.name.as_str()).collect();
+    let mut names: Vec<&str> = plan.volumes.iter().map(|volume| volume.name.as_str()).collect();
+    names.dedup();
     let copies = plan.volumes.iter().filter(|it| !restored.shared.contains(&it.name));
     let oldest = copies.filter_map(|it| Some(it.copy.as_ref()?.2.current_at)).min();
     let age = oldest
@@ -160,7 +162,7 @@ pub(super) async fn unpack(
     if plan.is_resumption {
         return Ok(Restored::default());
     }
-    let mut volumes = Vec::new();
+    let mut volumes: Vec<VolumeRestore> = Vec::new();
     for volume in plan.volumes.iter().filter(|volume| volume.in_use.is_none()) {
         let (name, is_container) = (volume.name.clone(), volume.is_container);
         let Some((store, holder, snapshot)) = volume.copy.clone() else {
@@ -172,6 +174,9 @@ pub(super) async fn unpack(
         };
         let (source, keys) = (name.clone(), volume.keys.clone());
         let Snapshot { id: snapshot, computer, .. } = snapshot;
+        let earlier_parts = volumes.iter().filter(|earlier| earlier.name == name);
+        let kept_paths: BTreeSet<String> =
+            earlier_parts.flat_map(|earlier| &earlier.keys - &keys).collect();
         volumes.push(VolumeRestore {
             name,
             is_container,
@@ -180,17 +185,29 @@ pub(super) async fn unpack(
             snapshot,
             source,
             keys,
+            kept_paths,
             computer,
         });
     }
     let is_in_place = plan.owner == plan.previous_owner;
     let mode = if is_in_place { RestoreMode::Replace } else { RestoreMode::TakeOver };
-    agent
-        .call_member(
-            plan.owner,
-            &RestoreSnapshots { node: plan.owner, app: plan.app.clone(), volumes, mode, from },
-        )
-        .await
+    let request = |volumes: Vec<VolumeRestore>| RestoreSnapshots {
+        node: plan.owner,
+        app: plan.app.clone(),
+        volumes,
+        mode,
+        from: from.clone(),
+    };
+
+    // A request unpacks one snapshot for each volume, so further parts of a project directory follow singly.
+    let (first, further): (Vec<_>, Vec<_>) =
+        volumes.into_iter().partition(|volume| volume.kept_paths.is_empty());
+    let mut restored = agent.call_member(plan.owner, &request(first)).await?;
+    for part in further {
+        let added = agent.call_member(plan.owner, &request(vec![part])).await?;
+        restored.warnings.extend(added.warnings);
+    }
+    Ok(restored)
 }
 
 /// The changes that make the new owner count.

@@ -1,7 +1,8 @@
 //! Puts snapshots into the volumes of this member.
 //!
 //! Each is unpacked beside its volume while the tasks run. Then these stop, what is there is saved, and the
-//! folders are exchanged. If the agent dies at any point, a volume has its old data or the new.
+//! folders are exchanged. If the agent dies at any point, a volume has its old data or the new. If only some
+//! paths of a project directory are replaced, they are exchanged one after the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,7 +12,6 @@ use raptor_api::snapshots::{
     RestoreMode, RestoreSnapshots, Restored, SessionOutcome, VolumeRestore,
 };
 use raptor_api::{AgentError, TaskAction, VolumeDriver};
-use raptor_model::manifest::location;
 use raptor_model::snapshot::{DataName, LeftOut, SnapshotKind};
 use raptor_model::{EventKind, TaskId};
 use raptor_planner::services::copies::superseded_contents;
@@ -29,6 +29,7 @@ use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::moves::drain_and_stop;
 use crate::services::copies::offsite::BackedUpStore;
 use crate::services::copies::owner::{SnapshotPlan, computer, standbys};
+use crate::services::copies::project_restore::select_paths;
 use crate::services::copies::refusal::check_accepts_data;
 use crate::services::copies::session::Session;
 use crate::services::copies::{unavailable, write_json};
@@ -350,6 +351,13 @@ async fn replace(
         uses
     };
     let uses: Vec<AppVolume> = request.volumes.iter().flat_map(uses_of).collect();
+
+    let mut selections = Vec::new();
+    for volume in &request.volumes {
+        let warnings = &mut restored.warnings;
+        selections.push(select_paths(&own, request, volume, &staged(volume), warnings).await?);
+    }
+
     let mut closed = Vec::new();
     for app in uses.iter().map(|it| &it.app).collect::<BTreeSet<_>>() {
         closed.push(agent.apps().gates.close(app).await);
@@ -357,12 +365,10 @@ async fn replace(
     drain_and_stop(agent, &uses).await?;
     let saved = save(agent, &own, (&request.app, &request.volumes), &BTreeSet::new()).await?;
     restored.saved_as = saved.name;
-    for volume in &request.volumes {
-        // Only a project folder is in use on several members, each with other paths.
+    for (volume, selection) in request.volumes.iter().zip(selections) {
+        // A recovery leaves a volume alone that another app uses here.
         let is_shared = request.mode == RestoreMode::TakeOver && !uses_of(volume).is_empty();
-        let parts: Vec<String> =
-            volume.keys.iter().filter(|_| is_shared).map(|it| location(it)).collect();
-        if parts.is_empty() || volume.keys.iter().all(|key| key.starts_with('.')) {
+        if !is_shared || volume.keys.iter().all(|key| key.starts_with('.')) {
             let mut new = staged(volume);
             if let Some(why) = saved.unsaved.get(&volume.name) {
                 new = restage_permanently(&own, volume).await?;
@@ -374,7 +380,7 @@ async fn replace(
                 agent.journal().record(EventKind::Volume, &request.app, text.clone(), None);
                 restored.warnings.push(text);
             }
-            own.replace((driver(volume), &volume.name), &new, &parts).await?;
+            own.replace((driver(volume), &volume.name), &new, selection).await?;
         }
     }
     Ok(())
@@ -390,7 +396,7 @@ async fn restage_permanently(
     if own.find(driver(volume), &name).await?.is_some() {
         return Err(AgentError::Conflict(format!("the volume {name} exists already; try again")));
     }
-    own.replace((driver(volume), &name), &staged(volume), &[]).await?;
+    own.replace((driver(volume), &name), &staged(volume), None).await?;
     Ok(name)
 }
 

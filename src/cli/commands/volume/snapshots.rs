@@ -1,5 +1,7 @@
 //! The commands of `raptor volume` that work on snapshots.
 
+mod project;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -28,6 +30,7 @@ use serde_json::Value;
 use crate::cli::commands::deploy::warn;
 use crate::cli::commands::volume::VolumePlan;
 use crate::cli::commands::volume::offsite::groups;
+use crate::cli::commands::volume::snapshots::project::Project;
 use crate::cli::connect::Connection;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
@@ -431,6 +434,9 @@ struct SnapshotRestored {
     snapshot: String,
     at: Timestamp,
     saved_as: Option<DataName>,
+    /// The commands that restore the paths of a project directory which are in other snapshots.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    remaining: BTreeSet<String>,
 }
 
 impl Report for SnapshotRestored {
@@ -448,6 +454,16 @@ impl Report for SnapshotRestored {
                 "`raptor volume restore {restored} --at {name}{all}` brings back what was there"
             ));
         }
+    }
+
+    fn remarks(&self, text: &mut Text) {
+        for command in &self.remaining {
+            text.message(format!("warning: some paths are not restored yet; run `{command}`"));
+        }
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        if self.remaining.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
     }
 }
 
@@ -469,19 +485,30 @@ pub(super) fn find_member<'a>(members: &'a [Member], name: &Name) -> Result<&'a 
 }
 
 impl RestoreOptions {
-    /// Several members may own parts of a project folder. A worker's snapshot of its own part must not replace
-    /// the part of the member that `--node` names.
-    fn workers_with_other_parts(&self, members: &[Member], uses: &[AppVolume]) -> Vec<NodeId> {
-        let Some(target) = &self.node else { return Vec::new() };
-        if self.new_name.is_some() || uses.len() < 2 {
-            return Vec::new();
-        }
+    /// Returns `None` if the volume `name` is restored as a whole.
+    fn project<'a>(&self, apps: &'a AppRecords, name: &str) -> Option<Project<'a>> {
+        if self.new_name.is_some() { None } else { Project::find(apps, name) }
+    }
 
-        let owners = members
-            .iter()
-            .filter(|member| uses.iter().any(|volume| volume.node == Some(member.id)));
-        let workers = owners.filter(|member| member.role.is_worker() && member.name != *target);
-        workers.map(|member| member.id).collect()
+    /// Leaves out the snapshots of a project directory that have no path of the member that `--node` names.
+    fn candidates(
+        &self,
+        apps: &AppRecords,
+        members: &[Member],
+        rows: &[HistoryRow],
+    ) -> Result<Vec<HistoryRow>, CliError> {
+        let mut rows = rows.to_vec();
+        if let Some(name) = &self.node
+            && let Some(project) = self.project(apps, &self.volume)
+        {
+            let node = find_member(members, name)?.id;
+            let has_paths = |row: &HistoryRow| !project.paths(row, node).is_empty();
+            // Otherwise a later check explains why this member cannot get the snapshot.
+            if rows.iter().any(has_paths) {
+                rows.retain(has_paths);
+            }
+        }
+        Ok(rows)
     }
 
     /// The owner, if apps use the volume; else the member that is named, owned the volume last, took the
@@ -510,7 +537,13 @@ impl RestoreOptions {
                 .ok_or_else(|| CliError::user("no member answers"));
         }
         // Each member of a project folder has other paths of it.
-        let only = owners.first().filter(|_| owners.len() == 1).copied();
+        let mut fitting = owners.clone();
+        if let Some(project) = self.project(apps, &self.volume)
+            && owners.len() > 1
+        {
+            fitting.retain(|owner| !project.paths(row, *owner).is_empty());
+        }
+        let only = if fitting.len() == 1 { fitting.first().copied() } else { None };
         let node = named.map(|member| member.id).or(only).unwrap_or(store.owner);
         answering(node).filter(|_| owners.contains(&node)).ok_or_else(|| {
             let volume = &self.volume;
@@ -530,16 +563,16 @@ impl RestoreOptions {
     ) -> CommandResult<'_> {
         let apps = records_with_removed(&connection.client.document().await?);
         let members = connection.client.members().await?;
-        let mut rows = history(globals, &connection, &self.volume, self.from.as_ref()).await?;
-        let excluded = self.workers_with_other_parts(&members, &uses(&apps, &self.volume));
-        rows.retain(|row| !excluded.contains(&row.place.0.owner));
+        let all_rows = history(globals, &connection, &self.volume, self.from.as_ref()).await?;
+        let rows = self.candidates(&apps, &members, &all_rows)?;
 
         let now = wall_clock();
         check_single_fork(&rows, &self.at)?;
         let row = choose(&rows, &self.at, now)
             .ok_or_else(|| no_snapshot(&self.volume, &self.at, self.from.as_ref()))?;
         let target = self.target(&members, &apps, row)?.clone();
-        let (volumes, snapshot) = (self.volumes(row), row.place.2.clone());
+        let mut volumes = self.volumes(row);
+        let snapshot = row.place.2.clone();
         let users: Vec<AppVolume> = volumes.iter().flat_map(|it| uses(&apps, &it.name)).collect();
         if let Some(user) = users.first().filter(|_| self.new_name.is_some()) {
             let AppVolume { name, app, .. } = user;
@@ -561,7 +594,18 @@ impl RestoreOptions {
         if !others.is_empty() && !self.all && self.new_name.is_none() {
             globals.note(&format!("the snapshot also has {others}; --all restores them together"));
         }
-        let name = volumes.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
+
+        let mut remaining = BTreeSet::new();
+        for volume in &mut volumes {
+            let Some(project) = self.project(&apps, &volume.name) else { continue };
+            project.limit(volume, row, &target)?;
+            let left = project.other_paths(&volume.keys, &self, &all_rows, &members, now);
+            warn(globals, &left.warnings);
+            remaining.extend(left.commands);
+        }
+
+        let names = volumes.iter().map(|volume| name_with_paths(&volume.name, &volume.keys));
+        let name = names.collect::<Vec<_>>().join(", ");
         let mode = if self.new_name.is_some() { RestoreMode::Create } else { RestoreMode::Replace };
         let app = users.first().map_or(&row.place.0.app, |user| &user.app).clone();
 
@@ -581,7 +625,7 @@ impl RestoreOptions {
         let what = format!("{name} on {} from {part} snapshot {label} of {time}", target.name);
         let plan = VolumePlan { plan: "restore volume", volume: what.clone() };
         let (node, services) = (target.name, services.into_iter().collect());
-        let restore = PlannedRestore { request, node, snapshot, services, what };
+        let restore = PlannedRestore { request, node, snapshot, services, what, remaining };
         Ok(Outcome::change(plan, async move {
             Ok(restore.perform(globals, &connection, &interrupt).await?.into())
         }))
@@ -597,12 +641,21 @@ impl RestoreOptions {
             snapshot: snapshot.id.clone(),
             source: source.clone(),
             keys: BTreeSet::new(),
+            kept_paths: BTreeSet::new(),
             computer: None,
             holder: *holder,
             store: store.clone(),
         };
         [&self.volume].into_iter().chain(others).map(volume).collect()
     }
+}
+
+/// Formats a project directory as `shop.project (./data)`, and any other volume as its name.
+fn name_with_paths(name: &str, keys: &BTreeSet<String>) -> String {
+    if keys.iter().any(|key| key.starts_with('.')) {
+        return format!("{name} ({})", abridged_list(keys, NAMES_MAX));
+    }
+    name.to_owned()
 }
 
 /// One sentence for each of the `wanted` volumes that `snapshot` lacks in whole or in part.
@@ -628,6 +681,8 @@ struct PlannedRestore {
     /// Those that restart, each with its app.
     services: Vec<(String, String)>,
     what: String,
+    /// See [`SnapshotRestored::remaining`].
+    remaining: BTreeSet<String>,
 }
 
 impl PlannedRestore {
@@ -637,7 +692,7 @@ impl PlannedRestore {
         connection: &Connection,
         interrupt: &Interrupt,
     ) -> Result<SnapshotRestored, CliError> {
-        let Self { request, node, snapshot, services, what } = self;
+        let Self { request, node, snapshot, services, what, remaining } = self;
         let mut names = request.volumes.iter().map(|volume| volume.name.clone());
         let (name, others) = (names.next().unwrap_or_default(), names.collect());
         let replaces = request.mode == RestoreMode::Replace;
@@ -657,7 +712,7 @@ impl PlannedRestore {
         journal::record(&connection.client, vec![event]).await;
         warn(globals, &unready_services(&connection.client, (&services, &node), interrupt).await?);
         let (snapshot, at) = (snapshot.label().to_owned(), snapshot.at);
-        Ok(SnapshotRestored { restored: name, others, node, snapshot, at, saved_as })
+        Ok(SnapshotRestored { restored: name, others, node, snapshot, at, saved_as, remaining })
     }
 }
 
@@ -705,7 +760,7 @@ pub(super) fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<Stri
                 };
                 format!(
                     "{} gets {part} of {}",
-                    volume.name,
+                    name_with_paths(&volume.name, &volume.keys),
                     snapshot.current_at.time_of_day(wall_clock())
                 )
             }

@@ -8,7 +8,7 @@ use raptor_model::service::Replicas;
 use raptor_model::snapshot::StoreReport;
 use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, ServiceSpec, TaskId, Timestamp};
 
-use crate::services::copies::{VolumeGroup, latest_copy, volume_group};
+use crate::services::copies::{VolumeGroup, latest_copy, split_by_path, volume_group};
 use crate::services::plan::{ServicePlan, Step, Waiting};
 use crate::services::volumes::app_volumes;
 
@@ -110,8 +110,8 @@ pub fn is_fresh(
     silent_since: Timestamp,
 ) -> bool {
     let age_max = group.interval().saturating_mul(3).max(group.age_max());
-    group.volumes.iter().all(|volume| {
-        latest_copy(record, volume, stores).is_some_and(|(_, copy)| {
+    group.volumes.iter().flat_map(split_by_path).all(|volume| {
+        latest_copy(record, &volume, stores).is_some_and(|(_, copy)| {
             copy.has_all_of(&volume.name) && silent_since.since(copy.current_at) <= age_max
         })
     })

@@ -7,7 +7,9 @@ use raptor_model::volume_history::{DataOrigin, Generation};
 use raptor_model::{AppRecord, AppRecords, MemberAttributes, Name, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::services::copies::{SWITCHED_OFF, declaring_spec, exclusion, latest_copy};
+use crate::services::copies::{
+    SWITCHED_OFF, declaring_spec, exclusion, latest_copy, split_by_path,
+};
 use crate::services::volumes::{AppVolume, app_data, app_volumes, data_name, volumes_of};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +20,7 @@ pub struct RecoveryPlan {
     pub owner: NodeId,
     pub owner_name: Name,
     pub services: BTreeSet<String>,
+    /// A project directory appears once for each snapshot that provides some of its paths.
     pub volumes: Vec<RecoveredVolume>,
     /// The app's other data on the dead member. The services that use it stay down.
     pub stranded: BTreeSet<String>,
@@ -118,8 +121,8 @@ pub fn plan_recovery(
     all.retain(|it| it.node == volume.node && !it.placed_by.is_empty());
     all.retain(|it| alive.is_none() || it.name == name);
     let moved = |volume: &AppVolume| recovered_by_another(apps, volume, members);
-    let volumes: Vec<_> =
-        all.iter().filter_map(|it| recovered(apps, it, stores, moved(it))).collect();
+    let parts = all.iter().flat_map(split_by_path);
+    let volumes = join_parts(parts.filter_map(|part| recovered(apps, &part, stores, moved(&part))));
     // A cache goes where the app's other volumes go.
     let own = volumes.iter().find(|it| it.name == name);
     let copy =
@@ -139,6 +142,15 @@ pub fn plan_recovery(
         ));
     }
     all.retain(|it| volumes.iter().any(|recovered| recovered.name == it.name));
+    let uncopied_paths = uncopied_paths(&all, &volumes);
+    if let Some(path) = uncopied_paths.first()
+        && alive.is_some()
+    {
+        return Err(format!(
+            "no reachable member has a copy of {path} in {name}; `raptor volume restore {name} --at latest` \
+             restores the other paths, and starts without that data"
+        ));
+    }
     let services: BTreeSet<String> = all.into_iter().flat_map(|volume| volume.services).collect();
     let fits = |member: &MemberAttributes| {
         let mut specs = services.iter().filter_map(|service| {
@@ -163,12 +175,39 @@ pub fn plan_recovery(
         previous_owner,
         owner: owner.id,
         owner_name: owner.name.clone(),
-        stranded: stranded.map(|(_, data)| data).filter(|it| is_awaited(record, app, it)).collect(),
+        stranded: stranded
+            .map(|(_, data)| data)
+            .filter(|it| is_awaited(record, app, it))
+            .chain(uncopied_paths)
+            .collect(),
         fits_placement: fits(owner),
         is_resumption: false,
         services,
         volumes,
     })
+}
+
+/// Joins the paths of a project directory that come from the same snapshot.
+fn join_parts(parts: impl Iterator<Item = RecoveredVolume>) -> Vec<RecoveredVolume> {
+    let mut joined: Vec<RecoveredVolume> = Vec::new();
+    for part in parts {
+        let is_same = |known: &&mut RecoveredVolume| {
+            known.name == part.name
+                && known.is_container == part.is_container
+                && known.copy == part.copy
+        };
+        match joined.iter_mut().find(is_same) {
+            Some(known) => known.keys.extend(part.keys),
+            None => joined.push(part),
+        }
+    }
+    joined
+}
+
+/// Returns the paths of the `wanted` volumes that no snapshot provides.
+fn uncopied_paths(wanted: &[AppVolume], found: &[RecoveredVolume]) -> Vec<String> {
+    let keys = wanted.iter().flat_map(|volume| &volume.placed_by);
+    keys.filter(|key| found.iter().all(|volume| !volume.keys.contains(*key))).cloned().collect()
 }
 
 /// Plans a new tenure for an owner whose grantors do not renew its lease.
@@ -229,6 +268,10 @@ fn recovered(
     // Each app that uses it takes snapshots on its own schedule.
     let mut uses = app_volumes(apps);
     uses.retain(|it| it.name == volume.name && it.node == volume.node);
+    // `volume` may be a single path of a project directory.
+    for own in uses.iter_mut().filter(|used| used.app == volume.app) {
+        own.placed_by.clone_from(&volume.placed_by);
+    }
     let copies = uses.iter().filter_map(|it| latest_copy(&apps[&it.app], it, stores));
     let newest = copies.max_by_key(|(_, snapshot)| (!snapshot.is_damaged, snapshot.current_at));
     let copy = match exclusion(declaring_spec(&apps[&volume.app], volume)?, &volume.key) {

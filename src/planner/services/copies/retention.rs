@@ -6,7 +6,7 @@ use std::time::Duration;
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreReport};
 use raptor_model::{AppRecord, Timestamp};
 
-use crate::services::copies::{latest_copy, volume_groups};
+use crate::services::copies::{latest_copy, split_by_path, volume_groups};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -48,7 +48,8 @@ pub fn unreplaced_copies(
             store.id.owner == group.owner && standbys.contains(&store.holder) && is_as_safe
         };
 
-        for volume in &group.volumes {
+        let parts: Vec<_> = group.volumes.iter().flat_map(split_by_path).collect();
+        for volume in &parts {
             let is_replaced = known.iter().filter(may_replace).any(|other| {
                 latest_copy(record, volume, [other, own])
                     .is_some_and(|(store, copy)| store != own && copy.has_all_of(&volume.name))

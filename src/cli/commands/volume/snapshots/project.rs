@@ -1,0 +1,114 @@
+//! Chooses the written paths of a project directory that `volume restore` replaces.
+
+use std::collections::BTreeSet;
+
+use raptor_api::snapshots::VolumeRestore;
+use raptor_model::shell::hint_argument;
+use raptor_model::{AppRecord, AppRecords, Member, NodeId, Timestamp};
+use raptor_planner::services::copies::{authored_paths, paths_on};
+use raptor_planner::services::volumes::{histories_of, project_volume, volumes_of};
+
+use crate::cli::commands::volume::snapshots::{HistoryRow, RestoreOptions, choose};
+use crate::cli::error::CliError;
+
+/// A project directory whose paths have recorded owners.
+pub(super) struct Project<'a> {
+    name: String,
+    record: &'a AppRecord,
+    /// The paths that the deployed app writes.
+    used_paths: BTreeSet<String>,
+}
+
+/// The paths that a restore leaves as they are.
+#[derive(Default)]
+pub(super) struct OtherPaths {
+    pub(super) warnings: Vec<String>,
+    /// The commands that restore them from other snapshots of the requested name or time.
+    pub(super) commands: BTreeSet<String>,
+}
+
+impl<'a> Project<'a> {
+    /// Returns `None` if the volume `name` is restored as a whole. `apps` includes the removed apps.
+    pub(super) fn find(apps: &'a AppRecords, name: &str) -> Option<Self> {
+        let (app, record) = apps.iter().find(|(app, _)| project_volume(app) == name)?;
+        histories_of(app, record, name).next()?;
+
+        let uses = volumes_of(app, record).into_iter().filter(|volume| volume.name == name);
+        let used_paths = uses.flat_map(|volume| volume.placed_by).collect();
+        Some(Self { name: name.to_owned(), record, used_paths })
+    }
+
+    /// Returns the paths that the snapshot of `row` may replace on `node`.
+    pub(super) fn paths(&self, row: &HistoryRow, node: NodeId) -> BTreeSet<String> {
+        let (store, _, snapshot) = &row.place;
+        let mut paths = authored_paths(self.record, store, snapshot);
+
+        // A directory that no app uses can be restored on any member, which then owns the paths.
+        if !self.used_paths.is_empty() {
+            paths.retain(|path| self.record.volumes.get(path) == Some(&node));
+        }
+        paths
+    }
+
+    /// Limits `volume` to the paths that the snapshot of `row` may replace. Fails if there are none.
+    pub(super) fn limit(
+        &self,
+        volume: &mut VolumeRestore,
+        row: &HistoryRow,
+        target: &Member,
+    ) -> Result<(), CliError> {
+        volume.keys = self.paths(row, target.id);
+        volume.kept_paths = &paths_on(self.record, target.id) - &volume.keys;
+        if volume.keys.is_empty() {
+            let message = format!(
+                "the member that took this snapshot owned none of the paths of {} on {}",
+                self.name, target.name
+            );
+            return Err(CliError::user(message)
+                .with_hint("choose another snapshot, or unpack this snapshot with `--as NEW`"));
+        }
+        Ok(())
+    }
+
+    /// Describes the paths other than `restored`. `rows` are all snapshots of the requested volume.
+    pub(super) fn other_paths(
+        &self,
+        restored: &BTreeSet<String>,
+        options: &RestoreOptions,
+        rows: &[HistoryRow],
+        members: &[Member],
+        now: Timestamp,
+    ) -> OtherPaths {
+        let mut others = OtherPaths::default();
+        for (path, owner) in &self.record.volumes {
+            if !path.starts_with('.') || restored.contains(path) {
+                continue;
+            }
+            others.warnings.push(format!("this restore leaves {path} of {} as it is", self.name));
+
+            let Some(member) = members.iter().find(|member| member.id == *owner) else { continue };
+            if options.node.as_ref().is_some_and(|named| *named != member.name) {
+                continue;
+            }
+
+            let mut candidates = rows.to_vec();
+            candidates.retain(|row| self.paths(row, *owner).contains(path));
+            let Some(row) = choose(&candidates, &options.at, now) else { continue };
+
+            let mut words = vec![format!(
+                "raptor volume restore {} --at {} --node {}",
+                hint_argument(&self.name),
+                hint_argument(row.id.get(..8).unwrap_or(&row.id)),
+                member.name
+            )];
+            if options.all {
+                words.push("--all".to_owned());
+            }
+            if let Some(target) = &options.from {
+                words.push(format!("--from {}", hint_argument(target)));
+            }
+            others.commands.insert(words.join(" "));
+        }
+        others
+    }
+}

@@ -1,0 +1,67 @@
+//! Decides which written paths of a project directory a snapshot may provide (decision 44).
+//!
+//! Several members can each own some paths of `APP.project`. A snapshot contains the whole directory of its
+//! author, so it lacks the other members' paths, or has outdated or forged files in their place.
+
+use std::collections::BTreeSet;
+
+use raptor_model::snapshot::{Snapshot, StoreId};
+use raptor_model::volume_history::VolumeHistory;
+use raptor_model::{AppRecord, NodeId};
+
+use crate::services::volumes::{AppVolume, project_volume};
+
+/// Returns the written paths, such as `./data`, that the author of `snapshot` owned when it took the snapshot.
+pub fn authored_paths(
+    record: &AppRecord,
+    store: &StoreId,
+    snapshot: &Snapshot,
+) -> BTreeSet<String> {
+    let mut paths = BTreeSet::new();
+    let Some(taken) = snapshot.volumes.get(&project_volume(&store.app)) else { return paths };
+
+    for (key, history) in &record.data.histories {
+        let is_authored = if snapshot.kind.is_of_live_data() {
+            was_owner(history, store.owner, taken.epoch)
+        } else {
+            // A member sets files aside after it has lost them, so the epoch says nothing about them.
+            history.has_been_on(store.owner)
+        };
+        if key.starts_with('.') && is_authored {
+            paths.insert(key.clone());
+        }
+    }
+    paths
+}
+
+fn was_owner(history: &VolumeHistory, node: NodeId, epoch: u64) -> bool {
+    let generations = || history.generations.values();
+    let epochs = generations().map(|generation| generation.epoch);
+    match epochs.filter(|start| *start <= epoch).max() {
+        // Both sides of a network partition may have started a generation in this epoch.
+        Some(start) => {
+            generations().any(|generation| generation.epoch == start && generation.owner == node)
+        }
+        // Deleting a volume that has never left its member also deletes its early generations.
+        None => generations().all(|generation| generation.owner == node),
+    }
+}
+
+/// Returns the written paths whose current data is on `node`, including those of global services and of
+/// earlier revisions.
+pub fn paths_on(record: &AppRecord, node: NodeId) -> BTreeSet<String> {
+    let pinned = record.volumes.iter().filter(|(_, owner)| **owner == node).map(|(key, _)| key);
+    let global = record.global_volumes.iter().filter(|(_, owners)| owners.contains(&node));
+    pinned.chain(global.map(|(key, _)| key)).filter(|key| key.starts_with('.')).cloned().collect()
+}
+
+/// Splits a project directory into one volume for each path, because the latest copies of two paths can be in
+/// different snapshots. Any other volume is returned as it is.
+pub fn split_by_path(volume: &AppVolume) -> Vec<AppVolume> {
+    if volume.placed_by.len() < 2 {
+        return vec![volume.clone()];
+    }
+
+    let with_key = |key: &String| AppVolume { placed_by: [key.clone()].into(), ..volume.clone() };
+    volume.placed_by.iter().map(with_key).collect()
+}
