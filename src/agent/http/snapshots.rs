@@ -108,8 +108,8 @@ async fn restore_and_record(
     let machines = agent.handle().ask(Command::Fleet).await?.machines;
     let changes = restore_changes(&apps, &machines, &request);
     if !changes.is_empty() {
-        let note = format!("record the restored volumes of {}", request.restore.app);
-        agent.handle().ask(|reply| Command::Write(WriteRequest { note, changes }, reply)).await?;
+        let write = WriteRequest { note: format!("record the restored volumes of {}", request.restore.app), changes };
+        agent.handle().ask(|reply| Command::Write(write, reply)).await?;
     }
     Ok(restored)
 }

@@ -20,7 +20,7 @@ use raptor_sys::error::SystemError;
 use raptor_sys::files::{FileError, create_folder, sync_folder};
 use raptor_sys::os::syncfs;
 use raptor_sys::process::boot_id;
-use raptor_sys::untrusted_files::{open_below, path_of, remove_tree};
+use raptor_sys::untrusted_files::remove_tree;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -32,6 +32,7 @@ use crate::secrets::Vault;
 use crate::services::DOCKER;
 use crate::services::data_guard::{DataGuard, identity_of};
 use crate::services::file_work::FileWork;
+use crate::services::project_folder::parts::PathSelection;
 
 const NAME_LENGTH_MAX: usize = 128;
 
@@ -278,27 +279,22 @@ impl OwnVolumes {
         Ok(is_swapped)
     }
 
-    /// Gives `name` the content of `with`, or only the paths `parts` of it.
+    /// Gives `name` the content of `with`, or only the selected paths of a project directory.
     pub(super) async fn replace(
         &self,
         (driver, name): (VolumeDriver, &str),
         with: &str,
-        parts: &[String],
+        selection: Option<PathSelection>,
     ) -> Result<(), AgentError> {
-        if parts.is_empty() && self.swap(driver, name, with).await? {
+        if selection.is_none() && self.swap(driver, name, with).await? {
             return Ok(());
         }
         let (old, new) = (self.folder_of(driver, name).await?, self.folder_of(driver, with).await?);
-        if parts.is_empty() {
+        let Some(selection) = selection else {
             FileWork::Replace { old, new }.run::<()>().await.map_err(AgentError::Unavailable)?;
             return self.remove(driver, &restore_marker(name)).await;
-        }
-        for part in parts {
-            let work =
-                FileWork::ReplacePart { old: old.clone(), new: new.clone(), part: part.into() };
-            work.run::<()>().await.map_err(AgentError::Unavailable)?;
-        }
-        Ok(())
+        };
+        FileWork::ExchangePaths { old, new, selection }.run().await.map_err(AgentError::Unavailable)
     }
 
     pub(super) async fn folder_of(
@@ -404,7 +400,7 @@ fn mount_points() -> Vec<PathBuf> {
 }
 
 /// A file system that is mounted inside a folder would move with it, and be emptied with the old data.
-fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
+pub(super) fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
     let Ok(folder) = folder.canonicalize() else { return Ok(()) };
     let inside = mount_points().into_iter().find(|it| it.starts_with(&folder) && *it != folder);
     inside.map_or(Ok(()), |point| {
@@ -433,34 +429,6 @@ pub(super) fn replace(old: &Path, new: &Path) -> Result<(), FileError> {
     rename(new, old)?;
     is_there.then(|| rename(&aside, new)).transpose()?;
     sync_folder(old.parent().unwrap_or(old))
-}
-
-/// Does that for one path in both folders. No link may lead out of them: tasks have written both.
-pub(super) fn replace_part(old: &Path, new: &Path, part: &Path) -> Result<(), FileError> {
-    let old_parent = create_parents(old, part).map_err(FileError::new("open", &old.join(part)))?;
-    let new_parent = create_parents(new, part).map_err(FileError::new("open", &new.join(part)))?;
-    let name = part.file_name().unwrap_or_default();
-    let source = path_of(&new_parent).join(name);
-
-    // A folder above it may have brought it along.
-    if source.symlink_metadata().is_err() {
-        return Ok(());
-    }
-    replace(&path_of(&old_parent).join(name), &source)
-        .map_err(|error| FileError { path: old.join(part), ..error })
-}
-
-/// Creates the directories above `part` in `root`, and opens the innermost.
-fn create_parents(root: &Path, part: &Path) -> std::io::Result<File> {
-    let mut directory = File::open(root)?;
-    for name in part.parent().into_iter().flatten() {
-        let _ = fs::create_dir(path_of(&directory).join(name));
-        directory = match open_below(&directory, Path::new(name))? {
-            Some(inner) if inner.metadata()?.is_dir() => inner,
-            _ => return Err(ErrorKind::NotADirectory.into()),
-        };
-    }
-    Ok(directory)
 }
 
 /// The engine's own id, which the records of the machines that run in it have as their scope.
@@ -571,21 +539,6 @@ mod tests {
             assert!(!obstructs(point.as_ref(), old, new), "{point}");
         }
         assert_eq!(obstructing_mount("/proc/self".as_ref(), "/".as_ref()), Some("/proc".into()));
-    }
-
-    #[test]
-    fn part_of_a_volume_is_replaced_but_not_through_a_link() {
-        let directory = tempfile::tempdir().unwrap();
-        let old = directory.path().join("old");
-        let new = directory.path().join("new");
-        fs::create_dir(&old).unwrap();
-        fs::create_dir_all(new.join("files/data")).unwrap();
-        std::os::unix::fs::symlink("files", old.join("link")).unwrap();
-
-        replace_part(&old, &new, Path::new("files/data")).unwrap();
-
-        assert!(old.join("files/data").is_dir());
-        assert!(replace_part(&old, &new, Path::new("link/data")).is_err());
     }
 
     #[test]
