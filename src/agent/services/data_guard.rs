@@ -17,7 +17,9 @@ use raptor_machines::config::artefact_store::digest_of;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec};
 use raptor_model::shell::hint_argument;
 use raptor_model::{AppRecord, Labels, TaskSpec, Timestamp};
-use raptor_planner::services::volumes::{name_unnamed_volumes, project_volume, restore_marker};
+use raptor_planner::services::volumes::{
+    driver_change_error, name_unnamed_volumes, project_volume, restore_marker,
+};
 use raptor_runtime::TaskRuntime;
 use raptor_sys::files::{FileError, create_folder, sync_folder, write_atomic};
 use raptor_sys::task::spawn_blocking;
@@ -60,6 +62,8 @@ impl DataGuard {
                      accept what is there with `raptor volume rm {marker}`"
                 ));
             }
+            self.check_driver(driver, &name, spec.id.app(), record).await?;
+
             // Such a volume only leads to its data, as on an NFS server. A new one leads to the same.
             let leads_on = |it: &VolumeSpec| it.driver_options.contains_key("device");
             if driver == VolumeDriver::Docker && spec.volumes.get(&key).is_some_and(leads_on) {
@@ -91,6 +95,26 @@ impl DataGuard {
             {
                 self.create_path(record, spec, mount, path).await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Rejects a volume that the app has had only with the other driver. A deploy checks this in advance,
+    /// but a rollback or a merge can change the runtime too.
+    async fn check_driver(
+        &self,
+        driver: VolumeDriver,
+        name: &str,
+        app: &str,
+        record: &AppRecord,
+    ) -> Result<(), String> {
+        let wants_docker = driver == VolumeDriver::Docker;
+        let other = if wants_docker { VolumeDriver::Folder } else { VolumeDriver::Docker };
+        let own_note = self.note_path(&self.key(driver, name), app, record);
+        let other_note = self.note_path(&self.key(other, name), app, record);
+
+        if exists(&other_note).await && !exists(&own_note).await {
+            return Err(driver_change_error(name, wants_docker));
         }
         Ok(())
     }
@@ -332,6 +356,20 @@ mod tests {
             let next = AppRecord { created_at: Some(Timestamp::from_millis(1)), ..record };
             start(&guard, &next, &source, "").await.unwrap();
         }
+    }
+
+    #[tokio::test]
+    async fn process_does_not_start_on_the_volume_of_a_container() {
+        let home = tempfile::tempdir().unwrap();
+        let guard = DataGuard::new(&Home::new(home.path()));
+        let record = AppRecord::default();
+        let key = guard.key(VolumeDriver::Docker, "shop_db");
+        guard.note(&key, ("shop", &record), String::new()).await.unwrap();
+
+        let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
+        let error = start(&guard, &record, &source, "").await.unwrap_err();
+
+        assert!(error.contains("was created for containers"), "{error}");
     }
 
     #[tokio::test]

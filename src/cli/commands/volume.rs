@@ -197,6 +197,10 @@ pub struct RestoreArguments {
     #[arg(long = "as", value_name = "NEW")]
     pub new_name: Option<String>,
 
+    /// Driver of the new volume, to take data from a process to a container or back [default: as before]
+    #[arg(long, value_enum, requires = "new_name", conflicts_with = "all")]
+    pub driver: Option<DriverArgument>,
+
     /// Restore all volumes of the snapshot at once, so that they fit together
     #[arg(long, conflicts_with = "new_name")]
     pub all: bool,
@@ -319,8 +323,17 @@ pub async fn run(
         VolumeCommand::Backup { name, target } => {
             offsite::back_up_volume(globals, connection, name, target).await
         }
-        VolumeCommand::Restore(RestoreArguments { name, at, new_name, all, node, from }) => {
-            let options = snapshots::RestoreOptions { volume: name, at, new_name, all, node, from };
+        VolumeCommand::Restore(RestoreArguments {
+            name,
+            at,
+            new_name,
+            driver,
+            all,
+            node,
+            from,
+        }) => {
+            let options =
+                snapshots::RestoreOptions { volume: name, at, new_name, driver, all, node, from };
             options.run(globals, connection, interrupt).await
         }
     }
@@ -572,6 +585,9 @@ async fn create(
         let alive = members.iter().filter(|member| member.status == Status::Alive);
         kept.retain(|kept| alive.clone().all(|member| kept.owner != Some(member.id)));
     }
+    if kept.iter().any(|kept| kept.owner == Some(new_owner)) {
+        check_single_driver(&connection.client.call(&ListVolumes).await?, &name, driver, &node)?;
+    }
     let gives_up_data = kept.iter().any(|kept| kept.owner.is_some_and(|owner| owner != new_owner));
     let changes = kept
         .iter()
@@ -596,6 +612,23 @@ async fn create(
         }
         Ok(VolumeChanged { change: VolumeChange::Created(name), driver, node: Some(node) }.into())
     }))
+}
+
+/// Rejects a second volume called `name` on `node`, because both would share one history.
+fn check_single_driver(
+    volumes: &[VolumeReport],
+    name: &str,
+    driver: VolumeDriver,
+    node: &Name,
+) -> Result<(), CliError> {
+    let has_other_driver = volumes.iter().any(|volume| {
+        volume.name == name && volume.node.as_ref() == Some(node) && volume.driver != driver
+    });
+    if has_other_driver {
+        return Err(CliError::user(format!("{node} has the volume {name} with another driver"))
+            .with_hint("choose another name, or delete its data with `raptor volume rm`"));
+    }
+    Ok(())
 }
 
 /// Writes that the member `node` has a volume. Its services follow, and the copy that they had stays.

@@ -2,6 +2,7 @@
 //!
 //! A member that does not answer is unknown. It never counts as one that has nothing.
 
+mod continuity;
 mod host;
 mod places;
 mod takeover;
@@ -46,6 +47,12 @@ pub enum DataKind {
     HostPath,
     /// A written path of the project folder.
     ProjectPath,
+}
+
+impl DataKind {
+    fn is_volume(self) -> bool {
+        matches!(self, Self::DockerVolume | Self::FolderVolume)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -272,6 +279,8 @@ pub fn plan_data(situation: &Situation<'_>) -> DataPlan {
     if situation.record.last_good.is_none() {
         takeover::check_namesakes(situation, taken, &claims, &mut plan);
     }
+    continuity::check(situation, &claims, &mut plan);
+
     // The first decides the member for those that are mounted with it.
     let mut claims: Vec<(&String, &Claim<'_>)> = claims.iter().collect();
     claims.sort_by_key(|(key, claim)| {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use data_encoding::HEXLOWER;
 use raptor_model::manifest::project_paths;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec, paths_overlap};
+use raptor_model::shell::hint_argument;
 use raptor_model::volume_history::VolumeHistory;
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Attempt, ClusterId, MachineRecords, NodeId, Revision,
@@ -191,6 +192,33 @@ pub fn app_data(app: &str, record: &AppRecord) -> BTreeSet<(NodeId, String)> {
     let global = record.global_volumes.iter();
     let global = global.flat_map(|(key, nodes)| nodes.iter().map(move |node| (key, node)));
     pinned.chain(global).map(|(key, node)| (*node, data_name(app, key))).collect()
+}
+
+/// An app other than `app` that has data in a volume called `name` on `node`. A member has only one volume
+/// of a name, so no move or recovery may bring the volume of `app` there.
+pub fn occupying_app<'a>(
+    apps: &'a AppRecords,
+    app: &str,
+    name: &str,
+    node: NodeId,
+) -> Option<&'a String> {
+    let data = (node, name.to_owned());
+    apps.iter()
+        .find(|(other, record)| *other != app && app_data(other, record).contains(&data))
+        .map(|(other, _)| other)
+}
+
+/// Explains that a container cannot use the volume of a process, or the reverse, and how to copy the data.
+pub fn driver_change_error(name: &str, wants_docker: bool) -> String {
+    let name = hint_argument(name);
+    let users = if wants_docker { "processes" } else { "containers" };
+    let driver = if wants_docker { "docker" } else { "folder" };
+    format!(
+        "the volume {name} was created for {users}, and would be empty in the other runtime: mount \
+         a volume with `name: NEW` instead. To keep the data, first stop the service, and run \
+         `raptor volume snapshot {name}` and `raptor volume restore {name} --at latest --as NEW \
+         --driver {driver}`; start it again after the deploy"
+    )
 }
 
 fn left_data(machines: &MachineRecords) -> impl Iterator<Item = (NodeId, &String, &String)> {

@@ -1,6 +1,7 @@
 //! Recovers the volumes of a dead member. Any full member does it: it lets the new owner unpack the
 //! copies, and then writes the new generation, which the services follow.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -80,7 +81,7 @@ pub(super) async fn prepare(
             "this is a worker; run `raptor volume recover` on a full member".to_owned(),
         ));
     }
-    let apps = agent.handle().ask(Command::Apps).await?;
+    let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
     if let Some(target) = &request.from {
         list.stores = offsite::list(agent, target).await?.stores;
         accept_later_owners(&apps, &mut list.stores);
@@ -133,11 +134,12 @@ async fn plan(
     (apps, members): (&AppRecords, &[MemberAttributes]),
     stores: &[StoreReport],
 ) -> Result<RecoveryPlan, AgentError> {
-    let (mut is_missing, mut resumption) = (false, None);
+    let mut is_missing_by_app = BTreeMap::<String, bool>::new();
+    let mut resumption = None;
     for AppVolume { app, node, .. } in app_volumes(apps).iter().filter(|it| it.name == *name) {
         let Some(owner) = members.iter().find(|member| Some(member.id) == *node) else { continue };
         let own = timeout(LIST_TIMEOUT, agent.call(owner.id, &ListOwnVolumes)).await;
-        is_missing |=
+        *is_missing_by_app.entry(app.clone()).or_default() |=
             own.into_iter().flatten().flatten().any(|it| it.name == *name && it.is_missing);
         let report =
             timeout(LIST_TIMEOUT, agent.next_report(owner.id, 0)).await.ok().and_then(Result::ok);
@@ -148,7 +150,15 @@ async fn plan(
             resumption = Some(plan_resumption((app, &apps[app]), owner));
         }
     }
-    let recovery = || plan_recovery((apps, name), (members, *target), stores, is_missing);
+
+    // The intact volume of another app with the same name must not be replaced by its copy.
+    let is_missing = is_missing_by_app.values().any(|is_missing| *is_missing);
+    let mut affected = apps.clone();
+    if is_missing {
+        affected.retain(|app, _| is_missing_by_app.get(app) != Some(&false));
+    }
+
+    let recovery = || plan_recovery((&affected, name), (members, *target), stores, is_missing);
     resumption.filter(|_| !is_missing).map_or_else(recovery, Ok).map_err(AgentError::Conflict)
 }
 

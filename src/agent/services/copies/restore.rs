@@ -16,7 +16,7 @@ use raptor_model::snapshot::{DataName, LeftOut, SnapshotKind};
 use raptor_model::{EventKind, TaskId};
 use raptor_planner::services::copies::superseded_contents;
 use raptor_planner::services::desired::owning_service;
-use raptor_planner::services::volumes::{AppVolume, app_data};
+use raptor_planner::services::volumes::{AppVolume, app_data, occupying_app};
 use raptor_snapshots::{Privileges, SourceVolume};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::sync::lock;
@@ -24,6 +24,7 @@ use raptor_sys::task::spawn;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
+use crate::handle::Command;
 use crate::services::copies::copier::Job;
 use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::moves::drain_and_stop;
@@ -139,7 +140,7 @@ async fn restore_with(
     earlier: Option<Staged>,
 ) -> Result<Restored, AgentError> {
     check_accepts_data(agent)?;
-    check(own, request).await?;
+    check(agent, own, request).await?;
     let (app, shared) = (&request.app, shared_volumes(agent, own, request).await?);
     let volumes = request.volumes.iter().filter(|it| !shared.contains(&it.name)).cloned().collect();
     let request =
@@ -225,17 +226,29 @@ async fn remove_unused(
     Ok(saved_as)
 }
 
-async fn check(own: &OwnVolumes, request: &RestoreSnapshots) -> Result<(), AgentError> {
+async fn check(
+    agent: &AgentContext,
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+) -> Result<(), AgentError> {
+    let all_apps = agent.handle().ask(Command::AppsWithRemoved).await?;
     for volume in &request.volumes {
         let name = &volume.name;
         check_name(&staged(volume))?;
+        if matches!(request.mode, RestoreMode::TakeOver | RestoreMode::Stage)
+            && let Some(other) = occupying_app(&all_apps, &request.app, name, own.me)
+        {
+            return Err(AgentError::Conflict(format!(
+                "the volume {name} belongs to another app there ({other}); choose another member, \
+                 or delete that volume with `raptor volume rm` if it is unused"
+            )));
+        }
+
         let record = own.apps.get(&request.app);
         let is_own = |key: &String| record.is_some_and(|it| it.volumes.get(key) == Some(&own.me));
         let uses = own.uses(driver(volume), name);
         let owners: Vec<_> = uses.iter().filter_map(|it| it.node).collect();
-        let is_foreign = |it: &AppVolume| it.node == Some(own.me) && it.app != request.app;
         let conflict = match request.mode {
-            RestoreMode::Stage if uses.iter().any(is_foreign) => "belongs to another app there",
             RestoreMode::Replace if !owners.is_empty() && !owners.contains(&own.me) => {
                 "is on another member"
             }
@@ -343,7 +356,7 @@ async fn replace(
 ) -> Result<(), AgentError> {
     // The unpacking may have taken hours.
     let own = OwnVolumes::of(agent).await?;
-    check(&own, request).await?;
+    check(agent, &own, request).await?;
     let uses_of = |volume: &VolumeRestore| {
         let mut uses = own.uses(driver(volume), &volume.name);
         uses.retain(|it| it.node == Some(own.me));

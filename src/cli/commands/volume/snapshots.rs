@@ -26,8 +26,8 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::cli::commands::deploy::warn;
-use crate::cli::commands::volume::VolumePlan;
 use crate::cli::commands::volume::offsite::groups;
+use crate::cli::commands::volume::{DriverArgument, VolumePlan};
 use crate::cli::connect::Connection;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
@@ -456,6 +456,7 @@ pub(super) struct RestoreOptions {
     pub(super) volume: String,
     pub(super) at: String,
     pub(super) new_name: Option<String>,
+    pub(super) driver: Option<DriverArgument>,
     pub(super) all: bool,
     pub(super) node: Option<Name>,
     pub(super) from: Option<String>,
@@ -534,12 +535,15 @@ impl RestoreOptions {
         let excluded = self.workers_with_other_parts(&members, &uses(&apps, &self.volume));
         rows.retain(|row| !excluded.contains(&row.place.0.owner));
 
+        let unrelated = self.unrelated_apps(&members, &apps)?;
+        rows.retain(|row| !unrelated.contains(&row.place.0.app));
+
         let now = wall_clock();
         check_single_fork(&rows, &self.at)?;
         let row = choose(&rows, &self.at, now)
             .ok_or_else(|| no_snapshot(&self.volume, &self.at, self.from.as_ref()))?;
         let target = self.target(&members, &apps, row)?.clone();
-        let (volumes, snapshot) = (self.volumes(row), row.place.2.clone());
+        let (volumes, snapshot) = (self.volumes(&apps, row), row.place.2.clone());
         let users: Vec<AppVolume> = volumes.iter().flat_map(|it| uses(&apps, &it.name)).collect();
         if let Some(user) = users.first().filter(|_| self.new_name.is_some()) {
             let AppVolume { name, app, .. } = user;
@@ -587,13 +591,64 @@ impl RestoreOptions {
         }))
     }
 
+    /// The apps that have a different volume of this name than the volume to restore.
+    ///
+    /// # Errors
+    ///
+    /// Fails if several apps have such a volume on different members, and `--node` does not choose.
+    fn unrelated_apps(
+        &self,
+        members: &[Member],
+        apps: &AppRecords,
+    ) -> Result<Vec<String>, CliError> {
+        if self.new_name.is_some() {
+            return Ok(Vec::new());
+        }
+
+        let owner_in = |app: &str| apps.get(app)?.volumes.get(&self.volume).copied();
+        let users = uses(apps, &self.volume);
+        let mut owners: BTreeSet<NodeId> = if users.is_empty() {
+            apps.keys().filter_map(|app| owner_in(app)).collect()
+        } else {
+            users.iter().filter_map(|user| owner_in(&user.app)).collect()
+        };
+        if let Some(name) = &self.node {
+            let named = find_member(members, name)?.id;
+            owners.retain(|owner| *owner == named);
+        }
+        if owners.len() > 1 {
+            return Err(CliError::usage(format!("several apps have a volume {}", self.volume))
+                .with_hint("name the member: --node NAME"));
+        }
+
+        let Some(target) = owners.first() else { return Ok(Vec::new()) };
+        let unrelated =
+            apps.keys().filter(|app| owner_in(app).is_some_and(|owner| owner != *target));
+        Ok(unrelated.cloned().collect())
+    }
+
+    /// Whether `source` is restored as a Docker volume. The snapshot may be of a deleted volume with the
+    /// other driver, which the app would not see.
+    fn is_for_container(&self, apps: &AppRecords, snapshot: &Snapshot, source: &str) -> bool {
+        if let Some(driver) = self.driver {
+            return driver == DriverArgument::Docker;
+        }
+
+        let was_container = snapshot.volumes.get(source).is_some_and(|taken| taken.is_container);
+        let users = uses(apps, source);
+        if users.iter().any(|user| user.is_container == was_container) {
+            return was_container;
+        }
+        users.first().map_or(was_container, |user| user.is_container)
+    }
+
     /// The one that is named comes first.
-    fn volumes(&self, row: &HistoryRow) -> Vec<VolumeRestore> {
+    fn volumes(&self, apps: &AppRecords, row: &HistoryRow) -> Vec<VolumeRestore> {
         let (store, holder, snapshot) = &row.place;
         let others = row.volumes.iter().filter(|name| self.all && **name != self.volume);
         let volume = |source: &String| VolumeRestore {
             name: self.new_name.as_ref().unwrap_or(source).clone(),
-            is_container: snapshot.volumes.get(source).is_some_and(|it| it.is_container),
+            is_container: self.is_for_container(apps, snapshot, source),
             snapshot: snapshot.id.clone(),
             source: source.clone(),
             keys: BTreeSet::new(),

@@ -10,7 +10,7 @@ use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, ServiceSpec, TaskId, 
 
 use crate::services::copies::{VolumeGroup, latest_copy, volume_group};
 use crate::services::plan::{ServicePlan, Step, Waiting};
-use crate::services::volumes::app_volumes;
+use crate::services::volumes::{app_volumes, occupying_app};
 
 /// `failover` of a file, in milliseconds.
 pub fn asked_failover(spec: &AppSpec) -> Option<u64> {
@@ -94,13 +94,22 @@ pub fn keep_tasks_until_release(
 }
 
 /// Says for people which volume of `app` on `owner` another app uses, too. That one would go on writing.
+/// A volume of the same name on the standby also prevents a failover, which would replace it.
 pub fn shared_volume(apps: &AppRecords, app: &str, owner: NodeId) -> Option<String> {
     let mut all = app_volumes(apps);
     all.retain(|volume| volume.node == Some(owner));
     let is_used =
         |name: &str| all.iter().any(|it| it.app == app && it.name == name && !it.is_external);
-    let shared = all.iter().find(|other| other.app != app && is_used(&other.name))?;
-    Some(format!("the app {} uses {}, too", shared.app, shared.name))
+    if let Some(shared) = all.iter().find(|other| other.app != app && is_used(&other.name)) {
+        return Some(format!("the app {} uses {}, too", shared.app, shared.name));
+    }
+
+    let standby = apps.get(app)?.grantors.get(&owner)?.standby;
+    let own = all.iter().filter(|volume| volume.app == app && !volume.is_external);
+    own.filter(|volume| !volume.placed_by.is_empty()).find_map(|volume| {
+        let other = occupying_app(apps, app, &volume.name, standby)?;
+        Some(format!("the app {other} has a different volume {} on the standby", volume.name))
+    })
 }
 
 /// Whether `stores` had a whole and recent copy of each volume when the owner fell silent.

@@ -8,7 +8,10 @@ use raptor_model::{AppRecord, AppRecords, MemberAttributes, Name, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::services::copies::{SWITCHED_OFF, declaring_spec, exclusion, latest_copy};
-use crate::services::volumes::{AppVolume, app_data, app_volumes, data_name, volumes_of};
+use crate::services::forks::leftovers;
+use crate::services::volumes::{
+    AppVolume, app_data, app_volumes, data_name, occupying_app, volumes_of,
+};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryPlan {
@@ -151,10 +154,17 @@ pub fn plan_recovery(
         .iter()
         .filter(|member| !member.role.is_worker() || (fits(member) && member.id == writer));
     let wanted = alive.map(|owner| owner.id).or(bound).or(wanted);
+    let conflict = |member: &MemberAttributes| name_conflict(apps, app, &volumes, member);
     let owner = able
         .filter(|member| wanted.is_none_or(|node| node == member.id))
-        .min_by_key(|member| (!fits(member), member.id != holder))
+        .min_by_key(|member| (conflict(member).is_some(), !fits(member), member.id != holder))
         .ok_or("that member does not answer, or is a worker; recover on a full member, and then use `raptor service move`")?;
+    if alive.is_none()
+        && let Some(error) = conflict(owner)
+    {
+        return Err(error);
+    }
+
     let stranded = app_data(app, record).into_iter().filter(|(node, data)| {
         *node == previous_owner && alive.is_none() && volumes.iter().all(|it| it.name != *data)
     });
@@ -168,6 +178,24 @@ pub fn plan_recovery(
         is_resumption: false,
         services,
         volumes,
+    })
+}
+
+/// Explains why `member` cannot receive `volumes`, if another app has a volume of the same name there.
+fn name_conflict(
+    apps: &AppRecords,
+    app: &str,
+    volumes: &[RecoveredVolume],
+    member: &MemberAttributes,
+) -> Option<String> {
+    volumes.iter().filter(|volume| volume.in_use.is_none()).find_map(|volume| {
+        let other = occupying_app(apps, app, &volume.name, member.id)?;
+        Some(format!(
+            "the app {other} has a different volume {} on {}; recover on another member, or first \
+             move that volume with `raptor service move`, or delete it with `raptor volume rm` if \
+             it is unused",
+            volume.name, member.name
+        ))
     })
 }
 
@@ -210,10 +238,26 @@ fn recovered_by_another(
     volume: &AppVolume,
     members: &[MemberAttributes],
 ) -> Option<(NodeId, DataOrigin)> {
+    // A reachable owner gets its own copy back.
+    let lost_owner = volume.node?;
+    if members.iter().any(|member| member.id == lost_owner) {
+        return None;
+    }
+
     app_volumes(apps).iter().filter(|it| it.name == volume.name).find_map(|other| {
         let last = other.placed_by.iter().find_map(|key| apps[&other.app].generation(key))?;
         let answers = members.iter().any(|member| member.id == last.owner);
-        let was_taken = last.previous_owner.is_some();
+
+        // The same name does not make it the same volume. The other app must have given up its files on
+        // the lost owner, which has not returned since, or must use them through the same Docker engine.
+        let has_left_files = leftovers(&other.app, &apps[&other.app]).iter().any(|leftover| {
+            leftover.name == volume.name && leftover.generation.owner == lost_owner
+        });
+        let has_same_files = last.previous_owner == Some(lost_owner)
+            && matches!(last.origin, DataOrigin::SameVolume { .. });
+        let was_taken = last.previous_owner.is_some()
+            && other.is_container == volume.is_container
+            && (has_left_files || has_same_files);
         (other.app != volume.app && other.node != volume.node && was_taken && answers)
             .then(|| (last.owner, last.origin.clone()))
     })

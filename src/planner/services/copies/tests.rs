@@ -434,6 +434,27 @@ fn shared_volume_is_recovered_once_and_from_its_newest_copy() {
 }
 
 #[test]
+fn recovery_avoids_a_different_volume_of_the_same_name() {
+    // The other app has moved its own volume from member 4 to the standby.
+    let mut stage = recovered(&[(1, 4, 2)]);
+    let history = stage.data.histories.get_mut("shop_db").unwrap();
+    history.generations.remove(&Generation::id_of(0, node(1)));
+    let mut apps: AppRecords = [("shop".to_owned(), shop()), ("stage".to_owned(), stage)].into();
+    let stores = [store((1, 2), vec![snapshot(4, 0)])];
+    let members = [member(2, Role::Full), member(3, Role::Full)];
+    let recover = |wanted| plan_recovery((&apps, "shop_db"), (&members, wanted), &stores, false);
+
+    let plan = recover(None).unwrap();
+    assert_eq!(plan.owner, node(3));
+    assert!(plan.volumes[0].copy.is_some());
+    assert!(recover(Some(node(2))).unwrap_err().contains("stage has a different volume"));
+
+    apps.insert("shop".to_owned(), shop_that_fails_over());
+    apps.get_mut("stage").unwrap().volumes.remove("shop_cache");
+    assert!(shared_volume(&apps, "shop", node(1)).unwrap().contains("on the standby"));
+}
+
+#[test]
 fn standby_of_a_silent_owner_counts_as_having_data() {
     let apps: AppRecords = [("shop".to_owned(), shop())].into();
     assert_eq!(last_copies(&apps, |_| true), []);

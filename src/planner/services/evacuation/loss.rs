@@ -76,7 +76,8 @@ impl fmt::Display for Loss {
                  `raptor status` shows no problem, `raptor volume rm` deletes them"
             ),
             LossReason::LastCopy => formatter.write_str(
-                "the volume is unavailable, and this may be its newest copy; run `raptor volume recover` first",
+                "the volume is unavailable, and this may be its newest copy; run `raptor volume recover` first, \
+                 or for a removed app `raptor volume restore VOLUME --at latest --node NAME` with a member that stays",
             ),
             LossReason::Guest => {
                 write!(formatter, "it runs inside that machine; destroy it first, which moves its data")

@@ -10,7 +10,7 @@ use crate::services::copies::unmanaged;
 use crate::services::desired::owning_service;
 use crate::services::plan::placement::{MemberView, MemberViews, Placer};
 use crate::services::plan::view::{AppView, ServiceTarget};
-use crate::services::volumes::{AppVolume, app_volumes, data_name, volumes_of};
+use crate::services::volumes::{AppVolume, app_volumes, data_name, occupying_app, volumes_of};
 
 /// Services of one app that share data, and so move together.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -198,7 +198,15 @@ impl<'a> MovePlanner<'a> {
         others.retain(|(node, member)| {
             **node != source && wanted.map_or(!member.role.is_worker(), |it| it == **node)
         });
-        others.sort_by_key(|(node, it)| (it.is_suspect, !standbys.contains(node), it.tasks));
+        // A member rejects a volume whose name another app uses there.
+        let is_occupied = |node: NodeId| {
+            unit.keys
+                .iter()
+                .any(|key| occupying_app(self.apps, &self.view.name, key, node).is_some())
+        };
+        others.sort_by_key(|(node, member)| {
+            (is_occupied(**node), member.is_suspect, !standbys.contains(node), member.tasks)
+        });
         let mut refusal = None;
         for (node, member) in others {
             match unit.services.iter().find_map(|it| self.refusal((*node, member), it)) {

@@ -9,7 +9,7 @@ use crate::services::survey::{
     Claim, ComposeProject, DataKind, DataPlan, EngineState, Found, MemberInventory, Situation,
     is_container, names, one_per_computer,
 };
-use crate::services::volumes::data_name;
+use crate::services::volumes::{app_volumes, data_name, is_exclusive};
 
 struct Place<'a> {
     situation: &'a Situation<'a>,
@@ -135,7 +135,7 @@ impl<'a> Place<'a> {
         let is_in_use = |member: &&MemberInventory| {
             situation.apps.values().any(|app| app.volumes.get(key) == Some(&member.node))
         };
-        let is_volume = matches!(claim.kind, DataKind::DockerVolume | DataKind::FolderVolume);
+        let is_volume = claim.kind.is_volume();
         if is_volume && holders.iter().any(is_in_use) {
             // Apps that share a volume mean the same one.
             holders.retain(is_in_use);
@@ -167,10 +167,44 @@ impl<'a> Place<'a> {
         }
     }
 
+    /// The members with kept data that the deploy must continue with: the data of this app before its
+    /// removal, or a volume of the same name that another app has left, as after a renaming.
+    fn kept_owners(&self) -> Vec<NodeId> {
+        let Self { situation, key, claim, .. } = *self;
+        if let Some(owner) = situation.record.volumes.get(key) {
+            return if situation.record.data.is_inherited(key) { vec![*owner] } else { Vec::new() };
+        }
+
+        let is_used = app_volumes(situation.apps)
+            .iter()
+            .any(|volume| volume.name == key && volume.node.is_some());
+        if !claim.kind.is_volume() || claim.must_exist || is_used {
+            return Vec::new();
+        }
+
+        let others = situation.apps.values().filter(|record| !is_exclusive(record, key));
+        others.filter_map(|record| record.volumes.get(key).copied()).collect()
+    }
+
+    /// Whether the services can run on a member that has the files of `owner`.
+    fn can_use_data_of(&self, owner: &MemberInventory) -> bool {
+        self.possible.iter().any(|member| {
+            let shares_engine =
+                self.claim.kind == DataKind::DockerVolume && member.shares_computer(owner);
+            (member.node == owner.node || shares_engine)
+                && !member.is_silent(self.claim.kind)
+                && member.found(self.key).is_some()
+                && self.claim.pinned.iter().all(|service| member.may_run(service))
+        })
+    }
+
     /// Rejects a deploy that cannot continue with the data which `service rm` has kept.
     fn check_inherited(&self, plan: &mut DataPlan) {
         let Self { situation, key, claim, .. } = *self;
-        if !situation.record.data.is_inherited(key) {
+        let kept = self.kept_owners();
+        let owners: Vec<&MemberInventory> =
+            situation.members.iter().filter(|member| kept.contains(&member.node)).collect();
+        if kept.is_empty() || owners.iter().any(|owner| self.can_use_data_of(owner)) {
             return;
         }
 
@@ -182,7 +216,7 @@ impl<'a> Place<'a> {
                 self.create_command(node)
             )
         };
-        let Some(owner) = self.possible.first() else {
+        let Some(owner) = owners.first() else {
             return plan.refusals.push(format!(
                 "{name} is on a member that has left, or on a worker that the file excludes: {}",
                 choices("NAME")
@@ -200,12 +234,21 @@ impl<'a> Place<'a> {
                 "{name} is on {node}, where its services may not run: allow {node} in the file, deploy, \
                  and use `raptor service move`. `raptor volume rm {name} --node {node}` deletes the data"
             ));
-        } else if self.best.is_none() && claim.kind == DataKind::ProjectPath {
+        } else if owner.found(key).is_some() {
+            plan.refusals.push(format!(
+                "{name} is on {node}, and other data of its services is not: deploy without {name}, \
+                 run `raptor service move APP/SERVICE {node}`, and add it again"
+            ));
+        } else if claim.kind == DataKind::ProjectPath {
             // No command creates a single path, and the app itself may have deleted this one.
             plan.warnings.push(format!("{key} is missing on {node}, and starts from your files"));
             plan.question.get_or_insert_with(|| format!("start {key} without its data"));
-        } else if self.best.is_none() {
-            plan.refusals.push(format!("{name} is missing on {node}: {}", choices(node)));
+        } else {
+            plan.refusals.push(format!(
+                "{name} is missing on {node}. If you have changed its service between process and \
+                 container, deploy the earlier runtime first. Otherwise {}",
+                choices(node)
+            ));
         }
     }
 
@@ -369,7 +412,7 @@ impl<'a> Place<'a> {
             plan.warnings.push(format!(
                 "{key} starts without the data on {holders}, where its services may not run"
             ));
-            if self.bound.is_some() {
+            if self.bound.is_some() || !is_path {
                 plan.question.get_or_insert_with(|| format!("start {key} without its data"));
             }
         }

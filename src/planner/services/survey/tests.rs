@@ -606,3 +606,68 @@ fn unsupported_engine_is_refused_only_if_the_app_needs_it() {
     alone.on(1).unsupported_engine = Some("rootless".to_owned());
     alone.assert_refused("db cannot run on m1: rootless");
 }
+
+#[test]
+fn volume_stays_with_the_runtime_that_it_was_created_for() {
+    let container = Case::new(&[]).db().runtime.clone();
+    for (old, new, remedy) in [
+        (Runtime::Process, container.clone(), "--as NEW --driver docker"),
+        (container, Runtime::Process, "--as NEW --driver folder"),
+    ] {
+        let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA);
+        case.db().runtime = old;
+        case.accept();
+        case.db().runtime = new;
+        case.assert_refused(remedy);
+
+        case.spec.volumes.get_mut("db").unwrap().name = Some("copy".to_owned());
+        assert_eq!(case.has(1, "copy", DATA).plan().question, None);
+    }
+
+    let mut case = Case::new(&["db:/db"]);
+    let process = ServiceSpec { runtime: Runtime::Process, ..case.db().clone() };
+    case.spec.services.insert("backup".to_owned(), process);
+    case.assert_refused("cannot share the volume shop_db");
+}
+
+#[test]
+fn service_that_loses_its_data_needs_confirmation() {
+    for replacement in ["other:/db", "./db:/db", "/srv/db:/db", ":/db", "logs:/logs"] {
+        let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA);
+        case.accept();
+        assert_eq!(case.plan().question, None);
+
+        case.db().mounts = vec![mount(replacement)];
+        assert_eq!(case.plan().question.unwrap(), "start without the data in shop_db");
+
+        case.record = removed_after_recovery();
+        case.db().mounts.push(mount("new:/new"));
+        assert_eq!(case.plan().question.unwrap(), "start without the data in shop_db");
+    }
+}
+
+#[test]
+fn renamed_service_asks_only_about_its_unnamed_volume() {
+    let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA);
+    case.accept();
+    let unnamed = UnnamedVolume { service: "db".to_owned(), slot: 1, target: "/x".to_owned() };
+    case.record.unnamed_volumes.insert("98b7c7".to_owned(), unnamed);
+    assert_eq!(case.plan().question, None);
+
+    let service = case.spec.services.remove("db").unwrap();
+    case.spec.services.insert("postgres".to_owned(), service);
+    assert_eq!(case.plan().question.unwrap(), "start without the data in 98b7c7");
+}
+
+#[test]
+fn renamed_app_does_not_start_without_the_kept_volume() {
+    let mut case = Case::new(&["db:/db"]);
+    case.apps.insert("store".to_owned(), removed_after_recovery());
+    case.assert_refused("shop_db is missing on m2");
+
+    let mut case = case.has(2, "shop_db", DATA);
+    case.db().placement.members = ["m3".to_owned()].into();
+    case.assert_refused("shop_db is on m2, where its services may not run");
+    case.members.remove(1);
+    case.assert_refused("shop_db is on a member that has left");
+}

@@ -12,7 +12,7 @@ use raptor_api::AgentError;
 use raptor_api::snapshots::RequestLease;
 use raptor_model::lease::{Lease, LeaseAction, LeaseReport, LeaseState, LeaseTerms};
 use raptor_model::snapshot::StoreId;
-use raptor_model::{AppRecord, Moment, NodeId, TaskPhase};
+use raptor_model::{AppRecord, AppRecords, Moment, NodeId, TaskPhase};
 use raptor_planner::services::copies::{
     lease_terms, lost_volumes, may_fail_over, needs_lease, shared_volume, tenure,
 };
@@ -28,6 +28,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::AgentContext;
+use crate::handle::Command;
 use crate::services::copies::failover::fence;
 use crate::services::copies::restore::tasks_with;
 use crate::services::copies::{records, write_json};
@@ -213,6 +214,9 @@ impl Keeper {
         record: &AppRecord,
     ) -> Option<LeaseReport> {
         let (me, seen) = (self.agent.me(), self.agent.membership().await.unwrap_or_default());
+        // The volume of a removed app can block the standby too.
+        let apps = self.agent.handle().ask(Command::AppsWithRemoved).await;
+        let apps = apps.map_or_else(|_| records(&self.agent), Arc::new);
         self.stored.get_or_insert(holder.record());
         let is_removed = |node| seen.members.contains_key(&me) && !seen.members.contains_key(&node);
         let is_over = |terms: LeaseTerms| {
@@ -225,7 +229,7 @@ impl Keeper {
         // Release the lease of an evicted grantor at once, without waiting for a coordinator.
         let wanted = lease_terms((&self.app, record), me)
             .filter(|terms| !terms.grantors.all().any(is_removed));
-        let obstacle = wanted.and_then(|_| self.obstacle());
+        let obstacle = if wanted.is_some() { self.obstacle(&apps) } else { None };
         let wanted = wanted.filter(|_| !is_suspended && obstacle.is_none());
         let is_due = self.next_request_at <= Instant::now();
         // No more often, so that a grantor that revokes each new lease causes no flood.
@@ -254,7 +258,7 @@ impl Keeper {
     }
 
     /// Says for people what a fence would leave running.
-    fn obstacle(&self) -> Option<String> {
+    fn obstacle(&self, apps: &AppRecords) -> Option<String> {
         let unfenced = |task: &KnownTask| {
             let (app, service) =
                 task.app().zip(task.service()).filter(|it| it.1.has_own_volume())?;
@@ -267,7 +271,7 @@ impl Keeper {
                     .then(|| "its agent is not root, and cannot kill containers".to_owned())
             }
         };
-        let shared = shared_volume(&records(&self.agent), &self.app, self.agent.me());
+        let shared = shared_volume(apps, &self.app, self.agent.me());
         let own = self.agent.apps().own.borrow();
         shared
             .or_else(|| own.tasks.values().filter(|it| it.id.app() == self.app).find_map(unfenced))

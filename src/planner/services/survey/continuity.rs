@@ -1,0 +1,171 @@
+//! Finds the changes of a Compose file that separate a service from the data that it has had.
+
+use raptor_model::service::{Mount, MountSource, paths_overlap};
+use raptor_model::{AppRecord, AppSpec, ServiceSpec};
+
+use crate::services::desired::volume_name;
+use crate::services::survey::{
+    Claims, DataKind, DataPlan, Found, Situation, data_of, is_container, mounted,
+};
+use crate::services::volumes::driver_change_error;
+
+/// Rejects a change of a volume's driver, and asks before a service starts without its data.
+pub(super) fn check(situation: &Situation<'_>, claims: &Claims<'_>, plan: &mut DataPlan) {
+    let record = situation.record;
+    let good = record.last_good.as_ref().and_then(|good| record.spec(good));
+    check_drivers(record, good, claims, plan);
+
+    let abandoned = match good {
+        Some(good) => replaced_data(situation, good),
+        None => unclaimed_kept_data(situation, claims),
+    };
+    for key in &abandoned {
+        plan.warnings.push(format!(
+            "{key} is no longer mounted as before, so its service starts without that data; the \
+             data stays on its member"
+        ));
+    }
+    if !abandoned.is_empty() && plan.question.is_none() {
+        plan.question = Some(format!("start without the data in {}", abandoned.join(", ")));
+    }
+}
+
+/// Histories and snapshots know a volume only by its name, so a name must stay with one driver.
+fn check_drivers(
+    record: &AppRecord,
+    good: Option<&AppSpec>,
+    claims: &Claims<'_>,
+    plan: &mut DataPlan,
+) {
+    for (key, claim) in claims.iter().filter(|(_, claim)| claim.kind.is_volume()) {
+        let wants_docker = claim.kind == DataKind::DockerVolume;
+        if claim.services.iter().any(|service| is_container(service) != wants_docker) {
+            plan.refusals.push(format!(
+                "a process and a container cannot share the volume {key}: give each its own \
+                 volume, or mount an absolute path in both"
+            ));
+            continue;
+        }
+
+        let kind_in = |spec: &AppSpec| mounted(spec).get(key).map(|earlier| earlier.kind);
+        let earlier: Vec<DataKind> = match good.and_then(kind_in) {
+            Some(kind) => vec![kind],
+            None => record.all_specs().filter_map(kind_in).collect(),
+        };
+        if has_owner(record, key) && !earlier.is_empty() && !earlier.contains(&claim.kind) {
+            plan.refusals.push(driver_change_error(key, wants_docker));
+        }
+    }
+}
+
+/// The data that a service writes in the last good revision, and lacks in the new revision.
+fn replaced_data(situation: &Situation<'_>, good: &AppSpec) -> Vec<String> {
+    let Situation { spec, record, .. } = *situation;
+    let mut keys = Vec::new();
+
+    for (name, old) in &good.services {
+        for mount in old.mounts.iter().filter(|mount| mount.is_local_data()) {
+            let Some((key, _)) = data_of(good, old, mount) else { continue };
+            let Some(new) = successor(spec, good, name, &mount.target) else { continue };
+            let is_kept = new.mounts.iter().any(|other| is_same_source(good, mount, spec, other));
+            if has_owner(record, &key)
+                && !is_kept
+                && !gets_other_data(situation, new, &mount.target)
+            {
+                keys.push(key);
+            }
+        }
+    }
+
+    // An unnamed volume belongs to the name of its service, and any other mount hides it.
+    for (key, volume) in &record.unnamed_volumes {
+        let Some(old) = good.services.get(&volume.service) else { continue };
+        let Some(new) = successor(spec, good, &volume.service, &volume.target) else { continue };
+        let is_renamed = !spec.services.contains_key(&volume.service);
+        if !hides_unnamed_volume(old, &volume.target)
+            && (is_renamed || hides_unnamed_volume(new, &volume.target))
+            && !gets_other_data(situation, new, &volume.target)
+        {
+            keys.push(key.clone());
+        }
+    }
+
+    keys.sort();
+    keys.dedup();
+    keys
+}
+
+/// The data that `service rm` has kept and the file does not mount, if the file starts with new data.
+fn unclaimed_kept_data(situation: &Situation<'_>, claims: &Claims<'_>) -> Vec<String> {
+    let record = situation.record;
+    let starts_empty = claims.iter().any(|(key, claim)| {
+        claim.is_written && !has_owner(record, key) && !is_found(situation, key)
+    });
+    if !starts_empty {
+        return Vec::new();
+    }
+
+    let kept = record.volumes.keys().filter(|key| record.data.is_inherited(key));
+    kept.filter(|key| !claims.keys().any(|claimed| paths_overlap(claimed, key))).cloned().collect()
+}
+
+/// The service `name` of `good` in `spec`. If it is gone, an added service with the same image, or with a
+/// mount at `target`, counts as the same service under a new name.
+fn successor<'a>(
+    spec: &'a AppSpec,
+    good: &AppSpec,
+    name: &str,
+    target: &str,
+) -> Option<&'a ServiceSpec> {
+    if let Some(same) = spec.services.get(name) {
+        return Some(same);
+    }
+
+    let old = good.services.get(name)?;
+    let added = spec.services.iter().filter(|(other, _)| !good.services.contains_key(*other));
+    added.map(|(_, service)| service).find(|service| {
+        (is_container(old) && service.runtime == old.runtime) || mount_at(service, target).is_some()
+    })
+}
+
+fn is_same_source(old_spec: &AppSpec, old: &Mount, new_spec: &AppSpec, new: &Mount) -> bool {
+    match (&old.source, &new.source) {
+        (
+            MountSource::Volume { name, subpath },
+            MountSource::Volume { name: new_name, subpath: new_subpath },
+        ) => {
+            volume_name(old_spec, name) == volume_name(new_spec, new_name) && subpath == new_subpath
+        }
+        (MountSource::HostPath { path }, MountSource::HostPath { path: new_path })
+        | (MountSource::Project { path, .. }, MountSource::Project { path: new_path, .. }) => {
+            // Another directory at the same target hides the files, even if it contains them.
+            path == new_path || (old.target != new.target && paths_overlap(path, new_path))
+        }
+        _ => false,
+    }
+}
+
+/// Whether `service` mounts existing data at `target`, such as a volume that the user has restored.
+fn gets_other_data(situation: &Situation<'_>, service: &ServiceSpec, target: &str) -> bool {
+    let data = mount_at(service, target).and_then(|mount| data_of(situation.spec, service, mount));
+    data.is_some_and(|(key, _)| is_found(situation, &key))
+}
+
+fn hides_unnamed_volume(service: &ServiceSpec, target: &str) -> bool {
+    mount_at(service, target).is_some_and(
+        |mount| !matches!(&mount.source, MountSource::Volume { name, .. } if name.is_empty()),
+    )
+}
+
+fn mount_at<'a>(service: &'a ServiceSpec, target: &str) -> Option<&'a Mount> {
+    service.mounts.iter().find(|mount| mount.target == target)
+}
+
+fn is_found(situation: &Situation<'_>, key: &str) -> bool {
+    situation.members.iter().any(|member| member.found(key) == Some(Found::Data))
+}
+
+fn has_owner(record: &AppRecord, key: &str) -> bool {
+    record.volumes.contains_key(key)
+        || record.global_volumes.get(key).is_some_and(|owners| !owners.is_empty())
+}
