@@ -108,7 +108,10 @@ async fn restore_and_record(
     let machines = agent.handle().ask(Command::Fleet).await?.machines;
     let changes = restore_changes(&apps, &machines, &request);
     if !changes.is_empty() {
-        let write = WriteRequest { note: format!("record the restored volumes of {}", request.restore.app), changes };
+        let write = WriteRequest {
+            note: format!("record the restored volumes of {}", request.restore.app),
+            changes,
+        };
         agent.handle().ask(|reply| Command::Write(write, reply)).await?;
     }
     Ok(restored)

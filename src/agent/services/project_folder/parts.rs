@@ -153,7 +153,8 @@ fn create_directories(root: &Path, path: &Path) -> io::Result<File> {
         directory = match open_below(&directory, Path::new(name))? {
             Some(inner) if inner.metadata()?.is_dir() => inner,
             _ => {
-                let error = FileError::new("open", &root.join(path))(ErrorKind::NotADirectory.into());
+                let error =
+                    FileError::new("open", &root.join(path))(ErrorKind::NotADirectory.into());
                 return Err(io::Error::other(error));
             }
         };

@@ -89,7 +89,8 @@ impl fmt::Display for Loss {
                  in `raptor volume history` has, then run `raptor volume rm`"
             ),
             LossReason::LastCopy => formatter.write_str(
-                "the volume is unavailable, and this may be its newest copy; run `raptor volume recover` first",
+                "the volume is unavailable, and this may be its newest copy; run `raptor volume recover` first, \
+                 or for a removed app `raptor volume restore VOLUME --at latest --node NAME` with a member that stays",
             ),
             LossReason::LastCopyOfRemovedApp => write!(
                 formatter,
