@@ -187,7 +187,9 @@ pub fn evicted_machines<'a>(
         let name = &record.name;
         let message =
             format!("{name} was evicted, but its machine still exists ({})", record.compute_type);
-        let remedy = format!("`raptor destroy {name}` removes it");
+        let remedy = format!(
+            "`raptor destroy {name}` removes it, and needs `--force` if data is left there"
+        );
         Problem::new(ProblemKind::Fleet, message, remedy).warning()
     })
 }

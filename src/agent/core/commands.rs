@@ -226,7 +226,7 @@ impl Core {
         let place = places.find_map(|(_, endpoints)| endpoints.first());
         let place = place.map(|place| format!(", for example {place},")).unwrap_or_default();
         Some(format!(
-            "none of the {others} other members answers at its last address{place} or in this \
+            "none of the other members answers at its last address{place} or in this \
              machine's networks: they or the network are down, UDP is blocked, or they have evicted this \
              machine; to find out and reconnect, run `raptor members` on a computer that reaches all members"
         ))

@@ -33,8 +33,10 @@ use crate::cli::output::{Report, Text, parse_duration, print_message};
 ///
 /// With --stolen, raptor also revokes tickets and SSH keys, and replaces its own keys and certificates. It offers
 /// to remove the members, hooks, modules, artefacts and backup targets that the member added or changed. --yes
-/// removes them all; if you built the cluster through that member and give no --since, it keeps your machines
-/// and trusted settings. The member's other changes, such as deploys, stay in effect. They are listed, and are a
+/// removes them all; but without --since, it keeps added machines and trusted settings if that member founded the
+/// cluster or admitted the member that this command uses.
+///
+/// The member's other changes, such as deploys, stay in effect. They are listed, and are a
 /// problem in `raptor status` until you acknowledge them.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
@@ -74,6 +76,9 @@ struct LockoutPlan {
     data: Vec<String>,
     #[serde(skip)]
     is_worker: bool,
+    /// True if the member has already been evicted as stolen.
+    #[serde(skip)]
+    is_repeated: bool,
     acknowledge: bool,
 }
 
@@ -92,6 +97,8 @@ impl LockoutPlan {
         };
         let first = if self.acknowledge {
             format!("acknowledge the listed changes of {}, which stay in effect", self.evict)
+        } else if self.is_repeated {
+            format!("finish locking out {}, and replace {keys} if that is still needed", self.evict)
         } else {
             let eviction =
                 format!("evict {} from {} as stolen, and replace {keys}", self.evict, self.cluster);
@@ -161,6 +168,7 @@ async fn lock_out<'g>(
         findings: lockout.findings(),
         data: lockout.data(),
         is_worker: lockout.member.role.is_worker(),
+        is_repeated: lockout.member.stolen,
         acknowledge,
     };
     let lines = plan.lines();
@@ -169,8 +177,11 @@ async fn lock_out<'g>(
         for offer in &lines[1..] {
             globals.note_for_people(offer);
         }
-        if lockout.has_built_cluster() && lines.len() > 1 {
-            globals.note("the cluster was built through this member; `--since TIME` accepts your earlier work");
+        if lockout.has_done_owners_work() && !acknowledge && lines.len() > 1 {
+            globals.note(
+                "this member founded the cluster or admitted the member that this command uses, so --yes keeps \
+                 added machines and trusted settings; with `--since TIME`, it removes those added after the theft",
+            );
         }
         confirm(globals, &lines[0]).await?;
         let client = lockout.connection().client.clone();

@@ -455,7 +455,7 @@ fn table(volumes: &[VolumeRow]) -> String {
         let path = volume.error.as_ref().unwrap_or(&volume.path);
         let apps = volume.apps.join(",");
         if volume.name.is_empty() {
-            table.push(["?", &node, "", "", "", "", "", "", "", "", "", path]);
+            table.push(["(unknown)", &node, "", "", "", "", "", "", "", "", "", path]);
         } else {
             let apps = if apps.is_empty() { "(no app)" } else { &apps };
             let [standbys, age, pause, sent, failover, backups] =

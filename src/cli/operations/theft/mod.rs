@@ -232,9 +232,9 @@ impl<'g> Lockout<'g> {
         findings
     }
 
-    /// True if the owner has built the cluster through the stolen member, and has not said when it was
-    /// stolen. Evicting all that it admitted would end the cluster.
-    pub fn has_built_cluster(&self) -> bool {
+    /// True if the stolen member has founded the cluster or admitted the member in use, and the owner has not
+    /// said when it was stolen. Evicting all that it admitted could end the cluster.
+    pub fn has_done_owners_work(&self) -> bool {
         let (status, stolen) = (&self.connection.status, json!(self.node));
         let admitter = &self.document[MEMBERS][status.node.to_string()]["added_by"];
         self.since.is_none() && (status.genesis.founder == self.node || *admitter == stolen)
@@ -248,7 +248,7 @@ impl<'g> Lockout<'g> {
         // Members come first, because evicting a member adds its own writes to the findings.
         while let Some(finding) = self.next_removal(&asked) {
             asked.insert(finding.path.clone());
-            let may_be_own = self.globals.yes && self.has_built_cluster() && !finding.is_way_in;
+            let may_be_own = self.globals.yes && self.has_done_owners_work() && !finding.is_way_in;
             if may_be_own || !agrees(self.globals, &finding.describe()).await? {
                 continue;
             }

@@ -213,6 +213,9 @@ impl Review<'_> {
             [MEMBERS, id] => format!("the member {} ({id:.8})", name(MEMBERS, id)),
             [MACHINES, id] => format!("the machine {}", name(MACHINES, id)),
             [MACHINES, id, field] => format!("`{field}` of the machine {}", name(MACHINES, id)),
+            [VOLUMES, app, "histories", key, "checks", _] => format!(
+                "its claim that an old copy of {key} of {app} has no unsaved writes (a forgotten fork may return)"
+            ),
             _ => path.to_string(),
         }
     }
@@ -293,9 +296,10 @@ mod tests {
 
     #[test]
     fn checks_and_malformed_generations_of_a_thief_are_removed() {
-        for entry in ["checks.a", "generations.malformed"] {
-            let path = format!("volumes.a.histories.db.{entry}");
-            assert_eq!(summary(&format!("{path}.field"), false), format!("remove {path}"));
-        }
+        let path = "volumes.a.histories.db.generations.malformed";
+        assert_eq!(summary(&format!("{path}.field"), false), format!("remove {path}"));
+
+        let check = summary("volumes.a.histories.db.checks.a.field", false);
+        assert!(check.starts_with("remove its claim that an old copy of db of a "), "{check}");
     }
 }

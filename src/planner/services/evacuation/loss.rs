@@ -3,6 +3,7 @@
 use std::fmt;
 
 use raptor_model::Name;
+use raptor_model::shell::hint_argument;
 use serde::{Deserialize, Serialize};
 
 /// One piece of data that may exist only on a leaving member.
@@ -56,7 +57,8 @@ impl Loss {
 
 impl fmt::Display for Loss {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { member, reason, .. } = self;
+        let Self { member, data, reason, .. } = self;
+        let volume = hint_argument(data);
         write!(formatter, "{}: ", self.subject())?;
 
         match reason {
@@ -67,8 +69,10 @@ impl fmt::Display for Loss {
                 write!(formatter, "{member} cannot list its volumes; `raptor volume ls` shows why")
             }
             LossReason::Unmovable { why } => write!(formatter, "it cannot move: {why}"),
-            LossReason::Unused => formatter.write_str(
-                "no service uses it, so it does not move; save it with `raptor cp`, then run `raptor volume rm`",
+            LossReason::Unused => write!(
+                formatter,
+                "no service uses it, so it does not move; save it with `raptor cp -r {member}:PATH .` \
+                 (`raptor volume ls` shows the path), then run `raptor volume rm {volume} --node {member}`"
             ),
             LossReason::FormerOwner => write!(
                 formatter,
@@ -81,9 +85,11 @@ impl fmt::Display for Loss {
             LossReason::Guest => {
                 write!(formatter, "it runs inside that machine; destroy it first, which moves its data")
             }
-            LossReason::OnlySnapshot { .. } => formatter.write_str(
-                "it is on no member that stays; save it with `raptor volume restore \
-                 --as`, then run `raptor volume forget`"
+            LossReason::OnlySnapshot { snapshot } => write!(
+                formatter,
+                "it is on no member that stays; save it with `raptor volume restore {volume} --at {name} \
+                 --as NEW --node OTHER`, then `raptor volume forget {volume} {name}` deletes it for all its volumes",
+                name = hint_argument(snapshot)
             ),
         }
     }

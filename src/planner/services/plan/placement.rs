@@ -389,6 +389,11 @@ impl<'a> Placer<'a> {
             }
             let name = self.name_of(node);
             if !member.is_some_and(|member| member.is_alive) {
+                let absence = if member.is_some() {
+                    format!("{name} does not answer, and")
+                } else {
+                    name.to_owned()
+                };
                 return Err(match resource {
                     HostResource::Exclusive(_) => {
                         format!(
@@ -396,10 +401,10 @@ impl<'a> Placer<'a> {
                         )
                     }
                     HostResource::Volume(_) => format!(
-                        "{name} does not answer, and has its data ({key}); \
-                         `raptor status` says whether it can be recovered"
+                        "{absence} has its data ({key}); \
+                         `raptor volume ls` shows whether it can be recovered from a copy"
                     ),
-                    _ => format!("{name} does not answer, and has its data ({key})"),
+                    _ => format!("{absence} has its data ({key})"),
                 });
             }
             if let Some((other, other_key)) = place.as_ref().filter(|(other, _)| *other != node) {
