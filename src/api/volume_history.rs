@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use raptor_model::snapshot::{Snapshot, SnapshotKind};
 use raptor_model::volume_history::{
-    DataOrigin, ForkCheck, Generation, KeptSnapshots, PendingDeletion, VolumeHistory,
+    DataOrigin, ForkCheck, Generation, KeptSnapshots, PendingDeletion, RestoredFork, VolumeHistory,
 };
 use raptor_model::{AppRecord, AppRecords, FieldPath, MachineRecords, NodeId, Timestamp};
 use raptor_planner::services::copies::snapshot_origin;
@@ -78,6 +79,17 @@ impl HistoryWriter<'_> {
         check: &ForkCheck,
     ) -> DocumentChange {
         self.set(&["histories", key, "checks", &generation.id()], json!(check))
+    }
+
+    /// Records whether `snapshot`, which has replaced the data, is a fork. Returns `None` if nothing changes.
+    pub fn set_restored(self, key: &str, snapshot: &Snapshot) -> Option<DocumentChange> {
+        let path = self.path(&["restored_forks", key]);
+        if snapshot.kind == SnapshotKind::Fork {
+            let fork =
+                RestoredFork { name: snapshot.name.clone(), generation: self.current_id(key) };
+            return Some(DocumentChange::Set { path, value: json!(fork) });
+        }
+        self.record.data.restored_forks.contains_key(key).then_some(DocumentChange::Unset { path })
     }
 
     /// Records what `holder` stores of the app after its removal.
@@ -211,7 +223,8 @@ impl<'a> KeptVolume<'a> {
     }
 }
 
-/// The changes that record the restored volumes that no app uses now. `apps` includes the removed apps.
+/// The changes that record restored forks, and restored volumes that no app uses now. `apps` includes the
+/// removed apps.
 pub fn restore_changes(
     apps: &AppRecords,
     machines: &MachineRecords,
@@ -227,6 +240,15 @@ pub fn restore_changes(
         }
         if restore.mode != RestoreMode::Replace {
             continue;
+        }
+
+        for (app, record) in apps {
+            for (key, owner) in &record.volumes {
+                let is_selected = volume.keys.is_empty() || volume.keys.contains(key);
+                if is_selected && *owner == restore.node && data_name(app, key) == volume.name {
+                    changes.extend(HistoryWriter { app, record }.set_restored(key, snapshot));
+                }
+            }
         }
 
         for kept in KeptVolume::find(apps, &volume.name) {

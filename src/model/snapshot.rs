@@ -149,6 +149,12 @@ impl From<StoreId> for String {
     }
 }
 
+/// Begins the name of the snapshot that undoes a restore.
+pub const BEFORE_RESTORE: &str = "before-restore";
+
+/// Begins the name of the snapshot of the outdated files that a move or recovery finds on the new owner.
+pub const REPLACED: &str = "replaced";
+
 /// Why a snapshot was taken, which decides how long it stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -156,7 +162,7 @@ pub enum SnapshotKind {
     #[default]
     Scheduled,
     BeforeDeploy,
-    /// What a restore has replaced.
+    /// What a restore, move or recovery has replaced.
     BeforeRestore,
     /// Writes that the current data of the volume lacks.
     Fork,

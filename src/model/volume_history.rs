@@ -27,6 +27,17 @@ pub struct DataRecord {
     /// The volumes that the last removal of the app has yet to delete.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub pending_deletions: Vec<PendingDeletion>,
+    /// The volumes whose last restore was from a fork. The keys are those of [`Self::histories`].
+    #[serde(deserialize_with = "readable_entries", skip_serializing_if = "BTreeMap::is_empty")]
+    pub restored_forks: BTreeMap<String, RestoredFork>,
+}
+
+/// Records that a user has replaced the data of a volume with a fork.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoredFork {
+    pub name: String,
+    /// The id of the generation that was current at the time.
+    pub generation: String,
 }
 
 /// A volume that a user has asked `service rm --volumes` to delete.
@@ -81,7 +92,18 @@ impl DataRecord {
             app_removed_at: serde_json::from_value(record["app_removed_at"].clone()).ok(),
             kept_snapshots: entries_of(&record["kept_snapshots"]),
             pending_deletions: Vec::new(),
+            restored_forks: BTreeMap::new(),
         }
+    }
+
+    /// Whether the volume `key` continues from the fork `name`. A recovery may have discarded the restore.
+    pub fn continues_fork(&self, key: &str, name: &str) -> bool {
+        let Some(restored) = self.restored_forks.get(key) else { return false };
+        let Some(history) = self.histories.get(key) else { return false };
+        let Some(generation) = history.generations.get(&restored.generation) else { return false };
+        restored.name == name
+            && generation.epoch >= history.first_epoch()
+            && history.includes(generation)
     }
 
     /// The generations of all volumes.

@@ -187,6 +187,33 @@ pub fn leftover_problems(
     problems
 }
 
+/// Whether a user has restored every volume of `fork`, and the app still continues from that data.
+pub fn is_adopted(app: &str, record: &AppRecord, fork: &Snapshot) -> bool {
+    fork.volumes.keys().all(|volume| {
+        let keys: Vec<&String> =
+            record.volumes.keys().filter(|key| data_name(app, key) == *volume).collect();
+        !keys.is_empty() && keys.iter().all(|key| record.data.continues_fork(key, &fork.name))
+    })
+}
+
+/// Explains how to unpack `fork` and then delete it. The commands name `volume`, which is in the fork.
+pub fn unpacking_remedy(fork: &Snapshot, volume: &str) -> String {
+    let name = &fork.name;
+    let unpack = format!("`raptor volume restore {volume} --at {name} --as NEW`");
+    let forget = format!("`raptor volume forget {volume} {name}`");
+    if fork.volumes.len() == 1 {
+        return format!("{unpack} unpacks them, and {forget} deletes them");
+    }
+
+    let others: Vec<&str> =
+        fork.volumes.keys().map(String::as_str).filter(|other| *other != volume).collect();
+    format!(
+        "{unpack} unpacks only {volume}, so repeat it for {}. Then {forget} deletes the fork of all \
+         these volumes",
+        others.join(", ")
+    )
+}
+
 /// For each volume and epoch of a store, the [`Snapshot::taken_at`] of the newest snapshot that has become
 /// a fork. Without this, forgetting that fork would turn the snapshot before it into the next fork.
 pub type ForkedUntil = BTreeMap<String, BTreeMap<u64, Timestamp>>;

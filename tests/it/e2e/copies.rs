@@ -232,7 +232,7 @@ fn volume_of_a_dead_member_is_recovered_and_its_newer_writes_become_a_fork() {
     sandbox
         .raptor(["--home", sandbox.machine(owner).to_str().unwrap(), "agent", "start"])
         .success();
-    app.wait_for_problem(&format!("{owner} had newer writes. They are kept as fork-{owner}-"));
+    app.wait_for_problem(&format!("{owner} had diverging writes. They are kept as fork-{owner}-"));
     assert_eq!(sandbox.processes_with(&["perl counter.pl"]).len(), 1);
     app.volume("restore", &["--at", "fork", "--as", "lost"]).success();
     assert_eq!(fs::read_to_string(new.with_file_name("lost").join("newer")).unwrap(), "write");

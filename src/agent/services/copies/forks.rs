@@ -8,7 +8,7 @@ use raptor_api::AgentError;
 use raptor_model::snapshot::{LeftOut, SnapshotKind, StoreReport};
 use raptor_model::volume_history::ForkCheck;
 use raptor_model::{AppRecord, AppRecords, EventKind, NodeId};
-use raptor_planner::services::forks::{Leftover, leftovers};
+use raptor_planner::services::forks::{Leftover, leftovers, unpacking_remedy};
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::clock::wall_clock;
 use serde::{Deserialize, Serialize};
@@ -195,11 +195,8 @@ pub(super) fn fork_of_removed_app(stores: &[StoreReport], deployed: &AppRecords)
     let fork = snapshots.find(|snapshot| snapshot.kind == SnapshotKind::Fork)?;
     let volume = fork.volumes.keys().next_back()?;
 
-    let name = &fork.name;
-    Some(format!(
-        "{volume} lacks the writes that are kept as {name}; `raptor volume restore {volume} --at {name} \
-         --as NEW` unpacks them, and `raptor volume forget {volume} {name}` deletes them"
-    ))
+    let remedy = unpacking_remedy(fork, volume);
+    Some(format!("{volume} may lack the writes that are kept as {}; {remedy}", fork.name))
 }
 
 #[cfg(test)]

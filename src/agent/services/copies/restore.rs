@@ -13,7 +13,7 @@ use raptor_api::snapshots::{
 use raptor_api::{AgentError, TaskAction, VolumeDriver};
 use raptor_model::manifest::location;
 use raptor_model::shell::hint_argument;
-use raptor_model::snapshot::{DataName, LeftOut, SnapshotKind};
+use raptor_model::snapshot::{BEFORE_RESTORE, DataName, LeftOut, REPLACED, SnapshotKind};
 use raptor_model::{EventKind, TaskId};
 use raptor_planner::services::copies::superseded_contents;
 use raptor_planner::services::desired::owning_service;
@@ -260,7 +260,7 @@ async fn remove_unused(
         }
     }
     let known = own.apps.get(app).map(superseded_contents).unwrap_or_default();
-    let Saved { name: saved_as, unsaved } = save(agent, own, (app, &unused), &known).await?;
+    let Saved { name: saved_as, unsaved } = save(agent, own, request, &unused, &known).await?;
     unused.retain(|volume| !unsaved.contains_key(&volume.name));
     if let Some(name) = &saved_as {
         let text = format!("kept the files that a move of {app} replaces as {name}");
@@ -403,7 +403,7 @@ async fn replace(
         closed.push(agent.apps().gates.close(app).await);
     }
     drain_and_stop(agent, &uses).await?;
-    let saved = save(agent, &own, (&request.app, &request.volumes), &BTreeSet::new()).await?;
+    let saved = save(agent, &own, request, &request.volumes, &BTreeSet::new()).await?;
     restored.saved_as = saved.name;
     for volume in &request.volumes {
         // Only a project folder is in use on several members, each with other paths.
@@ -482,13 +482,17 @@ struct Saved {
 async fn save(
     agent: &AgentContext,
     own: &OwnVolumes,
-    (app, volumes): (&str, &[VolumeRestore]),
+    request: &RestoreSnapshots,
+    volumes: &[VolumeRestore],
     known_contents: &BTreeSet<String>,
 ) -> Result<Saved, AgentError> {
+    let app = request.app.as_str();
+    // `--at before-restore` must still undo the last restore after a move.
+    let prefix = if request.mode == RestoreMode::Replace { BEFORE_RESTORE } else { REPLACED };
     let name = match agent.worker(agent.me()) {
         // Full members accept this snapshot from a worker only under the worker's own name.
-        Some(worker) => format!("before-restore-{}-{}", worker.member.name, wall_clock().compact()),
-        None => format!("before-restore-{}", wall_clock().compact()),
+        Some(worker) => format!("{prefix}-{}-{}", worker.member.name, wall_clock().compact()),
+        None => format!("{prefix}-{}", wall_clock().compact()),
     };
     let checked_name =
         DataName::try_from(name.clone()).map_err(|error| AgentError::Bug(error.to_string()))?;

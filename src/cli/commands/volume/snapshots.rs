@@ -15,7 +15,7 @@ use raptor_api::volume_history::KeptVolume;
 use raptor_model::display::abridged_list;
 use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::{
-    CopyStatus, DataName, Snapshot, SnapshotKind, StoreId, is_plain_name,
+    BEFORE_RESTORE, CopyStatus, DataName, REPLACED, Snapshot, SnapshotKind, StoreId, is_plain_name,
 };
 use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup, volume_group};
@@ -44,7 +44,7 @@ const NAME_LENGTH_MAX: usize = 64;
 const NAMES_MAX: usize = 5;
 
 /// The names that raptor gives begin so. Each also stands for the latest of its kind.
-const OWN_NAMES: [&str; 3] = ["before-deploy", "before-restore", FORK];
+const OWN_NAMES: [&str; 4] = ["before-deploy", BEFORE_RESTORE, REPLACED, FORK];
 const FORK: &str = "fork";
 const LATEST: &str = "latest";
 
@@ -404,7 +404,10 @@ pub(super) async fn check(
         async move {
             let mut stores = Vec::new();
             for (holder, owner, node, store) in places {
-                let owner = owner.map_or_else(|| "a former member".to_owned(), |it| it.to_string());
+                let owner = match owner {
+                    Some(name) => name.to_string(),
+                    None => format!("the former member {}", store.owner.short()),
+                };
                 let holder = holder.unwrap_or_default();
                 let (what, request) = (
                     format!("{holder} to read its store"),
@@ -435,10 +438,10 @@ struct SnapshotRestored {
 
 impl Report for SnapshotRestored {
     fn text(&self, text: &mut Text) {
-        let Self { restored, others, node, at, .. } = self;
+        let Self { restored, others, node, snapshot, at, .. } = self;
         for volume in [restored].into_iter().chain(others) {
             text.line(format!(
-                "{volume} on {node} has the data of {}",
+                "{volume} on {node} has the data of the snapshot {snapshot}, saved at {}",
                 at.time_of_day(wall_clock())
             ));
         }
@@ -574,11 +577,19 @@ impl RestoreOptions {
             wanted.extend(group.volumes.into_iter().map(|volume| volume.name));
         }
         warn(globals, &missing_data(&snapshot, &wanted));
+        if !others.is_empty() && self.new_name.is_some() {
+            globals.note(&format!("the snapshot also has {others}, which --as does not unpack"));
+        }
+        if snapshot.kind == SnapshotKind::Fork || snapshot.name.starts_with(REPLACED) {
+            globals
+                .note("warning: this snapshot's data may be much older than the time it was saved");
+        }
 
         let request = RestoreSnapshots { node: target.id, app, volumes, mode, from: self.from };
         let part = if snapshot.is_damaged { "what is left of the damaged" } else { "the" };
         let (label, time) = (snapshot.label(), snapshot.at.time_of_day(now));
-        let what = format!("{name} on {} from {part} snapshot {label} of {time}", target.name);
+        let what =
+            format!("{name} on {} from {part} snapshot {label}, saved at {time}", target.name);
         let plan = VolumePlan { plan: "restore volume", volume: what.clone() };
         let (node, services) = (target.name, services.into_iter().collect());
         let restore = PlannedRestore { request, node, snapshot, services, what };

@@ -12,7 +12,7 @@ use raptor_model::time::millis;
 use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
 
 use crate::services::copies::{VolumeGroup, is_of_present_data, latest_copy, volume_groups};
-use crate::services::forks::leftovers;
+use crate::services::forks::{is_adopted, leftovers, unpacking_remedy};
 use crate::services::volumes::{AppVolume, project_volume};
 
 const NAMES_MAX: usize = 3;
@@ -270,12 +270,17 @@ impl<'a> Assessment<'a> {
                 if snapshot.is_damaged && !name.is_empty() {
                     let message = format!("{all}: the snapshot {name} on {holder} is damaged");
                     self.add(message, format!("a restore brings what is left; {forget} it"), false);
+                } else if snapshot.kind == SnapshotKind::Fork
+                    && is_adopted(self.app, self.record, snapshot)
+                {
+                    let message = format!("{all}: {name} has been restored, and is still stored");
+                    self.add(message, format!("{forget} it"), true);
                 } else if snapshot.kind == SnapshotKind::Fork {
                     let message =
-                        format!("{all}: {owner} had newer writes. They are kept as {name}");
+                        format!("{all}: {owner} had diverging writes. They are kept as {name}");
                     let remedy = format!(
-                        "`raptor volume restore {volume} --at {name} --as NEW` unpacks them; with `--all` \
-                         instead of `--as NEW`, the app goes on with them. {forget} them"
+                        "{}. With `--all` instead of `--as NEW`, the fork replaces the app's present data",
+                        unpacking_remedy(snapshot, volume)
                     );
                     self.add(message, remedy, false);
                 }

@@ -4,12 +4,13 @@ use raptor_model::service::Mount;
 use raptor_model::snapshot::{
     CopyReport, LeftOut, OwnerReport, SnapshotKind, SnapshotVolume, StoreId,
 };
-use raptor_model::volume_history::{DataOrigin, DataRecord};
+use raptor_model::volume_history::{DataOrigin, DataRecord, RestoredFork};
 use raptor_model::{MemberAttributes, Name, Role, ServiceSpec, Timestamp};
 use serde_json::json;
 
 use super::*;
 use crate::computers::Computers;
+use crate::services::forks::is_adopted;
 
 mod workers;
 
@@ -281,12 +282,42 @@ fn status_says_how_old_the_copy_really_is() {
             Some(own),
             vec![snapshot(4, 0), fork],
             5,
-            "Problem: shop_db: a had newer writes. They are kept as fork-a",
+            "Problem: shop_db: a had diverging writes. They are kept as fork-a",
         ),
     ] {
         let found = problems(own, snapshots, minute);
         assert!(found.len() == 1 && found[0].contains(expected), "{found:?}");
     }
+}
+
+#[test]
+fn hint_for_a_fork_names_every_volume_that_forgetting_deletes() {
+    let mut fork =
+        Snapshot { kind: SnapshotKind::Fork, name: "fork-a".to_owned(), ..snapshot(4, 0) };
+    fork.volumes.insert("shop_up".to_owned(), SnapshotVolume::default());
+
+    let found = problems(None, vec![fork], 8).concat();
+
+    assert!(found.contains("unpacks only shop_db, so repeat it for shop_up"), "{found}");
+}
+
+#[test]
+fn fork_is_adopted_only_while_all_of_its_volumes_continue_from_it() {
+    let mut fork = Snapshot { name: "fork-a".to_owned(), ..snapshot(4, 0) };
+    let mut record = recovered(&[(1, 1, 2)]);
+    assert!(!is_adopted("shop", &record, &fork));
+
+    let restored =
+        RestoredFork { name: fork.name.clone(), generation: Generation::id_of(1, node(2)) };
+    record.data.restored_forks.insert("shop_db".to_owned(), restored);
+    assert!(is_adopted("shop", &record, &fork));
+
+    let mut recovered_again = recovered(&[(1, 1, 2), (2, 2, 3)]);
+    recovered_again.data.restored_forks.clone_from(&record.data.restored_forks);
+    assert!(!is_adopted("shop", &recovered_again, &fork));
+
+    fork.volumes.insert("shop_cache".to_owned(), SnapshotVolume::default());
+    assert!(!is_adopted("shop", &record, &fork));
 }
 
 #[test]

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use raptor_model::snapshot::{Snapshot, SnapshotKind, is_valid_name};
+use raptor_model::snapshot::{BEFORE_RESTORE, REPLACED, Snapshot, SnapshotKind, is_valid_name};
 use raptor_model::{AppRecord, NodeId, Timestamp};
 
 use crate::services::copies::{epoch, generations};
@@ -150,7 +150,8 @@ impl WorkerUpload<'_> {
                 return is_valid_name(&snapshot.name);
             }
             SnapshotKind::Fork => "fork",
-            SnapshotKind::BeforeRestore => "before-restore",
+            SnapshotKind::BeforeRestore if snapshot.name.starts_with(REPLACED) => REPLACED,
+            SnapshotKind::BeforeRestore => BEFORE_RESTORE,
         };
 
         let prefix = format!("{kind}-{}-", self.worker.member.name);

@@ -82,7 +82,7 @@ fn tasks_of_a_hung_owner_end_before_the_standby_starts_them_also_after_a_move() 
 
     let new = app.program();
     app.signal_agent(owner, Signal::CONT);
-    app.wait_for_problem(&format!("{owner} had newer writes"));
+    app.wait_for_problem(&format!("{owner} had diverging writes"));
     app.volume("restore", &["--at", "fork", "--as", "lost"]).success();
     let fork = app.folder(standby).with_file_name("lost");
     assert_eq!([count(&fork, "a"), count(&app.folder(owner), "a")], [last; 2]);

@@ -31,7 +31,7 @@ fn removed_app_keeps_its_owner_its_gap_and_its_fork() {
     app.wait_for_problem(&format!("They are kept as fork-{owner}-"));
 
     shop.sandbox.raptor(["service", "rm", "shop"]).success();
-    app.wait_for_problem(&format!("{VOLUME} lacks the writes that are kept as fork-{owner}-"));
+    app.wait_for_problem(&format!("{VOLUME} may lack the writes that are kept as fork-{owner}-"));
     let fork = app.history().into_iter().find(|row| row["kind"] == "fork").unwrap();
     app.volume("forget", &[&text(&fork["name"])]).success();
     wait_until(LIMIT, "the end of the problems", || {
@@ -73,6 +73,11 @@ fn newer_snapshot_on_a_member_that_returns_becomes_a_fork() {
     boot(&app, third);
     app.wait_for_problem(&format!("They are kept as fork-{owner}-"));
     app.wait_for_problem(&format!("Later writes are only on {owner}"));
-    app.volume("restore", &["--at", "fork"]).success();
+    app.volume("restore", &["--at", "fork"]).success().stderr_contains("may be much older");
     assert!(app.folder(standby).join("newer").exists());
+
+    app.volume("restore", &["--at", "fork", "--all"]).success();
+    app.wait_for_problem("has been restored, and is still stored");
+    app.volume("restore", &["--at", "before-restore"]).success();
+    app.wait_for_problem("had diverging writes");
 }

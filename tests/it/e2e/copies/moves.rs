@@ -78,7 +78,7 @@ fn moves_and_a_drain_lose_no_write() {
     sandbox.raptor(["drain", first, "--undo"]).success();
     fs::create_dir(app.folder(first)).unwrap();
     fs::write(app.folder(first).join("stray"), "write").unwrap();
-    app.move_to(first).success().stderr_contains("is kept as the snapshot before-restore-");
+    app.move_to(first).success().stderr_contains("is kept as the snapshot replaced-");
     app.wait_until_it_counts_on(first);
     assert!(!app.folder(first).join("stray").exists());
     assert_eq!(app.history().iter().filter(|row| row["kind"] == "before_restore").count(), 1);

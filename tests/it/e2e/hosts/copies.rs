@@ -204,7 +204,7 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
     standby.unpause();
     wait_until(WORK_LIMIT, "the fork", || {
         let status = standby.sh("raptor status || true");
-        if status.contains("had newer writes") { Ok(()) } else { Err(status) }
+        if status.contains("had diverging writes") { Ok(()) } else { Err(status) }
     });
     standby.sh("raptor volume restore cut_data --at fork --as lost");
     assert_eq!([lines(standby, "lost"), lines(owner, "cut_data")], [last; 2]);

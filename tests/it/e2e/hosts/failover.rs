@@ -118,7 +118,7 @@ volumes: {{data: {{x-raptor: {{pause: 30s, failover: {seconds}s}}}}}}
     stays(Duration::from_secs(2), "its old task", is_down);
 
     cut(owner, false);
-    wait_for_status(standby, "had newer writes");
+    wait_for_status(standby, "had diverging writes");
     wait_for_lines(standby);
     assert_eq!(is_down(), Ok(()));
     assert_eq!(log(standby).pop().unwrap().0, first.0, "its container was replaced");

@@ -62,6 +62,7 @@ fn former_owner_only_sets_data_aside_under_its_own_name() {
 
     assert!(is_accepted(SnapshotKind::Fork, "fork-m1-20261229-140000"));
     assert!(is_accepted(SnapshotKind::BeforeRestore, "before-restore-m1-20261229-140000"));
+    assert!(is_accepted(SnapshotKind::BeforeRestore, "replaced-m1-20261229-140000"));
     assert!(!is_accepted(SnapshotKind::Scheduled, ""));
     assert!(!is_accepted(SnapshotKind::Manual, "s1"));
     assert!(!is_accepted(SnapshotKind::Fork, "fork-m1-2-20261229-140000"));
