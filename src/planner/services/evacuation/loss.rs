@@ -80,8 +80,10 @@ impl fmt::Display for Loss {
                 write!(formatter, "{member} cannot list its volumes; `raptor volume ls` shows why")
             }
             LossReason::Unmovable { why } => write!(formatter, "it cannot move: {why}"),
-            LossReason::Unused => formatter.write_str(
-                "no service uses it, so it does not move; save it with `raptor cp`, then run `raptor volume rm`",
+            LossReason::Unused => write!(
+                formatter,
+                "no service uses it, so it does not move; save it with `raptor cp -r {member}:PATH .` \
+                 (`raptor volume ls` shows the path), then run `raptor volume rm {volume} --node {member}`"
             ),
             LossReason::FormerOwner => write!(
                 formatter,
@@ -105,9 +107,11 @@ impl fmt::Display for Loss {
             LossReason::Guest => {
                 write!(formatter, "it runs inside that machine; destroy it first, which moves its data")
             }
-            LossReason::OnlySnapshot { .. } => formatter.write_str(
-                "it is on no member that stays; save it with `raptor volume restore \
-                 --as`, then run `raptor volume forget`"
+            LossReason::OnlySnapshot { snapshot } => write!(
+                formatter,
+                "it is on no member that stays; save it with `raptor volume restore {volume} --at {name} \
+                 --as NEW --node OTHER`, then `raptor volume forget {volume} {name}` deletes it for all its volumes",
+                name = hint_argument(snapshot)
             ),
         }
     }
