@@ -40,12 +40,22 @@ pub struct TakeSnapshot {
     /// snapshot cannot include it.
     #[serde(default)]
     pub required: Option<String>,
+    /// The full member that stores the snapshot instead of the standbys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub holder: Option<NodeId>,
 }
 
 impl TakeSnapshot {
     /// A request that requires no particular volume.
     pub fn new(node: NodeId, app: &str, kind: SnapshotKind, name: &str) -> Self {
-        Self { node, app: app.to_owned(), kind, name: name.to_owned(), required: None }
+        Self {
+            node,
+            app: app.to_owned(),
+            kind,
+            name: name.to_owned(),
+            required: None,
+            holder: None,
+        }
     }
 }
 

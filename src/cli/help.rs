@@ -27,7 +27,7 @@ const COMPARED: [&str; 5] = ["drain", "evict", "destroy", "prune", "clean"];
 
 const COMPARISON: &str = "Five commands take something away:
   drain NODE     moves its services to other members; it stays a member, and --undo ends it
-  evict NODE     takes it out of the cluster; its machine and its data stay, and may cost money
+  evict NODE     moves its volumes away and takes it out; its machine stays, and may cost money
   destroy NODE   evicts it and destroys its machine; one added with `slave` only loses raptor
   prune          finds the members that failed or left, and removes them and their machines
   clean          removes raptor from the machine where you type it; the other members go on";

@@ -39,6 +39,7 @@ use crate::cli::operations::apps::{
 };
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::journal::{self, AuditEvent};
+use crate::cli::operations::protection::last_copy_warning;
 use crate::cli::operations::secrets::only_of_app;
 use crate::cli::operations::volumes::{
     describe, kept_folders, leave_app_data, own_volumes, record_deletions, remove_volume,
@@ -523,6 +524,11 @@ impl Changer {
         changes.extend(record_deletions(&all_apps, &app, &deleted, &members));
         for sentence in kept_folders(&document, &app, &members) {
             globals.note(&sentence);
+        }
+        if !with_volumes {
+            for copy in before.iter().flat_map(|status| &status.volumes) {
+                globals.note(&last_copy_warning(copy, wall_clock()));
+            }
         }
         for secret in only_of_app(&document, &app) {
             changes.push(DocumentChange::Unset { path: secret.to_string() });

@@ -3,6 +3,7 @@
 pub(super) mod offsite;
 mod snapshots;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,8 +16,8 @@ use raptor_machines::executor::machine_records::machines;
 use raptor_model::lease::FailoverStatus;
 use raptor_model::snapshot::CopyStatus;
 use raptor_model::volume_history::DataOrigin;
-use raptor_model::{Name, Status};
-use raptor_planner::services::volumes::AppVolume;
+use raptor_model::{AppRecords, Member, Name, NodeId, Status};
+use raptor_planner::services::volumes::{AppVolume, UnusedData, data_name, unused_data};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
@@ -26,6 +27,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::check_readable;
 use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::protection::warn_of_unprotected_snapshots;
 use crate::cli::operations::volumes::{
     describe, forget_absent, forget_path, leave, remove_volume, uses, write_forgetting,
 };
@@ -274,6 +276,8 @@ struct VolumeRow {
     volume: VolumeReport,
     /// None if it is not copied.
     copy: Option<CopyStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unused: Option<UnusedData>,
 }
 
 impl Report for Vec<VolumeRow> {
@@ -291,7 +295,12 @@ pub async fn run(
     match command {
         VolumeCommand::Ls => Ok(list(&connection).await?.into()),
         VolumeCommand::History { name, from } => {
-            Ok(snapshots::history(globals, &connection, &name, from.as_ref()).await?.into())
+            let rows = snapshots::history(globals, &connection, &name, from.as_ref()).await?;
+            if from.is_none() {
+                let volumes = BTreeSet::from([name]);
+                warn_of_unprotected_snapshots(globals, &connection.client, &volumes, None).await;
+            }
+            Ok(rows.into())
         }
         VolumeCommand::Snapshot { name, snapshot } => {
             snapshots::take(globals, connection, name, snapshot).await
@@ -329,14 +338,50 @@ pub async fn run(
 async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CliError> {
     let (volumes, apps) =
         tokio::try_join!(connection.client.call(&ListVolumes), connection.client.apps())?;
-    let row = |volume: VolumeReport| {
+    let all_apps = records_with_removed(&connection.client.document().await?);
+    let members = connection.client.members().await?;
+
+    let row = |mut volume: VolumeReport| {
+        if volume.name.is_empty()
+            && let Some(node) = member_with(&members, &volume)
+            && let Some(error) = &mut volume.error
+        {
+            let kept = Vec::from_iter(kept_volumes(&all_apps, node)).join(", ");
+            if !kept.is_empty() {
+                *error = format!("{error}; kept there: {kept}");
+            }
+        }
+
+        let unused = classify(&all_apps, &members, &volume);
         let mut copies =
             apps.iter().filter(|it| volume.apps.contains(&it.app)).flat_map(|it| &it.volumes);
         let copy =
             copies.find(|copy| copy.volume == volume.name && copy.owner == volume.node).cloned();
-        VolumeRow { volume, copy }
+        VolumeRow { volume, copy, unused }
     };
     Ok(volumes.into_iter().map(row).collect())
+}
+
+fn member_with(members: &[Member], volume: &VolumeReport) -> Option<NodeId> {
+    let member = members.iter().find(|member| Some(&member.name) == volume.node.as_ref())?;
+    Some(member.id)
+}
+
+fn classify(apps: &AppRecords, members: &[Member], volume: &VolumeReport) -> Option<UnusedData> {
+    if !volume.apps.is_empty() {
+        return None;
+    }
+    unused_data(apps, &volume.name, member_with(members, volume)?)
+}
+
+/// The names of the volumes whose current data removed apps have left on `node`.
+fn kept_volumes(apps: &AppRecords, node: NodeId) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for (app, record) in apps.iter().filter(|(_, record)| record.is_removed()) {
+        let owned = record.volumes.iter().filter(|(_, owner)| **owner == node);
+        names.extend(owned.map(|(key, _)| data_name(app, key)));
+    }
+    names
 }
 
 async fn remove(
@@ -374,9 +419,16 @@ async fn remove(
     }
 
     let volume = find(&volumes, &name, node.as_ref())?.clone();
+    let apps = records_with_removed(&client.document().await?);
+    let members = client.members().await?;
+    let remark = match classify(&apps, &members, &volume) {
+        Some(UnusedData::Kept) => ", which is the current data of its app",
+        Some(UnusedData::Outdated) => ", which is from before another member took the volume over",
+        None => "",
+    };
     Ok(Outcome::change(VolumePlan { plan: "delete volume", volume: name }, async move {
         let what = describe(std::slice::from_ref(&volume));
-        confirm(globals, &format!("delete the volume {what}{place} with its data")).await?;
+        confirm(globals, &format!("delete the volume {what}{place} with its data{remark}")).await?;
         remove_volume(&connection.client, &volume).await?;
         let VolumeReport { name, driver, node, .. } = volume;
         Ok(VolumeChanged { change: VolumeChange::Deleted(name), driver, node }.into())
@@ -445,7 +497,7 @@ fn table(volumes: &[VolumeRow]) -> String {
         "Off-site",
         "Path",
     ]);
-    for VolumeRow { volume, copy } in volumes {
+    for VolumeRow { volume, copy, unused } in volumes {
         let driver = match volume.driver {
             VolumeDriver::Docker => "docker",
             VolumeDriver::Folder => "folder",
@@ -457,7 +509,12 @@ fn table(volumes: &[VolumeRow]) -> String {
         if volume.name.is_empty() {
             table.push(["?", &node, "", "", "", "", "", "", "", "", "", path]);
         } else {
-            let apps = if apps.is_empty() { "(no app)" } else { &apps };
+            let apps = match unused {
+                Some(UnusedData::Kept) => "(kept)",
+                Some(UnusedData::Outdated) => "(outdated)",
+                None if apps.is_empty() => "(no app)",
+                None => apps.as_str(),
+            };
             let [standbys, age, pause, sent, failover, backups] =
                 &copy.as_ref().map(copy_cells).unwrap_or_default();
             table.push([

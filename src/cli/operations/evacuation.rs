@@ -1,7 +1,7 @@
 //! Moves the data off members before they are removed. `destroy`, `evict`, `prune` and the web page all go
 //! through [`Evacuation::perform`].
 //!
-//! An evacuation consists only of moves, and each move either completes or changes nothing. A command that
+//! An evacuation consists only of moves and snapshots, and each either completes or changes nothing. A command that
 //! is killed therefore leaves nothing to clean up, and can be run again.
 
 use std::collections::BTreeSet;
@@ -23,6 +23,7 @@ use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::copies::take;
 use crate::cli::operations::apps::moves::SizedMove;
 use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::protection::copy_moved_volumes;
 use crate::cli::output::printable;
 
 /// How long the record of a finished move may take to reach the member that performs the removal.
@@ -170,7 +171,7 @@ impl Evacuation {
         Ok(self.plan)
     }
 
-    /// Only the moves that have failed stay in the plan.
+    /// Moves the data, and copies it to a second member. Only the moves that have failed stay in the plan.
     async fn perform_moves(
         &mut self,
         globals: &GlobalOptions,
@@ -189,6 +190,17 @@ impl Evacuation {
                 }
                 Err(error) => return Err(error.with_detail("no member was removed")),
             }
+        }
+
+        let copying = Box::pin(copy_moved_volumes(globals, client, &self.request, self.force));
+        let mut interrupt = interrupt.clone();
+        let copied = tokio::select! {
+            copied = copying => copied,
+            () = interrupt.raised() => return Err(CliError::interrupted()),
+        };
+        if let Err(error) = copied {
+            let cause = error.on_one_line();
+            globals.note(&format!("warning: cannot check that moved data has a copy: {cause}"));
         }
         Ok(())
     }

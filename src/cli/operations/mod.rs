@@ -23,6 +23,7 @@ pub mod needs;
 pub mod notes;
 pub mod port_check;
 pub mod probe;
+pub mod protection;
 pub mod removal;
 pub mod secrets;
 pub mod status;

@@ -24,7 +24,9 @@ pub use failover::{
     SilentOwner, asked_failover, failover, is_fresh, keep_tasks_until_release, lease_terms,
     may_fail_over, needs_lease, plan_failover, shared_volume, tenure,
 };
-pub use protection::{assess_protection, protecting_standbys};
+pub use protection::{
+    MissingCopy, assess_protection, missing_copies, protecting_standbys, unprotected_snapshots,
+};
 pub use recovery::{
     RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption, snapshot_origin,
 };

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use data_encoding::HEXLOWER;
 use raptor_model::manifest::project_paths;
 use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec, paths_overlap};
-use raptor_model::volume_history::VolumeHistory;
+use raptor_model::volume_history::{DataOrigin, VolumeHistory};
 use raptor_model::{
     AppRecord, AppRecords, AppSpec, Attempt, ClusterId, MachineRecords, NodeId, Revision,
     ServiceSpec, TaskSpec, UnnamedVolume,
@@ -126,6 +126,35 @@ pub fn histories_of<'a>(
 ) -> impl Iterator<Item = &'a VolumeHistory> {
     let histories = record.data.histories.iter();
     histories.filter(move |(key, _)| data_name(app, key) == name).map(|(_, history)| history)
+}
+
+/// What a volume that no app uses contains.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UnusedData {
+    /// The current data, with which the next deploy continues.
+    Kept,
+    /// The files of a former owner.
+    Outdated,
+}
+
+/// Classifies the unused volume `name` on `node`. Returns `None` if no history tells. `apps` includes the
+/// removed apps.
+pub fn unused_data(apps: &AppRecords, name: &str, node: NodeId) -> Option<UnusedData> {
+    let mut found = None;
+    for history in apps.iter().flat_map(|(app, record)| histories_of(app, record, name)) {
+        if history.owner() == Some(node) {
+            return Some(UnusedData::Kept);
+        }
+
+        // A former owner that shares its Docker engine with its successor may list the current files.
+        let Some(last) = history.last_on(node) else { continue };
+        let shared = DataOrigin::SameVolume { parent: last.id() };
+        if history.owner().is_some() && history.lineage().all(|later| later.origin != shared) {
+            found = Some(UnusedData::Outdated);
+        }
+    }
+    found
 }
 
 /// The declarations of the volume `name` in all revisions.

@@ -296,10 +296,10 @@ pub(super) fn standbys(agent: &AgentContext, record: &AppRecord) -> Vec<NodeId> 
     record.standbys.get(&agent.me()).into_iter().flatten().copied().collect()
 }
 
-/// Takes a snapshot that a person or a deploy asks for, on each standby.
+/// Takes a snapshot that a person or a deploy asks for, on each standby or on the requested holder.
 pub(crate) async fn take_now(
     agent: &AgentContext,
-    TakeSnapshot { app, kind, name, required, .. }: &TakeSnapshot,
+    TakeSnapshot { app, kind, name, required, holder, .. }: &TakeSnapshot,
 ) -> Result<SnapshotReceipt, AgentError> {
     let _alone = agent.copies().work.lock(app).await;
     let apps = records(agent);
@@ -318,7 +318,11 @@ pub(crate) async fn take_now(
     };
     let mut rounds = BTreeMap::new();
     // A second try costs less than a snapshot that lies only beside its data.
-    for standby in standbys(agent, record).repeat(2) {
+    let attempts = match holder {
+        Some(holder) => vec![*holder],
+        None => standbys(agent, record).repeat(2),
+    };
+    for standby in attempts {
         if let Entry::Vacant(place) = rounds.entry(standby) {
             match plan.take(agent, standby).await {
                 Ok(round) => drop(place.insert(round)),
@@ -327,7 +331,8 @@ pub(crate) async fn take_now(
         }
     }
     if rounds.is_empty() {
-        rounds.insert(agent.me(), plan.take(agent, agent.me()).await?);
+        let fallback = holder.unwrap_or(agent.me());
+        rounds.insert(fallback, plan.take(agent, fallback).await?);
     }
 
     let mut receipt = SnapshotReceipt::default();

@@ -210,8 +210,10 @@ fn no_snapshot(volume: &str, word: &str, target: Option<&String>) -> CliError {
         |time| format!("from {} or before", time.time_of_day(now)),
     );
     let from = target.map(|target| format!(" --from {target}")).unwrap_or_default();
-    CliError::user(format!("{volume} has no snapshot {what}"))
-        .with_hint(format!("`raptor volume history {volume}{from}` lists them"))
+    let place = if target.is_some() { "" } else { " on any reachable member" };
+    let unreachable = if target.is_some() { "" } else { ", and names the unreachable members" };
+    CliError::user(format!("{volume} has no snapshot {what}{place}"))
+        .with_hint(format!("`raptor volume history {volume}{from}` lists them{unreachable}"))
 }
 
 #[derive(Debug, Serialize)]

@@ -13,6 +13,7 @@ use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::readiness::unready_services;
+use crate::cli::operations::protection::warn_of_unprotected_snapshots;
 use crate::cli::output::{Report, Text, bytes, printable};
 
 #[derive(Debug, Clone, Default, Serialize)]
@@ -154,6 +155,9 @@ impl SizedMove {
             globals.note(&format!("warning: {}", printable(warning)));
         }
         self.moved = Some(moved);
+        warn_of_unprotected_snapshots(globals, client, &self.plan.volumes, Some(self.plan.target))
+            .await;
+
         let awaited: Vec<_> =
             self.plan.services.iter().map(|it| (app.clone(), it.clone())).collect();
         let unready = unready_services(client, (&awaited, target_name), interrupt).await?;

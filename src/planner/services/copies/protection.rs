@@ -1,13 +1,17 @@
 //! Decides which copies protect a volume: only those on another computer than its owner.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::display::abridged_list;
-use raptor_model::snapshot::CopyStatus;
-use raptor_model::{AppRecord, NodeId, Problem, ProblemKind};
+use raptor_model::snapshot::{CopyStatus, Snapshot, StoreReport};
+use raptor_model::volume_history::DataOrigin;
+use raptor_model::{AppRecord, AppRecords, NodeId, Problem, ProblemKind};
 
 use crate::computers::Computers;
-use crate::services::copies::{CopyMember, VolumeGroup, latest_copy, volume_groups};
+use crate::services::copies::{
+    CopyMember, VolumeGroup, generations, is_of_present_data, latest_copy, volume_groups,
+};
+use crate::services::volumes::AppVolume;
 
 const NAMES_MAX: usize = 3;
 
@@ -22,7 +26,7 @@ pub fn protecting_standbys(
 }
 
 /// Fills in [`CopyStatus::protected_by`] and [`CopyStatus::protected_at`]. Returns a warning for each group
-/// of volumes that has too few standbys on other computers.
+/// of volumes that has too few standbys on other computers, or no copy there since it has changed its owner.
 pub fn assess_protection(
     app: &str,
     record: &AppRecord,
@@ -31,9 +35,11 @@ pub fn assess_protection(
     statuses: &mut [CopyStatus],
 ) -> Vec<Problem> {
     let name = |node: &NodeId| members.get(node).map(|member| member.name.clone());
+    let report = |node: &NodeId| members.get(node).and_then(|member| member.report);
     let mut warnings = Vec::new();
     for group in volume_groups(app, record) {
         let standbys = protecting_standbys(record, group.owner, computers);
+        let mut uncopied = Vec::new();
         for status in statuses.iter_mut().filter(|status| status.owner == name(&group.owner)) {
             let Some(volume) = group.volumes.iter().find(|volume| volume.name == status.volume)
             else {
@@ -50,6 +56,23 @@ pub fn assess_protection(
                 copy.map(|(store, _)| store.holder).filter(|node| !standbys.contains(node));
             status.protected_by = former.iter().chain(&standbys).filter_map(name).collect();
             status.protected_at = copy.map(|(_, snapshot)| snapshot.current_at);
+
+            // A late copy is a problem of its own, and a volume that is left out has its own explanation.
+            let own = report(&group.owner).and_then(|report| report.owned.get(app));
+            let is_left_out = own.is_some_and(|own| own.left_out.contains_key(&volume.name));
+            let has_moved = generations(record, volume).any(|former| former.owner != group.owner);
+            let is_copied = copy.is_some_and(|(_, copy)| covers_arrival(record, volume, copy));
+            if has_moved && !is_copied && !is_left_out && !status.is_late {
+                uncopied.push(&volume.name);
+            }
+        }
+
+        if !uncopied.is_empty() && standbys.iter().any(|standby| report(standby).is_some()) {
+            let volumes = abridged_list(uncopied, NAMES_MAX);
+            let message =
+                format!("{volumes}: no other computer has the moved or recovered data yet");
+            let remedy = "keep the new owner running until its first snapshot has arrived";
+            warnings.push(Problem::new(ProblemKind::Volume, message, remedy).warning());
         }
 
         // An unreachable owner is a problem of its own, and a new owner gets its standbys in a moment.
@@ -74,4 +97,89 @@ fn too_few_standbys(group: &VolumeGroup, count: usize) -> Problem {
     };
     let remedy = "add a full member on another computer or bring one back, or lower `copies`";
     Problem::new(ProblemKind::Volume, message, remedy).warning()
+}
+
+/// Whether `snapshot` has the data with which the present owner of `volume` started, or newer data.
+fn covers_arrival(record: &AppRecord, volume: &AppVolume, snapshot: &Snapshot) -> bool {
+    let Some(taken) = snapshot.volumes.get(&volume.name) else { return false };
+    let mut current = volume.placed_by.iter().filter_map(|key| record.generation(key));
+    let is_origin = current.any(|generation| match &generation.origin {
+        DataOrigin::Move { content, .. } | DataOrigin::Snapshot { content, .. } => {
+            *content == taken.content
+        }
+        _ => false,
+    });
+    !snapshot.is_damaged && (is_origin || is_of_present_data(record, volume, snapshot))
+}
+
+/// Volumes that came from a leaving member, and that only their new owner would have after the removal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MissingCopy {
+    pub group: VolumeGroup,
+    /// The members that could store a copy, best first.
+    pub candidates: Vec<NodeId>,
+}
+
+/// Finds the copies to make before `leaving` are removed. `holders` are the reachable members that may store
+/// snapshots. The histories tell what has moved, so a repeated command finds the moves of an interrupted command.
+pub fn missing_copies(
+    apps: &AppRecords,
+    stores: &[StoreReport],
+    leaving: &BTreeSet<NodeId>,
+    holders: &BTreeSet<NodeId>,
+    computers: &Computers,
+) -> Vec<MissingCopy> {
+    let mut missing = Vec::new();
+    for (app, record) in apps {
+        for group in volume_groups(app, record) {
+            let owner = group.owner;
+            let standbys = record.standbys.get(&owner);
+            let mut candidates: Vec<NodeId> = holders.difference(leaving).copied().collect();
+            candidates.retain(|node| *node != owner);
+            if candidates.iter().any(|node| !computers.is_shared(*node, owner)) {
+                candidates.retain(|node| !computers.is_shared(*node, owner));
+            }
+            // The coordinator also prefers the nearest id, so the next standby usually builds on this copy.
+            candidates.sort_by_key(|node| {
+                let is_standby = standbys.is_some_and(|standbys| standbys.contains(node));
+                (!is_standby, *node < owner)
+            });
+
+            let lacks_copy = group.volumes.iter().any(|volume| {
+                let staying = stores.iter().filter(|store| candidates.contains(&store.holder));
+                let is_copied = latest_copy(record, volume, staying)
+                    .is_some_and(|(_, copy)| covers_arrival(record, volume, copy));
+                !is_copied
+                    && generations(record, volume).any(|former| leaving.contains(&former.owner))
+            });
+            if lacks_copy && !leaving.contains(&owner) {
+                missing.push(MissingCopy { group, candidates });
+            }
+        }
+    }
+    missing
+}
+
+/// The names of the snapshots of `volume` that would be lost together with the computer of its owner.
+pub fn unprotected_snapshots(
+    volume: &AppVolume,
+    stores: &[StoreReport],
+    computers: &Computers,
+) -> BTreeSet<String> {
+    let mut beside = BTreeSet::new();
+    let mut elsewhere = BTreeSet::new();
+    for store in stores.iter().filter(|store| store.id.app == volume.app) {
+        let is_beside = volume.node.is_some_and(|owner| computers.is_shared(store.holder, owner));
+        for snapshot in &store.snapshots {
+            if snapshot.name.is_empty() || !snapshot.volumes.contains_key(&volume.name) {
+                continue;
+            }
+            if is_beside {
+                beside.insert(snapshot.name.clone());
+            } else if !snapshot.is_damaged {
+                elsewhere.insert(snapshot.name.clone());
+            }
+        }
+    }
+    &beside - &elsewhere
 }

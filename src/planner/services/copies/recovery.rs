@@ -103,7 +103,10 @@ pub fn plan_recovery(
     let lost = uses.iter().filter_map(|volume| Some((volume, volume.node?)));
     let Some((volume, previous_owner)) = lost.min_by_key(|(_, node)| member(*node).is_some())
     else {
-        return Err(format!("no app has a volume {name} that could be recovered"));
+        return Err(format!(
+            "no app has a volume {name} that could be recovered; if its app was removed, \
+             `raptor volume restore {name} --at latest --node NAME` starts from its last snapshot"
+        ));
     };
     let (app, record, alive) = (&volume.app, &apps[&volume.app], member(previous_owner));
     if let Some(owner) = alive.filter(|it| !is_missing || wanted.is_some_and(|node| node != it.id))

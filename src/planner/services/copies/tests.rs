@@ -11,6 +11,7 @@ use serde_json::json;
 use super::*;
 use crate::computers::Computers;
 
+mod new_owner;
 mod workers;
 
 const MINUTE: Duration = Duration::from_secs(60);

@@ -178,7 +178,7 @@ impl<'a> Place<'a> {
         let choices = |node: &str| {
             format!(
                 "`raptor volume restore {name} --at latest --node {node}` starts from its last \
-                 snapshot, and {} starts without its data",
+                 snapshot, which lacks any later writes, and {} starts without its data",
                 self.create_command(node)
             )
         };

@@ -30,7 +30,9 @@ fn removed_app_keeps_its_owner_its_gap_and_its_fork() {
     assert_eq!(shop.service("db")["nodes"][0], standby.as_str());
     app.wait_for_problem(&format!("They are kept as fork-{owner}-"));
 
-    shop.sandbox.raptor(["service", "rm", "shop"]).success();
+    shop.sandbox.raptor(["service", "rm", "shop"]).success().stderr_contains("no more snapshots");
+    let listed = shop.sandbox.raptor(["volume", "ls"]).success();
+    listed.stdout_contains("(kept)").stdout_contains("(outdated)");
     app.wait_for_problem(&format!("{VOLUME} lacks the writes that are kept as fork-{owner}-"));
     let fork = app.history().into_iter().find(|row| row["kind"] == "fork").unwrap();
     app.volume("forget", &[&text(&fork["name"])]).success();

@@ -45,6 +45,24 @@ fn destroy_loses_no_write_while_the_standby_is_down() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
+fn moved_volume_survives_the_death_of_its_new_owner_right_after_an_eviction() {
+    let app = Counter::deploy(3, "pause: 30s");
+    let sandbox = &app.shop.sandbox;
+    app.write_uncopied_file();
+
+    app.remove(&["evict", &app.owner]).success();
+    let mut others = [app.standby.as_str(), app.third_member()];
+    others.sort_by_key(|member| app.folder(member).join("newer").exists());
+    let [survivor, new_owner] = others;
+    sandbox.kill_machine(new_owner);
+    sandbox.wait_for_status(survivor, new_owner, "failed");
+
+    app.volume("recover", &[]).success();
+    assert!(app.folder(survivor).join("newer").exists());
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
 fn stopped_service_outlives_its_owner_and_its_standby() {
     let app = Counter::deploy(3, "pause: 30s");
     let sandbox = &app.shop.sandbox;

@@ -1,0 +1,80 @@
+//! `shop_db` has moved from member 1 to its standby, member 2.
+
+use super::*;
+use crate::services::volumes::{UnusedData, unused_data};
+
+fn moved() -> AppRecord {
+    let mut record = recovered(&[(1, 1, 2)]);
+    let generations = &mut record.data.histories.get_mut("shop_db").unwrap().generations;
+    generations.get_mut(&Generation::id_of(1, node(2))).unwrap().origin =
+        DataOrigin::Move { parent: Generation::id_of(0, node(1)), content: "moved".to_owned() };
+    record.standbys = [(node(2), [node(1)].into())].into();
+    record
+}
+
+fn snapshot_of_the_move() -> Snapshot {
+    let mut last = snapshot(4, 0);
+    last.volumes.get_mut("shop_db").unwrap().content = "moved".to_owned();
+    last
+}
+
+#[test]
+fn moved_volume_needs_a_copy_on_a_member_that_stays() {
+    let apps: AppRecords = [("shop".to_owned(), moved())].into();
+    let leaving = BTreeSet::from([node(1)]);
+    let holders = BTreeSet::from([1, 2, 3].map(node));
+    let missing = |store: StoreReport| {
+        missing_copies(&apps, &[store], &leaving, &holders, &Computers::default())
+    };
+
+    for useless in [
+        store((2, 1), vec![snapshot(5, 1)]),
+        store((1, 2), vec![snapshot_of_the_move()]),
+        store((1, 3), vec![snapshot(1, 0)]),
+    ] {
+        assert_eq!(missing(useless)[0].candidates, [node(3)]);
+    }
+    assert!(missing(store((1, 3), vec![snapshot_of_the_move()])).is_empty());
+    assert!(missing(store((2, 3), vec![snapshot(5, 1)])).is_empty());
+}
+
+#[test]
+fn status_warns_until_another_computer_has_the_moved_data() {
+    let names: [Name; 2] = ["a", "b"].map(|name| name.parse().unwrap());
+    let warnings = |snapshots: Vec<Snapshot>| {
+        let report = CopyReport { stores: vec![store((1, 1), snapshots)], ..CopyReport::default() };
+        let members = BTreeMap::from([
+            (node(1), CopyMember { name: &names[0], report: Some(&report), silent_since: None }),
+            (node(2), CopyMember { name: &names[1], report: None, silent_since: None }),
+        ]);
+        let (mut statuses, _) = assess(("shop", &moved()), &members, at(5));
+        assess_protection("shop", &moved(), &members, &Computers::default(), &mut statuses)
+    };
+
+    assert!(warnings(Vec::new())[0].to_string().contains("no other computer has"));
+    assert_eq!(warnings(vec![snapshot(1, 0)]).len(), 1);
+    assert!(warnings(vec![snapshot_of_the_move()]).is_empty());
+}
+
+#[test]
+fn named_snapshot_that_only_the_new_owner_has_is_unprotected() {
+    let named = |name: &str| Snapshot { name: name.to_owned(), ..snapshot(1, 0) };
+    let stores = [
+        store((1, 2), vec![named("once"), named("twice"), snapshot(2, 0)]),
+        store((1, 3), vec![named("twice")]),
+    ];
+    let volumes = volumes_of("shop", &moved());
+
+    let names = unprotected_snapshots(&volumes[0], &stores, &Computers::default());
+
+    assert_eq!(names, BTreeSet::from(["once".to_owned()]));
+}
+
+#[test]
+fn kept_volume_differs_from_the_files_of_its_former_owner() {
+    let apps: AppRecords = [("shop".to_owned(), moved())].into();
+
+    let found = [1, 2, 3].map(|number| unused_data(&apps, "shop_db", node(number)));
+
+    assert_eq!(found, [Some(UnusedData::Outdated), Some(UnusedData::Kept), None]);
+}
