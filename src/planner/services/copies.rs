@@ -26,7 +26,9 @@ pub use failover::{
     may_fail_over, needs_lease, plan_failover, shared_volume, tenure,
 };
 pub use project_paths::{authored_paths, paths_on, split_by_path};
-pub use protection::{assess_protection, protecting_standbys};
+pub use protection::{
+    MissingCopy, assess_protection, missing_copies, protecting_standbys, unprotected_snapshots,
+};
 pub use recovery::{
     RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption, snapshot_origin,
 };

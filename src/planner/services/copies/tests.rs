@@ -12,6 +12,7 @@ use super::*;
 use crate::computers::Computers;
 use crate::services::forks::is_adopted;
 
+mod new_owner;
 mod project_paths;
 mod workers;
 
