@@ -481,7 +481,8 @@ async fn list_running(
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum HostState {
-    Member,
+    /// The machine's file tells whether two endpoints lead to the same host.
+    Member(Box<MachineFile>),
     /// Not a member of the cluster.
     Nothing,
     Unknown(String),
@@ -511,16 +512,19 @@ pub async fn uninstall_remains(
             failure.with_detail("if its machines are gone for good, --force forgets the cluster")
         );
     }
+
+    // Later, these addresses may belong to other machines with other keys.
+    let host = |endpoint: &SshEndpoint| {
+        SshTarget::new(endpoint.destination.clone(), globals.known_hosts()).key_name()
+    };
+    let hosts: Vec<String> = found.iter().map(|(_, endpoint)| host(endpoint)).collect();
+
+    let found = without_repeated_hosts(found);
     let text = uninstall_steps(&found, &name);
     let plan = UninstallPlan { steps: text.lines().map(str::to_owned).collect() };
     Ok(Outcome::change(plan, async move {
         globals.note(&format!("no member answers\n{}", text.trim_end()));
         confirm(globals, &format!("run these {} steps", text.lines().count())).await?;
-        // Later, these addresses may belong to other machines with other keys.
-        let host = |endpoint: &SshEndpoint| {
-            SshTarget::new(endpoint.destination.clone(), globals.known_hosts()).key_name()
-        };
-        let hosts: Vec<String> = found.iter().map(|(_, endpoint)| host(endpoint)).collect();
         let work =
             found.into_iter().map(|(found, endpoint)| uninstall_host(globals, found, endpoint));
         let done = stream::iter(work).buffer_unordered(DESTROY_CONCURRENT);
@@ -598,17 +602,33 @@ async fn check_host(
     command.sudo = sudo;
     match host.run(command).await {
         Ok(output) if output.status == 0 => {
-            let file: Option<MachineFile> = serde_json::from_slice(&output.stdout).ok();
-            let is_member = file.is_some_and(|file| file.genesis.as_ref() == Some(genesis));
-            if is_member { HostState::Member } else { HostState::Nothing }
+            match serde_json::from_slice::<MachineFile>(&output.stdout) {
+                Ok(file) if file.genesis.as_ref() == Some(genesis) => {
+                    HostState::Member(Box::new(file))
+                }
+                _ => HostState::Nothing,
+            }
         }
         Ok(_) => HostState::Nothing,
         Err(error) => HostState::Unknown(chain(&error.cause)),
     }
 }
 
+/// Keeps one endpoint of each member, because two concurrent uninstalls on one host disturb each other.
+fn without_repeated_hosts(found: Vec<(HostState, SshEndpoint)>) -> Vec<(HostState, SshEndpoint)> {
+    let mut distinct: Vec<(HostState, SshEndpoint)> = Vec::new();
+    for (state, endpoint) in found {
+        let is_repeated = matches!(state, HostState::Member(_))
+            && distinct.iter().any(|(earlier, _)| *earlier == state);
+        if !is_repeated {
+            distinct.push((state, endpoint));
+        }
+    }
+    distinct
+}
+
 fn uninstall_steps(found: &[(HostState, SshEndpoint)], cluster: &Name) -> String {
-    let members = found.iter().filter(|(found, _)| *found == HostState::Member);
+    let members = found.iter().filter(|(found, _)| matches!(found, HostState::Member(_)));
     let steps =
         members.map(|(_, endpoint)| format!("uninstall raptor from {}", endpoint.destination));
     let last = format!("forget the cluster {cluster} on this computer\n");
@@ -624,7 +644,7 @@ async fn uninstall_host(
     let why = match found {
         HostState::Nothing => None,
         HostState::Unknown(why) => Some(why),
-        HostState::Member => match endpoint::open_host(globals, &endpoint).await {
+        HostState::Member(_) => match endpoint::open_host(globals, &endpoint).await {
             Ok((host, sudo)) => match uninstall_on(host.as_ref(), sudo, &BTreeSet::new()).await {
                 Ok(report) => {
                     details = report.notes();
