@@ -502,8 +502,15 @@ fn copy_cells(copy: &CopyStatus) -> [String; 6] {
         }
     });
     let pause = Duration::from_millis(copy.pause_ms).as_secs_f64();
+    let place = if !standbys.is_empty() {
+        standbys.join(",")
+    } else if copy.standbys.is_empty() && copy.holder.is_none() {
+        "none".to_owned()
+    } else {
+        "same computer".to_owned()
+    };
     [
-        if standbys.is_empty() { "same computer".to_owned() } else { standbys.join(",") },
+        place,
         age.unwrap_or_else(|| "all".to_owned()),
         copy.copied_at.map(|_| format!("{pause:.2}s")).unwrap_or_default(),
         copy.sent_bytes_per_day.map(bytes).unwrap_or_default(),

@@ -69,7 +69,7 @@ impl fmt::Display for Loss {
 
         match reason {
             LossReason::Unreachable => {
-                write!(formatter, "{member} is unreachable, so nothing can be saved until it is back")
+                write!(formatter, "{member} is unreachable, so nothing can be saved from it")
             }
             LossReason::StaleDocument => write!(
                 formatter,
@@ -87,12 +87,11 @@ impl fmt::Display for Loss {
             ),
             LossReason::FormerOwner => write!(
                 formatter,
-                "they may have writes that the recovered volume lacks; once {member} is back, save what no fork \
-                 in `raptor volume history` has, then run `raptor volume rm`"
+                "they may have writes that the recovered volume lacks; if you still trust {member} and can reach \
+                 it, save what no fork in `raptor volume history` has, then run `raptor volume rm`"
             ),
             LossReason::LastCopy => formatter.write_str(
-                "the volume is unavailable, and this may be its newest copy; run `raptor volume recover` first, \
-                 or for a removed app `raptor volume restore VOLUME --at latest --node NAME` with a member that stays",
+                "the volume is unavailable, and this may be its newest copy; run `raptor volume recover` first",
             ),
             LossReason::LastCopyOfRemovedApp => write!(
                 formatter,
