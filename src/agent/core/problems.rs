@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use raptor_api::member_overview;
-use raptor_model::{Facts, FieldPath, Name, Problem, ProblemKind};
+use raptor_model::{Facts, FieldPath, Name, NodeId, Problem, ProblemKind};
 use raptor_planner::services::deletions::deletion_problems;
-use raptor_planner::services::forks::{FormerOwner, leftover_problems};
+use raptor_planner::services::forks::{FormerOwner, leftover_problems, lost_fork_problems};
 use raptor_planner::workers::{WORKER_MARK, mark_worker_text};
 use raptor_store::document::RESTORING;
 use raptor_sys::clock::wall_clock;
@@ -205,25 +205,22 @@ impl Core {
         problems.collect()
     }
 
-    /// The writes on former owners of volumes. They follow from the document, so they are known without
-    /// a coordinator.
-    fn leftover_problems(&self) -> Vec<Problem> {
-        let find_member = |node| {
-            let name = self.document_members().members.get(&node)?.name.clone();
+    /// The problems of volumes that no app uses any more. They follow from the document, so they are known
+    /// without a coordinator.
+    fn old_volume_problems(&self) -> Vec<Problem> {
+        let name_of = |node: NodeId| Some(self.document_members().members.get(&node)?.name.clone());
+        let find_member = |node: NodeId| {
             Some(FormerOwner {
-                name,
+                name: name_of(node)?,
                 is_reachable: node == self.me() || self.living().contains(&node),
             })
         };
         let apps = self.fleet_records().apps_with_removed().collect();
-        leftover_problems(&apps, find_member, wall_clock())
-    }
 
-    fn deletion_problems(&self) -> Vec<Problem> {
-        let apps = self.fleet_records().apps_with_removed().collect();
-        deletion_problems(&apps, |node| {
-            Some(self.document_members().members.get(&node)?.name.clone())
-        })
+        let mut problems = leftover_problems(&apps, find_member, wall_clock());
+        problems.extend(lost_fork_problems(&apps, name_of));
+        problems.extend(deletion_problems(&apps, name_of));
+        problems
     }
 
     fn restore_problem(&self) -> Option<Problem> {
@@ -266,8 +263,7 @@ impl Core {
             own.extend(error.map(|error| Problem::from_error(kind, &error, remedy)));
         }
         own.extend(self.parts.repairs.iter().map(|repair| Problem::new(Document, repair, wait)));
-        own.extend(self.leftover_problems());
-        own.extend(self.deletion_problems());
+        own.extend(self.old_volume_problems());
         own.extend(self.restore_problem());
         let journal = controller.journal.problems();
         own.extend(journal.iter().map(|it| Problem::from_error(Journal, it, "check that disk")));

@@ -87,16 +87,28 @@ fn changed_holders(
     seen: &Membership,
     reports: &KnownReports,
 ) -> Option<DocumentChange> {
-    let is_holder = |(node, _): &(&NodeId, &ClusterMember)| {
-        let was_holder = record.snapshot_holders.contains(node)
-            || record.data.kept_snapshots.get(node).is_some_and(|kept| kept.has_named);
+    let was_holder = |node: &NodeId| {
+        record.snapshot_holders.contains(node)
+            || record.data.kept_snapshots.get(node).is_some_and(|kept| kept.has_named)
+    };
+    let is_holder = |node: &NodeId| {
         let Some(known) = reports.get(node).filter(|it| it.report.copies.is_complete) else {
-            return was_holder;
+            return was_holder(node);
         };
         let stores = known.report.copies.stores.iter().filter(|store| store.id.app == app);
         stores.flat_map(|store| &store.snapshots).any(|snapshot| !snapshot.kind.expires())
     };
-    let holders: BTreeSet<NodeId> = seen.members.iter().filter(is_holder).map(|it| *it.0).collect();
+    let mut holders: BTreeSet<NodeId> = seen.members.keys().copied().filter(is_holder).collect();
+
+    // A member that was removed with a fork stays listed, so that `status` can tell a lost fork from a
+    // forgotten fork.
+    let checks = record.data.histories.values().flat_map(|history| history.checks.values());
+    for holder in checks.filter_map(|check| check.fork_holder) {
+        if !seen.members.contains_key(&holder) && was_holder(&holder) {
+            holders.insert(holder);
+        }
+    }
+
     (holders != record.snapshot_holders).then(|| set(app, &["snapshot_holders"], json!(holders)))
 }
 

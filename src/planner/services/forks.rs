@@ -12,7 +12,9 @@ use raptor_model::volume_history::{DataOrigin, Generation, VolumeHistory};
 use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
 
 use crate::services::copies::volume_groups;
-use crate::services::volumes::{AppVolume, data_name, histories_of, is_exclusive, volumes_of};
+use crate::services::volumes::{
+    AppVolume, app_data, data_name, histories_of, is_exclusive, volumes_of,
+};
 
 /// The files of a former owner, which nobody has compared with the current data yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -183,6 +185,50 @@ pub fn leftover_problems(
         if !problems.contains(&problem) {
             problems.push(problem);
         }
+    }
+    problems
+}
+
+/// Warns about old volumes whose fork has left the cluster with its holder. `name_of` returns `None` for a
+/// former member.
+pub fn lost_fork_problems(
+    apps: &BTreeMap<&String, &AppRecord>,
+    name_of: impl Fn(NodeId) -> Option<Name>,
+) -> Vec<Problem> {
+    let mut old_volumes = BTreeSet::new();
+    for (app, record) in apps {
+        for (key, history) in &record.data.histories {
+            for generation in history.generations.values() {
+                // A member is no longer a snapshot holder once a user has forgotten its forks.
+                if let Some(check) = history.check(generation)
+                    && let Some(holder) = check.fork_holder
+                    && check.had_files
+                    && name_of(holder).is_none()
+                    && record.snapshot_holders.contains(&holder)
+                    && history.last_on(generation.owner) == Some(generation)
+                {
+                    old_volumes.insert((generation.owner, data_name(app, key)));
+                }
+            }
+        }
+    }
+
+    // Other data may have replaced the old files.
+    old_volumes.retain(|old| !apps.iter().any(|(app, record)| app_data(app, record).contains(old)));
+
+    let mut problems = Vec::new();
+    for (owner, name) in old_volumes {
+        let Some(node) = name_of(owner) else { continue };
+        let volume = hint_argument(&name);
+        let message = format!(
+            "{volume}: a fork was on a member that has been removed, so its writes may be only in the old \
+             volume on {node}"
+        );
+        let remedy = format!(
+            "copy what you need from the path that `raptor volume ls` shows; \
+             `raptor volume rm {volume} --node {node}` gives them up"
+        );
+        problems.push(Problem::new(ProblemKind::Volume, message, remedy).warning());
     }
     problems
 }

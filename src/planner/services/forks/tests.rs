@@ -175,6 +175,22 @@ fn gap_is_reported_until_the_former_owner_has_checked_its_files() {
 }
 
 #[test]
+fn old_volume_is_reported_if_its_fork_was_removed_with_the_holder() {
+    let problems = |story: &Story, removed: u64| {
+        let name_of =
+            |member: NodeId| if member == node(removed) { None } else { "a".parse().ok() };
+        lost_fork_problems(&[(&"shop".to_owned(), &story.record)].into(), name_of)
+    };
+    let mut story = Story::new().then(2, recovery_from(5)).first_owner_checks(true);
+    story.history().checks.get_mut(&first_generation()).unwrap().fork_holder = Some(node(3));
+    assert_eq!(problems(&story, 3), [], "the fork was forgotten");
+
+    story.record.snapshot_holders.insert(node(3));
+    assert!(problems(&story, 3)[0].remedy.contains("volume rm shop_db --node a"));
+    assert_eq!(problems(&story, 4), []);
+}
+
+#[test]
 fn deleting_the_current_volume_makes_no_fork_and_hides_no_leftover() {
     let ended = DataOrigin::Ended { parent: Generation::id_of(1, node(2)) };
     let mut story = Story::new().then(2, recovery_from(9)).then(2, ended);
