@@ -142,10 +142,11 @@ pub struct RestoreVolumes {
 
 /// Unpacks snapshots into volumes of `node`. What they replace is saved first, and the tasks that use it
 /// start again afterwards.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreSnapshots {
     pub node: NodeId,
     pub app: String,
+    /// A project directory appears once for each snapshot that provides some of its paths.
     pub volumes: Vec<VolumeRestore>,
     pub mode: RestoreMode,
     /// The backup target that has the snapshots; none: their holders do.

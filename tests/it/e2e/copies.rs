@@ -5,6 +5,7 @@ mod failover;
 mod history;
 mod moves;
 mod offsite;
+mod project_paths;
 mod removal;
 mod requested;
 mod sizes;

@@ -11,13 +11,14 @@ use std::time::Duration;
 use raptor_api::snapshots::{Moved, PlanMoves, RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
+use raptor_model::manifest::{is_within, location};
 use raptor_model::snapshot::{LeftOut, Snapshot, StoreId};
 use raptor_model::time::millis;
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecord, AppRecords, EventKind, TaskPhase};
 use raptor_planner::services::copies::volume_groups;
 use raptor_planner::services::plan::{DataMove, MovePlan, MovePlanner, with_load};
-use raptor_planner::services::volumes::{AppVolume, data_name};
+use raptor_planner::services::volumes::{AppVolume, data_name, project_volume};
 use raptor_planner::services::{AppView, Traffic};
 use raptor_snapshots::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot};
 use raptor_sys::task::spawn;
@@ -37,6 +38,7 @@ use crate::services::copies::session::Session;
 use crate::services::fetches::fetch_on;
 use crate::services::known_task::{KnownTask, OwnTasks};
 use crate::services::member_link::{ClusterMember, MemberLink as _};
+use crate::services::project_folder::written_paths;
 use crate::services::runner::STOP_FIRST_REQUEST_TIMEOUT;
 use crate::services::volumes::OwnVolumes;
 
@@ -375,6 +377,21 @@ impl Transfer<'_> {
         arrived.await.map(drop).map_err(|_| AgentError::stopping())
     }
 
+    /// Whether `name` is a project directory in which tasks may have written a path that has no owner. The
+    /// target has dropped such a path, so this member has its only files.
+    async fn has_unrecorded_paths(&self, own: &OwnVolumes, name: &str) -> bool {
+        if name != project_volume(&self.plan.app) {
+            return false;
+        }
+        let Ok(written) = written_paths(own.folder.join(name)).await else { return true };
+
+        let is_recorded = |path: &String| {
+            let mut recorded = self.record.volumes.keys().filter(|key| key.starts_with('.'));
+            recorded.any(|key| is_within(&location(path), &location(key)))
+        };
+        !written.iter().all(is_recorded)
+    }
+
     /// The target may die before its first snapshot, so another member keeps the state that it began with.
     /// The files that this snapshot has are deleted here: a later deploy could take them for the app's data.
     async fn keep_copy(&mut self, stopped_at: Instant) -> Result<(), AgentError> {
@@ -396,6 +413,7 @@ impl Transfer<'_> {
         {
             let (driver, name) = (VolumeDriver::of(volume), &volume.name);
             if !is_needed_here(&own, &plan.app, driver, name)
+                && !self.has_unrecorded_paths(&own, name).await
                 && own.remove_saved(driver, name).await
             {
                 self.moved.removed.insert(volume.name.clone());

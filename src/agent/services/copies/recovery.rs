@@ -183,9 +183,6 @@ pub(super) async fn unpack(
         };
         let (source, keys) = (name.clone(), volume.keys.clone());
         let Snapshot { id: snapshot, computer, .. } = snapshot;
-        let earlier_parts = volumes.iter().filter(|earlier| earlier.name == name);
-        let kept_paths: BTreeSet<String> =
-            earlier_parts.flat_map(|earlier| &earlier.keys - &keys).collect();
         volumes.push(VolumeRestore {
             name,
             is_container,
@@ -194,29 +191,14 @@ pub(super) async fn unpack(
             snapshot,
             source,
             keys,
-            kept_paths,
+            kept_paths: BTreeSet::new(),
             computer,
         });
     }
     let is_in_place = plan.owner == plan.previous_owner;
     let mode = if is_in_place { RestoreMode::Replace } else { RestoreMode::TakeOver };
-    let request = |volumes: Vec<VolumeRestore>| RestoreSnapshots {
-        node: plan.owner,
-        app: plan.app.clone(),
-        volumes,
-        mode,
-        from: from.clone(),
-    };
-
-    // A request unpacks one snapshot for each volume, so further parts of a project directory follow singly.
-    let (first, further): (Vec<_>, Vec<_>) =
-        volumes.into_iter().partition(|volume| volume.kept_paths.is_empty());
-    let mut restored = agent.call_member(plan.owner, &request(first)).await?;
-    for part in further {
-        let added = agent.call_member(plan.owner, &request(vec![part])).await?;
-        restored.warnings.extend(added.warnings);
-    }
-    Ok(restored)
+    let request = RestoreSnapshots { node: plan.owner, app: plan.app.clone(), volumes, mode, from };
+    agent.call_member(plan.owner, &request).await
 }
 
 /// The changes that make the new owner count.

@@ -32,7 +32,7 @@ use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::moves::drain_and_stop;
 use crate::services::copies::offsite::BackedUpStore;
 use crate::services::copies::owner::{SnapshotPlan, computer, standbys};
-use crate::services::copies::project_restore::select_paths;
+use crate::services::copies::project_restore::{join_parts, select_paths, with_distinct_names};
 use crate::services::copies::refusal::check_accepts_data;
 use crate::services::copies::session::Session;
 use crate::services::copies::{unavailable, write_json};
@@ -71,7 +71,7 @@ fn driver(volume: &VolumeRestore) -> VolumeDriver {
 }
 
 /// The volume into which a snapshot is unpacked.
-fn staged(volume: &VolumeRestore) -> String {
+pub(super) fn staged(volume: &VolumeRestore) -> String {
     format!("{}.raptor-unpacking", volume.name)
 }
 
@@ -153,12 +153,14 @@ async fn restore_with(
             && request.volumes.iter().all(|it| earlier.snapshot_of(it).is_some())
     });
     let mut restored = Restored { shared, ..Restored::default() };
-    if let Err(error) = stage(agent, own, request, earlier.as_ref(), &mut restored).await {
+    let unpacked = with_distinct_names(request);
+    if let Err(error) = stage(agent, own, &unpacked, earlier.as_ref(), &mut restored).await {
         return Err(explain_full_disk(own, request, error).await);
     }
 
     if request.mode != RestoreMode::Stage {
-        replace(agent, request, &mut restored).await?;
+        let joined = join_parts(own, request, &unpacked.volumes).await?;
+        replace(agent, &joined, &mut restored).await?;
         // A removal that began meanwhile has not seen these files, so their source must keep its own.
         check_accepts_data(agent)?;
     } else if !request.volumes.is_empty() {
@@ -420,8 +422,7 @@ async fn replace(
 
     let mut selections = Vec::new();
     for volume in &request.volumes {
-        let warnings = &mut restored.warnings;
-        selections.push(select_paths(&own, request, volume, &staged(volume), warnings).await?);
+        selections.push(select_paths(&own, request, volume, &mut restored.warnings).await?);
     }
 
     let mut closed = Vec::new();

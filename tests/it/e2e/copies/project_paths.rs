@@ -1,0 +1,130 @@
+//! A project directory whose written paths are on two members.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+
+use serde_json::Value;
+
+use crate::e2e::copies::LIMIT;
+use crate::e2e::services::Shop;
+use crate::e2e::text;
+use crate::support::run::Invocation;
+use crate::support::wait::wait_until;
+
+const PROJECT: &str = "shop.project";
+
+/// Each of the services `a` and `b` writes the path of its own name.
+const PATHS: [&str; 2] = ["a", "b"];
+
+/// The members that have the two paths.
+type Owners = [&'static str; 2];
+
+const APART: Owners = ["local-1", "local-2"];
+const TOGETHER: Owners = ["local-2", "local-2"];
+
+fn deploy(shop: &Shop, machines: [&str; 2]) {
+    let mut lines = vec!["services:".to_owned()];
+    for (name, allowed) in PATHS.into_iter().zip(machines) {
+        fs::create_dir_all(shop.sandbox.path().join("shop").join(name)).unwrap();
+        shop.write(&format!("{name}/seed"), "deployed");
+        lines.push(format!(
+            "  {name}:
+    provider: {{type: process, options: {{command: sleep 1800}}}}
+    environment: [RAPTOR_TEST_SANDBOX]
+    volumes: ['./{name}:{name}']
+    x-machines: [{allowed}]"
+        ));
+    }
+    shop.write("compose.yaml", &lines.join("\n"));
+    shop.deploy(&["--yes"]).success();
+}
+
+fn volume(shop: &Shop, verb: &str, words: &[&str]) -> Invocation {
+    shop.sandbox.raptor(["volume", verb, PROJECT, "--yes"]).args(words).limit(2 * LIMIT)
+}
+
+fn history(shop: &Shop) -> Vec<Value> {
+    volume(shop, "history", &["-o", "json"]).success().stdout_json().as_array().unwrap().clone()
+}
+
+fn data_files(shop: &Shop, owners: Owners) -> [PathBuf; 2] {
+    [0, 1].map(|index| {
+        let file = format!("volumes/{PROJECT}/files/{}/word", PATHS[index]);
+        shop.sandbox.machine(owners[index]).join(file)
+    })
+}
+
+fn write(shop: &Shop, owners: Owners, word: &str) {
+    for file in data_files(shop, owners) {
+        fs::write(file, word).unwrap();
+    }
+}
+
+fn read(shop: &Shop, owners: Owners) -> [String; 2] {
+    data_files(shop, owners).map(|file| fs::read_to_string(file).unwrap())
+}
+
+/// Restores one path, and then the other path with the command that raptor suggests. Each snapshot in this
+/// test is named after the word in its files.
+fn restore_both_paths(shop: &Shop, owners: Owners, snapshot: &str) {
+    let [present, _] = read(shop, owners);
+    let partial = volume(shop, "restore", &["--at", snapshot, "-o", "json"]).run().status(3);
+    assert_eq!(BTreeSet::from(read(shop, owners)), BTreeSet::from([present, snapshot.to_owned()]));
+
+    let command = text(&partial.stdout_json()["remaining"][0]);
+    let arguments = command.strip_prefix(&format!("raptor volume restore {PROJECT} ")).unwrap();
+    volume(shop, "restore", &arguments.split(' ').collect::<Vec<_>>()).success();
+    assert_eq!(read(shop, owners), [snapshot; 2]);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn paths_on_two_members_survive_restores_a_move_and_a_recovery() {
+    let shop = Shop::new(3);
+    deploy(&shop, APART);
+    deploy(&shop, ["local-1, local-2, local-3"; 2]);
+    for owner in APART {
+        wait_until(LIMIT, "a copy on another member", || {
+            let rows = history(&shop);
+            let is_copied = rows.iter().any(|row| row["owner"] == owner && row["holder"] != owner);
+            if is_copied { Ok(()) } else { Err(Value::from(rows)) }
+        });
+    }
+
+    write(&shop, APART, "first");
+    volume(&shop, "snapshot", &["first"]).success();
+    write(&shop, APART, "mistake");
+    restore_both_paths(&shop, APART, "first");
+
+    write(&shop, APART, "second");
+    volume(&shop, "snapshot", &["second"]).success();
+    let last_epoch_apart = history(&shop).iter().filter_map(|row| row["epoch"].as_u64()).max();
+    shop.sandbox
+        .raptor(["service", "move", "shop/a", "local-2", "--yes"])
+        .limit(2 * LIMIT)
+        .success();
+    assert_eq!(read(&shop, TOGETHER), ["second"; 2]);
+    restore_both_paths(&shop, TOGETHER, "first");
+
+    shop.sandbox.kill_machine("local-2");
+    for survivor in ["local-1", "local-3"] {
+        shop.sandbox.wait_for_status(survivor, "local-2", "failed");
+    }
+
+    // Without the later snapshots, no snapshot has both paths, as if the member had died right after the move.
+    let later = history(&shop).into_iter().filter(|row| row["epoch"].as_u64() > last_epoch_apart);
+    let ids: BTreeSet<String> = later.map(|row| text(&row["id"])).collect();
+    for id in &ids {
+        volume(&shop, "forget", &[id.as_str()]).success();
+    }
+
+    let recovered = volume(&shop, "recover", &["--node", "local-3"]).success();
+    recovered.stdout_contains("(./a) gets").stdout_contains("(./b) gets");
+    assert_eq!(read(&shop, ["local-3"; 2]), ["second"; 2]);
+
+    // The new owner had no files to save, unless half of the directory was put in place first.
+    let is_saved =
+        |row: &Value| row["owner"] == "local-3" && text(&row["name"]).starts_with("replaced");
+    assert!(!history(&shop).iter().any(is_saved));
+}
