@@ -23,6 +23,7 @@ use raptor_planner::services::volumes::{
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
+use crate::cli::commands::volume::snapshots::restore::RestoreOptions;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
@@ -349,8 +350,7 @@ pub async fn run(
             if let Some(new_name) = &new_name {
                 check_new_name(new_name)?;
             }
-            let options =
-                snapshots::RestoreOptions { volume: name, at, new_name, driver, all, node, from };
+            let options = RestoreOptions { volume: name, at, new_name, driver, all, node, from };
             options.run(globals, connection, interrupt).await
         }
     }

@@ -1,6 +1,7 @@
 //! The commands of `raptor volume` that work on snapshots.
 
 mod project;
+pub(super) mod restore;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,27 +11,24 @@ use raptor_api::deploy::{records, records_with_removed};
 use raptor_api::request::ListImages;
 use raptor_api::snapshots::{
     CheckStore, FetchAppFiles, ForgetSnapshot, GetComputers, ListBackedUpSnapshots, ListSnapshots,
-    RecoverVolume, Recovery, RestoreMode, RestoreSnapshots, RestoreVolumes, Restored, StoreCheck,
-    TakeSnapshot, VolumeRestore,
+    RecoverVolume, Recovery, StoreCheck, TakeSnapshot,
 };
-use raptor_api::volume_history::KeptVolume;
 use raptor_model::display::abridged_list;
 use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::{
-    BEFORE_RESTORE, CopyStatus, DataName, REPLACED, Snapshot, SnapshotKind, StoreId, is_plain_name,
+    BEFORE_RESTORE, CopyStatus, REPLACED, Snapshot, SnapshotKind, StoreId, is_plain_name,
 };
-use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
-use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup, volume_group};
-use raptor_planner::services::volumes::{AppVolume, app_volumes, project_volume};
+use raptor_model::{EventKind, Member, Name, NodeId, Status, Timestamp};
+use raptor_planner::services::copies::{RecoveryPlan, VolumeGroup};
+use raptor_planner::services::volumes::{app_volumes, project_volume};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announced;
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::cli::commands::deploy::warn;
+use crate::cli::commands::volume::VolumePlan;
 use crate::cli::commands::volume::offsite::groups;
-use crate::cli::commands::volume::snapshots::project::Project;
-use crate::cli::commands::volume::{DriverArgument, VolumePlan};
 use crate::cli::connect::Connection;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
@@ -39,7 +37,6 @@ use crate::cli::operations::apps::copies::omissions;
 use crate::cli::operations::apps::readiness::unready_services;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::journal::{self, AuditEvent};
-use crate::cli::operations::volumes::uses;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, bytes, parse_duration};
 
@@ -70,7 +67,11 @@ pub(super) struct HistoryRow {
     /// All that it has.
     volumes: Vec<String>,
     #[serde(skip)]
-    place: (StoreId, NodeId, Snapshot),
+    store: StoreId,
+    #[serde(skip)]
+    holder_id: NodeId,
+    #[serde(skip)]
+    snapshot: Snapshot,
 }
 
 impl Report for Vec<HistoryRow> {
@@ -140,7 +141,9 @@ async fn read_history(
                 is_incomplete: taken.is_incomplete,
                 epoch: taken.epoch,
                 volumes: snapshot.volumes.keys().cloned().collect(),
-                place: (store.id.clone(), store.holder, snapshot.clone()),
+                store: store.id.clone(),
+                holder_id: store.holder,
+                snapshot: snapshot.clone(),
             });
         }
     }
@@ -228,11 +231,9 @@ fn check_unique_name(rows: &[HistoryRow], volume: &str, word: &str) -> Result<()
     let named: Vec<&HistoryRow> =
         rows.iter().filter(|row| row.kind == SnapshotKind::Manual && row.name == word).collect();
     let differ = |one: &HistoryRow, other: &HistoryRow| {
-        let (store, _, snapshot) = &one.place;
-        let (other_store, _, other_snapshot) = &other.place;
         // Each owner of a project directory takes a snapshot of its own paths.
-        let are_parts = store != other_store && volume == project_volume(&store.app);
-        !are_parts && !snapshot.is_copy_of(other_snapshot, volume)
+        let are_parts = one.store != other.store && volume == project_volume(&one.store.app);
+        !are_parts && !one.snapshot.is_copy_of(&other.snapshot, volume)
     };
 
     if named.iter().any(|one| named.iter().any(|other| differ(one, other))) {
@@ -386,10 +387,9 @@ pub(super) async fn forget(
     let apps = records_with_removed(&connection.client.document().await?);
     let mut holders = BTreeSet::<NodeId>::new();
     for row in rows.iter().filter(|row| row.name == name) {
-        let (store, ..) = &row.place;
-        if let Some(record) = apps.get(&store.app) {
+        if let Some(record) = apps.get(&row.store.app) {
             holders.extend(&record.snapshot_holders);
-            holders.extend(record.standbys.get(&store.owner).into_iter().flatten());
+            holders.extend(record.standbys.get(&row.store.owner).into_iter().flatten());
         }
     }
     let members = connection.client.members().await?;
@@ -403,7 +403,7 @@ pub(super) async fn forget(
         VolumePlan { plan: "delete the snapshot", volume: what.clone() },
         async move {
             confirm(globals, &format!("delete the snapshot {what}")).await?;
-            for HistoryRow { id, place: (store, node, _), .. } in rows {
+            for HistoryRow { id, store, holder_id: node, .. } in rows {
                 connection.client.call(&ForgetSnapshot { node, store, id }).await?;
             }
             let event = AuditEvent::new(
@@ -475,7 +475,7 @@ pub(super) async fn check(
         return Err(no_snapshot(&volume, LATEST, None));
     }
     let places: BTreeSet<_> =
-        rows.into_iter().map(|it| (it.holder, it.owner, it.place.1, it.place.0)).collect();
+        rows.into_iter().map(|row| (row.holder, row.owner, row.holder_id, row.store)).collect();
     Ok(Outcome::change(
         VolumePlan { plan: "check the snapshots of", volume: volume.clone() },
         async move {
@@ -501,294 +501,11 @@ pub(super) async fn check(
     ))
 }
 
-#[derive(Debug, Serialize)]
-struct SnapshotRestored {
-    restored: String,
-    /// With `--all`.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    others: Vec<String>,
-    node: Name,
-    snapshot: String,
-    at: Timestamp,
-    saved_as: Option<DataName>,
-    /// The commands that restore the paths of a project directory which are in other snapshots.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    remaining: BTreeSet<String>,
-}
-
-impl Report for SnapshotRestored {
-    fn text(&self, text: &mut Text) {
-        let Self { restored, others, node, snapshot, at, .. } = self;
-        for volume in [restored].into_iter().chain(others) {
-            text.line(format!(
-                "{volume} on {node} has the data of the snapshot {snapshot}, saved at {}",
-                at.time_of_day(wall_clock())
-            ));
-        }
-        if let Some(name) = &self.saved_as {
-            let all = if others.is_empty() { "" } else { " --all" };
-            text.note(format!(
-                "`raptor volume restore {restored} --at {name}{all}` brings back what was there"
-            ));
-        }
-    }
-
-    fn remarks(&self, text: &mut Text) {
-        for command in &self.remaining {
-            text.message(format!("warning: some paths are not restored yet; run `{command}`"));
-        }
-    }
-
-    fn exit_status(&self) -> ExitStatus {
-        if self.remaining.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
-    }
-}
-
-/// What `volume restore --at` is asked for.
-pub(super) struct RestoreOptions {
-    pub(super) volume: String,
-    pub(super) at: String,
-    pub(super) new_name: Option<String>,
-    pub(super) driver: Option<DriverArgument>,
-    pub(super) all: bool,
-    pub(super) node: Option<Name>,
-    pub(super) from: Option<String>,
-}
-
 pub(super) fn find_member<'a>(members: &'a [Member], name: &Name) -> Result<&'a Member, CliError> {
     members.iter().find(|member| member.name == *name).ok_or_else(|| {
         let known = members.iter().map(|member| member.name.as_str());
         CliError::unknown("member", name.as_str(), known, "`raptor members` lists them")
     })
-}
-
-impl RestoreOptions {
-    /// Returns `None` if the volume `name` is restored as a whole.
-    fn project<'a>(&self, apps: &'a AppRecords, name: &str) -> Option<Project<'a>> {
-        if self.new_name.is_some() { None } else { Project::find(apps, name) }
-    }
-
-    /// Leaves out the snapshots of a project directory that have no path of the member that `--node` names.
-    fn candidates(
-        &self,
-        apps: &AppRecords,
-        members: &[Member],
-        rows: &[HistoryRow],
-    ) -> Result<Vec<HistoryRow>, CliError> {
-        let mut rows = rows.to_vec();
-        if let Some(name) = &self.node
-            && let Some(project) = self.project(apps, &self.volume)
-        {
-            let node = find_member(members, name)?.id;
-            let has_paths = |row: &HistoryRow| !project.paths(row, node).is_empty();
-            // Otherwise a later check explains why this member cannot get the snapshot.
-            if rows.iter().any(has_paths) {
-                rows.retain(has_paths);
-            }
-        }
-        Ok(rows)
-    }
-
-    /// The owner, if apps use the volume; else the member that is named, owned the volume last, took the
-    /// snapshot, or keeps it.
-    fn target<'a>(
-        &self,
-        members: &'a [Member],
-        apps: &AppRecords,
-        row: &HistoryRow,
-    ) -> Result<&'a Member, CliError> {
-        let uses = uses(apps, &self.volume);
-        let named = self.node.as_ref().map(|name| find_member(members, name)).transpose()?;
-        let owners: BTreeSet<NodeId> = uses.iter().filter_map(|volume| volume.node).collect();
-        let answering =
-            |node: NodeId| members.iter().find(|it| it.id == node && it.status == Status::Alive);
-        let (store, holder, _) = &row.place;
-        if owners.is_empty() || self.new_name.is_some() {
-            let kept = KeptVolume::find(apps, &self.volume);
-            let owners = owners.iter().copied().chain(kept.iter().filter_map(|kept| kept.owner));
-            let mut likely = owners.chain([store.owner, *holder]).filter_map(answering);
-            return named
-                .or_else(|| likely.next())
-                .or_else(|| {
-                    members.iter().find(|it| answering(it.id).is_some() && !it.role.is_worker())
-                })
-                .ok_or_else(|| CliError::user("no member answers"));
-        }
-        // Each member of a project folder has other paths of it.
-        let mut fitting = owners.clone();
-        if let Some(project) = self.project(apps, &self.volume)
-            && owners.len() > 1
-        {
-            fitting.retain(|owner| !project.paths(row, *owner).is_empty());
-        }
-        let only = if fitting.len() == 1 { fitting.first().copied() } else { None };
-        let node = named.map(|member| member.id).or(only).unwrap_or(store.owner);
-        answering(node).filter(|_| owners.contains(&node)).ok_or_else(|| {
-            let volume = &self.volume;
-            CliError::user(format!("{volume} can go back only on the member that has it, while that answers"))
-                .with_hint(format!(
-                    "`raptor volume recover {volume}` gives it to another; `--as NEW` unpacks the snapshot \
-                     anywhere"
-                ))
-        })
-    }
-
-    pub(super) async fn run(
-        self,
-        globals: &GlobalOptions,
-        connection: Connection,
-        interrupt: Interrupt,
-    ) -> CommandResult<'_> {
-        let apps = records_with_removed(&connection.client.document().await?);
-        let members = connection.client.members().await?;
-        let all_rows = history(globals, &connection, &self.volume, self.from.as_ref()).await?;
-        let mut rows = self.candidates(&apps, &members, &all_rows)?;
-
-        let unrelated = self.unrelated_apps(&members, &apps)?;
-        rows.retain(|row| !unrelated.contains(&row.place.0.app));
-
-        let now = wall_clock();
-        check_unique_name(&rows, &self.volume, &self.at)?;
-        check_single_fork(&rows, &self.at)?;
-        let row = choose(&rows, &self.at, now)
-            .ok_or_else(|| no_snapshot(&self.volume, &self.at, self.from.as_ref()))?;
-        let target = self.target(&members, &apps, row)?.clone();
-        let mut volumes = self.volumes(&apps, row);
-        let snapshot = row.place.2.clone();
-        let users: Vec<AppVolume> = volumes.iter().flat_map(|it| uses(&apps, &it.name)).collect();
-        if let Some(user) = users.first().filter(|_| self.new_name.is_some()) {
-            let AppVolume { name, app, .. } = user;
-            return Err(CliError::user(format!("the volume {name} of {app} exists already")));
-        }
-        let (users, elsewhere): (Vec<_>, Vec<_>) =
-            users.into_iter().partition(|it| it.node.is_none_or(|node| node == target.id));
-        if let Some(moved) = elsewhere.iter().find(|it| users.iter().all(|own| own.name != it.name))
-        {
-            return Err(CliError::user(format!("{} is not on {} now", moved.name, target.name))
-                .with_hint("stop the services, and restore each volume without --all"));
-        }
-        let users: Vec<AppVolume> = users.into_iter().filter(|it| it.node.is_some()).collect();
-        let services: BTreeSet<(String, String)> = users
-            .iter()
-            .flat_map(|it| it.services.iter().map(|name| (it.app.clone(), name.clone())))
-            .collect();
-        let others = abridged_list(row.volumes.iter().filter(|it| **it != self.volume), NAMES_MAX);
-        if !others.is_empty() && !self.all && self.new_name.is_none() {
-            globals.note(&format!("the snapshot also has {others}; --all restores them together"));
-        }
-
-        let mut remaining = BTreeSet::new();
-        for volume in &mut volumes {
-            let Some(project) = self.project(&apps, &volume.name) else { continue };
-            project.limit(volume, row, &target)?;
-            let left = project.other_paths(&volume.keys, &self, &all_rows, &members, now);
-            warn(globals, &left.warnings);
-            remaining.extend(left.commands);
-        }
-
-        let names = volumes.iter().map(|volume| name_with_paths(&volume.name, &volume.keys));
-        let name = names.collect::<Vec<_>>().join(", ");
-        let mode = if self.new_name.is_some() { RestoreMode::Create } else { RestoreMode::Replace };
-        let app = users.first().map_or(&row.place.0.app, |user| &user.app).clone();
-
-        let mut wanted: BTreeSet<String> =
-            volumes.iter().map(|volume| volume.source.clone()).collect();
-        if self.all
-            && let Some(record) = apps.get(&app)
-            && let Some(group) = volume_group(&app, record, target.id)
-        {
-            wanted.extend(group.volumes.into_iter().map(|volume| volume.name));
-        }
-        warn(globals, &missing_data(&snapshot, &wanted));
-        if !others.is_empty() && self.new_name.is_some() {
-            globals.note(&format!("the snapshot also has {others}, which --as does not unpack"));
-        }
-        if snapshot.kind == SnapshotKind::Fork || snapshot.name.starts_with(REPLACED) {
-            globals
-                .note("warning: this snapshot's data may be much older than the time it was saved");
-        }
-
-        let request = RestoreSnapshots { node: target.id, app, volumes, mode, from: self.from };
-        let part = if snapshot.is_damaged { "what is left of the damaged" } else { "the" };
-        let (label, time) = (snapshot.label(), snapshot.at.time_of_day(now));
-        let what =
-            format!("{name} on {} from {part} snapshot {label}, saved at {time}", target.name);
-        let plan = VolumePlan { plan: "restore volume", volume: what.clone() };
-        let (node, services) = (target.name, services.into_iter().collect());
-        let restore = PlannedRestore { request, node, snapshot, services, what, remaining };
-        Ok(Outcome::change(plan, async move {
-            Ok(restore.perform(globals, &connection, &interrupt).await?.into())
-        }))
-    }
-
-    /// The apps that have a different volume of this name than the volume to restore.
-    ///
-    /// # Errors
-    ///
-    /// Fails if several apps have such a volume on different members, and `--node` does not choose.
-    fn unrelated_apps(
-        &self,
-        members: &[Member],
-        apps: &AppRecords,
-    ) -> Result<Vec<String>, CliError> {
-        if self.new_name.is_some() {
-            return Ok(Vec::new());
-        }
-
-        let owner_in = |app: &str| apps.get(app)?.volumes.get(&self.volume).copied();
-        let users = uses(apps, &self.volume);
-        let mut owners: BTreeSet<NodeId> = if users.is_empty() {
-            apps.keys().filter_map(|app| owner_in(app)).collect()
-        } else {
-            users.iter().filter_map(|user| owner_in(&user.app)).collect()
-        };
-        if let Some(name) = &self.node {
-            let named = find_member(members, name)?.id;
-            owners.retain(|owner| *owner == named);
-        }
-        if owners.len() > 1 {
-            return Err(CliError::usage(format!("several apps have a volume {}", self.volume))
-                .with_hint("name the member: --node NAME"));
-        }
-
-        let Some(target) = owners.first() else { return Ok(Vec::new()) };
-        let unrelated =
-            apps.keys().filter(|app| owner_in(app).is_some_and(|owner| owner != *target));
-        Ok(unrelated.cloned().collect())
-    }
-
-    /// Whether `source` is restored as a Docker volume. The snapshot may be of a deleted volume with the
-    /// other driver, which the app would not see.
-    fn is_for_container(&self, apps: &AppRecords, snapshot: &Snapshot, source: &str) -> bool {
-        if let Some(driver) = self.driver {
-            return driver == DriverArgument::Docker;
-        }
-
-        let was_container = snapshot.volumes.get(source).is_some_and(|taken| taken.is_container);
-        let users = uses(apps, source);
-        if users.iter().any(|user| user.is_container == was_container) {
-            return was_container;
-        }
-        users.first().map_or(was_container, |user| user.is_container)
-    }
-
-    /// The one that is named comes first.
-    fn volumes(&self, apps: &AppRecords, row: &HistoryRow) -> Vec<VolumeRestore> {
-        let (store, holder, snapshot) = &row.place;
-        let others = row.volumes.iter().filter(|name| self.all && **name != self.volume);
-        let volume = |source: &String| VolumeRestore {
-            name: self.new_name.as_ref().unwrap_or(source).clone(),
-            is_container: self.is_for_container(apps, snapshot, source),
-            snapshot: snapshot.id.clone(),
-            source: source.clone(),
-            keys: BTreeSet::new(),
-            kept_paths: BTreeSet::new(),
-            computer: None,
-            holder: *holder,
-            store: store.clone(),
-        };
-        [&self.volume].into_iter().chain(others).map(volume).collect()
-    }
 }
 
 /// Formats a project directory as `shop.project (./data)`, and any other volume as its name.
@@ -797,64 +514,6 @@ fn name_with_paths(name: &str, keys: &BTreeSet<String>) -> String {
         return format!("{name} ({})", abridged_list(keys, NAMES_MAX));
     }
     name.to_owned()
-}
-
-/// One sentence for each of the `wanted` volumes that `snapshot` lacks in whole or in part.
-fn missing_data(snapshot: &Snapshot, wanted: &BTreeSet<String>) -> Vec<String> {
-    let mut lines = Vec::new();
-    for name in wanted {
-        match snapshot.volumes.get(name) {
-            None => lines.push(format!("the snapshot lacks {name}, which keeps its present data")),
-            Some(taken) if taken.is_incomplete => lines.push(format!(
-                "the snapshot of {name} lacks paths that were too long, too deep or too large"
-            )),
-            Some(_) => {}
-        }
-    }
-    lines
-}
-
-/// A [`RestoreOptions`] whose snapshot and member are chosen.
-struct PlannedRestore {
-    request: RestoreSnapshots,
-    node: Name,
-    snapshot: Snapshot,
-    /// Those that restart, each with its app.
-    services: Vec<(String, String)>,
-    what: String,
-    /// See [`SnapshotRestored::remaining`].
-    remaining: BTreeSet<String>,
-}
-
-impl PlannedRestore {
-    async fn perform(
-        self,
-        globals: &GlobalOptions,
-        connection: &Connection,
-        interrupt: &Interrupt,
-    ) -> Result<SnapshotRestored, CliError> {
-        let Self { request, node, snapshot, services, what, remaining } = self;
-        let mut names = request.volumes.iter().map(|volume| volume.name.clone());
-        let (name, others) = (names.next().unwrap_or_default(), names.collect());
-        let replaces = request.mode == RestoreMode::Replace;
-        if replaces || snapshot.is_damaged {
-            let restarts = services.iter().map(|(app, it)| format!("; {app}/{it} restarts"));
-            let restarts = restarts.collect::<Vec<_>>().concat();
-            confirm(globals, &format!("restore {what} (what is there is saved first{restarts})"))
-                .await?;
-        }
-
-        let request = RestoreVolumes { restore: request, snapshot: snapshot.clone() };
-        let unpacking = connection.client.call(&request);
-        let Restored { saved_as, warnings, .. } =
-            until_interrupted("the snapshot to be unpacked", unpacking, interrupt).await?;
-        warn(globals, &warnings);
-        let event = AuditEvent::new(EventKind::Volume, &name, &format!("restored {what}"));
-        journal::record(&connection.client, vec![event]).await;
-        warn(globals, &unready_services(&connection.client, (&services, &node), interrupt).await?);
-        let (snapshot, at) = (snapshot.label().to_owned(), snapshot.at);
-        Ok(SnapshotRestored { restored: name, others, node, snapshot, at, saved_as, remaining })
-    }
 }
 
 pub(super) async fn until_interrupted<T>(
@@ -1054,7 +713,9 @@ mod tests {
             is_incomplete: false,
             epoch,
             volumes: Vec::new(),
-            place: (StoreId { app: "shop".to_owned(), owner: node }, node, Snapshot::default()),
+            store: StoreId { app: "shop".to_owned(), owner: node },
+            holder_id: node,
+            snapshot: Snapshot::default(),
         };
         // The first owner was cut off and given up, and took one more.
         let rows = [
@@ -1085,7 +746,7 @@ mod tests {
 
         let mut rows = rows;
         for row in &mut rows {
-            row.place.2.volumes.entry("db".to_owned()).or_default().content.clone_from(&row.id);
+            row.snapshot.volumes.entry("db".to_owned()).or_default().content.clone_from(&row.id);
         }
         assert!(check_unique_name(&rows, "db", "good").is_err());
         assert!(check_unique_name(&rows[1..], "db", "good").is_ok());
@@ -1142,18 +803,5 @@ mod tests {
         for word in ["", "14", "yesterday", "25:00", "ééééééé:ééé"] {
             assert_eq!(parse_time(word, now), None, "{word}");
         }
-    }
-
-    #[test]
-    fn restore_names_the_volumes_that_its_snapshot_lacks_in_whole_or_in_part() {
-        let mut snapshot = Snapshot::default();
-        snapshot.volumes.entry("db".to_owned()).or_default();
-        snapshot.volumes.entry("deep".to_owned()).or_default().is_incomplete = true;
-
-        let lines = missing_data(&snapshot, &["db", "deep", "media"].map(str::to_owned).into());
-
-        assert_eq!(lines.len(), 2);
-        assert!(lines[0].contains("deep lacks paths"), "{lines:?}");
-        assert!(lines[1].contains("lacks media"), "{lines:?}");
     }
 }

@@ -8,7 +8,8 @@ use raptor_model::{AppRecord, AppRecords, Member, NodeId, Timestamp};
 use raptor_planner::services::copies::{authored_paths, paths_on};
 use raptor_planner::services::volumes::{histories_of, project_volume, volumes_of};
 
-use crate::cli::commands::volume::snapshots::{HistoryRow, RestoreOptions, choose};
+use crate::cli::commands::volume::snapshots::restore::RestoreOptions;
+use crate::cli::commands::volume::snapshots::{HistoryRow, choose};
 use crate::cli::error::CliError;
 
 /// A project directory whose paths have recorded owners.
@@ -40,8 +41,7 @@ impl<'a> Project<'a> {
 
     /// Returns the paths that the snapshot of `row` may replace on `node`.
     pub(super) fn paths(&self, row: &HistoryRow, node: NodeId) -> BTreeSet<String> {
-        let (store, _, snapshot) = &row.place;
-        let mut paths = authored_paths(self.record, store, snapshot);
+        let mut paths = authored_paths(self.record, &row.store, &row.snapshot);
 
         // A directory that no app uses can be restored on any member, which then owns the paths.
         if !self.used_paths.is_empty() {

@@ -1,0 +1,467 @@
+//! `raptor volume restore`: chooses a snapshot and a member, and lets that member unpack the snapshot.
+
+use std::collections::BTreeSet;
+
+use raptor_api::deploy::records_with_removed;
+use raptor_api::snapshots::{
+    RestoreMode, RestoreSnapshots, RestoreVolumes, Restored, VolumeRestore,
+};
+use raptor_api::volume_history::KeptVolume;
+use raptor_model::display::abridged_list;
+use raptor_model::snapshot::{DataName, REPLACED, Snapshot, SnapshotKind};
+use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
+use raptor_planner::services::copies::volume_group;
+use raptor_planner::services::volumes::AppVolume;
+use raptor_sys::clock::wall_clock;
+use serde::Serialize;
+
+use crate::cli::commands::deploy::warn;
+use crate::cli::commands::volume::snapshots::project::Project;
+use crate::cli::commands::volume::snapshots::{
+    HistoryRow, NAMES_MAX, check_single_fork, check_unique_name, choose, find_member, history,
+    name_with_paths, no_snapshot, until_interrupted,
+};
+use crate::cli::commands::volume::{DriverArgument, VolumePlan};
+use crate::cli::connect::Connection;
+use crate::cli::error::{CliError, ExitStatus};
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::interrupt::Interrupt;
+use crate::cli::operations::apps::readiness::unready_services;
+use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::journal::{self, AuditEvent};
+use crate::cli::operations::volumes::uses;
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{Report, Text};
+
+/// What `volume restore --at` is asked for.
+pub struct RestoreOptions {
+    pub volume: String,
+    pub at: String,
+    pub new_name: Option<String>,
+    pub driver: Option<DriverArgument>,
+    pub all: bool,
+    pub node: Option<Name>,
+    pub from: Option<String>,
+}
+
+impl RestoreOptions {
+    pub async fn run(
+        self,
+        globals: &GlobalOptions,
+        connection: Connection,
+        interrupt: Interrupt,
+    ) -> CommandResult<'_> {
+        let apps = records_with_removed(&connection.client.document().await?);
+        let members = connection.client.members().await?;
+        let rows = history(globals, &connection, &self.volume, self.from.as_ref()).await?;
+
+        let restore = self.plan(globals, &apps, &members, &rows)?;
+        let plan = VolumePlan { plan: "restore volume", volume: restore.what.clone() };
+        Ok(Outcome::change(plan, async move {
+            Ok(restore.perform(globals, &connection, &interrupt).await?.into())
+        }))
+    }
+
+    /// Decides what is restored where, and prints the warnings. `rows` are all snapshots of the volume.
+    fn plan(
+        &self,
+        globals: &GlobalOptions,
+        apps: &AppRecords,
+        members: &[Member],
+        rows: &[HistoryRow],
+    ) -> Result<PlannedRestore, CliError> {
+        let now = wall_clock();
+        let row = self.choose_snapshot(apps, members, rows, now)?;
+        let target = self.target(members, apps, &row)?;
+        let mut volumes = self.volumes(apps, &row);
+        let users = self.users_on(apps, &volumes, target)?;
+
+        let mut remaining = BTreeSet::new();
+        for volume in &mut volumes {
+            let Some(project) = self.project(apps, &volume.name) else { continue };
+            project.limit(volume, &row, target)?;
+            let left = project.other_paths(&volume.keys, self, rows, members, now);
+            warn(globals, &left.warnings);
+            remaining.extend(left.commands);
+        }
+
+        let request = RestoreSnapshots {
+            node: target.id,
+            app: users.first().map_or(&row.store.app, |user| &user.app).clone(),
+            volumes,
+            mode: if self.new_name.is_some() { RestoreMode::Create } else { RestoreMode::Replace },
+            from: self.from.clone(),
+        };
+        self.print_caveats(globals, apps, &request, &row);
+
+        Ok(PlannedRestore {
+            what: describe(&request.volumes, &target.name, &row.snapshot, now),
+            request,
+            node: target.name.clone(),
+            snapshot: row.snapshot,
+            services: services_of(&users),
+            remaining,
+        })
+    }
+
+    /// Returns the snapshot that `--at` names. Fails if there is none, or if the name is ambiguous.
+    fn choose_snapshot(
+        &self,
+        apps: &AppRecords,
+        members: &[Member],
+        rows: &[HistoryRow],
+        now: Timestamp,
+    ) -> Result<HistoryRow, CliError> {
+        let mut rows = self.candidates(apps, members, rows)?;
+        let unrelated = self.unrelated_apps(members, apps)?;
+        rows.retain(|row| !unrelated.contains(&row.store.app));
+
+        check_unique_name(&rows, &self.volume, &self.at)?;
+        check_single_fork(&rows, &self.at)?;
+        let chosen = choose(&rows, &self.at, now).cloned();
+        chosen.ok_or_else(|| no_snapshot(&self.volume, &self.at, self.from.as_ref()))
+    }
+
+    /// Returns `None` if the volume `name` is restored as a whole.
+    fn project<'a>(&self, apps: &'a AppRecords, name: &str) -> Option<Project<'a>> {
+        if self.new_name.is_some() { None } else { Project::find(apps, name) }
+    }
+
+    /// Leaves out the snapshots of a project directory that have no path of the member that `--node` names.
+    fn candidates(
+        &self,
+        apps: &AppRecords,
+        members: &[Member],
+        rows: &[HistoryRow],
+    ) -> Result<Vec<HistoryRow>, CliError> {
+        let mut rows = rows.to_vec();
+        if let Some(name) = &self.node
+            && let Some(project) = self.project(apps, &self.volume)
+        {
+            let node = find_member(members, name)?.id;
+            let has_paths = |row: &HistoryRow| !project.paths(row, node).is_empty();
+            // Otherwise a later check explains why this member cannot get the snapshot.
+            if rows.iter().any(has_paths) {
+                rows.retain(has_paths);
+            }
+        }
+        Ok(rows)
+    }
+
+    /// Chooses the member that gets the data. A volume that apps use is restored on its owner.
+    fn target<'a>(
+        &self,
+        members: &'a [Member],
+        apps: &AppRecords,
+        row: &HistoryRow,
+    ) -> Result<&'a Member, CliError> {
+        let named = self.node.as_ref().map(|name| find_member(members, name)).transpose()?;
+        let owners: BTreeSet<NodeId> =
+            uses(apps, &self.volume).iter().filter_map(|volume| volume.node).collect();
+        let reachable = || members.iter().filter(|member| member.status == Status::Alive);
+        let find_reachable = |node: NodeId| reachable().find(|member| member.id == node);
+
+        if owners.is_empty() || self.new_name.is_some() {
+            let kept = KeptVolume::find(apps, &self.volume);
+            let last_owners = kept.iter().filter_map(|kept| kept.owner);
+            let mut preferred =
+                owners.iter().copied().chain(last_owners).chain([row.store.owner, row.holder_id]);
+            return named
+                .or_else(|| preferred.find_map(find_reachable))
+                .or_else(|| reachable().find(|member| !member.role.is_worker()))
+                .ok_or_else(|| CliError::user("no member answers"));
+        }
+
+        // Each owner of a project directory has different paths of it.
+        let mut fitting = owners.clone();
+        if let Some(project) = self.project(apps, &self.volume)
+            && owners.len() > 1
+        {
+            fitting.retain(|owner| !project.paths(row, *owner).is_empty());
+        }
+        let only = if fitting.len() == 1 { fitting.first().copied() } else { None };
+        let node = named.map(|member| member.id).or(only).unwrap_or(row.store.owner);
+        if owners.contains(&node)
+            && let Some(owner) = find_reachable(node)
+        {
+            return Ok(owner);
+        }
+
+        let volume = &self.volume;
+        let message =
+            format!("{volume} can go back only on the member that has it, while that answers");
+        Err(CliError::user(message).with_hint(format!(
+            "`raptor volume recover {volume}` gives it to another; `--as NEW` unpacks the snapshot anywhere"
+        )))
+    }
+
+    /// Returns how apps use `volumes` on `target`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `--as` names the volume of an app, or if one of the volumes is on another member.
+    fn users_on(
+        &self,
+        apps: &AppRecords,
+        volumes: &[VolumeRestore],
+        target: &Member,
+    ) -> Result<Vec<AppVolume>, CliError> {
+        let mut found = Vec::new();
+        for VolumeRestore { name, .. } in volumes {
+            let users = uses(apps, name);
+            let Some(AppVolume { app, .. }) = users.first() else { continue };
+            if self.new_name.is_some() {
+                return Err(CliError::user(format!("the volume {name} of {app} exists already")));
+            }
+            if users.iter().all(|user| user.node.is_some_and(|node| node != target.id)) {
+                return Err(CliError::user(format!("{name} is not on {} now", target.name))
+                    .with_hint("stop the services, and restore each volume without --all"));
+            }
+            found.extend(users.into_iter().filter(|user| user.node == Some(target.id)));
+        }
+        Ok(found)
+    }
+
+    /// Tells the user how the snapshot differs from what they may expect to get back.
+    fn print_caveats(
+        &self,
+        globals: &GlobalOptions,
+        apps: &AppRecords,
+        request: &RestoreSnapshots,
+        row: &HistoryRow,
+    ) {
+        let others =
+            abridged_list(row.volumes.iter().filter(|name| **name != self.volume), NAMES_MAX);
+        if !others.is_empty() && self.new_name.is_some() {
+            globals.note(&format!("the snapshot also has {others}, which --as does not unpack"));
+        } else if !others.is_empty() && !self.all {
+            globals.note(&format!("the snapshot also has {others}; --all restores them together"));
+        }
+
+        let mut wanted: BTreeSet<String> =
+            request.volumes.iter().map(|volume| volume.source.clone()).collect();
+        if self.all
+            && let Some(record) = apps.get(&request.app)
+            && let Some(group) = volume_group(&request.app, record, request.node)
+        {
+            wanted.extend(group.volumes.into_iter().map(|volume| volume.name));
+        }
+        warn(globals, &missing_data(&row.snapshot, &wanted));
+
+        if row.kind == SnapshotKind::Fork || row.name.starts_with(REPLACED) {
+            globals
+                .note("warning: this snapshot's data may be much older than the time it was saved");
+        }
+    }
+
+    /// The apps that have a different volume of this name than the volume to restore.
+    ///
+    /// # Errors
+    ///
+    /// Fails if several apps have such a volume on different members, and `--node` does not choose.
+    fn unrelated_apps(
+        &self,
+        members: &[Member],
+        apps: &AppRecords,
+    ) -> Result<Vec<String>, CliError> {
+        if self.new_name.is_some() {
+            return Ok(Vec::new());
+        }
+
+        let owner_in = |app: &str| apps.get(app)?.volumes.get(&self.volume).copied();
+        let users = uses(apps, &self.volume);
+        let mut owners: BTreeSet<NodeId> = if users.is_empty() {
+            apps.keys().filter_map(|app| owner_in(app)).collect()
+        } else {
+            users.iter().filter_map(|user| owner_in(&user.app)).collect()
+        };
+        if let Some(name) = &self.node {
+            let named = find_member(members, name)?.id;
+            owners.retain(|owner| *owner == named);
+        }
+        if owners.len() > 1 {
+            return Err(CliError::usage(format!("several apps have a volume {}", self.volume))
+                .with_hint("name the member: --node NAME"));
+        }
+
+        let Some(target) = owners.first() else { return Ok(Vec::new()) };
+        let unrelated =
+            apps.keys().filter(|app| owner_in(app).is_some_and(|owner| owner != *target));
+        Ok(unrelated.cloned().collect())
+    }
+
+    /// Whether `source` is restored as a Docker volume. The snapshot may be of a deleted volume with the
+    /// other driver, which the app would not see.
+    fn is_for_container(&self, apps: &AppRecords, snapshot: &Snapshot, source: &str) -> bool {
+        if let Some(driver) = self.driver {
+            return driver == DriverArgument::Docker;
+        }
+
+        let was_container = snapshot.volumes.get(source).is_some_and(|taken| taken.is_container);
+        let users = uses(apps, source);
+        if users.iter().any(|user| user.is_container == was_container) {
+            return was_container;
+        }
+        users.first().map_or(was_container, |user| user.is_container)
+    }
+
+    /// Returns the volumes to restore. The volume that the user named comes first.
+    fn volumes(&self, apps: &AppRecords, row: &HistoryRow) -> Vec<VolumeRestore> {
+        let HistoryRow { store, holder_id, snapshot, .. } = row;
+        let others = row.volumes.iter().filter(|name| self.all && **name != self.volume);
+        let volume = |source: &String| VolumeRestore {
+            name: self.new_name.as_ref().unwrap_or(source).clone(),
+            is_container: self.is_for_container(apps, snapshot, source),
+            snapshot: snapshot.id.clone(),
+            source: source.clone(),
+            keys: BTreeSet::new(),
+            kept_paths: BTreeSet::new(),
+            computer: None,
+            holder: *holder_id,
+            store: store.clone(),
+        };
+        [&self.volume].into_iter().chain(others).map(volume).collect()
+    }
+}
+
+/// Returns each service of `users` once, as the names of the app and the service.
+fn services_of(users: &[AppVolume]) -> Vec<(String, String)> {
+    let mut services = BTreeSet::new();
+    for user in users {
+        services.extend(user.services.iter().map(|service| (user.app.clone(), service.clone())));
+    }
+    services.into_iter().collect()
+}
+
+/// Describes a restore for its plan, its confirmation and its event.
+fn describe(volumes: &[VolumeRestore], node: &Name, snapshot: &Snapshot, now: Timestamp) -> String {
+    let names = volumes.iter().map(|volume| name_with_paths(&volume.name, &volume.keys));
+    let names = names.collect::<Vec<_>>().join(", ");
+    let part = if snapshot.is_damaged { "what is left of the damaged" } else { "the" };
+    let time = snapshot.at.time_of_day(now);
+    format!("{names} on {node} from {part} snapshot {}, saved at {time}", snapshot.label())
+}
+
+/// One sentence for each of the `wanted` volumes that `snapshot` lacks in whole or in part.
+fn missing_data(snapshot: &Snapshot, wanted: &BTreeSet<String>) -> Vec<String> {
+    let mut lines = Vec::new();
+    for name in wanted {
+        match snapshot.volumes.get(name) {
+            None => lines.push(format!("the snapshot lacks {name}, which keeps its present data")),
+            Some(taken) if taken.is_incomplete => lines.push(format!(
+                "the snapshot of {name} lacks paths that were too long, too deep or too large"
+            )),
+            Some(_) => {}
+        }
+    }
+    lines
+}
+
+/// A [`RestoreOptions`] whose snapshot and member are chosen.
+struct PlannedRestore {
+    request: RestoreSnapshots,
+    node: Name,
+    snapshot: Snapshot,
+    /// The services that restart, each with its app.
+    services: Vec<(String, String)>,
+    what: String,
+    /// See [`SnapshotRestored::remaining`].
+    remaining: BTreeSet<String>,
+}
+
+impl PlannedRestore {
+    async fn perform(
+        self,
+        globals: &GlobalOptions,
+        connection: &Connection,
+        interrupt: &Interrupt,
+    ) -> Result<SnapshotRestored, CliError> {
+        let Self { request, node, snapshot, services, what, remaining } = self;
+        let mut names = request.volumes.iter().map(|volume| volume.name.clone());
+        let name = names.next().unwrap_or_default();
+        let others = names.collect();
+
+        let replaces = request.mode == RestoreMode::Replace;
+        if replaces || snapshot.is_damaged {
+            let restarts =
+                services.iter().map(|(app, service)| format!("; {app}/{service} restarts"));
+            let restarts = restarts.collect::<Vec<_>>().concat();
+            confirm(globals, &format!("restore {what} (what is there is saved first{restarts})"))
+                .await?;
+        }
+
+        let request = RestoreVolumes { restore: request, snapshot: snapshot.clone() };
+        let unpacking = connection.client.call(&request);
+        let Restored { saved_as, warnings, .. } =
+            until_interrupted("the snapshot to be unpacked", unpacking, interrupt).await?;
+        warn(globals, &warnings);
+        let event = AuditEvent::new(EventKind::Volume, &name, &format!("restored {what}"));
+        journal::record(&connection.client, vec![event]).await;
+        warn(globals, &unready_services(&connection.client, (&services, &node), interrupt).await?);
+
+        let at = snapshot.at;
+        let snapshot = snapshot.label().to_owned();
+        Ok(SnapshotRestored { restored: name, others, node, snapshot, at, saved_as, remaining })
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct SnapshotRestored {
+    restored: String,
+    /// With `--all`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    others: Vec<String>,
+    node: Name,
+    snapshot: String,
+    at: Timestamp,
+    saved_as: Option<DataName>,
+    /// The commands that restore the paths of a project directory which are in other snapshots.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    remaining: BTreeSet<String>,
+}
+
+impl Report for SnapshotRestored {
+    fn text(&self, text: &mut Text) {
+        let Self { restored, others, node, snapshot, at, .. } = self;
+        for volume in [restored].into_iter().chain(others) {
+            text.line(format!(
+                "{volume} on {node} has the data of the snapshot {snapshot}, saved at {}",
+                at.time_of_day(wall_clock())
+            ));
+        }
+        if let Some(name) = &self.saved_as {
+            let all = if others.is_empty() { "" } else { " --all" };
+            text.note(format!(
+                "`raptor volume restore {restored} --at {name}{all}` brings back what was there"
+            ));
+        }
+    }
+
+    fn remarks(&self, text: &mut Text) {
+        for command in &self.remaining {
+            text.message(format!("warning: some paths are not restored yet; run `{command}`"));
+        }
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        if self.remaining.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restore_names_the_volumes_that_its_snapshot_lacks_in_whole_or_in_part() {
+        let mut snapshot = Snapshot::default();
+        snapshot.volumes.entry("db".to_owned()).or_default();
+        snapshot.volumes.entry("deep".to_owned()).or_default().is_incomplete = true;
+
+        let lines = missing_data(&snapshot, &["db", "deep", "media"].map(str::to_owned).into());
+
+        assert_eq!(lines.len(), 2);
+        assert!(lines[0].contains("deep lacks paths"), "{lines:?}");
+        assert!(lines[1].contains("lacks media"), "{lines:?}");
+    }
+}
