@@ -65,9 +65,9 @@ fn named_snapshot_that_only_the_new_owner_has_is_unprotected() {
     ];
     let volumes = volumes_of("shop", &moved());
 
-    let names = unprotected_snapshots(&volumes[0], &stores, &Computers::default());
+    let found = unprotected_snapshots(&volumes[0], &stores, &Computers::default());
 
-    assert_eq!(names, BTreeSet::from(["once".to_owned()]));
+    assert_eq!(found, BTreeSet::from(["once".to_owned()]));
 }
 
 #[test]
