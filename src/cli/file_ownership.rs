@@ -90,8 +90,9 @@ pub fn chown_hint(path: &Path) -> Option<String> {
     // If the user owns the file, the problem is its permissions, not its owner.
     fs::symlink_metadata(&first).ok().filter(|metadata| metadata.uid() != user.as_raw())?;
     let target = if first == path { own } else { first.as_path() };
-    let (group, target) = (rustix::process::getegid(), hint_argument(target.display()));
-    let (user, group) = (user.as_raw(), group.as_raw());
+    let target = hint_argument(target.display());
+    let user = user.as_raw();
+    let group = rustix::process::getegid().as_raw();
     Some(format!("`sudo chown -R {user}:{group} {target}` gives it back to you"))
 }
 

@@ -102,7 +102,7 @@ impl Membership {
             members.insert(*node, member);
         }
         Self {
-            coordinator: coordinator(seen).filter(|_| seen.is_settled),
+            coordinator: if seen.is_settled { coordinator(seen) } else { None },
             members,
             computers: seen.computers.clone(),
         }

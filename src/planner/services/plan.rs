@@ -162,7 +162,8 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     // Tasks that end may make room.
     let is_at_rest = plan.steps.is_empty() && !view.tasks.iter().any(TaskView::is_ending);
     plan.is_settled &= !may_fail || placer.shortage.is_none();
-    let obstacle = failed_fetch.or(placer.shortage.filter(|_| is_at_rest));
+    let shortage = if is_at_rest { placer.shortage } else { None };
+    let obstacle = failed_fetch.or(shortage);
     if may_fail && let Some(failure) = failure::find(view, members, obstacle) {
         // Nothing else is done for an attempt that has failed. The next plan leads back.
         (plan.is_complete, plan.is_settled) = (false, false);

@@ -41,7 +41,9 @@ pub(super) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunP
         }
         let (app, place) = (&request.app, agent.apps().place_run(&request)?);
         let apps = agent.handle().ask(Command::Apps).await?;
-        if let Some(record) = apps.get(app).filter(|_| !place.volumes.is_empty()) {
+        if !place.volumes.is_empty()
+            && let Some(record) = apps.get(app)
+        {
             // A volume that has found an owner meanwhile must keep it.
             let is_free =
                 |key: &&String| !record.volumes.contains_key(*key) || is_exclusive(record, key);

@@ -105,7 +105,7 @@ async fn check_ports(targets: &Targets, machines: &mut [Machine]) {
 
 async fn check_ports_of(machine: &mut Machine, services: &[ServiceReport]) {
     let has_login = matches!(machine.login, Some(Ok(())));
-    let endpoint = machine.target.endpoint.as_ref().filter(|_| has_login);
+    let endpoint = if has_login { machine.target.endpoint.as_ref() } else { None };
     machine.ports = PortCheck::run(&machine.target.name, endpoint, services).await;
 }
 

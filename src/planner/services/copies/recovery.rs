@@ -190,7 +190,7 @@ pub fn plan_recovery(
         owner_name: owner.name.clone(),
         stranded: stranded
             .map(|(_, data)| data)
-            .filter(|it| is_awaited(record, app, it))
+            .filter(|volume| is_awaited(record, app, volume))
             .chain(uncopied_paths)
             .collect(),
         fits_placement: fits(owner),

@@ -437,8 +437,8 @@ impl<'a> Rollout<'a> {
         }
         let mut budget = self.budget(out_of_service);
         for task in &tasks.outdated {
-            let place = tasks.missing.iter().find(|place| place.has(task));
-            let Some(place) = place.filter(|_| is_open(task)) else {
+            let place = tasks.missing.iter().find(|place| place.has(task) && is_open(task));
+            let Some(place) = place else {
                 // Its end takes no further place out of service.
                 retired.push(*task);
                 continue;

@@ -263,9 +263,13 @@ impl<'a> Place<'a> {
         };
 
         // Apps can share a named volume, but not the paths of their project directories.
-        let apps = situation.apps.values().filter(|_| claim.kind != DataKind::ProjectPath);
-        let histories =
-            apps.chain([situation.record]).filter_map(|app| app.data.histories.get(key));
+        let mut apps = Vec::new();
+        if claim.kind != DataKind::ProjectPath {
+            apps.extend(situation.apps.values());
+        }
+        apps.push(situation.record);
+
+        let histories = apps.into_iter().filter_map(|app| app.data.histories.get(key));
         let histories =
             histories.filter(|history| history.has_been_on(chosen.node)).collect::<Vec<_>>();
         if histories.iter().any(|history| history.owner().is_some_and(is_chosen)) {
