@@ -5,6 +5,7 @@
 //! | `task.json` | the [`TaskSpec`] | the agent, before anything starts |
 //! | `stop.json` | that the task must stop | the agent |
 //! | `state.json` | the [`ProcessState`] | the supervisor |
+//! | `*.spare` | reserved space, so that a task that has filled the disk can be stopped | the agent |
 //! | `supervisor.lock` | locked while a supervisor runs | |
 //! | `stdout`, `stderr` | the program's output as pipes that survive the supervisor | the program |
 //! | `log/N` | the output with times | the supervisor |
@@ -37,6 +38,9 @@ use crate::{TaskCause, volume_name};
 
 /// A revision has at most some hundred kilobytes.
 const FILE_SIZE_MAX: u64 = 16 * 1024 * 1024;
+
+/// The size of a spare file in bytes. This is one block on most file systems.
+const SPARE_SIZE: usize = 4096;
 
 /// Prefix of a folder that is being made. No id of a task begins with a dot.
 const STAGING_PREFIX: &str = ".new-";
@@ -131,6 +135,11 @@ impl TaskFolder {
             let path = staging.path.join(pipe);
             raptor_sys::os::mkfifo(&path)
                 .map_err(|error| FileError::new("create", &path)(error.into()))?;
+        }
+        for name in ["stop.json", "state.json"] {
+            // JSON allows trailing spaces, so a shorter value can overwrite these in place.
+            let path = staging.spare(name);
+            write_new(&path, &[b' '; SPARE_SIZE]).map_err(FileError::new("write", &path))?;
         }
         staging.write("task.json", spec)?;
         prepare(&staging.work())?;
@@ -243,7 +252,11 @@ impl TaskFolder {
     pub(super) fn write_state(&self, state: &ProcessState) -> Result<(), FileError> {
         if state.is_final() {
             // A job that is done must stay done after a power failure.
-            return write_atomic(&self.path.join("state.json"), &to_json(state));
+            let written = write_atomic(&self.path.join("state.json"), &to_json(state));
+            if written.is_err() && self.write_with_spare("state.json", state).is_ok() {
+                return Ok(());
+            }
+            return written;
         }
         self.write("state.json", state)
     }
@@ -254,7 +267,13 @@ impl TaskFolder {
 
     pub(super) fn request_stop(&self, grace: Duration) -> Result<(), FileError> {
         let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
-        self.write("stop.json", &StopRequest { grace_ms })?;
+        let request = StopRequest { grace_ms };
+        if let Err(error) = self.write("stop.json", &request)
+            && self.write_with_spare("stop.json", &request).is_err()
+        {
+            return Err(error);
+        }
+
         // The lock names the supervisor as the kernel knows it, so that no other process gets the signal.
         if let Some(pid) = self.supervisor() {
             let _ = rustix::process::kill_process(pid, Signal::TERM);
@@ -329,11 +348,26 @@ impl TaskFolder {
         let path = self.path.join(name);
         let staging = self.path.join(format!("{name}.new"));
         let _ = fs::remove_file(&staging);
-        let mut options = OpenOptions::new();
-        let written = options.write(true).create_new(true).mode(0o600).open(&staging);
-        let written = written.and_then(|mut file| file.write_all(&to_json(value)));
+        let written = write_new(&staging, &to_json(value));
         written.and_then(|()| fs::rename(&staging, &path)).map_err(FileError::new("write", &path))
     }
+
+    fn spare(&self, name: &str) -> PathBuf {
+        self.path.join(format!("{name}.spare"))
+    }
+
+    /// Replaces a file without allocating space. This works once for each file.
+    fn write_with_spare(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
+        let mut spare = OpenOptions::new().write(true).open(self.spare(name))?;
+        spare.write_all(&to_json(value))?;
+        spare.sync_all()?;
+        fs::rename(self.spare(name), self.path.join(name))
+    }
+}
+
+/// Creates a file that only its owner can read.
+fn write_new(path: &Path, content: &[u8]) -> io::Result<()> {
+    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?.write_all(content)
 }
 
 /// Returns whether a boot has removed a path in memory. Another user may have created it again since.

@@ -88,6 +88,7 @@ async fn agent_evicts_the_owner_of_a_volume_only_by_force() {
 async fn member_that_is_being_removed_takes_over_no_volume() {
     let machines = cluster(2).await;
     let node = machines[1].node;
+    let _socket = machines[1].serve();
     let client = machines[0].serve();
     client.call(&RefuseData { node }).await.unwrap();
 

@@ -161,7 +161,6 @@ impl ServiceWrite {
                 break waited;
             }
         };
-        let note = last.map(|service| service.note).unwrap_or_default();
         match waited {
             Waited::Done(service) => {
                 let service = service?;
@@ -180,10 +179,16 @@ impl ServiceWrite {
             }
             Waited::Interrupted => Err(interrupted()),
             Waited::TimedOut => {
-                let why = format!("{name} is not ready: {note}");
+                let why = match last {
+                    Some(service) if service.replicas == 0 => format!("{name} has not stopped"),
+                    Some(service) if !service.note.is_empty() => {
+                        format!("{name} is not ready: {}", service.note)
+                    }
+                    _ => format!("{name} is not ready"),
+                };
                 journal::record(client, vec![self.event.clone().with_error(Some(&why))]).await;
                 Err(CliError::user(why)
-                    .with_hint(format!("`raptor logs {name}` shows what it writes")))
+                    .with_hint(format!("see `raptor status` and `raptor logs {name}`")))
             }
         }
     }
