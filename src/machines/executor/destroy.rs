@@ -437,8 +437,15 @@ impl MachineExecutor {
                 if let Some(MachineAccess::Local { home }) =
                     job.record.as_ref().and_then(|it| it.access.as_ref())
                 {
+                    // Without a client, the member has not been evicted either.
+                    if client.is_none() && job.evict.is_some() && home.exists() {
+                        let why = format!("its folder {} belongs to another home", home.display());
+                        let hint = "run the command with the home that has created the machine";
+                        return Err(anyhow!(why).context("destroy it").with_hint(hint));
+                    }
+
                     summary = format!(
-                        "evicted; this computer does not have its folder {}",
+                        "evicted; its folder {} was not found in this home",
                         home.display()
                     );
                 }

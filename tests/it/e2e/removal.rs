@@ -135,6 +135,18 @@ fn evicted_member_stops_its_agent_and_keeps_its_machine() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
+fn local_member_that_cannot_destroy_itself_reports_a_failure() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(2);
+
+    let destroy = sandbox.raptor(["destroy", "local-2", "--yes", "--home"]);
+    destroy.arg(sandbox.machine("local-2")).run().stderr_contains("belongs to another home");
+
+    sandbox.raptor(["destroy", "local-2", "--yes"]).success();
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
 fn prune_destroys_failed_members() {
     let sandbox = Sandbox::new();
     sandbox.spawn(3);
