@@ -286,6 +286,18 @@ async fn plan_evacuation(
         request.vanished = ask_drivers(globals, known, &unreachable, has_vanished).await;
     }
 
+    // The plan cannot name what was deployed on the other side of a network partition.
+    if let Some(connection) = &known.connection
+        && connection.status.may_be_cut_off()
+        && !unreachable.is_subset(&request.vanished)
+    {
+        globals.note(&format!(
+            "warning: {} may have been cut off from the other members. If anything was deployed or \
+             recovered on them since then, this command cannot see that data, and destroys it",
+            connection.status.name
+        ));
+    }
+
     match &known.connection {
         Some(connection) if !request.leaving.is_empty() => {
             Ok(Some(Evacuation::plan(globals, &connection.client, request, force).await?))
