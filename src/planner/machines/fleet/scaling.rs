@@ -302,7 +302,8 @@ fn retire(
         _ if kept == 0 => {}
         (_, Some((machine, data))) => {
             let message = format!(
-                "{kept} too many, but {machine} has data ({data}): `raptor destroy {machine}` moves the data first"
+                "{kept} too many, but {machine} has data ({data}): `raptor destroy {machine}` \
+                 moves the data first, or says how to save it"
             );
             builder.wait(Some(name), BlockReason::HasData, message);
         }
