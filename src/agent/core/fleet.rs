@@ -154,6 +154,8 @@ impl Core {
         }
     }
 
+    /// The members that may have run while this agent was stopped or suspended.
+    ///
     /// Facts are kept only in memory, and are passed on to every agent that starts. If the facts of a member
     /// are missing, no running agent has heard from it, not even through others.
     fn unobserved_members(
@@ -172,7 +174,10 @@ impl Core {
         for (node, member) in members {
             // A member that was admitted since then has no facts because it never started.
             let is_new = observed_since.is_some_and(|since| since <= member.added_at);
-            if !is_new && gossip.facts(*node).is_none() {
+            let is_unheard = !is_new && gossip.facts(*node).is_none();
+            let was_missed = !reachable.contains(node)
+                && self.suspension.may_have_missed(self.now(), member.status_for);
+            if is_unheard || was_missed {
                 unobserved.insert(*node);
             }
         }

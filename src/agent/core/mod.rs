@@ -17,6 +17,7 @@ mod modules;
 mod packet_dispatch;
 pub(crate) mod problems;
 pub(crate) mod secret_recipients;
+mod suspension;
 mod theft;
 mod versions;
 pub(crate) mod workers;
@@ -38,7 +39,7 @@ use raptor_model::{Genesis, Moment, Name, NodeId, Revision, SecretKey, Timestamp
 use raptor_planner::machines::UnknownHolders;
 use raptor_planner::upgrade::UpgradeProgress;
 use raptor_store::document::Document;
-use raptor_sys::clock::Clock;
+use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::controller::{ControllerHandle, InitialSync};
@@ -46,6 +47,7 @@ use crate::core::document::{DocumentMembers, FleetRecords, PendingWrite, UnsentU
 use crate::core::endpoints::EndpointTracker;
 use crate::core::membership::{AgentInstance, LeaveState};
 use crate::core::problems::Subsystem;
+use crate::core::suspension::SuspensionDetector;
 use crate::handle::{AgentHandle, ReplySender};
 use crate::join::JoinResponse;
 use crate::module_reports::ModuleReport;
@@ -108,6 +110,7 @@ pub struct Core {
     parts: CoreParts,
     client: PeerClient,
     initial_sync: InitialSync,
+    suspension: SuspensionDetector,
     endpoint_tracker: EndpointTracker,
     started_at: Timestamp,
     facts_version: u64,
@@ -213,6 +216,7 @@ impl Core {
         Self {
             client,
             initial_sync: InitialSync::default(),
+            suspension: SuspensionDetector::default(),
             endpoint_tracker: EndpointTracker::default(),
             started_at,
             facts_version: 0,
@@ -313,6 +317,13 @@ impl Core {
     }
 
     pub fn handle_timeout(&mut self) {
+        let started_at = wall_clock();
+        self.suspension.record_timer(self.now(), started_at);
+        self.run_due_timers();
+        self.suspension.expect_timer(started_at.after(self.next_timeout().since(self.now())));
+    }
+
+    fn run_due_timers(&mut self) {
         let now = self.now();
         if self.parts.mesh.poll_timeout().is_some_and(|due| due <= now) {
             self.parts.mesh.handle_timeout(now);

@@ -148,6 +148,7 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     };
     departure.with_unknown_data =
         &contact.members_with_unknown_data(&departure.apps) - &request.vanished;
+    departure.with_unknown_data.extend(&request.owners_elsewhere - &departure.reachable);
 
     let drains = reachable_owners(&departure).into_iter().map(|source| {
         let targets =

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use raptor_api::deploy::records_with_removed;
 use raptor_api::error::chain;
 use raptor_api::snapshots::PlanEvacuation;
 use raptor_api::{ApiClient, DocumentChange, WriteRequest};
@@ -21,6 +22,7 @@ use raptor_model::{
 use raptor_planner::machines::Checked;
 use raptor_planner::machines::remove::{self, DestroyRequest};
 use raptor_planner::services::evacuation::EvacuationPlan;
+use raptor_planner::services::volumes::app_data;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
@@ -284,6 +286,7 @@ async fn plan_evacuation(
         .retain(|node| known.world.members.get(node).is_some_and(|member| !member.is_alive()));
     if !unreachable.is_empty() {
         request.vanished = ask_drivers(globals, known, &unreachable, has_vanished).await;
+        request.owners_elsewhere = &owners_across_partition(globals, known).await & &unreachable;
     }
 
     // The plan cannot name what was deployed on the other side of a network partition.
@@ -304,6 +307,26 @@ async fn plan_evacuation(
         }
         _ => Ok(None),
     }
+}
+
+/// Asks the members that respond to this computer, but not to the connected member, which members own data.
+async fn owners_across_partition(
+    globals: &GlobalOptions,
+    known: &ClusterSnapshot,
+) -> BTreeSet<NodeId> {
+    let mut owners = BTreeSet::new();
+    let Some(connection) = &known.connection else { return owners };
+
+    for other in others(globals, connection).await {
+        let is_cut_off =
+            known.world.members.get(&other.status.node).is_some_and(|member| !member.is_alive());
+        if is_cut_off && let Ok(document) = other.client.document().await {
+            for (app, record) in records_with_removed(&document) {
+                owners.extend(app_data(&app, &record).into_iter().map(|(owner, _)| owner));
+            }
+        }
+    }
+    owners
 }
 
 /// Finds the redundant stores for a removal that moves no data. If the cluster cannot tell, all stores stay.

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use rustix::process::Signal;
 
 use crate::e2e::text;
 use crate::e2e::tickets::{join, newcomer, ticket};
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
-use crate::support::wait::wait_until;
+use crate::support::wait::{stays, wait_until};
 
 fn names(sandbox: &Sandbox) -> BTreeSet<String> {
     sandbox.members().iter().map(|member| text(&member["name"])).collect()
@@ -154,6 +155,30 @@ fn prune_through_a_minority_warns_about_data_that_it_cannot_see() {
     sandbox.wait_for_status("local-1", "local-2", "failed");
 
     sandbox.raptor(["prune", "--dry-run"]).success().stderr_contains("cannot see that data");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn member_that_wakes_up_alone_destroys_the_others_only_by_force() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(2);
+    let laptop = ["supervise", "run"].map(|verb| sandbox.agent("local-1", verb).unwrap());
+
+    for process in &laptop {
+        process.signal(Signal::STOP);
+    }
+    // An agent takes a delay of 10 s for a suspension.
+    stays(Duration::from_secs(15), "the other member runs", || {
+        sandbox.agent("local-2", "run").map(drop).ok_or_else(|| "it has exited".to_owned())
+    });
+    sandbox.kill_machine("local-2");
+    for process in &laptop {
+        process.signal(Signal::CONT);
+    }
+    sandbox.wait_for_status("local-1", "local-2", "failed");
+
+    sandbox.raptor(["prune", "--yes"]).run().status(1).stderr_contains("unknown data");
+    sandbox.raptor(["prune", "--yes", "--force"]).success();
 }
 
 #[test]

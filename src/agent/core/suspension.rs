@@ -1,0 +1,59 @@
+//! Notices that this agent was suspended, as on a sleeping laptop. The other members may have changed the
+//! cluster in the meantime.
+
+use std::time::Duration;
+
+use raptor_model::{Moment, Timestamp};
+
+/// A timer that fires this late indicates a suspension.
+const DELAY_MIN: Duration = Duration::from_secs(10);
+
+/// After a suspension, a member that died meanwhile can still count as alive for this long.
+const FAILURE_DETECTION_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct SuspensionDetector {
+    /// When the next timer is due. This is wall-clock time, because the monotonic clock stops while a host sleeps.
+    timer_due_at: Option<Timestamp>,
+    resumed_at: Option<Moment>,
+}
+
+impl SuspensionDetector {
+    pub(super) fn expect_timer(&mut self, due_at: Timestamp) {
+        self.timer_due_at = Some(due_at);
+    }
+
+    pub(super) fn record_timer(&mut self, now: Moment, wall_time: Timestamp) {
+        if self.timer_due_at.is_some_and(|due_at| wall_time.since(due_at) >= DELAY_MIN) {
+            self.resumed_at = Some(now);
+        }
+    }
+
+    /// Whether a member that has been unreachable for this long may have last run while this agent was suspended.
+    pub(super) fn may_have_missed(&self, now: Moment, unreachable_for: Duration) -> bool {
+        self.resumed_at.is_some_and(|resumed_at| {
+            now.since(resumed_at).saturating_sub(unreachable_for) < FAILURE_DETECTION_MAX
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_member_that_failed_long_after_a_suspension_was_observed() {
+        let start = Moment::default();
+        let later = start + Duration::from_secs(600);
+        let mut detector = SuspensionDetector::default();
+        detector.expect_timer(Timestamp::from_millis(1000));
+
+        detector.record_timer(start, Timestamp::from_millis(2000));
+        assert!(!detector.may_have_missed(later, Duration::from_secs(595)));
+
+        detector.record_timer(start, Timestamp::from_millis(3_600_000));
+        assert!(detector.may_have_missed(later, Duration::from_secs(595)));
+        assert!(detector.may_have_missed(later, Duration::from_secs(900)));
+        assert!(!detector.may_have_missed(later, Duration::from_secs(10)));
+    }
+}
