@@ -137,9 +137,18 @@ async fn run(
     let store = StoreId { app: plan.app.clone(), owner };
     // As long as it is open, no prune removes the drafts.
     let session = Session::open(agent, (holder, &store), true).await?;
-    let parent = session.store.latest.clone();
-    let mut transfer =
-        Transfer { agent, plan, record, volumes, store, session, parent, moved: Moved::default() };
+    // The volumes are deleted here afterwards, so the first round reads every file. An earlier snapshot can lack
+    // a write whose timestamps a power cut has lost.
+    let mut transfer = Transfer {
+        agent,
+        plan,
+        record,
+        volumes,
+        store,
+        session,
+        parent: None,
+        moved: Moved::default(),
+    };
     let last_round = tokio::select! {
         biased;
         _ = hang_up => Err(AgentError::Conflict("its command has ended".to_owned())),

@@ -193,11 +193,14 @@ impl<'a> SnapshotPlan<'a> {
         let is_same = |it: &&Snapshot| {
             self.kind == SnapshotKind::Scheduled && self.describe(agent, (*it).clone()) == **it
         };
+
+        // A fork reads every file. It often follows a power cut, which can lose the timestamps of the last writes.
+        let parent = if self.kind == SnapshotKind::Fork { None } else { latest.as_ref() };
         let request = SnapshotRequest {
             sources: sources.clone(),
             consistency,
             scratch: agent.copies().scratch(self.app),
-            parent: latest.as_ref().map(|snapshot| snapshot.id.clone()),
+            parent: parent.map(|snapshot| snapshot.id.clone()),
             unless_listing: latest.as_ref().filter(is_same).and_then(|it| it.listing.clone()),
             space: session.store.space,
             may_leave_out: self.kind.is_of_live_data() && self.stopped_at.is_none(),
