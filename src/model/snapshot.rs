@@ -322,6 +322,10 @@ pub enum LeftOut {
         needed_bytes: u64,
         free_bytes: u64,
     },
+    /// With this volume, a snapshot needs a longer pause than the app allows.
+    PauseTooShort {
+        needed_ms: u64,
+    },
     /// Its files could not be read or staged.
     Failed {
         cause: String,
@@ -343,6 +347,10 @@ impl fmt::Display for LeftOut {
                 "it needs about {}, and its standby has {} for snapshots",
                 decimal_size(*needed_bytes),
                 decimal_size(*free_bytes)
+            ),
+            Self::PauseTooShort { needed_ms } => &format!(
+                "it needs a pause of {:.1} s",
+                Duration::from_millis(*needed_ms).as_secs_f64()
             ),
             // These texts come from another member, and a container chooses the paths in them.
             Self::Failed { cause } => &without_advice(cause, 400),

@@ -66,7 +66,7 @@ pub(crate) fn capture(
 ) -> Result<CapturePoint, Failure> {
     let watches: Vec<Option<Watch>> = volumes.iter().map(watch).collect();
     let is_watched = watches.iter().any(Option::is_some);
-    let mut capture = Capture { volumes, watches };
+    let mut capture = Capture { volumes, watches, slowest: None };
     let no_inodes = BTreeSet::new();
 
     // This pass compares with a moment long ago, and may have seen half of a change since.
@@ -96,7 +96,10 @@ pub(crate) fn capture(
 
     match writers.resume()? {
         Pause::Lasted(pause) => passed.map(|_| CapturePoint { at, pause }),
-        Pause::Expired => Err(SnapshotError::PauseTooShort { needed_seconds }.into()),
+        Pause::Expired => Err(Failure {
+            volume: capture.slowest,
+            error: SnapshotError::PauseTooShort { needed_seconds },
+        }),
     }
 }
 
@@ -120,6 +123,8 @@ struct Capture<'a> {
     volumes: &'a mut [ScannedVolume],
     /// One for each volume.
     watches: Vec<Option<Watch>>,
+    /// The name of the volume that took the most time in the last pass.
+    slowest: Option<String>,
 }
 
 impl Capture<'_> {
@@ -128,7 +133,9 @@ impl Capture<'_> {
     /// `unreported` has the inodes that may have changed without an event. If it is `None`, any may have.
     fn pass(&mut self, phase: Phase, unreported: Option<&BTreeSet<u64>>) -> Result<bool, Failure> {
         let mut has_changed = false;
+        let mut longest = Duration::ZERO;
         for (volume, watch) in self.volumes.iter_mut().zip(&self.watches) {
+            let started = Instant::now();
             let mut changes = watch.as_ref().and_then(Watch::take_changes);
             match (&mut changes, unreported) {
                 (Some(changes), Some(inodes)) => changes.inodes.extend(inodes),
@@ -139,8 +146,15 @@ impl Capture<'_> {
 
             let reader =
                 NodeReader::new(&volume.root, phase, volume.trusts_times, differences.unread);
-            copy_changed(&mut volume.tree, Path::new(""), &reader, &mut volume.shadow)
-                .map_err(Failure::of(&volume.name))?;
+            let copied = copy_changed(&mut volume.tree, Path::new(""), &reader, &mut volume.shadow);
+
+            // A failed copy counts too, because the writers disturb a copy that outlasts their pause.
+            let elapsed = started.elapsed();
+            if elapsed >= longest {
+                longest = elapsed;
+                self.slowest = Some(volume.name.clone());
+            }
+            copied.map_err(Failure::of(&volume.name))?;
         }
         Ok(has_changed)
     }

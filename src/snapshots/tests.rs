@@ -126,6 +126,7 @@ impl Fixture {
             consistency: Consistency::Pause,
             space: None,
             may_leave_out: false,
+            may_leave_out_slowest: false,
         }
     }
 
@@ -151,6 +152,12 @@ impl Fixture {
 
     /// Takes a snapshot while a file changes until the pause, so that it needs one.
     fn take_busy(&mut self, writers: &mut dyn Writers) -> Result<Option<Snapshot>, SnapshotError> {
+        let mut busy = self.write_until_paused(writers);
+        self.take_with(&mut busy)
+    }
+
+    /// Keeps changing a file of the volume until the returned writers are paused.
+    fn write_until_paused<'w>(&self, writers: &'w mut dyn Writers) -> impl Writers + use<'w> {
         struct Busy<'a>(Option<(Sender<()>, JoinHandle<()>)>, &'a mut dyn Writers);
         impl Writers for Busy<'_> {
             fn pause(&mut self) -> Result<(), SnapshotError> {
@@ -174,7 +181,7 @@ impl Fixture {
                 fs::write(&file, "row").unwrap();
             }
         });
-        self.take_with(&mut Busy(Some((stop, thread)), writers))
+        Busy(Some((stop, thread)), writers)
     }
 }
 

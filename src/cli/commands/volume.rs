@@ -134,7 +134,8 @@ pub enum VolumeCommand {
     /// Create an empty volume, for files that say `external: true` or in place of a lost one
     ///
     /// A service whose volume is missing does not start; this lets it begin empty. If the volume's member is
-    /// gone, name another: the services that use it move there.
+    /// gone, name another: the services that use it move there. If that member still has old files of the volume,
+    /// the services use those.
     #[command(after_long_help = "Examples:
   raptor volume create media
   raptor volume create media --driver folder     for services that run as processes

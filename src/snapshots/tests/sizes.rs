@@ -56,6 +56,25 @@ fn volume_that_does_not_fit_is_not_sent_and_the_other_is_copied() {
 }
 
 #[test]
+fn volume_that_outlasts_the_pause_does_not_stop_the_other() {
+    let fixture = Fixture::new();
+    let mut request = fixture.request_with_media(u64::MAX);
+    let write_table = || drop(fixture.write("table", vec![1; 128 << 20]));
+    let take_too_slowly = |request: &SnapshotRequest| {
+        let mut writers = Program { pause: Pause::Expired, ..program(write_table) };
+        take(&fixture.store(), request, &mut fixture.write_until_paused(&mut writers))
+    };
+
+    request.may_leave_out_slowest = true;
+    let taken = take_too_slowly(&request).unwrap();
+    assert!(matches!(taken.left_out["db"], LeftOut::PauseTooShort { .. }));
+    assert_eq!(taken.snapshot.unwrap().volumes.keys().collect::<Vec<_>>(), ["media"]);
+
+    request.may_leave_out_slowest = false;
+    assert!(matches!(take_too_slowly(&request), Err(SnapshotError::PauseTooShort { .. })));
+}
+
+#[test]
 fn large_file_fits_if_its_changes_do() {
     let mut fixture = Fixture::new();
     let table = fixture.write("table", noise(1, 1_000_000));

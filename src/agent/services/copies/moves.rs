@@ -261,6 +261,7 @@ impl Transfer<'_> {
             unless_listing: None,
             space: self.session.store.space,
             may_leave_out: false,
+            may_leave_out_slowest: false,
             host: self.plan.source_name.to_string(),
             tag: "move".to_owned(),
         };

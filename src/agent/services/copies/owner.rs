@@ -196,6 +196,13 @@ impl<'a> SnapshotPlan<'a> {
 
         // A fork reads every file. It often follows a power cut, which can lose the timestamps of the last writes.
         let parent = if self.kind == SnapshotKind::Fork { None } else { latest.as_ref() };
+        let may_leave_out_slowest = agent
+            .apps()
+            .copies
+            .borrow()
+            .owned
+            .get(self.app)
+            .is_some_and(|report| keeps_failing(report, holder));
         let request = SnapshotRequest {
             sources: sources.clone(),
             consistency,
@@ -204,6 +211,7 @@ impl<'a> SnapshotPlan<'a> {
             unless_listing: latest.as_ref().filter(is_same).and_then(|it| it.listing.clone()),
             space: session.store.space,
             may_leave_out: self.kind.is_of_live_data() && self.stopped_at.is_none(),
+            may_leave_out_slowest,
             host: agent.handle().ask(Command::Status).await?.name.to_string(),
             tag: if self.name.is_empty() { "scheduled" } else { self.name }.to_owned(),
         };
@@ -290,6 +298,13 @@ impl<'a> SnapshotPlan<'a> {
         }
         Ok((fallback, self.take(agent, fallback).await?))
     }
+}
+
+/// Whether snapshots of all volumes have failed repeatedly for `holder`. A single slow pause must not separate
+/// volumes that belong together, such as a database and its log.
+fn keeps_failing(report: &OwnerReport, holder: NodeId) -> bool {
+    let is_too_slow = |why: &LeftOut| matches!(why, LeftOut::PauseTooShort { .. });
+    report.errors.contains_key(&holder) || report.left_out.values().any(is_too_slow)
 }
 
 /// See [`Snapshot::computer`].

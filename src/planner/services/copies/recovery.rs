@@ -138,7 +138,7 @@ pub fn plan_recovery(
     let Some((writer, holder)) = places.or(own.and(bound).map(|node| (node, node))) else {
         return Err(format!(
             "no member that answers has a copy of {name}; `raptor volume create {name} --node NAME` \
-             begins with an empty one"
+             begins with an empty volume, or with the old files if that member has any"
         ));
     };
     if let Some(user) = bound.filter(|node| wanted.is_some_and(|it| it != *node)).and_then(member) {

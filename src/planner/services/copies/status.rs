@@ -242,6 +242,10 @@ impl<'a> Assessment<'a> {
                                   `snapshots` in its raptor home to a larger disk, or add a member";
                     self.add(message, remedy, false);
                 }
+                (Some(why @ LeftOut::PauseTooShort { .. }), _) => {
+                    let remedy = "set a longer `pause` in its `x-raptor`";
+                    self.add(format!("{name} is not copied: {why}"), remedy, false);
+                }
                 (Some(why @ LeftOut::Failed { .. }), _) => {
                     let remedy =
                         format!("fix that on {owner}, or set `copies: 0` in its `x-raptor`");
