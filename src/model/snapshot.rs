@@ -336,6 +336,20 @@ pub enum LeftOut {
     },
 }
 
+/// What to do about [`LeftOut::PauseTooShort`].
+pub const LONGER_PAUSE_REMEDY: &str =
+    "set a longer `pause` in the volume's `x-raptor` in the Compose file, and deploy again";
+
+impl LeftOut {
+    /// Describes the omission to an operator who has asked for the snapshot. `status` has its own remedies.
+    pub fn with_remedy(&self) -> String {
+        match self {
+            Self::PauseTooShort { .. } => format!("{self}; {LONGER_PAUSE_REMEDY}"),
+            _ => self.to_string(),
+        }
+    }
+}
+
 impl fmt::Display for LeftOut {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text: &str = match self {

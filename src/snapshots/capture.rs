@@ -10,6 +10,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use raptor_model::time::millis;
 use raptor_sys::os::syncfs;
 use rustic_core::jiff::Timestamp;
 
@@ -92,13 +93,13 @@ pub(crate) fn capture(
     let processes = if is_watched { writers.paused_processes() } else { None };
     let open = processes.as_ref().and_then(open_inodes);
     let passed = capture.pass(Phase::Halted, open.as_ref());
-    let needed_seconds = at.elapsed().as_secs_f64();
+    let needed_ms = millis(at.elapsed());
 
     match writers.resume()? {
         Pause::Lasted(pause) => passed.map(|_| CapturePoint { at, pause }),
         Pause::Expired => Err(Failure {
             volume: capture.slowest,
-            error: SnapshotError::PauseTooShort { needed_seconds },
+            error: SnapshotError::PauseTooShort { needed_ms },
         }),
     }
 }

@@ -3,6 +3,7 @@ use std::io;
 use std::path::Path;
 
 use raptor_model::display::{decimal_size, printable_prefix};
+use raptor_model::snapshot::LeftOut;
 use rustic_core::RusticError;
 use serde::{Deserialize, Serialize};
 
@@ -28,10 +29,8 @@ pub enum SnapshotError {
     ExceedsFormat(String),
     #[error("{0} was deleted meanwhile")]
     Deleted(String),
-    #[error(
-        "it needs a pause of {needed_seconds:.1} s; set a longer `pause` in the volume's `x-raptor`"
-    )]
-    PauseTooShort { needed_seconds: f64 },
+    #[error("{}", LeftOut::PauseTooShort { needed_ms: *needed_ms }.with_remedy())]
+    PauseTooShort { needed_ms: u64 },
     #[error("{0} changed although no task ran; a program outside the tasks may write it")]
     Unpaused(String),
     /// The store's files cannot be reached or written.

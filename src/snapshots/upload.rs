@@ -64,7 +64,7 @@ pub struct SnapshotRequest {
     pub space: Option<StoreSpace>,
     /// Whether a volume that cannot be copied is left out. Otherwise it fails the whole snapshot.
     pub may_leave_out: bool,
-    /// Whether that includes the slowest of several volumes if the pause is too short for all of them.
+    /// Whether `may_leave_out` includes the slowest of several volumes if the pause is too short for all of them.
     pub may_leave_out_slowest: bool,
     /// What restic shows as the snapshot's host and tag.
     pub host: String,
@@ -135,13 +135,11 @@ fn take_what_can_be_copied(
             SnapshotError::DoesNotFit { needed_bytes, free_bytes } => {
                 LeftOut::DoesNotFit { needed_bytes, free_bytes }
             }
-            SnapshotError::PauseTooShort { needed_seconds } => {
+            SnapshotError::PauseTooShort { needed_ms } => {
                 if !request.may_leave_out_slowest || sources.is_empty() {
                     return Err(error);
                 }
-                LeftOut::PauseTooShort {
-                    needed_ms: millis(Duration::from_secs_f64(needed_seconds)),
-                }
+                LeftOut::PauseTooShort { needed_ms }
             }
             _ => LeftOut::Failed { cause: error.to_string() },
         };

@@ -151,6 +151,7 @@ impl<'a> SnapshotPlan<'a> {
         if let Some(name) = self.required
             && let Some(why) = left_out.get(name)
         {
+            let why = why.with_remedy();
             return Err(AgentError::Conflict(format!("cannot take a snapshot of {name}: {why}")));
         }
         Ok(())
@@ -300,8 +301,8 @@ impl<'a> SnapshotPlan<'a> {
     }
 }
 
-/// Whether snapshots of all volumes have failed repeatedly for `holder`. A single slow pause must not separate
-/// volumes that belong together, such as a database and its log.
+/// Whether snapshots for `holder` have failed repeatedly, for any cause, or a volume is already left out as too
+/// slow. A single slow pause must not separate volumes that belong together, such as a database and its log.
 fn keeps_failing(report: &OwnerReport, holder: NodeId) -> bool {
     let is_too_slow = |why: &LeftOut| matches!(why, LeftOut::PauseTooShort { .. });
     report.errors.contains_key(&holder) || report.left_out.values().any(is_too_slow)

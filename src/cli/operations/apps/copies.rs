@@ -160,7 +160,9 @@ pub(super) async fn announce(
 pub fn omissions(group: &VolumeGroup, receipt: &SnapshotReceipt) -> Vec<String> {
     let names = group.volumes.iter().map(|volume| &volume.name);
     let left_out = names.filter_map(|name| receipt.left_out.get_key_value(name));
-    left_out.map(|(name, why)| format!("the new snapshot lacks {name}: {why}")).collect()
+    left_out
+        .map(|(name, why)| format!("the new snapshot lacks {name}: {}", why.with_remedy()))
+        .collect()
 }
 
 /// Takes a snapshot as one step of a larger command.

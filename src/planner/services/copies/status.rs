@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 
 use raptor_model::display::{abridged_list, decimal_size, printable_prefix};
 use raptor_model::snapshot::{
-    CopyReport, CopyStatus, LeftOut, OwnerReport, Snapshot, SnapshotKind, StoreReport,
+    CopyReport, CopyStatus, LONGER_PAUSE_REMEDY, LeftOut, OwnerReport, Snapshot, SnapshotKind,
+    StoreReport,
 };
 use raptor_model::time::millis;
 use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
@@ -132,7 +133,8 @@ impl<'a> Assessment<'a> {
                 format!("`raptor volume recover {first}` starts from that copy")
             } else {
                 format!(
-                    "bring a member back, or begin empty: `raptor volume create {first} --node NAME`"
+                    "bring a member back, or run `raptor volume create {first} --node NAME`, which begins with \
+                     an empty volume, or with the old files if that member has any"
                 )
             };
             let copy = copy.unwrap_or_else(|| "No member that answers has a copy".to_owned());
@@ -243,8 +245,7 @@ impl<'a> Assessment<'a> {
                     self.add(message, remedy, false);
                 }
                 (Some(why @ LeftOut::PauseTooShort { .. }), _) => {
-                    let remedy = "set a longer `pause` in its `x-raptor`";
-                    self.add(format!("{name} is not copied: {why}"), remedy, false);
+                    self.add(format!("{name} is not copied: {why}"), LONGER_PAUSE_REMEDY, false);
                 }
                 (Some(why @ LeftOut::Failed { .. }), _) => {
                     let remedy =
