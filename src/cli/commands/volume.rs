@@ -596,8 +596,13 @@ fn find<'v>(
             .with_hint("name the member: --node NAME")),
         (None, _) => {
             let known = volumes.iter().map(|volume| volume.name.as_str());
-            let mut error =
-                CliError::unknown("volume", name, known, "`raptor volume ls` lists them");
+            let hint = "`raptor volume ls` lists them";
+            let mut error = match node {
+                Some(node) if known.clone().any(|other| other == name) => {
+                    CliError::user(format!("{node} lists no volume {name}")).with_hint(hint)
+                }
+                _ => CliError::unknown("volume", name, known, hint),
+            };
             for unlisted in volumes.iter().filter(|volume| volume.name.is_empty()) {
                 if let (Some(member), Some(cause)) = (&unlisted.node, &unlisted.error) {
                     error = error.with_detail(format!("the volume may be on {member}: {cause}"));

@@ -429,6 +429,12 @@ impl Report for SnapshotRestored {
                 at.time_of_day(wall_clock())
             ));
         }
+        if [restored].into_iter().chain(others).any(|volume| volume.ends_with(".project")) {
+            text.note(
+                "files that you deploy follow the app's current revision; `raptor service rollback` brings \
+                 back earlier versions of them",
+            );
+        }
         if let Some(name) = &self.saved_as {
             let all = if others.is_empty() { "" } else { " --all" };
             text.note(format!(
