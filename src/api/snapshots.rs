@@ -86,9 +86,6 @@ pub struct PlanEvacuation {
     /// Those of them whose machines no longer exist, according to their compute driver.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub vanished: BTreeSet<NodeId>,
-    /// Those of them that own data according to a member on the other side of a network partition.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub owners_elsewhere: BTreeSet<NodeId>,
     /// True if the removal follows at once. The leaving members get [`RefuseData`] first, so that a plan
     /// without moves and losses stays true.
     #[serde(default)]

@@ -69,18 +69,6 @@ pub(super) fn share(reader: &mut Reader<'_>, nodes: &Map) {
                     "Use an absolute path to share it, or add `:ro` if the service only reads it",
                 );
             }
-            let is_above = |other: &&String| other.len() < path.len() && paths_overlap(path, other);
-            if let Some(other) = written.iter().find(is_above) {
-                let reason = format!(
-                    "a service that writes {other} can replace {path} by a link, which Docker follows when \
-                     it restarts {name}"
-                );
-                reader.notes.warn(
-                    place,
-                    reason,
-                    "Mount only one of the two if you do not trust that service",
-                );
-            }
             // A member keeps `..` beside `.`, not above it.
             let is_apart = |other: &&String| {
                 paths_overlap(&join(folder, path), &join(folder, other))

@@ -25,6 +25,7 @@ pub mod machine;
 pub mod manifest;
 pub mod member;
 pub mod name;
+pub mod nested_mounts;
 pub mod platform;
 pub mod problem;
 pub mod progress;

@@ -213,6 +213,9 @@ pub struct Lifecycle {
     /// evicted stays.
     #[serde(default, deserialize_with = "whole", skip_serializing_if = "Option::is_none")]
     pub evicted_for: Option<RemovalMark>,
+    /// Whether its member was unreachable when it was evicted, and so could not confirm that it had no data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub evicted_unreachable: bool,
     /// When its compute type listed it as stopped, or not at all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped_at: Option<Timestamp>,

@@ -127,8 +127,8 @@ pub struct TaskSpec {
     /// The app's networks that the service joins, by key.
     #[serde(default)]
     pub networks: BTreeMap<String, NetworkSpec>,
-    /// Where the paths of the project folder and the inline configs are on this machine, by the target of
-    /// their mount.
+    /// Where the paths of the project folder, the inline configs and the pins of nested mounts are on this
+    /// machine, by the target of their mount.
     #[serde(default)]
     pub carried: BTreeMap<String, PathBuf>,
     /// Environment variables. For a container, they include the values of secrets.

@@ -15,6 +15,7 @@ pub mod lease_file;
 pub mod log_files;
 pub mod memory_folder;
 pub mod os;
+pub mod pinned_mounts;
 pub mod process;
 pub mod retry;
 pub mod secret_string;

@@ -5,9 +5,10 @@ use std::ffi::{CStr, OsStr};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, openat, renameat, statat, unlinkat};
+use rustix::io::Errno;
 
 use crate::{clock, os};
 
@@ -15,6 +16,70 @@ const DIRECTORY_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(
 
 /// Each level of a removal costs two file descriptors and some stack.
 const DEPTH_MAX: usize = 32;
+
+/// As in `path_resolution(7)`.
+const LINKS_MAX: usize = 40;
+
+/// A path that must be opened with [`locate_below`].
+#[derive(Debug, PartialEq, Eq)]
+pub struct UntrustedPath {
+    /// A directory that tasks cannot replace.
+    pub directory: PathBuf,
+    /// The rest of the path, without `..`. It is empty if the path names `directory` itself.
+    pub rest: PathBuf,
+}
+
+/// Follows the links in `path` until it enters a directory that `is_untrusted` accepts, given its real path.
+/// Returns `None` if `path` enters no such directory, so that it can be opened as usual.
+///
+/// # Errors
+///
+/// Fails if the working directory is unknown, or if there are too many links.
+pub fn split_at_untrusted(
+    path: &Path,
+    is_untrusted: impl Fn(&Path) -> bool,
+) -> io::Result<Option<UntrustedPath>> {
+    let mut remaining = std::path::absolute(path)?;
+    let mut resolved = PathBuf::new();
+    let mut entered: Option<PathBuf> = None;
+    let mut has_left = false;
+    let mut links = 0;
+
+    loop {
+        let mut components = remaining.components();
+        let Some(component) = components.next() else { break };
+        let mut rest = components.as_path().to_owned();
+
+        if component == Component::ParentDir {
+            resolved.pop();
+            has_left |= entered.take_if(|directory| !resolved.starts_with(directory)).is_some();
+        } else if component != Component::CurDir {
+            resolved.push(component);
+        }
+
+        if entered.is_none() {
+            if is_untrusted(&resolved) && resolved.is_dir() {
+                entered = Some(resolved.clone());
+            } else if let Ok(destination) = fs::read_link(&resolved) {
+                links += 1;
+                if links > LINKS_MAX {
+                    return Err(Errno::LOOP.into());
+                }
+                resolved.pop();
+                rest = destination.join(rest);
+            }
+        }
+        remaining = rest;
+    }
+
+    // The kernel would resolve `link/..` by following the link, so such a path must not be used as written.
+    if entered.is_none() && has_left {
+        entered = Some(resolved.parent().unwrap_or(&resolved).to_owned());
+    }
+    let Some(directory) = entered else { return Ok(None) };
+    let rest = resolved.strip_prefix(&directory).map_err(io::Error::other)?.to_owned();
+    Ok(Some(UntrustedPath { directory, rest }))
+}
 
 /// Opens the regular file or directory at the relative `path` for reading, without following any link.
 /// Returns `None` for other kinds of files.
@@ -38,6 +103,33 @@ pub fn open_below(top: impl AsFd, path: &Path) -> io::Result<Option<File>> {
         return Ok(None);
     }
     os::reopen_for_reading(&handle).map(Some)
+}
+
+/// Returns a handle that names the file at the relative `path`, whatever happens to that path later. The file
+/// can be of any kind but a link. The handle cannot be read or written.
+///
+/// # Errors
+///
+/// Fails if the file does not exist, or if any part of `path` is a link or `..`.
+pub fn locate_below(top: impl AsFd, path: &Path) -> io::Result<File> {
+    let mut handle = File::from(top.as_fd().try_clone_to_owned()?);
+    for component in path.components() {
+        let name = match component {
+            Component::Normal(name) => name,
+            Component::CurDir => continue,
+            _ => return Err(io::Error::other("the path leads out of its directory")),
+        };
+
+        let flags = os::O_PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        handle = File::from(openat(&handle, name, flags, Mode::empty())?);
+        if handle.metadata()?.is_symlink() {
+            return Err(io::Error::other(format!(
+                "{} is a link that a task may have planted; remove it, or use the path that it leads to",
+                name.display()
+            )));
+        }
+    }
+    Ok(handle)
 }
 
 /// Returns a path that leads to `file` while it is open, whatever happens to its name. Only Linux has it.

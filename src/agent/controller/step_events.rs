@@ -97,6 +97,7 @@ fn summarise(step: &FleetStep, view: &FleetView) -> Option<StepSummary> {
     Some(match step {
         FleetStep::Create { record, .. } => of(record, ("create", None)),
         FleetStep::Enter { record, .. } => of(record, ("create", Some("created"))),
+        FleetStep::CheckDisk { record, .. } => of(record, ("remove", None)),
         FleetStep::Evict { node, .. } => {
             let (member, verbs) = (view.members.get(node)?, ("evict", Some("evicted")));
             match view.machines.values().find(|record| record.node == Some(*node)) {

@@ -15,7 +15,7 @@ use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Config, Home, Modules};
 use raptor_machines::executor::{
     self, AgentLocation, DestroyResult, ExecutorContext, ExecutorSettings, MachineExecutor,
-    MachineSource, MachineToAdd, create, destroy_instance, open_agent,
+    MachineSource, MachineToAdd, create, destroy_instance, may_have_data, open_agent,
 };
 use raptor_machines::ssh::{Host, InstallPaths, OpenSshHost, SshTarget};
 use raptor_model::{
@@ -103,6 +103,9 @@ impl StepRunner {
             FleetStep::Write(edits) => self.write(edits).await,
             FleetStep::Create { request_id, record } => self.create(request_id, &record).await,
             FleetStep::Enter { request_id, record } => self.enter(request_id, *record).await,
+            FleetStep::CheckDisk { request_id, record } => {
+                self.check_disk(request_id, &record).await
+            }
             FleetStep::Evict { node, spares_data } => match self.evict(node, spares_data).await {
                 Err(ClientError::Refused(AgentError::NotFound(_))) => {
                     was_needless = true;
@@ -135,6 +138,18 @@ impl StepRunner {
             Err(error) => StepOutcome::Failed(executor::error_text(&error)),
         };
         StepResult { outcome, listed, gone, was_needless }
+    }
+
+    async fn check_disk(&self, request_id: RequestId, record: &MachineRecord) -> Result<()> {
+        let compute = self.executor.compute(&record.compute_type)?;
+        if may_have_data(compute.as_ref(), request_id).await? {
+            bail!(
+                "{name} may have data that the reachable members have not heard of, so it stays: bring it \
+                 back, or give up that data with `raptor destroy --force {name}`",
+                name = record.name
+            );
+        }
+        Ok(())
     }
 
     async fn evict(&self, node: NodeId, spares_data: bool) -> Result<(), ClientError> {

@@ -426,6 +426,18 @@ impl Core {
             let path = FieldPath::root().join(MACHINES).join(machine.to_string()).join(GUESTS);
             changes.push(FieldChange::Set { path, value: json!(guests) });
         }
+        // A later `destroy` must know whether the member could still be asked for its data.
+        let is_unreachable = member.status != Status::Alive;
+        for (id, machine) in &self.fleet_records().machines {
+            if machine.node == Some(member.id)
+                && machine.lifecycle.lease.is_none()
+                && machine.lifecycle.evicted_unreachable != is_unreachable
+            {
+                let machine = FieldPath::root().join(MACHINES).join(id.to_string());
+                let path = machine.join("evicted_unreachable");
+                changes.push(FieldChange::Set { path, value: json!(is_unreachable) });
+            }
+        }
         let note = format!("evict {}", member.name);
         self.write(
             &note,

@@ -148,7 +148,17 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     };
     departure.with_unknown_data =
         &contact.members_with_unknown_data(&departure.apps) - &request.vanished;
-    departure.with_unknown_data.extend(&request.owners_elsewhere - &departure.reachable);
+    // The command checks the disks of the machines that it destroys, but cannot look into their guests.
+    for host in &request.destroyed - &request.vanished {
+        for guest in seen.computers.nested_in(host) {
+            if seen.members.contains_key(&guest)
+                && !departure.reachable.contains(&guest)
+                && !request.destroyed.contains(&guest)
+            {
+                departure.with_unknown_data.insert(guest);
+            }
+        }
+    }
 
     let drains = reachable_owners(&departure).into_iter().map(|source| {
         let targets =

@@ -23,7 +23,9 @@ use crate::services::file_work::FileWork;
 /// the file cannot be made.
 pub(super) async fn option(spec: &TaskSpec, is_job: bool) -> Option<String> {
     let service = &spec.service;
-    let waits = (is_job || !service.depends_on.is_empty() || service.has_own_volume())
+    // With an SELinux label, the engine would replace a missing pin with an empty directory.
+    let has_pins = !service.nested_mounts.is_empty();
+    let waits = (is_job || !service.depends_on.is_empty() || service.has_own_volume() || has_pins)
         && service.runtime != Runtime::Process
         && service.restart.condition != RestartCondition::Never;
     if !waits {

@@ -30,6 +30,9 @@ use crate::services::runtime_watch::explain;
 /// The file that [`DataGuard::note_engine_use`] creates.
 const ENGINE_MARKER: &str = "has-docker-volumes";
 
+/// The note that [`DataGuard::note_snapshots`] creates.
+const SNAPSHOTS_NOTE: &str = "snapshots";
+
 /// As Docker creates a missing path.
 const PATH_MODE: u32 = 0o755;
 
@@ -42,7 +45,7 @@ pub(crate) struct DataGuard {
 
 impl DataGuard {
     pub(crate) fn new(home: &Home) -> Self {
-        Self { volumes: home.volumes_folder(), notes: home.services_folder().join("data-notes") }
+        Self { volumes: home.volumes_folder(), notes: home.data_notes_folder() }
     }
 
     /// Names the unnamed volumes of a task whose image is there, checks its data, and creates new paths.
@@ -210,6 +213,25 @@ impl DataGuard {
         let entries = fs::read_dir(&self.notes).into_iter().flatten().flatten();
         let notes = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&hash));
         notes.map(|entry| entry.path()).collect()
+    }
+
+    /// Records whether this member keeps snapshots that may exist nowhere else. Compute drivers read the notes
+    /// before an unreachable machine is destroyed.
+    pub(super) async fn note_snapshots(&self, is_irreplaceable: bool) -> Result<(), String> {
+        let folder = self.notes.clone();
+        blocking(move || {
+            let note = folder.join(SNAPSHOTS_NOTE);
+            if note.exists() == is_irreplaceable {
+                return Ok(());
+            }
+            if is_irreplaceable {
+                create_folder(&folder)?;
+                write_atomic(&note, b"")
+            } else {
+                fs::remove_file(&note).map_err(FileError::new("remove", &note))
+            }
+        })
+        .await
     }
 
     /// Remembers that the Docker engine may have volumes of this member that no app uses.

@@ -13,6 +13,7 @@ use raptor_model::manifest::Manifest;
 use raptor_model::service::Mount;
 use raptor_model::{AppRecord, ServiceSpec};
 use raptor_sys::files::{OWN_PROGRAM, installed_program};
+use raptor_sys::pinned_mounts::{PinSource, Pins};
 use raptor_sys::task::spawn;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
@@ -23,6 +24,7 @@ use tokio::task::spawn_blocking;
 
 use crate::disks;
 use crate::exec::{is_systemd_unit, process};
+use crate::services::host_paths::HostPathCheck;
 use crate::services::project_folder::parts::PathSelection;
 use crate::services::project_folder::{ProjectFolders, remove_copies};
 use crate::services::{boot_marker, data_guard, hosts_file, task_spec, volumes};
@@ -55,6 +57,12 @@ pub(crate) enum FileWork {
     FindMissing(BTreeSet<String>),
     CreatePath(PathBuf),
     CreateBootMarker,
+    CheckHostPaths(HostPathCheck),
+    Pin {
+        pins: Pins,
+        sources: Vec<PinSource>,
+    },
+    Unpin(Pins),
     RemoveFolder(PathBuf),
     FindObstructingMount {
         old: PathBuf,
@@ -157,6 +165,9 @@ impl FileWork {
             Self::FindMissing(paths) => answer(data_guard::missing(paths)),
             Self::CreatePath(path) => outcome(data_guard::create_as_docker(&path)),
             Self::CreateBootMarker => answer(boot_marker::create()),
+            Self::CheckHostPaths(check) => outcome(check.perform()),
+            Self::Pin { pins, sources } => outcome(pins.create(&sources)),
+            Self::Unpin(pins) => outcome(pins.remove()),
             Self::RemoveFolder(folder) => outcome(volumes::remove_folder(&folder)),
             Self::FindObstructingMount { old, new } => {
                 answer(volumes::obstructing_mount(&old, &new))

@@ -63,6 +63,9 @@ pub(super) struct KnownTask {
     // What its runner must do.
     /// The names that lead to the gateway. It is not created before they are known.
     pub(super) hosts: Option<BTreeMap<String, IpAddr>>,
+    /// Why it must not be created yet; see [`crate::services::nested_mounts::conflict`]. This is set before
+    /// `hosts`.
+    pub(super) mount_conflict: Option<String>,
     /// The first table of the gateway in which it drains.
     pub(super) drain_table: Option<u64>,
     pub(super) is_stopping: bool,
@@ -121,6 +124,7 @@ impl KnownTask {
             is_job: false,
             created: now,
             hosts: None,
+            mount_conflict: None,
             drain_table: None,
             is_stopping: false,
             must_resume: false,
@@ -177,6 +181,11 @@ impl KnownTask {
 
     pub(super) fn service(&self) -> Option<&ServiceSpec> {
         self.app()?.services.get(self.id.service())
+    }
+
+    /// Whether this agent has known the task for longer than `other`. Of two tasks, exactly one is older.
+    pub(super) fn is_older_than(&self, other: &Self) -> bool {
+        (self.created, &self.id) < (other.created, &other.id)
     }
 
     pub(super) fn phase(&self) -> Option<&TaskPhase> {

@@ -39,6 +39,7 @@ use crate::services::held_tasks;
 use crate::services::hooks::AppHooks;
 use crate::services::hosts_file::Hosts;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
+use crate::services::nested_mounts;
 use crate::services::one_off::OneOff;
 use crate::services::publish::{
     Publisher, add_logins, listeners, merge_listeners, release_task_ports,
@@ -263,6 +264,7 @@ impl TaskManager {
         self.startup_deadline.get_or_insert_with(|| Instant::now() + STARTUP_TIMEOUT);
         self.end_removed_apps();
         self.set_poll_intervals();
+        self.update_mount_conflicts();
         let here = self.known.iter().filter(|(name, _)| has_tasks(&self.tasks, name));
         self.names.find_networks(here.filter_map(|(_, app)| app.target_spec()));
         if self.is_starting_up() && self.names.is_busy() {
@@ -273,6 +275,23 @@ impl TaskManager {
         self.update_hosts(table);
         if !self.is_starting_up() || self.context.gateway.published().table >= table {
             self.report();
+        }
+    }
+
+    fn update_mount_conflicts(&self) {
+        let now = self.apps.clock.now();
+        for (id, task) in &self.tasks {
+            if task.known.borrow().status.is_some() {
+                continue;
+            }
+
+            let known = task.known.borrow().clone();
+            let mut others = self.tasks.iter().filter(|(other, _)| *other != id);
+            let conflict = others
+                .find_map(|(_, other)| nested_mounts::conflict(&known, &other.known.borrow(), now));
+            if conflict != known.mount_conflict {
+                task.known.send_modify(|task| task.mount_conflict = conflict);
+            }
         }
     }
 

@@ -12,11 +12,12 @@ use raptor_api::error::chain;
 use raptor_machines::config::Home;
 use raptor_model::{ClusterId, NodeId};
 use raptor_runtime::{DockerRuntime, RuntimeKind, STOP_GRACE, TaskError, TaskRuntime};
+use raptor_sys::pinned_mounts::Pins;
 use tokio::time::{sleep, timeout};
 
 use crate::services::gateway::{Gateway as _, LocalGateway, Table};
 use crate::services::runtime_watch::{had_tasks, listing_file};
-use crate::services::{docker_settings, open_process_runtime};
+use crate::services::{docker_settings, nested_mounts, open_process_runtime};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -53,6 +54,9 @@ pub(crate) async fn retire_tasks(
         async { clear(&open_process_runtime(home)?, RuntimeKind::Process, &services).await },
         clear(&docker, RuntimeKind::Docker, &services)
     );
+    for pins in Pins::of_home(home.root()) {
+        nested_mounts::unpin(pins).await;
+    }
     processes.and(containers)
 }
 

@@ -39,6 +39,7 @@ use crate::services::project_folder::TaskFiles;
 use crate::services::runtime_watch::{RuntimeWatch, explain};
 use crate::services::takeover::Takeovers;
 use crate::services::task_spec::{TaskPreparer, protect_secrets};
+use crate::services::{host_paths, nested_mounts};
 
 /// A task that could not be started shows its error for this long. Then it makes room for another try.
 const START_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -49,6 +50,9 @@ const FETCH_VALIDITY: Duration = Duration::from_secs(300);
 /// How long a task waits for the document to say that its data has come to this member, and for a lease.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(30);
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long a task waits for a deploy to replace an old task whose mounts conflict with its own.
+const MOUNT_CONFLICT_TIMEOUT: Duration = Duration::from_secs(45);
 
 const STOP_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -203,9 +207,19 @@ impl TaskRunner {
             self.unless_stopped(self.await_release()).await?.map_err(StepAbort::Failed)?;
         }
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
+        self.unless_stopped(self.await_end_of_mount_conflict())
+            .await?
+            .map_err(StepAbort::Failed)?;
+        let home = self.context.preparer.home();
+        let checked = host_paths::check(&home, &revision, &spec.service);
+        self.unless_stopped(checked).await?.map_err(StepAbort::Failed)?;
+
         let takeovers = &self.context.takeovers;
         takeovers.make_room(&revision, self.id.service()).await.map_err(StepAbort::Failed)?;
         self.apply_files(&mut spec, manifest).await?;
+
+        let pinned = nested_mounts::pin(&home, &self.id, &spec.service).await;
+        spec.carried.extend(pinned.map_err(StepAbort::Failed)?);
         Ok(spec)
     }
 
@@ -257,6 +271,15 @@ impl TaskRunner {
         waited.map(drop).map_err(|_| {
             "its member cannot end `failover` until its standby or witness answers; bring one back, or evict them".to_owned()
         })
+    }
+
+    /// The error is for people.
+    async fn await_end_of_mount_conflict(&self) -> Result<(), String> {
+        let resolved = self.wait_for(|task| task.mount_conflict.is_none().then_some(()));
+        if timeout(MOUNT_CONFLICT_TIMEOUT, resolved).await.is_ok() {
+            return Ok(());
+        }
+        self.task.borrow().mount_conflict.clone().map_or(Ok(()), Err)
     }
 
     /// Whether the task was probably started with a lease. The engine refuses one that lacks it.
@@ -343,17 +366,22 @@ impl TaskRunner {
             }
             boot_marker::ensure().await;
             self.context.gates.pass(self.id.app()).await;
-            let error = match self.restore_secrets().await {
-                Ok(()) => {
-                    self.watch.runtime.resume(&self.id).await.err().map(|error| explain(&error))
-                }
-                Err(reason) => Some(reason),
-            };
+            let error = self.start_again().await.err();
             self.watch.status(&self.id).await;
             self.update(|task| {
                 (task.must_resume, task.may_resume, task.start_error) = (false, false, error);
             });
         }
+    }
+
+    /// Restores what a boot has removed, and starts the task's container. The error is for people.
+    async fn start_again(&self) -> Result<(), String> {
+        self.restore_secrets().await?;
+
+        let service = self.task.borrow().service().cloned().unwrap_or_default();
+        nested_mounts::pin(&self.context.preparer.home(), &self.id, &service).await?;
+
+        self.watch.runtime.resume(&self.id).await.map_err(|error| explain(&error))
     }
 
     async fn restore_secrets(&self) -> Result<(), String> {

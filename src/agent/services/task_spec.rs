@@ -8,19 +8,21 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use raptor_api::error::chain;
+use raptor_machines::config::Home;
 use raptor_model::service::{Runtime, SECRET_REFERENCE, ServiceSpec};
 use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
 use raptor_runtime::process::TaskFolder;
 use raptor_sys::files::{FileError, create_folder, write_atomic};
 use raptor_sys::memory_folder;
+use raptor_sys::pinned_mounts::Pins;
 use raptor_sys::sync::lock;
 
 use crate::images::RegistryLogin;
 use crate::secrets::Vault;
 use crate::services::file_work::FileWork;
-use crate::services::hidden_home;
 use crate::services::known_task::KnownTask;
 use crate::services::project_folder::ProjectFolders;
+use crate::services::{hidden_home, nested_mounts};
 
 /// The last task removes the folder in memory, and must not do so while another one comes.
 static MEMORY: Mutex<()> = Mutex::new(());
@@ -53,11 +55,7 @@ impl TaskPreparer {
             self.vault.open_for(&app.name, name)?;
             return Err(format!("the secret {name} lacks values of the service; deploy it again"));
         }
-        hidden_home::hide_with_stores(
-            self.folder.parent().unwrap_or(&self.folder),
-            app,
-            &mut service,
-        );
+        hidden_home::hide_with_stores(self.home().root(), app, &mut service);
         Ok(TaskSpec {
             id: task.id.clone(),
             cluster: self.cluster,
@@ -77,7 +75,12 @@ impl TaskPreparer {
         })
     }
 
+    pub(super) fn home(&self) -> Home {
+        Home::new(self.folder.parent().unwrap_or(&self.folder))
+    }
+
     pub(super) async fn forget(&self, id: &TaskId) {
+        nested_mounts::unpin(Pins::of_task(self.home().root(), &id.to_string())).await;
         self.remove_secrets(id);
         self.note_stopping(id, false);
         let remains = TaskFolder::of(&self.folder.join("tasks"), id).remains();

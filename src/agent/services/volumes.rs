@@ -12,8 +12,10 @@ use raptor_api::error::chain;
 use raptor_api::{AgentError, VolumeDriver, VolumeReport};
 use raptor_model::sealed::SEALED_REFERENCE;
 use raptor_model::snapshot::is_plain_name;
-use raptor_model::{AppRecords, ClusterId, NodeId};
-use raptor_planner::services::volumes::{AppVolume, app_volumes, restore_marker};
+use raptor_model::{AppRecord, AppRecords, ClusterId, NodeId};
+use raptor_planner::services::volumes::{
+    AppVolume, app_volumes, is_working_volume, restore_marker,
+};
 use raptor_snapshots::data_bytes;
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
@@ -191,9 +193,16 @@ impl OwnVolumes {
 
     /// Lets the apps that use a volume start with the one that is here.
     async fn accept(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
-        for volume in self.uses(driver, name) {
+        let key = self.guard.key(driver, name);
+        let uses = self.uses(driver, name);
+        if uses.is_empty() && !is_working_volume(name) {
+            // The note keeps the machine from being destroyed while it is unreachable.
+            let noted = self.guard.note(&key, ("", &AppRecord::default()), String::new()).await;
+            return noted.map_err(AgentError::Unavailable);
+        }
+
+        for volume in uses {
             let Some(record) = self.apps.get(&volume.app) else { continue };
-            let key = self.guard.key(driver, name);
             let noted = self.guard.note(&key, (&volume.app, record), String::new()).await;
             noted.map_err(AgentError::Unavailable)?;
         }

@@ -1,15 +1,21 @@
 //! `raptor cp`: runs a sender at the source and a receiver at the target, and carries the archive between.
 
+use std::collections::BTreeSet;
 use std::io::{self, Cursor};
 use std::path::Path;
 use std::process::Stdio;
 
 use clap::Args;
+use raptor_api::deploy::records_with_removed;
 use raptor_api::one_off::CommandOptions;
 use raptor_api::request::OpenTerminal;
 use raptor_api::{ApiClient, CommandRequest, ReportedState, TerminalRequest};
+use raptor_machines::config::Home;
+use raptor_machines::executor::machine_records::machines;
+use raptor_model::nested_mounts::{app_writable_paths, is_system_directory};
 use raptor_model::{EventKind, Progress};
 use raptor_sys::files::OWN_PROGRAM;
+use raptor_sys::pinned_mounts::PINS_DIRECTORY;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
 use tokio::process::Command;
@@ -34,7 +40,8 @@ const BUFFER_SIZE: usize = 64 * 1024;
 /// name. Write ./a:b for a file here that has a colon in its name. Relative paths start in the home folder
 /// of a member, at / of a container, and in the working folder of a process. Remote wildcards are not
 /// expanded. No sshd is needed, and no program in the container. A file is replaced only when all of it has
-/// arrived; a mounted file is then written in place. The exit status is 3 if only some of the sources were
+/// arrived; a mounted file is then written in place. A path on a host may not lead through a link inside a
+/// volume, because a task may have planted that link. The exit status is 3 if only some of the sources were
 /// copied.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
@@ -83,16 +90,26 @@ struct Side {
     /// The words that start raptor on the member.
     program: Vec<String>,
     container: Option<String>,
+    /// The options that tell the sender or receiver which links it may follow.
+    link_options: Vec<String>,
 }
 
 impl Side {
+    /// `host_options` are the [`Self::link_options`] for a path of a host.
     async fn find(
         globals: &GlobalOptions,
         client: &ApiClient,
         text: &str,
+        host_options: &[String],
     ) -> Result<Self, CliError> {
+        let mut link_options = host_options.to_vec();
         let Some((place, path)) = split_remote(text) else {
-            return Ok(Self { path: text.to_owned(), ..Self::default() });
+            let home = Home::new(&globals.home);
+            if !home.agent_folder().exists() && !home.machines_folder().exists() {
+                // No task runs on this computer.
+                link_options.clear();
+            }
+            return Ok(Self { path: text.to_owned(), link_options, ..Self::default() });
         };
         let (user, name) = split_user(place);
         let members = client.members().await?;
@@ -110,7 +127,8 @@ impl Side {
             _ => format!("~/{path}"),
         };
         let program = vec![OWN_PROGRAM.to_owned()];
-        Ok(Self { place: member.clone(), path, node: Some(member), program, container: None })
+        let node = Some(member.clone());
+        Ok(Self { place: member, path, node, program, container: None, link_options })
     }
 
     async fn in_task(
@@ -152,7 +170,9 @@ impl Side {
         let container = task.is_container.then(|| program.drain(..).next_back()).flatten();
         program.push(OWN_PROGRAM.to_owned());
         let path = if path.is_empty() { "./" } else { path }.to_owned();
-        Ok(Self { place, path, node: Some(command.node.to_string()), program, container })
+        let node = Some(command.node.to_string());
+        let link_options = vec!["--as-task".to_owned()];
+        Ok(Self { place, path, node, program, container, link_options })
     }
 
     fn shown(&self) -> String {
@@ -163,14 +183,17 @@ impl Side {
         }
     }
 
-    fn task(&self, words: &[&str]) -> Vec<String> {
-        let words = ["agent", "task"].iter().chain(words).map(|word| (*word).to_owned());
-        self.program.iter().cloned().chain(words).collect()
+    fn task(&self, verb: &str, words: &[&str]) -> Vec<String> {
+        let mut argv = self.program.clone();
+        argv.extend(["agent", "task", verb].map(str::to_owned));
+        argv.extend_from_slice(&self.link_options);
+        argv.extend(words.iter().map(|word| (*word).to_owned()));
+        argv
     }
 
     fn sender(&self) -> Vec<String> {
         let Some(container) = &self.container else {
-            return self.task(&["send", "--", &self.path]);
+            return self.task("send", &["--", &self.path]);
         };
         let source = format!("{container}:{}", self.path);
         ["docker", "cp", "--follow-link", &source, "-"].map(str::to_owned).to_vec()
@@ -179,12 +202,12 @@ impl Side {
     fn receiver(&self, arguments: &CpArguments, name: &str) -> Vec<String> {
         // Several sources need a folder.
         let path = format!("{}{}", self.path, if arguments.sources.len() > 1 { "/." } else { "" });
-        let mut words = vec!["receive"];
+        let mut words = Vec::new();
         words.extend(arguments.recursive.then_some("--recursive"));
         words.extend(arguments.preserve.then_some("--preserve"));
         words.extend(self.container.iter().flat_map(|id| ["--container", id.as_str()]));
         words.extend(["--", name, path.as_str()]);
-        self.task(&words)
+        self.task("receive", &words)
     }
 
     async fn run(
@@ -212,6 +235,10 @@ impl Side {
             2 => {
                 Err(CliError::remote(format!("{place} cannot copy: {why}"))
                     .with_hint(OTHER_VERSION))
+            }
+            _ if self.container.is_some() && why.contains(PINS_DIRECTORY) => {
+                Err(CliError::user(format!("on {place}: a file that it mounts has been replaced"))
+                    .with_hint("`raptor service restart` gives the service the new file"))
             }
             _ => Err(CliError::user(format!("on {place}: {why}"))),
         }
@@ -326,16 +353,33 @@ impl Report for Copies {
     }
 }
 
+/// Names the directories of hosts that services write, or have written.
+async fn task_directory_options(client: &ApiClient) -> Result<Vec<String>, CliError> {
+    let document = client.document().await?;
+    let mut paths = BTreeSet::new();
+    for record in records_with_removed(&document).values() {
+        paths.extend(record.all_specs().flat_map(app_writable_paths));
+        paths.extend(record.volumes.keys().cloned());
+    }
+    for machine in machines(&document).values() {
+        paths.extend(machine.lifecycle.left_data.keys().cloned());
+    }
+
+    paths.retain(|path| path.starts_with('/') && !is_system_directory(path));
+    Ok(paths.iter().map(|path| format!("--task-directory={path}")).collect())
+}
+
 pub async fn run(globals: &GlobalOptions, arguments: CpArguments) -> CommandResult<'_> {
     if arguments.sources.iter().chain([&arguments.target]).all(|it| split_remote(it).is_none()) {
         return Err(CliError::usage("all these paths are on this computer")
             .with_hint("a remote path has a colon: NODE:PATH or APP/SERVICE:PATH"));
     }
     let client = agent::open(globals).await?.client;
-    let (mut sources, target) =
-        (Vec::new(), Side::find(globals, &client, &arguments.target).await?);
+    let host_options = task_directory_options(&client).await?;
+    let target = Side::find(globals, &client, &arguments.target, &host_options).await?;
+    let mut sources = Vec::new();
     for source in &arguments.sources {
-        sources.push(Side::find(globals, &client, source).await?);
+        sources.push(Side::find(globals, &client, source, &host_options).await?);
     }
     let mut places: Vec<&str> =
         sources.iter().chain([&target]).map(|it| it.place.as_str()).collect();

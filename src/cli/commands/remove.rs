@@ -322,6 +322,7 @@ pub async fn destroy(
 /// Members that were shut down have ten minutes to return (fleet.replace_stopped_after_ms).
 ///
 /// If a machine may have data that exists nowhere else, the command names it and stops, unless you add --force.
+/// That includes every unreachable virtual machine or cloud server, because raptor cannot read its disk.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor prune --dry-run

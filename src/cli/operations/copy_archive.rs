@@ -1,33 +1,38 @@
 //! The two ends of `raptor cp`: one writes a file or folder as a tar archive, the other unpacks it.
 //!
-//! The receiver trusts nothing in the archive. The person has chosen the name at the top, and whatever is
-//! below must be in a folder that came before it, so that no path leads through a link.
+//! The receiver trusts nothing in the archive. The operator has chosen the name at the top, and whatever is
+//! below must be in a directory that came before it. Neither end follows a link that a task may have planted.
+
+mod destination;
+mod task_directories;
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::ffi::OsString;
+use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};
 use std::mem::ManuallyDrop;
-use std::os::unix::fs::{
-    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chroot, fchown,
-    symlink,
-};
+use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::{PermissionsExt as _, chroot, fchown};
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
-use raptor_sys::untrusted_files::open_below;
+use raptor_sys::os::O_PATH;
+use raptor_sys::untrusted_files::{UntrustedPath, locate_below, open_below};
+use rustix::fs::{FileType, Mode, OFlags, Stat, fchmod, readlinkat};
 use serde::{Deserialize, Serialize};
 use tar::{Archive, Builder, Entry, EntryType, Header};
 use walkdir::WalkDir;
+
+use crate::cli::operations::copy_archive::destination::{Destination, TEMPORARY_PREFIX};
+pub use crate::cli::operations::copy_archive::task_directories::TaskDirectories;
 
 /// Without setuid, setgid and the sticky bit.
 const PERMISSIONS: u32 = 0o777;
 
 /// Smaller files are read before their size is announced: those of the kernel have none, or a wrong one.
 const SMALL_SIZE: u64 = 1 << 20;
-
-const TEMPORARY_PREFIX: &str = ".raptor-cp-";
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copied {
@@ -60,10 +65,49 @@ pub struct ReceiveArguments {
     /// The container in which the target is
     #[arg(long)]
     pub container: Option<String>,
+    #[command(flatten)]
+    pub task_directories: TaskDirectories,
     /// The name that the copy gets if the target is a folder
     pub name: PathBuf,
     /// A folder, or the copy's path
     pub target: PathBuf,
+}
+
+/// Where the first entry of an archive goes. All other entries go below it.
+struct Top {
+    /// The name of that entry in the archive.
+    sent: PathBuf,
+    directory: File,
+    /// The path of `directory`, for messages.
+    shown: PathBuf,
+    /// The name of the copy in `directory`; `.` is the directory itself.
+    name: PathBuf,
+}
+
+impl Top {
+    /// The path of the archive's entry `name` below [`Self::directory`]. Its parent must be one of `directories`.
+    fn path_of(&self, name: &Path, directories: &BTreeSet<PathBuf>) -> io::Result<PathBuf> {
+        let is_plain = |rest: &&Path| {
+            rest.file_name().is_some()
+                && rest.components().all(|component| matches!(component, Component::Normal(_)))
+        };
+        match name.strip_prefix(&self.sent).ok().filter(is_plain).map(|rest| self.name.join(rest)) {
+            Some(path) if path.parent().is_some_and(|parent| directories.contains(parent)) => {
+                Ok(path)
+            }
+            _ => refuse(format!("the source sent {}, which was not asked for", name.display())),
+        }
+    }
+
+    /// Runs `work` at `path`, and names that path in an error.
+    fn work_at<T>(
+        &self,
+        path: &Path,
+        work: impl FnOnce(&Destination) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let destination = Destination::below(&self.directory, path);
+        destination.and_then(|destination| work(&destination)).map_err(at(&self.shown.join(path)))
+    }
 }
 
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
@@ -88,44 +132,66 @@ fn unreadable(error: walkdir::Error) -> io::Error {
     }
 }
 
-/// Opens `path`, which is `source` or inside it. A task may have replaced a part of it since it was listed.
-fn open_source(source: &Path, path: &Path) -> io::Result<(File, fs::Metadata)> {
-    let metadata = fs::metadata(path).map_err(at(path))?;
-    let mut file = None;
-    if metadata.is_file() || metadata.is_dir() {
-        let top = File::open(source).map_err(at(source))?;
-        let inner = path.strip_prefix(source).map_err(io::Error::other)?;
-        file =
-            if path == source { Some(top) } else { open_below(&top, inner).map_err(at(path))? };
+/// Opens the file or directory that the operator has named.
+fn open_source(source: &Path, task_directories: &TaskDirectories) -> io::Result<Option<File>> {
+    if let Some(UntrustedPath { directory, rest }) = task_directories.split(source)? {
+        let directory = File::open(directory)?;
+        // Only this call names a link in its error.
+        locate_below(&directory, &rest)?;
+        return open_below(&directory, &rest);
     }
 
-    let Some(file) = file else {
-        return refuse(format!("{} is neither a file nor a folder", path.display()));
-    };
-    let metadata = file.metadata().map_err(at(path))?;
-    Ok((file, metadata))
+    let metadata = fs::metadata(source)?;
+    if metadata.is_file() || metadata.is_dir() { File::open(source).map(Some) } else { Ok(None) }
+}
+
+fn require_file(opened: io::Result<Option<File>>, path: &Path) -> io::Result<File> {
+    match opened.map_err(at(path))? {
+        Some(file) => Ok(file),
+        None => refuse(format!("{} is neither a file nor a folder", path.display())),
+    }
+}
+
+fn read_link_below(top: &File, path: &Path) -> io::Result<PathBuf> {
+    let directory = locate_below(top, path.parent().unwrap_or(path))?;
+    let destination = readlinkat(directory, path.file_name().unwrap_or_default(), Vec::new())?;
+    Ok(OsString::from_vec(destination.into_bytes()).into())
 }
 
 /// Goes on after what cannot be read, and fails at the end, as scp does. But links in a folder stay links: a
 /// container or member may have planted one, to get this computer's files when the folder is copied back.
-pub fn pack(source: &Path, output: &mut impl Write) -> io::Result<()> {
+pub fn pack(
+    source: &Path,
+    task_directories: &TaskDirectories,
+    output: &mut impl Write,
+) -> io::Result<()> {
+    // Everything is read through this handle, because a task may replace a path after it was listed.
+    let top = require_file(open_source(source, task_directories), source)?;
+
     // A builder that is dropped appends zeros, which could pass for the rest of a file.
     let mut archive = ManuallyDrop::new(Builder::new(output));
     let mut skipped = Vec::new();
     for found in WalkDir::new(source) {
         let Ok(found) = found.map_err(|error| skipped.push(unreadable(error))) else { continue };
         let (path, mut header) = (found.path(), Header::new_gnu());
-        let name = Path::new("top").join(path.strip_prefix(source).map_err(io::Error::other)?);
-        let name: PathBuf = name.components().collect();
+        let inner = path.strip_prefix(source).map_err(io::Error::other)?;
+        let name: PathBuf = Path::new("top").join(inner).components().collect();
         if found.depth() > 0 && found.path_is_symlink() {
             header.set_metadata(&fs::symlink_metadata(path).map_err(at(path))?);
-            archive.append_link(&mut header, name, fs::read_link(path).map_err(at(path))?)?;
+            archive.append_link(
+                &mut header,
+                name,
+                read_link_below(&top, inner).map_err(at(path))?,
+            )?;
             continue;
         }
-        let opened = open_source(source, path);
-        let Ok((file, metadata)) = opened.map_err(|error| skipped.push(error)) else {
+
+        let opened =
+            if found.depth() == 0 { top.try_clone().map(Some) } else { open_below(&top, inner) };
+        let Ok(file) = require_file(opened, path).map_err(|error| skipped.push(error)) else {
             continue;
         };
+        let metadata = file.metadata().map_err(at(path))?;
         let mut start = Vec::new();
         header.set_metadata(&metadata);
         if metadata.is_file() {
@@ -180,98 +246,128 @@ impl ReceiveArguments {
         unpacked.complete()
     }
 
-    fn top(&self, target: &Path, kind: EntryType) -> io::Result<PathBuf> {
-        let text = target.to_string_lossy();
+    /// Decides where the first entry goes, which is called `sent` in the archive.
+    fn top(&self, target: &Path, sent: &Path, kind: EntryType) -> io::Result<Top> {
         if kind.is_dir() && !self.recursive {
-            refuse("the source is a folder; -r copies folders")
-        } else if !kind.is_dir() && !kind.is_file() {
-            refuse("the source is neither a file nor a folder")
-        } else if target.is_dir() {
-            Ok(target.join(&self.name))
-        } else if text.ends_with("/.") || (text.ends_with('/') && kind.is_file()) {
-            refuse(format!("there is no folder {}", text.trim_end_matches('.')))
-        } else if target.is_symlink() {
-            target.canonicalize().map_err(at(target))
-        } else {
-            Ok(target.to_owned())
+            return refuse("the source is a folder; -r copies folders");
         }
+        if !kind.is_dir() && !kind.is_file() {
+            return refuse("the source is neither a file nor a folder");
+        }
+
+        // After this, `rest` leads from `start` to the target without any link that may be followed.
+        let (start, rest) = match self.task_directories.split(target).map_err(at(target))? {
+            Some(UntrustedPath { directory, rest }) => (directory, rest),
+            None if target.is_dir() => (target.to_owned(), PathBuf::new()),
+            None if target.is_symlink() => split_name(&target.canonicalize().map_err(at(target))?),
+            None => split_name(target),
+        };
+        let flags = O_PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let opened = rustix::fs::open(&start, flags, Mode::empty()).map_err(io::Error::from);
+        let handle = File::from(opened.map_err(at(&start))?);
+
+        let sent = sent.to_owned();
+        match locate_below(&handle, &rest) {
+            Ok(directory) if directory.metadata()?.is_dir() => {
+                return Ok(Top {
+                    sent,
+                    directory,
+                    shown: target.to_owned(),
+                    name: self.name.clone(),
+                });
+            }
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(at(target)(error)),
+            _ => {}
+        }
+
+        let text = target.to_string_lossy();
+        if text.ends_with("/.") || (text.ends_with('/') && kind.is_file()) {
+            return refuse(format!("there is no folder {}", text.trim_end_matches('.')));
+        }
+        let (parent, name) = split_name(&rest);
+        let directory = locate_below(&handle, &parent).map_err(at(target))?;
+        Ok(Top { sent, directory, shown: start.join(parent).components().collect(), name })
     }
 
     fn unpack(&self, input: impl Read, target: &Path) -> io::Result<Unpacked> {
-        let (mut archive, mut copied) = (Archive::new(input), Copied::default());
-        let (mut folders, mut created) = (BTreeSet::<PathBuf>::new(), Vec::new());
-        let (mut tops, mut skipped): (Option<(PathBuf, PathBuf)>, _) = (None, None);
-        for entry in archive.entries()? {
+        let mut archive = Archive::new(input);
+        let mut entries = archive.entries()?;
+        let Some(first) = entries.next().transpose()? else { return refuse("nothing has arrived") };
+        let top = self.top(target, &first.path()?, first.header().entry_type())?;
+
+        let mut unpacked = Unpacked { copied: Copied::default(), skipped: None };
+        let mut directories = BTreeSet::new();
+        let mut created = Vec::new();
+        for (index, entry) in [Ok(first)].into_iter().chain(entries).enumerate() {
             let mut entry = entry?;
-            let (name, header) = (entry.path()?.into_owned(), entry.header().clone());
-            let kind = header.entry_type();
-            let path = if let Some(tops) = &tops {
-                below(tops, &folders, &name)?
-            } else {
-                tops.insert((name.clone(), self.top(target, kind)?)).1.clone()
-            };
-            let old = fs::symlink_metadata(&path).ok();
-            if kind.is_dir() {
-                if !old.is_some_and(|old| old.is_dir()) {
-                    let mode = (header.mode()? & PERMISSIONS) | 0o700;
-                    DirBuilder::new().mode(mode).create(&path).map_err(at(&path))?;
-                    created.push((path.clone(), header));
-                }
-                folders.insert(path);
-                continue;
-            }
-            if old.as_ref().is_some_and(|old| !old.is_file() && !old.is_symlink()) {
-                return refuse(format!("{} exists, and is not a file", path.display()));
-            }
+            let name = entry.path()?.into_owned();
+            let header = entry.header().clone();
+            let path =
+                if index == 0 { top.name.clone() } else { top.path_of(&name, &directories)? };
             let link = entry.link_name()?.unwrap_or_default().into_owned();
-            let written = match (kind, &tops) {
-                (EntryType::Regular, _) => {
-                    copied.bytes = copied.bytes.saturating_add(entry.size());
-                    self.write(&mut entry, &path, old.filter(fs::Metadata::is_file).as_ref())
-                }
-                (EntryType::Symlink, _) => replace(&path, |new| symlink(&link, new), Ok),
-                (EntryType::Link, Some(tops)) => {
-                    let original = below(tops, &folders, &link)?;
-                    replace(&path, |new| fs::hard_link(&original, new), Ok)
-                }
-                _ => {
-                    skipped.get_or_insert(name);
+
+            match header.entry_type() {
+                EntryType::Directory => {
+                    if top.work_at(&path, |destination| create_directory(destination, &header))? {
+                        created.push((path.clone(), header));
+                    }
+                    directories.insert(path);
                     continue;
                 }
-            };
-            written.map_err(at(&path))?;
-            copied.files += 1;
+                EntryType::Regular => {
+                    unpacked.copied.bytes = unpacked.copied.bytes.saturating_add(entry.size());
+                    top.work_at(&path, |destination| self.write(&mut entry, destination))?;
+                }
+                EntryType::Symlink => top.work_at(&path, |destination| {
+                    replaced_file(destination)?;
+                    destination.replace_with_symlink(&link)
+                })?,
+                EntryType::Link => {
+                    let original = top.path_of(&link, &directories)?;
+                    top.work_at(&path, |destination| {
+                        replaced_file(destination)?;
+                        let original = Destination::below(&top.directory, &original)?;
+                        destination.replace_with_hard_link(&original)
+                    })?;
+                }
+                _ => {
+                    unpacked.skipped.get_or_insert(name);
+                    continue;
+                }
+            }
+            unpacked.copied.files += 1;
         }
-        for (path, header) in created.iter().rev().filter(|_| self.preserve) {
-            File::open(path).and_then(|folder| preserve(&folder, header)).map_err(at(path))?;
+
+        if self.preserve {
+            for (path, header) in created.iter().rev() {
+                top.work_at(path, |destination| preserve(&destination.open_directory()?, header))?;
+            }
         }
         io::copy(&mut archive.into_inner(), &mut io::sink())?;
-        let Some((_, top)) = tops else { return refuse("nothing has arrived") };
-        flush(&top).map_err(at(&top))?;
-        Ok(Unpacked { copied, skipped })
+        top.work_at(&top.name, Destination::flush)?;
+        Ok(unpacked)
     }
 
     /// A file that is replaced keeps its owner and mode, as with scp.
-    fn write(
-        &self,
-        entry: &mut Entry<'_, impl Read>,
-        path: &Path,
-        old: Option<&fs::Metadata>,
-    ) -> io::Result<()> {
-        let mode = old.map_or(entry.header().mode()?, fs::Metadata::mode) & PERMISSIONS;
-        let create = |new: &Path| File::options().write(true).create_new(true).mode(mode).open(new);
-        replace(path, create, |mut file: File| {
-            if let Some(old) = old {
-                rustix::fs::access(path, rustix::fs::Access::WRITE_OK)?;
+    fn write(&self, entry: &mut Entry<'_, impl Read>, destination: &Destination) -> io::Result<()> {
+        let old = replaced_file(destination)?;
+        let mode = match &old {
+            Some(old) => Mode::from_raw_mode(old.st_mode) & mode_of(PERMISSIONS),
+            None => mode_of(entry.header().mode()?),
+        };
+
+        destination.replace_with_file(mode, |file| {
+            if let Some(old) = &old {
+                destination.check_writable()?;
                 // Only root may give a file away.
-                let _ = fchown(&file, Some(old.uid()), Some(old.gid()));
-                file.set_permissions(Permissions::from_mode(mode))?;
+                let _ = fchown(&file, Some(old.st_uid), Some(old.st_gid));
+                fchmod(&file, mode)?;
             }
-            if io::copy(entry, &mut file)? < entry.size() {
+            if io::copy(entry, file)? < entry.size() {
                 return refuse("only a part has arrived");
             }
             if self.preserve {
-                preserve(&file, entry.header())?;
+                preserve(file, entry.header())?;
             }
             // Otherwise a power cut could leave an empty file in place of the old one.
             if old.is_some() { file.sync_all() } else { Ok(()) }
@@ -279,56 +375,34 @@ impl ReceiveArguments {
     }
 }
 
-/// Makes the copy at `top` survive a power cut. One `syncfs` is much faster than a sync of each file.
-fn flush(top: &Path) -> io::Result<()> {
-    let is_directory = fs::symlink_metadata(top).is_ok_and(|metadata| metadata.is_dir());
-    let directory = if is_directory { top.to_owned() } else { top.with_file_name(".") };
-    match File::open(directory) {
-        Ok(handle) => Ok(raptor_sys::os::syncfs(&handle)?),
-        // A user may be allowed to write to a directory, but not to open it.
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-        Err(error) => Err(error),
-    }
+/// Splits a path into its directory and its last name.
+fn split_name(path: &Path) -> (PathBuf, PathBuf) {
+    let mut components = path.components();
+    let name = components.next_back().unwrap_or(Component::CurDir);
+    (Path::new(".").join(components.as_path()), name.as_os_str().into())
 }
 
-/// Where an entry belongs. `tops` are the first name of the archive, and the path that it has got.
-fn below(
-    (sent, top): &(PathBuf, PathBuf),
-    folders: &BTreeSet<PathBuf>,
-    name: &Path,
-) -> io::Result<PathBuf> {
-    let is_plain = |rest: &&Path| {
-        rest.file_name().is_some() && rest.components().all(|it| matches!(it, Component::Normal(_)))
-    };
-    let rest = name.strip_prefix(sent).ok().filter(is_plain);
-    // Collecting drops a slash at the end, with which a link would be followed.
-    match rest.map(|rest| top.join(rest.components().collect::<PathBuf>())) {
-        Some(path) if path.parent().is_some_and(|parent| folders.contains(parent)) => Ok(path),
-        _ => refuse(format!("the source sent {}, which was not asked for", name.display())),
-    }
+fn mode_of(bits: u32) -> Mode {
+    Mode::from_raw_mode(u16::try_from(bits & PERMISSIONS).unwrap_or(0).into())
 }
 
-/// Creates and fills something beside `path`, and renames it when it is complete.
-fn replace<T>(
-    path: &Path,
-    create: impl FnMut(&Path) -> io::Result<T>,
-    fill: impl FnOnce(T) -> io::Result<()>,
-) -> io::Result<()> {
-    let folder = path.parent().unwrap_or(path);
-    let made = tempfile::Builder::new().prefix(TEMPORARY_PREFIX).make_in(folder, create)?;
-    let (made, temporary) = made.into_parts();
-    fill(made)?;
-    // A rename would fail on a mounted file. From outside its container it would even detach the mount, and
-    // the old content would be back at the next start.
-    if !raptor_sys::os::is_mount_point(path) {
-        return Ok(temporary.persist(path)?);
+/// Returns false if the directory exists already.
+fn create_directory(destination: &Destination, header: &Header) -> io::Result<bool> {
+    if destination.existing().is_some_and(|old| FileType::from_raw_mode(old.st_mode).is_dir()) {
+        return Ok(false);
     }
-    if temporary.is_symlink() {
-        return refuse("a link cannot replace a mounted file");
+    destination.create_directory(mode_of(header.mode()?) | Mode::RWXU)?;
+    Ok(true)
+}
+
+/// Describes the regular file that a new entry replaces. Fails if anything but a file or a link is there.
+fn replaced_file(destination: &Destination) -> io::Result<Option<Stat>> {
+    let Some(old) = destination.existing() else { return Ok(None) };
+    match FileType::from_raw_mode(old.st_mode) {
+        FileType::RegularFile => Ok(Some(old)),
+        FileType::Symlink => Ok(None),
+        _ => refuse("it exists, and is not a file"),
     }
-    let mut mounted = File::create(path)?;
-    io::copy(&mut File::open(&temporary)?, &mut mounted)?;
-    mounted.sync_all()
 }
 
 fn preserve(file: &File, header: &Header) -> io::Result<()> {

@@ -23,6 +23,7 @@ use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::copies::take;
 use crate::cli::operations::apps::moves::SizedMove;
 use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::disk_checks::DiskChecks;
 use crate::cli::operations::protection::copy_moved_volumes;
 use crate::cli::output::printable;
 
@@ -36,6 +37,8 @@ pub struct Evacuation {
     plan: EvacuationPlan,
     #[serde(skip)]
     request: PlanEvacuation,
+    #[serde(skip)]
+    disks: DiskChecks,
     /// Whether the operator accepts that data is lost.
     #[serde(skip)]
     force: bool,
@@ -48,14 +51,15 @@ impl Evacuation {
     ///
     /// # Errors
     /// Fails if the agent cannot make the plan. With `force`, that is only a warning.
-    pub async fn plan(
+    pub(super) async fn plan(
         globals: &GlobalOptions,
         client: &ApiClient,
         request: PlanEvacuation,
+        disks: DiskChecks,
         force: bool,
     ) -> Result<Self, CliError> {
         let mut evacuation =
-            Self { plan: EvacuationPlan::default(), request, force, is_prune: false };
+            Self { plan: EvacuationPlan::default(), request, disks, force, is_prune: false };
         evacuation.refresh(globals, client).await?;
         Ok(evacuation)
     }
@@ -74,16 +78,33 @@ impl Evacuation {
         globals: &GlobalOptions,
         client: &ApiClient,
     ) -> Result<(), CliError> {
-        match announced("the members to list their data", client.call(&self.request)).await {
+        match announced("the members to list their data", self.current_plan(globals, client)).await
+        {
             Ok(plan) => self.plan = plan,
             Err(error) if self.force => {
                 // An outdated plan must not delete anything.
                 self.plan.redundant_stores.clear();
-                globals.note(&format!("warning: cannot check which data is given up: {error}"));
+                let cause = error.on_one_line();
+                globals.note(&format!("warning: cannot check which data is given up: {cause}"));
             }
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(error),
         }
         Ok(())
+    }
+
+    async fn current_plan(
+        &self,
+        globals: &GlobalOptions,
+        client: &ApiClient,
+    ) -> Result<EvacuationPlan, CliError> {
+        let mut plan = client.call(&self.request).await?;
+        for unknown in self.disks.losses(globals, client).await? {
+            // The check cannot tell unknown data from the data that the plan names already.
+            if plan.losses.iter().all(|loss| loss.member != unknown.member) {
+                plan.losses.push(unknown);
+            }
+        }
+        Ok(plan)
     }
 
     /// The plan as text, with one line for each move and each loss.

@@ -10,6 +10,7 @@ use crate::cli::connect::{Connection, agent};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::interrupt;
+use crate::cli::operations::disk_checks::DiskChecks;
 use crate::cli::operations::evacuation::Evacuation;
 use crate::cli::operations::journal::{self, AuditEvent};
 
@@ -36,7 +37,10 @@ impl Eviction {
 
         let leaving = [(member.node, member.name.clone())].into();
         let request = PlanEvacuation { leaving, ..PlanEvacuation::default() };
-        let evacuation = Evacuation::plan(globals, &connection.client, request, force).await?;
+        // An eviction leaves the machine's disk alone.
+        let disks = DiskChecks::default();
+        let evacuation =
+            Evacuation::plan(globals, &connection.client, request, disks, force).await?;
         Ok(Self { member, members, evacuation })
     }
 

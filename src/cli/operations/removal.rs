@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use raptor_api::deploy::records_with_removed;
 use raptor_api::error::chain;
 use raptor_api::snapshots::PlanEvacuation;
 use raptor_api::{ApiClient, DocumentChange, WriteRequest};
@@ -22,7 +21,6 @@ use raptor_model::{
 use raptor_planner::machines::Checked;
 use raptor_planner::machines::remove::{self, DestroyRequest};
 use raptor_planner::services::evacuation::EvacuationPlan;
-use raptor_planner::services::volumes::app_data;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
@@ -33,6 +31,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::cluster_snapshot::{ClusterSnapshot, forget_names};
 use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::disk_checks::DiskChecks;
 use crate::cli::operations::evacuation::Evacuation;
 use crate::cli::operations::machines::{self, MachineResult, RunReport};
 use crate::cli::operations::volumes::with_lost_data;
@@ -273,7 +272,7 @@ impl Removal {
     }
 }
 
-/// Returns `None` if no machine of `plan` is known to have been a member.
+/// Returns `None` if `plan` removes no member and destroys no machine.
 async fn plan_evacuation(
     globals: &GlobalOptions,
     known: &ClusterSnapshot,
@@ -286,47 +285,15 @@ async fn plan_evacuation(
         .retain(|node| known.world.members.get(node).is_some_and(|member| !member.is_alive()));
     if !unreachable.is_empty() {
         request.vanished = ask_drivers(globals, known, &unreachable, has_vanished).await;
-        request.owners_elsewhere = &owners_across_partition(globals, known).await & &unreachable;
     }
 
-    // The plan cannot name what was deployed on the other side of a network partition.
-    if let Some(connection) = &known.connection
-        && connection.status.may_be_cut_off()
-        && !unreachable.is_subset(&request.vanished)
-    {
-        globals.note(&format!(
-            "warning: {} may have been cut off from the other members. If anything was deployed or \
-             recovered on them since then, this command cannot see that data, and destroys it",
-            connection.status.name
-        ));
-    }
-
+    let disks = DiskChecks::of_plan(globals, known, plan);
     match &known.connection {
-        Some(connection) if !request.leaving.is_empty() => {
-            Ok(Some(Evacuation::plan(globals, &connection.client, request, force).await?))
+        Some(connection) if !request.leaving.is_empty() || !disks.is_empty() => {
+            Ok(Some(Evacuation::plan(globals, &connection.client, request, disks, force).await?))
         }
         _ => Ok(None),
     }
-}
-
-/// Asks the members that respond to this computer, but not to the connected member, which members own data.
-async fn owners_across_partition(
-    globals: &GlobalOptions,
-    known: &ClusterSnapshot,
-) -> BTreeSet<NodeId> {
-    let mut owners = BTreeSet::new();
-    let Some(connection) = &known.connection else { return owners };
-
-    for other in others(globals, connection).await {
-        let is_cut_off =
-            known.world.members.get(&other.status.node).is_some_and(|member| !member.is_alive());
-        if is_cut_off && let Ok(document) = other.client.document().await {
-            for (app, record) in records_with_removed(&document) {
-                owners.extend(app_data(&app, &record).into_iter().map(|(owner, _)| owner));
-            }
-        }
-    }
-    owners
 }
 
 /// Finds the redundant stores for a removal that moves no data. If the cluster cannot tell, all stores stay.

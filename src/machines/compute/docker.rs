@@ -28,6 +28,8 @@ use crate::compute::docker::container::Container;
 use crate::compute::{
     Availability, ComputeCause, ComputeError, Driver, container_rights, host_key_parser,
 };
+use crate::config::Home;
+use crate::ssh::InstallPaths;
 
 pub use service_containers::remove_service_containers;
 
@@ -239,6 +241,29 @@ impl DockerDriver {
     }
 
     /// Whether it ended at least once: the engine may have restarted it.
+    /// Looks into the container `id`, which need not run.
+    pub(super) async fn has_data_notes(&self, id: &str) -> Result<bool, ComputeCause> {
+        /// How Docker 20, later versions and Podman report a missing path or container.
+        const MISSING: [&str; 3] =
+            ["no such container", "could not find the file", "could not be found"];
+
+        let notes = Home::new(InstallPaths::default().home()).data_notes_folder();
+        let source = format!("{id}:{}", notes.display());
+        let archive = match self.client.run(DockerCommand::new(&["cp", &source, "-"])).await {
+            Ok(archive) => archive,
+            Err(error) => {
+                let message = error.refusal().unwrap_or_default().to_ascii_lowercase();
+                let is_missing = MISSING.iter().any(|phrase| message.contains(phrase));
+                return if is_missing { Ok(false) } else { Err(error.into()) };
+            }
+        };
+
+        // The first entry is the directory itself.
+        let mut archive = tar::Archive::new(archive.as_slice());
+        let entries = archive.entries().map_err(|error| ComputeCause::io("read", notes, error))?;
+        Ok(entries.take(2).count() != 1)
+    }
+
     async fn has_ended(&self, id: &str) -> bool {
         let found = self.inspect(&[id]).await.unwrap_or_default();
         found.iter().any(|found| found.state.status != "running" || found.restart_count > 0)
@@ -491,6 +516,11 @@ impl Driver for DockerDriver {
     async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError> {
         let done = self.remove(machine).await;
         done.map_err(|cause| self.error(Some(&machine.name), "remove its container", cause))
+    }
+
+    async fn may_have_data(&self, machine: &Machine) -> Result<bool, ComputeError> {
+        let found = self.has_data_notes(&machine.id).await;
+        found.map_err(|cause| self.error(Some(&machine.name), "look for its data", cause))
     }
 }
 

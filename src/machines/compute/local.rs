@@ -207,6 +207,18 @@ impl Driver for LocalDriver {
         let done = self.take_down(machine).await;
         done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
     }
+
+    async fn may_have_data(&self, machine: &Machine) -> Result<bool, ComputeError> {
+        let notes = crate::config::Home::new(&machine.id).data_notes_folder();
+        match fs::read_dir(&notes) {
+            Ok(mut entries) => Ok(entries.next().is_some()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => {
+                let cause = ComputeCause::io("read", notes, error);
+                Err(self.error(Some(&machine.name), "look for its data", cause))
+            }
+        }
+    }
 }
 
 struct LocalMachine {

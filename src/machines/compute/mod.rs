@@ -79,6 +79,12 @@ pub trait Driver: Send + Sync {
     /// with another request id or cluster. After an error the machine may still exist.
     async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError>;
 
+    /// Whether the disk of a machine may have data of apps, even if the machine is stopped or cut off. A driver
+    /// that cannot read the disk returns true. See [`Home::data_notes_folder`](crate::config::Home).
+    async fn may_have_data(&self, _machine: &Machine) -> Result<bool, ComputeError> {
+        Ok(true)
+    }
+
     /// Starts a stopped machine. Returns false if this compute type cannot start machines.
     async fn power_on(&self, _machine: &Machine) -> Result<bool, ComputeError> {
         Ok(false)

@@ -443,6 +443,15 @@ impl Driver for VagrantDriver {
         let done = self.remove(machine).await;
         done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
     }
+
+    async fn may_have_data(&self, machine: &Machine) -> Result<bool, ComputeError> {
+        let to_error = |cause| self.error(Some(&machine.name), "look for its data", cause);
+        let project = Project::find(&self.root, machine.request_id).map_err(to_error)?;
+        match project.and_then(|project| project.container()) {
+            Some(container) => self.docker.has_data_notes(&container).await.map_err(to_error),
+            None => Ok(true),
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]

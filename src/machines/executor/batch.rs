@@ -436,7 +436,8 @@ pub struct MachineToAdd {
     /// True if the user chose the name. Otherwise the machine takes the name of its host.
     pub is_named: bool,
     pub origin: MachineSource,
-    /// True if the machine was already recorded in the document. A rollback must then leave the record alone.
+    /// True if the machine was already recorded in the document. A rollback must then leave the record and the
+    /// machine alone.
     pub is_recorded: bool,
     pub provision: bool,
     pub join: bool,

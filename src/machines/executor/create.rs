@@ -428,6 +428,11 @@ impl BatchContext {
         {
             reached.rollback.log_end = self.log_end(job, machine).await;
         }
+        // The machine may be older than this job, and have data. The rule removes it after checking its disk.
+        if job.is_recorded {
+            return;
+        }
+
         if let (Some(client), Some(node)) = (self.gate.client(), reached.node)
             && client.force_evict(&node.to_string()).await.is_ok()
         {

@@ -90,6 +90,20 @@ pub async fn destroy_instance(
     Ok(DestroyResult::Destroyed)
 }
 
+/// Whether the machine of a request still exists, and may have data of apps on its disk.
+///
+/// # Errors
+/// Fails if the driver cannot be asked.
+pub async fn may_have_data(
+    driver: &dyn Driver,
+    request_id: RequestId,
+) -> Result<bool, ComputeError> {
+    match driver.find(request_id).await? {
+        Some(machine) => driver.may_have_data(&machine).await,
+        None => Ok(false),
+    }
+}
+
 /// Evicts a member. It may be gone already.
 pub async fn evict_member(client: &ApiClient, node: NodeId) -> Result<(), ClientError> {
     match client.force_evict(&node.to_string()).await {

@@ -53,7 +53,9 @@ use crate::recovery_key;
 use crate::ssh::{HostError, SecretFile, SshTarget, SudoPassword};
 
 pub use batch::{BatchReport, MachineFailure, MachineOutcome, MachineSource, MachineToAdd};
-pub use destroy::{DestroyContext, DestroyResult, UninstallError, destroy_instance, evict_member};
+pub use destroy::{
+    DestroyContext, DestroyResult, UninstallError, destroy_instance, evict_member, may_have_data,
+};
 pub use pending_cluster::PendingCluster;
 pub use programs::Confirm;
 pub use ssh_tunnel::{SessionError, SshTunnel, TunnelError};

@@ -336,6 +336,7 @@ pub fn uninstall_script(layout: &InstallPaths, redundant: &BTreeSet<StoreId>) ->
          {program} --home {home} agent protect --end\n\
          clean_engine {label}\n\
          remove_secrets\n\
+         remove_pinned_mounts\n\
          case $(readlink {command}) in {library}/*) rm -f {command} ;; esac\n\
          [ -e {home}/contexts.json ] || rm -rf {known}\n\
          rm -rf {all}\n\

@@ -44,6 +44,15 @@ remove_secrets() {
   case ${secrets##*/} in raptor-secrets-*) rm -rf "$secrets" ;; esac
 }
 
+# These directories contain bind mounts of data, so they must never be deleted recursively.
+remove_pinned_mounts() {
+  for pins in /run/raptor-mounts/"$(printf %s "$home" | sha256sum | cut -c1-16)".*; do
+    mount --make-rprivate "$pins" && umount -l "$pins"
+    rmdir "$pins"
+  done
+  rmdir /run/raptor-mounts
+}
+
 remove_empty_directories() {
   stores=$(readlink "$home/snapshots")
   case $stores in */raptor-snapshots) rmdir "$stores" && rm "$home/snapshots" ;; esac

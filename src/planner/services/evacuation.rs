@@ -24,7 +24,7 @@ use crate::services::plan::{DataMove, MovePlan};
 use crate::services::volumes::{AppVolume, MODULE_DATA, app_data, data_name, volumes_of};
 
 pub use loss::{Loss, LossReason};
-pub use staleness::Contact;
+pub use staleness::{Contact, needs_disk_check};
 
 /// What the removal of some members means for the cluster's data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,11 +162,11 @@ impl Departure {
     pub fn plan(&self) -> EvacuationPlan {
         let mut losses = BTreeSet::new();
         for (node, name) in &self.leaving {
+            if self.with_unknown_data.contains(node) {
+                losses.insert(Loss::of_unknown_data(name));
+            }
             let mut member =
                 LeavingMember { departure: self, node: *node, name, losses: &mut losses };
-            if self.with_unknown_data.contains(node) {
-                member.lose(None, "unknown data", LossReason::StaleDocument);
-            }
             member.check_owned_data();
             member.check_unused_data();
             member.check_last_copies();

@@ -216,16 +216,14 @@ fn mount_argument(
     mount: &Mount,
     engine: EngineProfile,
 ) -> Result<String, TaskCause> {
-    let bind = |path: &str| vec!["type=bind".to_owned(), field("source", path)];
     let mut fields = match &mount.source {
         MountSource::Volume { name, subpath } if engine.is_podman => {
             return podman_volume_argument(spec, mount, name, subpath.as_deref());
         }
         MountSource::Volume { name, subpath } => volume_fields(spec, name, subpath.as_deref()),
-        MountSource::HostPath { path } => bind(path),
-        MountSource::Project { .. } | MountSource::Inline { .. } => {
-            let path = spec.carried.get(&mount.target).ok_or_else(|| missing(&mount.target))?;
-            bind(&path.to_string_lossy())
+        MountSource::HostPath { .. } | MountSource::Project { .. } | MountSource::Inline { .. } => {
+            let path = source_of(spec, mount).ok_or_else(|| missing(&mount.target))?;
+            vec!["type=bind".to_owned(), field("source", &path)]
         }
         // `--mount` knows no options such as `exec`.
         MountSource::Tmpfs { size_bytes, mode } if !mount.options.is_empty() => {
@@ -324,9 +322,10 @@ pub(super) fn volume_requests(spec: &TaskSpec) -> Vec<Value> {
 }
 
 fn source_of(spec: &TaskSpec, mount: &Mount) -> Option<String> {
+    let is_nested = spec.service.nested_mounts.contains_key(&mount.target);
     match &mount.source {
-        MountSource::HostPath { path } => Some(path.clone()),
-        MountSource::Project { .. } | MountSource::Inline { .. } => {
+        MountSource::HostPath { path } if !is_nested => Some(path.clone()),
+        MountSource::HostPath { .. } | MountSource::Project { .. } | MountSource::Inline { .. } => {
             spec.carried.get(&mount.target).map(|path| path.to_string_lossy().into_owned())
         }
         // The engine gives volumes the shared label anyway, and `--volume` would drop their driver.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use raptor_model::gateway::EVERY_PORT;
 use raptor_model::service::Healthcheck;
 use raptor_model::{Health, TaskExit, TaskId, TaskPhase, TaskStatus, Timestamp};
+use raptor_sys::pinned_mounts::PINS_DIRECTORY;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Deserializer};
@@ -243,6 +244,11 @@ impl Container {
         if self.state.status == "exited" && (self.is_cut_off || lacks_file || lacks_lease) {
             let reason =
                 Some(if lacks_lease { NO_LEASE } else { "its machine has rebooted" }.to_owned());
+            return TaskExit { code: None, reason, is_stopped: false, at };
+        }
+        // A boot removes the pins, and a pin is useless once a task has deleted its file.
+        if self.state.status == "exited" && error.contains(PINS_DIRECTORY) {
+            let reason = Some("a nested mount has to be set up again".to_owned());
             return TaskExit { code: None, reason, is_stopped: false, at };
         }
         let reason = if *out_of_memory {

@@ -1,4 +1,5 @@
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -7,9 +8,13 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{
     AtFlags, CWD, MemfdFlags, Mode, OFlags, StatxAttributes, StatxFlags, XattrFlags, fgetxattr,
-    fsetxattr, statx,
+    fsetxattr, statat, statx,
 };
 use rustix::io::Result;
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind_recursive, mount_change,
+    unmount,
+};
 use rustix::net::{RecvFlags, SendFlags};
 use rustix::pipe::SpliceFlags;
 use rustix::process::{Gid, Pid, PidfdFlags, Uid, dumpable_behavior, set_dumpable_behavior};
@@ -86,18 +91,35 @@ pub fn mkfifo(path: &Path) -> Result<()> {
 
 /// Also for a mount of another mount namespace. Before Linux 5.8 only the devices can be compared, which
 /// misses a bind mount within one file system.
-pub fn is_mount_point(path: &Path) -> bool {
+pub fn is_mount_point(directory: impl AsFd, name: &OsStr) -> bool {
     let mount_root = StatxAttributes::MOUNT_ROOT;
-    match statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty()) {
+    match statx(&directory, name, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty()) {
         Ok(found) if found.stx_attributes_mask.contains(mount_root) => {
             found.stx_attributes.contains(mount_root)
         }
         _ => {
-            let folder = Path::new(".").join(path.parent().unwrap_or(path));
-            let (own, above) = (path.symlink_metadata(), folder.metadata());
-            own.is_ok_and(|own| above.is_ok_and(|above| own.dev() != above.dev()))
+            let own = statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW);
+            let above = statat(&directory, Path::new(name).with_file_name("."), AtFlags::empty());
+            own.is_ok_and(|own| above.is_ok_and(|above| own.st_dev != above.st_dev))
         }
     }
+}
+
+/// Mounts an empty file system in memory that only root can enter.
+pub fn mount_tmpfs(target: &Path) -> Result<()> {
+    mount("raptor", target, "tmpfs", MountFlags::empty(), c"mode=700")
+}
+
+/// Like `mount --rbind`.
+pub fn mount_bind(source: &Path, target: &Path) -> Result<()> {
+    mount_bind_recursive(source, target)
+}
+
+/// Detaches the mount at `target` with all mounts below it.
+pub fn unmount_tree(target: &Path) -> Result<()> {
+    // Otherwise, unmounting the copy of a shared mount would unmount the original too (mount_namespaces(7)).
+    mount_change(target, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+    unmount(target, UnmountFlags::DETACH)
 }
 
 pub fn pidfd_open(pid: Pid) -> Result<OwnedFd> {

@@ -1,5 +1,6 @@
 //! What the command line needs works in another way. What only members need fails.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -90,8 +91,20 @@ pub fn keep_only_network_capabilities(_id: u32) -> Result<()> {
     Err(Errno::NOSYS)
 }
 
-pub fn is_mount_point(_path: &Path) -> bool {
+pub fn is_mount_point(_directory: impl AsFd, _name: &OsStr) -> bool {
     false
+}
+
+pub fn mount_tmpfs(_target: &Path) -> Result<()> {
+    Err(Errno::NOSYS)
+}
+
+pub fn mount_bind(_source: &Path, _target: &Path) -> Result<()> {
+    Err(Errno::NOSYS)
+}
+
+pub fn unmount_tree(_target: &Path) -> Result<()> {
+    Err(Errno::NOSYS)
 }
 
 pub fn end_with_parent() -> Result<()> {

@@ -148,17 +148,6 @@ fn local_member_that_cannot_destroy_itself_reports_a_failure() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn prune_through_a_minority_warns_about_data_that_it_cannot_see() {
-    let sandbox = Sandbox::new();
-    sandbox.spawn(2);
-    sandbox.kill_machine("local-2");
-    sandbox.wait_for_status("local-1", "local-2", "failed");
-
-    sandbox.raptor(["prune", "--dry-run"]).success().stderr_contains("cannot see that data");
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
 fn member_that_wakes_up_alone_destroys_the_others_only_by_force() {
     let sandbox = Sandbox::new();
     sandbox.spawn(2);

@@ -101,8 +101,10 @@ impl World {
                 let work = Work::Admit { request_id, name: record.name.clone(), whose };
                 self.plan(after, Event::Work { who, run, work });
             }
-            // No machine has a lifetime in this simulation.
-            FleetStep::End { .. } => self.finish_soon(who, run, whose, StepOutcome::Done),
+            // No machine has a lifetime or data in this simulation.
+            FleetStep::End { .. } | FleetStep::CheckDisk { .. } => {
+                self.finish_soon(who, run, whose, StepOutcome::Done);
+            }
             step @ (FleetStep::Create { .. }
             | FleetStep::Destroy { .. }
             | FleetStep::List { .. }
@@ -402,6 +404,7 @@ fn describe(step: &FleetStep) -> String {
         FleetStep::Enter { request_id, .. } => format!("enter {request_id}"),
         FleetStep::Evict { node, .. } => format!("evict {}", node.short()),
         FleetStep::Destroy { request_id, .. } => format!("destroy {request_id}"),
+        FleetStep::CheckDisk { request_id, .. } => format!("check the disk of {request_id}"),
         FleetStep::End { name } => format!("end {name}"),
         FleetStep::List { .. } => "list".to_owned(),
         FleetStep::Visit { request_id, .. } => format!("visit {request_id}"),

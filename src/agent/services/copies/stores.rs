@@ -216,6 +216,10 @@ impl Stores {
         let _ = agent.handle().set_fact(Fact::Problem(Subsystem::Stores, failure)).await;
         let _ = agent.handle().set_fact(Fact::Problem(Subsystem::Forks, fork)).await;
 
+        if is_complete {
+            note_irreplaceable_snapshots(agent, &stores).await;
+        }
+
         for StoreReport { snapshots, .. } in &mut stores {
             let (mut covered, mut told, mut has_kept) = (BTreeSet::new(), Vec::new(), false);
             for snapshot in snapshots.drain(..).rev() {
@@ -737,6 +741,18 @@ async fn keep_up_or_note(agent: AgentContext, store: StoreId) {
         let notice = Some((wall_clock(), error.to_string()));
         // The report tells if the catalog is at fault.
         let _ = stores.change(&store, |catalog| Ok(replace(&mut catalog.notice, notice))).await;
+    }
+}
+
+/// Named snapshots and forks have no original, and the original of a dead owner may be gone.
+async fn note_irreplaceable_snapshots(agent: &AgentContext, stores: &[StoreReport]) {
+    let dead = agent.apps().dead_members.borrow().clone();
+    let is_irreplaceable = stores.iter().any(|store| {
+        let mut snapshots = store.snapshots.iter();
+        snapshots.any(|snapshot| !snapshot.kind.expires() || dead.contains(&store.id.owner))
+    });
+    if let Err(error) = agent.data_guard().note_snapshots(is_irreplaceable).await {
+        tracing::warn!(%error, "cannot record whether this member has irreplaceable snapshots");
     }
 }
 

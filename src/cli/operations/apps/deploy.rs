@@ -15,6 +15,7 @@ use raptor_api::{
 use raptor_compose::{ProjectFiles, Reading};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
+use raptor_model::nested_mounts::mark_nested_mounts;
 use raptor_model::{
     AppRecord, AppSpec, Attempt, Deploy, EventKind, Member, Name, NodeId, Progress, Revision,
     Status, Timestamp,
@@ -45,6 +46,7 @@ use crate::cli::operations::apps::{LocalImage, pin_images, push_image};
 use crate::cli::operations::journal::{self, AuditEvent, operator};
 use crate::cli::operations::machine_shell::Targets;
 use crate::cli::operations::port_check::{self, PortCheck};
+use crate::cli::operations::user;
 
 /// A revision that is ready to be deployed. Nothing of it is in the cluster yet.
 pub struct Deployment {
@@ -187,6 +189,9 @@ impl Deployment {
         )
         .await?;
         warnings.extend(files.warnings.iter().cloned());
+        mark_nested_mounts(&mut spec).map_err(|error| {
+            user(&error).with_hint("mount that directory by its path instead of a volume")
+        })?;
         let images = pin_images(globals, client, &mut spec, old, &mut warnings).await?;
         let added = changes(None, &spec);
         secrets.seal(&mut spec, only)?;

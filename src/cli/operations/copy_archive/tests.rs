@@ -1,13 +1,23 @@
+use std::os::unix::fs::{MetadataExt as _, symlink};
+
 use super::*;
 
 fn receiver(name: &str, target: &Path) -> ReceiveArguments {
     let (name, target) = (name.into(), target.to_owned());
-    ReceiveArguments { recursive: true, preserve: true, container: None, name, target }
+    let task_directories = TaskDirectories::default();
+    ReceiveArguments {
+        recursive: true,
+        preserve: true,
+        container: None,
+        task_directories,
+        name,
+        target,
+    }
 }
 
 fn packed(source: &Path) -> Vec<u8> {
     let mut bytes = Vec::new();
-    pack(source, &mut bytes).unwrap();
+    pack(source, &TaskDirectories::default(), &mut bytes).unwrap();
     bytes
 }
 
@@ -163,7 +173,95 @@ fn what_cannot_be_read_fails_the_copy_after_the_rest() {
     fs::write(from.path().join("a"), "text").unwrap();
     assert!(Command::new("mkfifo").arg(from.path().join("broken")).status().unwrap().success());
     let mut bytes = Vec::new();
-    assert!(pack(from.path(), &mut bytes).unwrap_err().to_string().contains("broken"));
+    let error = pack(from.path(), &TaskDirectories::default(), &mut bytes).unwrap_err();
+    assert!(error.to_string().contains("broken"));
     receiver(".", to.path()).receive(bytes.as_slice()).unwrap();
     assert_eq!(names(to.path()), ["a"]);
+}
+
+/// Reads an archive, and runs `action` once `offset` bytes of it have been read.
+struct Interrupted<'a, F> {
+    rest: &'a [u8],
+    offset: usize,
+    action: Option<F>,
+}
+
+impl<F: FnOnce()> Read for Interrupted<'_, F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.offset == 0
+            && let Some(action) = self.action.take()
+        {
+            action();
+        }
+        let length = self.rest.read(buffer)?;
+        self.offset = self.offset.saturating_sub(length);
+        Ok(length)
+    }
+}
+
+#[test]
+fn directory_that_becomes_a_link_during_the_copy_leads_no_write_outside() {
+    use EntryType::{Directory, Regular};
+
+    // The task acts before the header of the file is read, or before its content.
+    for offset in [1024, 1536] {
+        let root = tempfile::tempdir().unwrap();
+        let outside = root.path().join("outside");
+        let copy = root.path().join("copy");
+        fs::create_dir(&outside).unwrap();
+        let archive =
+            forged(&[("d", Directory, ""), ("d/sub", Directory, ""), ("d/sub/key", Regular, "")]);
+        let plant = || {
+            fs::rename(copy.join("sub"), copy.join("moved")).unwrap();
+            symlink(&outside, copy.join("sub")).unwrap();
+        };
+
+        let input = Interrupted { rest: &archive, offset, action: Some(plant) };
+        receiver("copy", root.path()).receive(input).unwrap_err();
+
+        assert!(names(&outside).is_empty(), "{offset}");
+    }
+}
+
+#[test]
+fn named_path_follows_no_link_inside_a_directory_of_tasks() {
+    let root = tempfile::tempdir().unwrap();
+    let outside = root.path().join("outside");
+    fs::create_dir(&outside).unwrap();
+    fs::write(outside.join("key"), "good").unwrap();
+    fs::create_dir_all(root.path().join("home/agent")).unwrap();
+    let task_directories =
+        TaskDirectories { host_paths: vec![root.path().join("srv")], as_task: false };
+    let archive = forged(&[("file", EntryType::Regular, "")]);
+    let receive = |target: &Path| {
+        let task_directories = task_directories.clone();
+        ReceiveArguments { task_directories, ..receiver("key", target) }.receive(archive.as_slice())
+    };
+
+    for place in ["docker/volumes/db/_data", "home/volumes/db", "home/services/tasks/web", "srv"] {
+        let volume = root.path().join(place);
+        let shortcut = root.path().join(place.replace('/', "-") + "-shortcut");
+        fs::create_dir_all(volume.join("real")).unwrap();
+        symlink(&outside, volume.join("directory")).unwrap();
+        symlink(outside.join("key"), volume.join("file")).unwrap();
+        symlink(&volume, &shortcut).unwrap();
+
+        for path in ["file", "directory", "directory/", "directory/key", "real/../file"] {
+            for path in [volume.join(path), shortcut.join(path)] {
+                assert!(receive(&path).is_err(), "{path:?}");
+                assert!(pack(&path, &task_directories, &mut Vec::new()).is_err(), "{path:?}");
+            }
+        }
+        assert_eq!(fs::read(outside.join("key")).unwrap(), b"good");
+
+        // `..` leaves the link, not the directory that the link leads to.
+        pack(&volume.join("directory/../outside/key"), &task_directories, &mut Vec::new())
+            .unwrap_err();
+
+        for path in ["", "real", "real/new", "real/../real"] {
+            receive(&shortcut.join(path)).unwrap();
+            pack(&shortcut.join(path), &task_directories, &mut Vec::new()).unwrap();
+        }
+        assert_eq!(names(&volume.join("real")), ["key", "new"]);
+    }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use raptor_sys::docker::{DockerClient, DockerCommand, HOME_LABEL};
+use raptor_sys::pinned_mounts::Pins;
 
 use crate::compute::ComputeCause;
 
@@ -14,6 +15,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Ends and removes the service containers of the agent in `home`, and the cluster's networks that nobody
 /// uses then. Named volumes stay. Does nothing without a Docker engine.
 pub async fn remove_service_containers(home: &Path) -> Result<(), ComputeCause> {
+    // A running container keeps its own mounts. Pins that cannot be removed disappear at the next boot.
+    for pins in Pins::of_home(home) {
+        let _ = pins.remove();
+    }
+
     let client = DockerClient::new("docker");
     let run = async |words: &[&str]| {
         let output = client.run(DockerCommand::new(words).timeout(TIMEOUT)).await?;

@@ -13,6 +13,7 @@ use raptor_model::{MachineRecord, Moment, Name, NodeId, PlanAction, RequestId, S
 use crate::machines::fleet::change_set::{ChangeSet, DocumentEdit};
 use crate::machines::fleet::plan::{FleetAction, FleetPlan};
 use crate::machines::fleet::view::FleetView;
+use crate::services::evacuation::needs_disk_check;
 
 /// Shortest and longest wait before something that failed is tried again.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
@@ -38,6 +39,11 @@ pub enum FleetStep {
     },
     /// Provision the machine, install an agent, let it join, and wait until members see it.
     Enter {
+        request_id: RequestId,
+        record: Box<MachineRecord>,
+    },
+    /// Fail if a machine may have data on its disk; see [`needs_disk_check`].
+    CheckDisk {
         request_id: RequestId,
         record: Box<MachineRecord>,
     },
@@ -292,6 +298,7 @@ enum OperationStage {
     Creating,
     Entering,
     Releasing,
+    CheckingDisk,
     Evicting,
     /// The reason of the eviction is recorded.
     RecordingEviction,
@@ -317,6 +324,8 @@ pub(super) struct MachineOperation {
     /// Why it is destroyed, and whether its creation failed; none while it is created.
     ending: Option<(String, bool)>,
     is_marked: bool,
+    /// Whether the disk was checked, or needs no check.
+    is_disk_cleared: bool,
 }
 
 impl MachineOperation {
@@ -328,6 +337,7 @@ impl MachineOperation {
             node: None,
             ending: None,
             is_marked: false,
+            is_disk_cleared: false,
         }
     }
 
@@ -353,6 +363,7 @@ impl MachineOperation {
             node,
             ending: Some((reason.to_owned(), failed)),
             is_marked: true,
+            is_disk_cleared: false,
         }
     }
 
@@ -385,6 +396,14 @@ impl MachineOperation {
             (OperationStage::Creating | OperationStage::Entering, StepOutcome::Failed(why)) => {
                 self.end(why, true);
             }
+            (OperationStage::CheckingDisk, StepOutcome::Done) => {
+                self.is_disk_cleared = true;
+                self.stage = if self.node.is_some() {
+                    OperationStage::Evicting
+                } else {
+                    OperationStage::Destroying
+                };
+            }
             (OperationStage::Evicting, StepOutcome::Done) => {
                 self.stage = OperationStage::RecordingEviction;
             }
@@ -395,10 +414,12 @@ impl MachineOperation {
                 self.stage = OperationStage::WritingTombstone;
             }
             // It is planned again later.
-            (OperationStage::Destroying, StepOutcome::Failed(_)) if self.is_marked => {
+            (OperationStage::CheckingDisk | OperationStage::Destroying, StepOutcome::Failed(_))
+                if self.is_marked =>
+            {
                 return NextStep::End;
             }
-            (OperationStage::Destroying, StepOutcome::Failed(_)) => {
+            (OperationStage::CheckingDisk | OperationStage::Destroying, StepOutcome::Failed(_)) => {
                 self.stage = OperationStage::Marking;
             }
         }
@@ -456,8 +477,21 @@ impl MachineOperation {
         if removes && view.data_to_keep(request_id).is_some() {
             return None;
         }
+        let is_irreversible =
+            matches!(self.stage, OperationStage::Evicting | OperationStage::Destroying);
+        if is_irreversible && !self.is_disk_cleared {
+            if may_hide_data(view, request_id) {
+                self.stage = OperationStage::CheckingDisk;
+            } else {
+                self.is_disk_cleared = true;
+            }
+        }
+
         let (compute_type, now) = (self.compute_type.clone(), view.now);
         Some(match (self.stage, &self.record) {
+            (OperationStage::CheckingDisk, Some(record)) => {
+                FleetStep::CheckDisk { request_id, record: Box::new(record.clone()) }
+            }
             (OperationStage::Creating, Some(record)) => {
                 FleetStep::Create { request_id, record: Box::new(record.clone()) }
             }
@@ -495,6 +529,27 @@ impl MachineOperation {
             (_, None) => return None,
         })
     }
+}
+
+/// Whether the disk of a machine must be checked before a rule removes the machine.
+fn may_hide_data(view: &FleetView, request_id: RequestId) -> bool {
+    let Some(record) = view.machines.get(&request_id) else { return false };
+    let lifecycle = &record.lifecycle;
+
+    // No other member has worked on it. Keeping such machines would let a failing rule rent without end.
+    let is_own_first_attempt = lifecycle.rule.is_some()
+        && lifecycle
+            .lease
+            .as_ref()
+            .is_some_and(|lease| lease.holder == view.me && lease.attempt == 0);
+    // The disk was checked before that eviction.
+    let is_evicted_by_rule = lifecycle.evicted_for.is_some();
+    if is_own_first_attempt || is_evicted_by_rule || view.ends_with_its_data(request_id) {
+        return false;
+    }
+
+    let statuses = view.members.iter().map(|(node, member)| (*node, member.status)).collect();
+    needs_disk_check(record, &statuses)
 }
 
 /// Whether its removal was cancelled.

@@ -46,6 +46,16 @@ pub enum LossReason {
 }
 
 impl Loss {
+    /// The data that `member` may have received while it was unreachable.
+    pub fn of_unknown_data(member: &Name) -> Self {
+        Self {
+            member: member.clone(),
+            app: None,
+            data: "unknown data".to_owned(),
+            reason: LossReason::StaleDocument,
+        }
+    }
+
     /// Names the data and its place, such as `shop_db of shop on web-1`.
     pub fn subject(&self) -> String {
         let Self { member, app, data, reason } = self;
@@ -69,7 +79,11 @@ impl fmt::Display for Loss {
 
         match reason {
             LossReason::Unreachable => {
-                write!(formatter, "{member} is unreachable, so nothing can be saved from it")
+                write!(
+                    formatter,
+                    "{member} is unreachable; bring it back first (`raptor agent start` starts local machines and \
+                     containers)"
+                )
             }
             LossReason::StaleDocument => write!(
                 formatter,

@@ -5,10 +5,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::{AppRecords, MachineRecords, NodeId, Role};
+use raptor_model::{AppRecords, MachineRecord, MachineRecords, NodeId, Role, Status};
 
 use crate::services::forks::leftovers;
 use crate::services::volumes::app_data;
+
+/// Whether `machine` may have received data on the other side of a network partition. If so, it may only be
+/// destroyed if its disk turns out to have no data. `statuses` has all members.
+pub fn needs_disk_check(machine: &MachineRecord, statuses: &BTreeMap<NodeId, Status>) -> bool {
+    let status = machine.node.and_then(|node| statuses.get(&node));
+    let has_joined = machine.node.is_some() && machine.lifecycle.lease.is_none();
+    match status {
+        Some(Status::Alive) => false,
+        Some(_) if has_joined => true,
+        None if has_joined => machine.lifecycle.evicted_unreachable,
+        // Only a member that is missing here can have completed its creation.
+        _ => {
+            let mut others = statuses.iter().filter(|(node, _)| Some(**node) != machine.node);
+            machine.is_meant_to_join()
+                && others.any(|(_, status)| !matches!(status, Status::Alive | Status::Booting))
+        }
+    }
+}
 
 /// Which members the asking member is in contact with.
 #[derive(Debug, Clone)]

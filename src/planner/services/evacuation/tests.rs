@@ -7,6 +7,8 @@ use raptor_model::snapshot::{SnapshotKind, SnapshotVolume, StoreId};
 use raptor_model::volume_history::{DataOrigin, ForkCheck, Generation};
 use serde_json::{Value, json};
 
+use raptor_model::Status;
+
 use super::*;
 
 const OWNER: u64 = 1;
@@ -403,4 +405,29 @@ fn unreachable_standby_and_witness_may_have_failed_over() {
 
     assert_eq!(unknown(&departure.apps, &[OWNER, 4, 5, 6, 7], &[]), [STANDBY]);
     assert!(unknown(&departure.apps, &[OWNER, THIRD], &[]).is_empty());
+}
+
+#[test]
+fn disk_needs_a_check_unless_its_member_could_report_its_data() {
+    let check = |record: serde_json::Value, own: Option<Status>, other: Status| {
+        let mut machine = serde_json::json!({
+            "name": "a", "compute_type": "hetzner", "server_type": "headless",
+            "created_at": Timestamp::default(),
+        });
+        machine.as_object_mut().unwrap().extend(record.as_object().unwrap().clone());
+        let mut statuses = BTreeMap::from([(node(OWNER), other)]);
+        statuses.extend(own.map(|status| (node(THIRD), status)));
+        needs_disk_check(&serde_json::from_value(machine).unwrap(), &statuses)
+    };
+    let joined = || serde_json::json!({"node": node(THIRD)});
+    let evicted_unreachable = serde_json::json!({"node": node(THIRD), "evicted_unreachable": true});
+    let requested = || serde_json::json!({});
+
+    for status in Status::ALL {
+        assert_eq!(check(joined(), Some(status), Status::Alive), status != Status::Alive);
+    }
+    assert!(!check(joined(), None, Status::Failed));
+    assert!(check(evicted_unreachable, None, Status::Alive));
+    assert!(!check(requested(), None, Status::Alive));
+    assert!(check(requested(), None, Status::Failed));
 }

@@ -3,11 +3,14 @@
 use std::fs;
 
 use raptor_sys::file_lock::wait_for_folder;
+use rustix::process::Signal;
 use serde_json::json;
 
 use crate::e2e::copies::{Counter, LIMIT, VOLUME};
+use crate::e2e::services::Shop;
 use crate::e2e::ui::Client;
 use crate::support::run::Invocation;
+use crate::support::sandbox::Sandbox;
 use crate::support::wait::{stays, wait_until};
 
 const RECOVER: &str = "`raptor volume recover shop_data`";
@@ -222,4 +225,85 @@ fn drain_moves_the_data_even_if_its_command_is_killed() {
         if nodes[0] == app.standby.as_str() { Ok(()) } else { Err(nodes) }
     });
     app.wait_until_it_counts_on(&app.standby);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn volume_from_the_other_side_of_a_partition_is_destroyed_only_by_force() {
+    let shop = Shop::new(3);
+    let sandbox = &shop.sandbox;
+    let majority = ["local-1", "local-2"];
+    let raptor = |words: &[&str]| sandbox.raptor_at("local-1", words).args(["--yes"]).limit(LIMIT);
+    let remove = |words: &[&str]| sandbox.raptor(words).args(["--yes"]).limit(LIMIT).run();
+
+    // The two sides never run at the same time, so the majority cannot hear of the deploy.
+    let agents =
+        majority.map(|name| ["supervise", "run"].map(|verb| sandbox.agent(name, verb).unwrap()));
+    for process in agents.as_flattened() {
+        process.signal(Signal::STOP);
+    }
+    shop.write_web("one", 1, "    volumes: ['data:data']\nvolumes: {data: {}}\n");
+    for name in majority {
+        sandbox.wait_for_status("local-3", name, "failed");
+    }
+    let file = sandbox.path().join("shop/compose.yaml");
+    sandbox.raptor_at("local-3", ["deploy", "--yes"]).arg(file).limit(LIMIT).success();
+    let volume = sandbox.machine("local-3").join("volumes").join(VOLUME);
+    sandbox.kill_machine("local-3");
+    for process in agents.as_flattened() {
+        process.signal(Signal::CONT);
+    }
+    for name in majority {
+        sandbox.wait_for_status(name, "local-3", "failed");
+    }
+
+    remove(&["destroy", "local-3"]).status(1).stderr_contains("unknown data on local-3");
+    remove(&["prune"]).status(1).stderr_contains("unknown data on local-3");
+
+    raptor(&["config", "set", "fleet.destroy_stopped_after_ms", "1000"]).success();
+    raptor(&["scale", "2"]).success();
+    wait_until(LIMIT, "the rule's refusal in `status`", || {
+        let reports =
+            majority.map(|name| sandbox.raptor_at(name, ["status"]).run().stdout).concat();
+        if reports.contains("destroy --force local-3") { Ok(()) } else { Err(reports) }
+    });
+
+    raptor(&["evict", "local-3"]).success();
+    sandbox.wait_for_view("local-2", 2);
+    remove(&["destroy", "local-3"]).status(1).stderr_contains("unknown data on local-3");
+    assert!(volume.exists());
+
+    remove(&["destroy", "--force", "local-3"]).status(0);
+    assert!(!volume.exists());
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn rule_keeps_a_machine_that_the_other_side_of_a_partition_has_created_and_given_data() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(2);
+    let signal = |name: &str, signal: Signal| {
+        for verb in ["supervise", "run"] {
+            sandbox.agent(name, verb).unwrap().signal(signal);
+        }
+    };
+
+    signal("local-1", Signal::STOP);
+    sandbox.wait_for_status("local-2", "local-1", "failed");
+    sandbox.raptor_at("local-2", ["spawn", "--name", "new"]).limit(LIMIT).success();
+    sandbox
+        .raptor_at("local-2", ["volume", "create", "notes", "--driver", "folder", "--node", "new"])
+        .success();
+    signal("local-2", Signal::STOP);
+    signal("new", Signal::STOP);
+    signal("local-1", Signal::CONT);
+
+    // The rule adopts the unknown machine, and fails to make it a member.
+    sandbox.raptor_at("local-1", ["config", "set", "fleet.adopt_after_ms", "1000"]).success();
+    sandbox.raptor_at("local-1", ["scale", "1", "--yes"]).success();
+    wait_until(3 * LIMIT, "the rule's refusal in `status`", || {
+        let status = sandbox.raptor_at("local-1", ["status"]).run().stdout;
+        if status.contains("destroy --force new") { Ok(()) } else { Err(status) }
+    });
+    assert!(sandbox.machine("new").join("volumes/notes").exists());
 }

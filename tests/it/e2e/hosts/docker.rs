@@ -44,6 +44,29 @@ fn container_of(sandbox: &Sandbox, name: &str) -> String {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
+fn stopped_container_is_pruned_only_if_its_disk_has_no_data() {
+    let sandbox = sandbox();
+    sandbox.spawn(1);
+    spawn(&sandbox, 2).success();
+    sandbox.wait_for_alive(3);
+    let containers = ["docker-1", "docker-2"].map(|name| container_of(&sandbox, name));
+
+    // The document has no record of this volume.
+    docker(&["exec", &containers[0], "mkdir", "-p", "/var/lib/raptor/services/data-notes"]);
+    docker(&["exec", &containers[0], "touch", "/var/lib/raptor/services/data-notes/volume"]);
+    for (container, name) in containers.iter().zip(["docker-1", "docker-2"]) {
+        docker(&["kill", container]);
+        sandbox.wait_for_status("local-1", name, "failed");
+    }
+
+    sandbox.raptor(["prune", "--yes"]).run().status(1).stderr_contains("unknown data on docker-1");
+    sandbox.raptor(["prune", "--yes", "docker-2"]).success();
+    docker(&["rm", "--volumes", &containers[0]]);
+    sandbox.raptor(["prune", "--yes"]).success();
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
 fn containers_are_created_restarted_and_destroyed() {
     let sandbox = sandbox();
     spawn(&sandbox, 3).success();

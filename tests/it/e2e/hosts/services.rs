@@ -1,5 +1,6 @@
 //! Services in Docker containers, deployed by a local member.
 
+mod nested_mounts;
 mod project_folder;
 
 use std::fs;

@@ -46,6 +46,7 @@ fn describe(step: &FleetStep) -> String {
         FleetStep::Write(edits) => format!("write: {}", edits.note),
         FleetStep::Create { .. } => "create".to_owned(),
         FleetStep::Enter { .. } => "enter".to_owned(),
+        FleetStep::CheckDisk { .. } => "check the disk".to_owned(),
         FleetStep::Evict { .. } => "evict".to_owned(),
         FleetStep::Destroy { .. } => "destroy".to_owned(),
         FleetStep::End { name } => format!("end {name}"),
@@ -271,4 +272,43 @@ fn machine_stays_if_its_member_objects_to_the_eviction() {
     let eviction = FleetStep::Evict { node: node(3), spares_data: true };
     assert_eq!(task.next_step(&view, request_id(3)), Some(eviction));
     assert_eq!(task.finished(&StepOutcome::Failed("it has data".to_owned())), NextStep::End);
+}
+
+/// Runs the steps of one removal without the planner. The check of the disk has the outcome `check`.
+fn removal_steps(story: &FleetScenario, number: u8, check: &StepOutcome) -> Vec<String> {
+    let mut task = MachineOperation::destroy(&story.0, request_id(number), "local", "dead");
+    let mut steps = Vec::new();
+    while let Some(step) = task.next_step(&story.0, request_id(number)) {
+        steps.push(describe(&step));
+        let outcome =
+            if matches!(step, FleetStep::CheckDisk { .. }) { check } else { &StepOutcome::Done };
+        if task.finished(outcome) == NextStep::End {
+            break;
+        }
+    }
+    steps
+}
+
+#[test]
+fn unreachable_member_is_evicted_only_if_its_disk_has_no_data() {
+    let has_data = StepOutcome::Failed("it may have data".to_owned());
+    let mut story = marked().story.status(3, Status::Failed, 999);
+
+    assert_eq!(removal_steps(&story, 3, &has_data), ["check the disk"]);
+    assert_eq!(removal_steps(&story, 3, &StepOutcome::Done)[..2], ["check the disk", "evict"]);
+
+    // A lifetime ends a machine with its data.
+    story.record(3).lifecycle.warned_at = Some(NOW);
+    assert_eq!(removal_steps(&story, 3, &has_data)[0], "evict");
+}
+
+#[test]
+fn machine_that_a_missing_member_may_have_completed_is_checked_before_it_is_given_up() {
+    let has_data = StepOutcome::Failed("it may have data".to_owned());
+    let mut story = held().story.status(2, Status::Failed, 999);
+    assert_eq!(removal_steps(&story, 7, &has_data)[0], "destroy");
+
+    story.record(7).lifecycle.lease.as_mut().unwrap().attempt = 1;
+    assert_eq!(removal_steps(&story, 7, &has_data), ["check the disk"]);
+    assert_eq!(removal_steps(&story.status(2, Status::Alive, 999), 7, &has_data)[0], "destroy");
 }

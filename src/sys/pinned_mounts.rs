@@ -1,0 +1,128 @@
+//! Gives a file that a task can replace a second path that no task can change (decision 52).
+//!
+//! A container engine resolves the source of a bind mount at every start, and follows links. A pin is a bind
+//! mount of a file that was opened without following any link, so the engine can resolve it safely at any
+//! time. The kubelet does the same for `subPath`, since CVE-2017-1002101.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use data_encoding::HEXLOWER;
+use ring::digest::{SHA256, digest};
+use rustix::fs::CWD;
+use serde::{Deserialize, Serialize};
+
+use crate::os;
+use crate::untrusted_files::{locate_below, path_of};
+
+/// Contains the pins of all members on this host. It is outside their homes, so that deleting a home never
+/// descends into a pinned directory. `uninstall.sh` knows this layout too.
+pub const PINS_DIRECTORY: &str = "/run/raptor-mounts";
+
+/// The pins appear under this name when all of them are mounted. Until then the engine cannot start the
+/// container, instead of starting it on an empty directory.
+const READY: &str = "ready";
+
+/// A file or directory to pin.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PinSource {
+    /// A directory that tasks can write, but not replace.
+    pub outer: PathBuf,
+    /// The path below `outer`. No part of it may be a link.
+    pub inner: PathBuf,
+}
+
+/// The pins of one task. They last until they are removed or the host reboots.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Pins {
+    directory: PathBuf,
+}
+
+impl Pins {
+    /// Names the pins of `task`, which belongs to the agent in `home`.
+    pub fn of_task(home: &Path, task: &str) -> Self {
+        Self { directory: Path::new(PINS_DIRECTORY).join(format!("{}{task}", name_prefix(home))) }
+    }
+
+    /// Finds the pins of all tasks of the agent in `home`.
+    pub fn of_home(home: &Path) -> Vec<Self> {
+        let prefix = name_prefix(home);
+        let entries = fs::read_dir(PINS_DIRECTORY).into_iter().flatten().flatten();
+        entries
+            .filter(|entry| entry.file_name().as_bytes().starts_with(prefix.as_bytes()))
+            .map(|entry| Self { directory: entry.path() })
+            .collect()
+    }
+
+    pub fn exist(&self) -> bool {
+        self.directory.exists()
+    }
+
+    /// The path that leads to the source at `index` of [`Self::create`].
+    pub fn path(&self, index: usize) -> PathBuf {
+        self.directory.join(READY).join(index.to_string())
+    }
+
+    /// Pins what is at `sources` now, and replaces any earlier pins of the task.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a source is missing or leads through a link, and if this process may not mount.
+    pub fn create(&self, sources: &[PinSource]) -> io::Result<()> {
+        let files = sources.iter().map(PinSource::open).collect::<io::Result<Vec<File>>>()?;
+        self.unmount()?;
+
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        os::mount_tmpfs(&self.directory)?;
+        let staging = self.directory.join("new");
+        fs::create_dir(&staging)?;
+
+        for (index, file) in files.iter().enumerate() {
+            let mount_point = staging.join(index.to_string());
+            if file.metadata()?.is_dir() {
+                fs::create_dir(&mount_point)?;
+            } else {
+                File::create_new(&mount_point)?;
+            }
+            os::mount_bind(&path_of(file), &mount_point)?;
+        }
+        fs::rename(staging, self.directory.join(READY))
+    }
+
+    /// Removes the pins, if there are any. The pinned files stay, and so do the mounts of a running container.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this process may not unmount.
+    pub fn remove(&self) -> io::Result<()> {
+        if !self.exist() {
+            return Ok(());
+        }
+        self.unmount()?;
+        fs::remove_dir(&self.directory)
+    }
+
+    fn unmount(&self) -> io::Result<()> {
+        if os::is_mount_point(CWD, self.directory.as_os_str()) {
+            os::unmount_tree(&self.directory)?;
+        }
+        Ok(())
+    }
+}
+
+impl PinSource {
+    fn open(&self) -> io::Result<File> {
+        let opened = File::open(&self.outer).and_then(|outer| locate_below(outer, &self.inner));
+        opened.map_err(|error| {
+            io::Error::other(format!("{}: {error}", self.outer.join(&self.inner).display()))
+        })
+    }
+}
+
+fn name_prefix(home: &Path) -> String {
+    let hash = digest(&SHA256, home.as_os_str().as_bytes());
+    format!("{}.", HEXLOWER.encode(&hash.as_ref()[..8]))
+}

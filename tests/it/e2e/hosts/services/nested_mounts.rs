@@ -1,0 +1,140 @@
+//! Mounts whose source another container can replace with a link.
+
+use std::fs;
+use std::path::Path;
+
+use raptor_sys::pinned_mounts::Pins;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::Containers;
+use crate::e2e::hosts::images::PACKAGES;
+use crate::e2e::hosts::{Site, WORK_LIMIT};
+use crate::support::container::Container;
+use crate::support::docker::{LABEL, docker, image, image_with, run_name, small_image};
+use crate::support::wait::wait_until;
+
+impl Containers {
+    /// Deploys one idle service for each pair of a name and a mount.
+    fn deploy_mounts(&self, services: &[(&str, String)]) {
+        let mut lines = vec![format!("name: {}\nservices:", self.name)];
+        for (name, mount) in services {
+            lines.push(format!(
+                "  {name}: {{image: {}, command: sleep 1000, stop_signal: SIGKILL, restart: always, \
+                 labels: {{{LABEL}: {}}}, volumes: ['{mount}']}}",
+                image(),
+                run_name()
+            ));
+        }
+        self.shop.write("compose.yaml", &lines.join("\n"));
+        self.shop.deploy(&["--yes"]).limit(WORK_LIMIT).success();
+    }
+
+    fn container(&self, service: &str) -> String {
+        let filter = format!("label=raptor.service={service}");
+        self.list(&["ps", "--all", "--filter", &filter]).remove(0)
+    }
+}
+
+/// `data` is the outer path as the Compose file has it, and `on_disk` is where the test fills it.
+fn check_planted_link(app: &Containers, data: &str, on_disk: &Path) {
+    let sandbox = &app.shop.sandbox;
+    let outside = sandbox.path().join("outside");
+    fs::create_dir(&outside).unwrap();
+    fs::write(outside.join("secret"), "").unwrap();
+    fs::create_dir_all(on_disk.join("sub")).unwrap();
+    fs::write(on_disk.join("sub/own"), "").unwrap();
+
+    // The reader exists before any service can replace its mount.
+    let reader = ("reader", format!("{data}/sub:/sub"));
+    app.deploy_mounts(std::slice::from_ref(&reader));
+    app.deploy_mounts(&[reader, ("writer", format!("{data}:/data"))]);
+    let reader = app.container("reader");
+    let in_writer = |script: &str| docker(&["exec", &app.container("writer"), "sh", "-c", script]);
+
+    in_writer(&format!("mv /data/sub /data/moved; ln -s {} /data/sub", outside.display()));
+    let inspect = |format: &str| docker(&["inspect", "--format", format, &reader]);
+    let pid = Pid::from_raw(inspect("{{.State.Pid}}").parse().unwrap()).unwrap();
+    kill_process(pid, Signal::KILL).unwrap();
+    wait_until(WORK_LIMIT, "a restart by the engine", || {
+        let state = inspect("{{.RestartCount}} {{.State.Status}}");
+        if state == "1 running" { Ok(()) } else { Err(state) }
+    });
+    assert_eq!(docker(&["exec", &reader, "ls", "/sub"]), "own");
+
+    docker(&["rm", "--force", &reader]);
+    wait_until(WORK_LIMIT, "the rejection of the next task", || {
+        let status = sandbox.raptor(["status"]).run().stdout;
+        if status.contains("is a link") { Ok(()) } else { Err(status) }
+    });
+
+    sandbox.raptor(["service", "rm", &app.name, "--yes"]).success();
+    wait_until(WORK_LIMIT, "the end of the pins", || {
+        let pins = Pins::of_home(&sandbox.machine("local-1"));
+        if pins.is_empty() { Ok(()) } else { Err(format!("{pins:?}")) }
+    });
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn restarted_container_follows_no_link_in_the_project_directory() {
+    let app = Containers::new("nested");
+    check_planted_link(&app, "./data", &app.shop.sandbox.path().join("shop/data"));
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn restarted_container_follows_no_link_in_a_directory_of_the_host() {
+    let app = Containers::new("nestedhost");
+    let data = app.shop.sandbox.path().join("data");
+    check_planted_link(&app, data.to_str().unwrap(), &data);
+
+    assert!(data.join("moved/own").exists());
+    let planted = format!("local-1:{}/sub/secret", data.display());
+    let copy = app.shop.sandbox.raptor(["cp", &planted]).arg(app.shop.sandbox.path());
+    copy.run().status(1).stderr_contains("sub is a link");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn nested_mount_comes_back_after_a_boot_and_its_data_outlives_destroy() {
+    let site = Site::new();
+    let host =
+        Container::start_with_cgroup2(&image_with(PACKAGES), "one", &site.network, &site.key);
+    site.slave(&[&site.destination(&host)]).success();
+    host.sh(
+        "mkdir -p /srv/data/sub/disk && echo own >/srv/data/sub/file && mount --make-rshared /",
+    );
+
+    let directory = site.sandbox.path().join("shop");
+    let compose = format!(
+        "services:
+  web:
+    image: {}
+    command: sleep 1000
+    stop_signal: SIGKILL
+    restart: always
+    volumes: ['/srv/data:/data', '/srv/data/sub:/sub:ro']
+",
+        small_image()
+    );
+    fs::create_dir_all(&directory).unwrap();
+    fs::write(directory.join("compose.yaml"), compose).unwrap();
+    site.sandbox.raptor(["deploy", "--yes"]).current_dir(&directory).limit(WORK_LIMIT).success();
+    let container = host.sh("docker ps --quiet").trim().to_owned();
+    let wait_for_file = |expected: &str| {
+        wait_until(WORK_LIMIT, "the same container with its mount", || {
+            let seen = host.sh(&format!("docker exec {container} cat /sub/file 2>&1 || true"));
+            if seen.trim() == expected { Ok(()) } else { Err(seen) }
+        });
+    };
+
+    host.shut_down();
+    host.boot();
+    host.sh("mount --make-rshared /; mount -t tmpfs disk /srv/data/sub/disk");
+    host.sh("systemctl start docker.service");
+    wait_for_file("own");
+
+    site.sandbox.raptor(["destroy", "--all", "--yes"]).limit(WORK_LIMIT).success();
+    host.sh("test ! -e /run/raptor-mounts && test -e /srv/data/sub/file");
+    host.sh("mountpoint /srv/data/sub/disk");
+}
