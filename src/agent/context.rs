@@ -172,6 +172,10 @@ impl AgentContext {
         &self.controller.journal
     }
 
+    pub(crate) fn home(&self) -> &Path {
+        self.services.parent().unwrap_or(&self.services)
+    }
+
     pub(crate) fn data_guard(&self) -> &DataGuard {
         &self.data_guard
     }
@@ -403,7 +407,7 @@ impl AgentContext {
             return self.client.terminal(member.id, request).await;
         }
         let (near, far) = duplex(PIPE_SIZE);
-        spawn(terminal::serve(far, request));
+        spawn(terminal::serve(far, terminal::with_home(request, self.home())));
         Ok(Box::new(near))
     }
 

@@ -213,9 +213,10 @@ pub struct Lifecycle {
     /// evicted stays.
     #[serde(default, deserialize_with = "whole", skip_serializing_if = "Option::is_none")]
     pub evicted_for: Option<RemovalMark>,
-    /// Whether its member was unreachable when it was evicted, and so could not confirm that it had no data.
+    /// Whether a member was evicted while it was unreachable, and so could not report data on this machine. That
+    /// is the machine's own member, or a member that may have completed the machine's creation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub evicted_unreachable: bool,
+    pub may_have_unknown_data: bool,
     /// When its compute type listed it as stopped, or not at all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped_at: Option<Timestamp>,

@@ -66,7 +66,8 @@ pub struct NestedVolume {
 ///
 /// Fails if a nested mount cannot be pinned.
 pub fn mark_nested_mounts(app: &mut AppSpec) -> Result<(), NestedVolume> {
-    let writable = app_writable_paths(app);
+    let writable: Vec<String> =
+        app.services.values().flat_map(|service| writable_paths(app, service)).collect();
 
     let mut services = app.services.clone();
     for (name, service) in &mut services {
@@ -133,11 +134,6 @@ fn source_path<'a>(app: &'a AppSpec, mount: &'a Mount) -> Option<&'a str> {
         }
         _ => None,
     }
-}
-
-/// The paths of the host and of the project directory in which the services of `app` can plant links.
-pub fn app_writable_paths(app: &AppSpec) -> Vec<String> {
-    app.services.values().flat_map(|service| writable_paths(app, service)).collect()
 }
 
 fn writable_paths(app: &AppSpec, service: &ServiceSpec) -> Vec<String> {

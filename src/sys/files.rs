@@ -213,6 +213,9 @@ pub fn shorten_log(path: &Path) -> io::Result<()> {
 /// Starts this program again. The link also works after its file was replaced or removed.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
 
+/// In the arguments of [`OWN_PROGRAM`] in a terminal request, the agent replaces this word with its home.
+pub const OWN_HOME: &str = "{home}";
+
 /// Tells builds of raptor apart without reading all of the program: the first page of an ELF file has the
 /// linker's build id and the sizes of the segments. Empty if it cannot be read.
 pub fn build_id() -> &'static str {

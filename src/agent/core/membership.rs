@@ -429,12 +429,14 @@ impl Core {
         // A later `destroy` must know whether the member could still be asked for its data.
         let is_unreachable = member.status != Status::Alive;
         for (id, machine) in &self.fleet_records().machines {
-            if machine.node == Some(member.id)
-                && machine.lifecycle.lease.is_none()
-                && machine.lifecycle.evicted_unreachable != is_unreachable
-            {
+            let is_affected = match &machine.lifecycle.lease {
+                Some(lease) => is_unreachable && lease.holder == member.id,
+                None if machine.node.is_none() => is_unreachable,
+                None => machine.node == Some(member.id),
+            };
+            if is_affected && machine.lifecycle.may_have_unknown_data != is_unreachable {
                 let machine = FieldPath::root().join(MACHINES).join(id.to_string());
-                let path = machine.join("evicted_unreachable");
+                let path = machine.join("may_have_unknown_data");
                 changes.push(FieldChange::Set { path, value: json!(is_unreachable) });
             }
         }

@@ -1,10 +1,11 @@
 //! Runs a program on this machine for a remote caller, with a terminal or with pipes.
 
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
 use raptor_api::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest};
-use raptor_sys::files::OWN_PROGRAM;
+use raptor_sys::files::{OWN_HOME, OWN_PROGRAM};
 use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, join, split,
 };
@@ -41,6 +42,18 @@ pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalReques
         }
         Err(error) => refuse(join(reader, writer), &error.to_string()).await,
     }
+}
+
+/// Replaces [`OWN_HOME`] among the options of a request that runs raptor itself.
+pub fn with_home(mut request: TerminalRequest, home: &Path) -> TerminalRequest {
+    if request.argv.first().is_some_and(|program| program == OWN_PROGRAM) {
+        for word in request.argv.iter_mut().take_while(|word| *word != "--") {
+            if word == OWN_HOME {
+                *word = home.display().to_string();
+            }
+        }
+    }
+    request
 }
 
 /// Tells the caller why its program does not start.

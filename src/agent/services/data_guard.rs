@@ -30,8 +30,14 @@ use crate::services::runtime_watch::explain;
 /// The file that [`DataGuard::note_engine_use`] creates.
 const ENGINE_MARKER: &str = "has-docker-volumes";
 
-/// The note that [`DataGuard::note_snapshots`] creates.
-const SNAPSHOTS_NOTE: &str = "snapshots";
+/// What a member can hold besides volumes and written paths; see [`DataGuard::note_holding`].
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Holding {
+    /// Snapshots that may exist nowhere else.
+    Snapshots,
+    /// Other members that run inside its machine.
+    Guests,
+}
 
 /// As Docker creates a missing path.
 const PATH_MODE: u32 = 0o755;
@@ -39,13 +45,18 @@ const PATH_MODE: u32 = 0o755;
 /// Errors are for people.
 #[derive(Debug, Clone)]
 pub(crate) struct DataGuard {
+    home: PathBuf,
     volumes: PathBuf,
     notes: PathBuf,
 }
 
 impl DataGuard {
     pub(crate) fn new(home: &Home) -> Self {
-        Self { volumes: home.volumes_folder(), notes: home.data_notes_folder() }
+        Self {
+            home: home.root().to_owned(),
+            volumes: home.volumes_folder(),
+            notes: home.data_notes_folder(),
+        }
     }
 
     /// Names the unnamed volumes of a task whose image is there, checks its data, and creates new paths.
@@ -140,7 +151,7 @@ impl DataGuard {
         if !is_new || mount.options.iter().any(|option| option == "nocreate") {
             return Err(format!("{path} does not exist on its member: mount or create it there"));
         }
-        FileWork::CreatePath(path.into()).run::<()>().await?;
+        FileWork::CreatePath { home: self.home.clone(), path: path.into() }.run::<()>().await?;
         self.note(path, (spec.id.app(), record), String::new()).await
     }
 
@@ -215,23 +226,29 @@ impl DataGuard {
         notes.map(|entry| entry.path()).collect()
     }
 
-    /// Records whether this member keeps snapshots that may exist nowhere else. Compute drivers read the notes
-    /// before an unreachable machine is destroyed.
-    pub(super) async fn note_snapshots(&self, is_irreplaceable: bool) -> Result<(), String> {
+    /// Records whether this member has `holding`. Compute drivers read the notes before an unreachable machine is
+    /// destroyed. A failure is only logged, because the next upkeep tries again.
+    pub(super) async fn note_holding(&self, holding: Holding, is_held: bool) {
         let folder = self.notes.clone();
-        blocking(move || {
-            let note = folder.join(SNAPSHOTS_NOTE);
-            if note.exists() == is_irreplaceable {
+        let note = folder.join(match holding {
+            Holding::Snapshots => "snapshots",
+            Holding::Guests => "guests",
+        });
+
+        let noted = blocking(move || {
+            if note.exists() == is_held {
                 return Ok(());
             }
-            if is_irreplaceable {
+            if is_held {
                 create_folder(&folder)?;
                 write_atomic(&note, b"")
             } else {
                 fs::remove_file(&note).map_err(FileError::new("remove", &note))
             }
-        })
-        .await
+        });
+        if let Err(error) = noted.await {
+            tracing::warn!(%error, ?holding, "cannot record what would be lost with this member");
+        }
     }
 
     /// Remembers that the Docker engine may have volumes of this member that no app uses.

@@ -24,9 +24,10 @@ use tokio::task::spawn_blocking;
 
 use crate::disks;
 use crate::exec::{is_systemd_unit, process};
-use crate::services::host_paths::HostPathCheck;
+use crate::services::host_paths::{HostPathCheck, reject_planted_link};
 use crate::services::project_folder::parts::PathSelection;
 use crate::services::project_folder::{ProjectFolders, remove_copies};
+use crate::services::task_directories::TaskDirectories;
 use crate::services::{boot_marker, data_guard, hosts_file, task_spec, volumes};
 use crate::upgrade::library::Library;
 
@@ -55,7 +56,10 @@ pub(crate) enum FileWork {
         service: Box<ServiceSpec>,
     },
     FindMissing(BTreeSet<String>),
-    CreatePath(PathBuf),
+    CreatePath {
+        home: PathBuf,
+        path: PathBuf,
+    },
     CreateBootMarker,
     CheckHostPaths(HostPathCheck),
     Pin {
@@ -163,7 +167,11 @@ impl FileWork {
                 outcome(task_spec::give_secrets(&folder, &service))
             }
             Self::FindMissing(paths) => answer(data_guard::missing(paths)),
-            Self::CreatePath(path) => outcome(data_guard::create_as_docker(&path)),
+            Self::CreatePath { home, path } => {
+                let known = TaskDirectories::load(&home);
+                outcome(known.and_then(|known| reject_planted_link(&path, &known)))?;
+                outcome(data_guard::create_as_docker(&path))
+            }
             Self::CreateBootMarker => answer(boot_marker::create()),
             Self::CheckHostPaths(check) => outcome(check.perform()),
             Self::Pin { pins, sources } => outcome(pins.create(&sources)),

@@ -4,82 +4,85 @@
 //! same directory, and a link outlives the task that has planted it.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::io;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 
-use raptor_machines::config::Home;
 use raptor_model::nested_mounts::{HostMount, host_mounts, is_system_directory};
 use raptor_model::{AppSpec, ServiceSpec};
-use raptor_sys::file_lock::wait_for_folder;
-use raptor_sys::files::write_atomic;
 use raptor_sys::untrusted_files::{UntrustedPath, locate_below, split_at_untrusted};
 use serde::{Deserialize, Serialize};
 
 use crate::services::file_work::FileWork;
-
-/// Lists the directories of the host that tasks of this member have been allowed to write.
-const LIST_FILE: &str = "directories.json";
+use crate::services::task_directories::{TaskDirectories, is_made_for_tasks};
+use crate::services::task_spec::TaskPreparer;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HostPathCheck {
-    /// Contains [`LIST_FILE`].
-    directory: PathBuf,
+    home: PathBuf,
     own: Vec<HostMount>,
     /// The mounts of all services of the revision.
     of_app: Vec<HostMount>,
 }
 
 /// Fails if a link could lead a mount of the task to another directory. The error is for people.
-pub(super) async fn check(home: &Home, app: &AppSpec, service: &ServiceSpec) -> Result<(), String> {
-    let check = HostPathCheck {
-        directory: home.services_folder().join("written-paths"),
-        own: host_mounts(app, service),
-        of_app: app.services.values().flat_map(|other| host_mounts(app, other)).collect(),
-    };
-
-    let has_writers =
-        check.directory.exists() || check.of_app.iter().any(|mount| mount.is_writable);
-    if check.own.is_empty() || !has_writers {
+pub(super) async fn check(
+    preparer: &TaskPreparer,
+    app: &Arc<AppSpec>,
+    service: &ServiceSpec,
+) -> Result<(), String> {
+    let own = host_mounts(app, service);
+    if own.is_empty() {
         return Ok(());
     }
-    FileWork::CheckHostPaths(check).run().await
+
+    // The `device` of a volume is sealed with the services that use it.
+    let mut app = Arc::clone(app);
+    if app.volumes.values().any(|volume| !volume.driver_options.is_empty()) {
+        for name in app.services.keys().cloned().collect::<Vec<_>>() {
+            app = preparer.vault.open_service(&app, &name);
+        }
+    }
+
+    let of_app = app.services.values().flat_map(|other| host_mounts(&app, other)).collect();
+    let home = preparer.home().root().to_owned();
+    FileWork::CheckHostPaths(HostPathCheck { home, own, of_app }).run().await
 }
 
 impl HostPathCheck {
     /// Blocks, and needs to see the whole host.
     pub(super) fn perform(&self) -> io::Result<()> {
-        self.reject_other_spellings()?;
+        self.reject_unpinned_nesting()?;
 
-        let _alone = wait_for_folder(&self.directory).map_err(io::Error::other)?;
-        let file = self.directory.join(LIST_FILE);
-        let mut written: BTreeSet<PathBuf> = match fs::read(&file) {
-            Ok(bytes) => serde_json::from_slice(&bytes)?,
-            Err(error) if error.kind() == ErrorKind::NotFound => BTreeSet::new(),
-            Err(error) => return Err(error),
-        };
+        let known = TaskDirectories::load(&self.home)?;
         for mount in self.own.iter().filter(|mount| mount.is_of_container) {
-            reject_planted_link(&mount.path, &written)?;
+            reject_planted_link(Path::new(&mount.path), &known)?;
         }
-
-        let count = written.len();
-        written.extend(self.own.iter().filter_map(written_directory));
-        if written.len() > count {
-            write_atomic(&file, &serde_json::to_vec(&written)?).map_err(io::Error::other)?;
-        }
-        Ok(())
+        TaskDirectories::remember(
+            &self.home,
+            self.own.iter().filter_map(written_directory).collect(),
+        )
     }
 
     /// Rejects a nested mount that the deploy has not recognized, and that therefore gets no pin.
-    fn reject_other_spellings(&self) -> io::Result<()> {
+    fn reject_unpinned_nesting(&self) -> io::Result<()> {
         let written: BTreeSet<PathBuf> = self.of_app.iter().filter_map(written_directory).collect();
+        let is_untrusted =
+            |directory: &Path| written.contains(directory) || is_made_for_tasks(directory);
 
         for mount in self.of_app.iter().filter(|mount| mount.is_of_container) {
-            let trusted = mount.pinned_below.as_ref().unwrap_or(&mount.path);
-            if let Some(UntrustedPath { directory, .. }) = inside(trusted, &written)? {
+            let trusted = Path::new(mount.pinned_below.as_ref().unwrap_or(&mount.path));
+            let Some(UntrustedPath { directory, rest }) =
+                split_at_untrusted(trusted, is_untrusted)?
+            else {
+                continue;
+            };
+            if !rest.as_os_str().is_empty() || goes_up(trusted) {
                 return Err(io::Error::other(format!(
-                    "{trusted} leads into {}, where a service could plant a link; write both paths as \
-                     `realpath` prints them on this member",
+                    "{} leads into {}, where a service could plant a link; write both paths as `realpath` \
+                     prints them on this member, or mount a part of a volume with `subpath`",
+                    trusted.display(),
                     directory.display()
                 )));
             }
@@ -88,27 +91,35 @@ impl HostPathCheck {
     }
 }
 
-/// The real path of a writable mount. A nested mount is left out, because a task may have redirected it.
+/// The real path of a writable mount. For a nested mount this is the outer directory, because a task may have
+/// redirected the inner path.
 fn written_directory(mount: &HostMount) -> Option<PathBuf> {
-    if !mount.is_writable || mount.pinned_below.is_some() {
+    if !mount.is_writable {
         return None;
     }
-    let directory = Path::new(&mount.path).canonicalize().ok()?;
+    let path = mount.pinned_below.as_ref().unwrap_or(&mount.path);
+    let directory = Path::new(path).canonicalize().ok()?;
     if is_system_directory(&directory.to_string_lossy()) { None } else { Some(directory) }
 }
 
-/// Returns where `path` enters one of `directories`, if it leads below one.
-fn inside(path: &str, directories: &BTreeSet<PathBuf>) -> io::Result<Option<UntrustedPath>> {
-    let found = split_at_untrusted(Path::new(path), |directory| directories.contains(directory))?;
-    Ok(found.filter(|found| !found.rest.as_os_str().is_empty()))
+/// The engine would resolve `link/..` by following the link.
+fn goes_up(path: &Path) -> bool {
+    path.components().any(|component| component == Component::ParentDir)
 }
 
-fn reject_planted_link(path: &str, written: &BTreeSet<PathBuf>) -> io::Result<()> {
-    let Some(UntrustedPath { directory, rest }) = inside(path, written)? else { return Ok(()) };
-    let Ok(directory) = fs::File::open(directory) else { return Ok(()) };
-    match locate_below(directory, &rest) {
+/// Fails if `path` leads through a link in one of the `known` directories. The path need not exist.
+pub(super) fn reject_planted_link(path: &Path, known: &TaskDirectories) -> io::Result<()> {
+    let Some(UntrustedPath { directory, rest }) = known.split(path)? else { return Ok(()) };
+    if goes_up(path) {
+        return Err(io::Error::other(format!(
+            "cannot mount {}: write it without `..`",
+            path.display()
+        )));
+    }
+
+    match File::open(directory).and_then(|directory| locate_below(directory, &rest)) {
         Err(error) if error.raw_os_error().is_none() => {
-            Err(io::Error::other(format!("cannot mount {path}: {error}")))
+            Err(io::Error::other(format!("cannot mount {}: {error}", path.display())))
         }
         // The engine reports a missing path. It may also have more rights than this agent.
         _ => Ok(()),
@@ -117,6 +128,7 @@ fn reject_planted_link(path: &str, written: &BTreeSet<PathBuf>) -> io::Result<()
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::symlink;
 
     use super::*;
@@ -130,7 +142,7 @@ mod tests {
             pinned_below: None,
         };
         let own: Vec<HostMount> = mounts.iter().map(mount).collect();
-        HostPathCheck { directory: root.join("list"), of_app: own.clone(), own }.perform()
+        HostPathCheck { home: root.join("home"), of_app: own.clone(), own }.perform()
     }
 
     #[test]
@@ -139,9 +151,15 @@ mod tests {
         fs::create_dir_all(root.path().join("data/sub")).unwrap();
         symlink("data", root.path().join("alias")).unwrap();
 
-        for (outer, inner) in
-            [("alias", "data/sub"), ("data", "alias/sub"), ("data", "/./data/sub")]
-        {
+        fs::create_dir_all(root.path().join("volumes/db/_data/sub")).unwrap();
+
+        for (outer, inner) in [
+            ("alias", "data/sub"),
+            ("data", "alias/sub"),
+            ("data", "/./data/sub"),
+            ("data", "data/sub/.."),
+            ("other", "volumes/db/_data/sub"),
+        ] {
             let error = check(root.path(), &[(outer, true), (inner, false)]).unwrap_err();
             assert!(error.to_string().contains("realpath"), "{error}");
         }

@@ -44,6 +44,7 @@ mod service_names;
 mod spare_images;
 pub(crate) mod survey;
 mod takeover;
+mod task_directories;
 mod task_spec;
 #[cfg(test)]
 mod testing;
@@ -85,6 +86,7 @@ pub(crate) use gateway::start_gateway;
 pub use handle::AppsHandle;
 pub use logs::{LogEvent, MergedLogs};
 pub(crate) use member_link::coordinator;
+pub use task_directories::TaskDirectories;
 
 /// Pause after the runtimes could not be opened.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);

@@ -210,14 +210,14 @@ impl TaskRunner {
         self.unless_stopped(self.await_end_of_mount_conflict())
             .await?
             .map_err(StepAbort::Failed)?;
-        let home = self.context.preparer.home();
-        let checked = host_paths::check(&home, &revision, &spec.service);
+        let checked = host_paths::check(&self.context.preparer, &revision, &spec.service);
         self.unless_stopped(checked).await?.map_err(StepAbort::Failed)?;
 
         let takeovers = &self.context.takeovers;
         takeovers.make_room(&revision, self.id.service()).await.map_err(StepAbort::Failed)?;
         self.apply_files(&mut spec, manifest).await?;
 
+        let home = self.context.preparer.home();
         let pinned = nested_mounts::pin(&home, &self.id, &spec.service).await;
         spec.carried.extend(pinned.map_err(StepAbort::Failed)?);
         Ok(spec)

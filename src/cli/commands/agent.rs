@@ -38,7 +38,7 @@ use crate::cli::configuration::{self, ShownLayer};
 use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::copy_archive::{ReceiveArguments, TaskDirectories, expand_home, pack};
+use crate::cli::operations::copy_archive::{LinkPolicy, ReceiveArguments, expand_home, pack};
 use crate::cli::operations::expiry;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{AlwaysJson, Report, Text, print};
@@ -491,7 +491,7 @@ pub enum TaskCommand {
     /// Print a file or folder as an archive, for `raptor cp`
     Send {
         #[command(flatten)]
-        task_directories: TaskDirectories,
+        links: LinkPolicy,
         /// The file or folder
         path: PathBuf,
     },
@@ -546,10 +546,10 @@ pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CliError> {
             ended.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
             Ok(ExitStatus::DONE)
         }
-        TaskCommand::Send { task_directories, path } => {
+        TaskCommand::Send { links, path } => {
             // Standard output itself would write at every line break.
             let output = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
-            pack(&expand_home(path), task_directories, &mut BufWriter::new(output))
+            pack(&expand_home(path), links, &mut BufWriter::new(output))
                 .map_err(|error| CliError::user(error.to_string()))?;
             Ok(ExitStatus::DONE)
         }

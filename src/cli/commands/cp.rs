@@ -1,20 +1,15 @@
 //! `raptor cp`: runs a sender at the source and a receiver at the target, and carries the archive between.
 
-use std::collections::BTreeSet;
 use std::io::{self, Cursor};
 use std::path::Path;
 use std::process::Stdio;
 
 use clap::Args;
-use raptor_api::deploy::records_with_removed;
 use raptor_api::one_off::CommandOptions;
 use raptor_api::request::OpenTerminal;
 use raptor_api::{ApiClient, CommandRequest, ReportedState, TerminalRequest};
-use raptor_machines::config::Home;
-use raptor_machines::executor::machine_records::machines;
-use raptor_model::nested_mounts::{app_writable_paths, is_system_directory};
 use raptor_model::{EventKind, Progress};
-use raptor_sys::files::OWN_PROGRAM;
+use raptor_sys::files::{OWN_HOME, OWN_PROGRAM};
 use raptor_sys::pinned_mounts::PINS_DIRECTORY;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
@@ -90,26 +85,19 @@ struct Side {
     /// The words that start raptor on the member.
     program: Vec<String>,
     container: Option<String>,
-    /// The options that tell the sender or receiver which links it may follow.
-    link_options: Vec<String>,
+    /// For a path of a host, the home that knows where tasks may have planted links.
+    home: Option<String>,
 }
 
 impl Side {
-    /// `host_options` are the [`Self::link_options`] for a path of a host.
     async fn find(
         globals: &GlobalOptions,
         client: &ApiClient,
         text: &str,
-        host_options: &[String],
     ) -> Result<Self, CliError> {
-        let mut link_options = host_options.to_vec();
         let Some((place, path)) = split_remote(text) else {
-            let home = Home::new(&globals.home);
-            if !home.agent_folder().exists() && !home.machines_folder().exists() {
-                // No task runs on this computer.
-                link_options.clear();
-            }
-            return Ok(Self { path: text.to_owned(), link_options, ..Self::default() });
+            let home = Some(globals.home.display().to_string());
+            return Ok(Self { path: text.to_owned(), home, ..Self::default() });
         };
         let (user, name) = split_user(place);
         let members = client.members().await?;
@@ -128,7 +116,8 @@ impl Side {
         };
         let program = vec![OWN_PROGRAM.to_owned()];
         let node = Some(member.clone());
-        Ok(Self { place: member, path, node, program, container: None, link_options })
+        let home = Some(OWN_HOME.to_owned());
+        Ok(Self { place: member, path, node, program, container: None, home })
     }
 
     async fn in_task(
@@ -171,8 +160,7 @@ impl Side {
         program.push(OWN_PROGRAM.to_owned());
         let path = if path.is_empty() { "./" } else { path }.to_owned();
         let node = Some(command.node.to_string());
-        let link_options = vec!["--as-task".to_owned()];
-        Ok(Self { place, path, node, program, container, link_options })
+        Ok(Self { place, path, node, program, container, home: None })
     }
 
     fn shown(&self) -> String {
@@ -186,7 +174,9 @@ impl Side {
     fn task(&self, verb: &str, words: &[&str]) -> Vec<String> {
         let mut argv = self.program.clone();
         argv.extend(["agent", "task", verb].map(str::to_owned));
-        argv.extend_from_slice(&self.link_options);
+        if let Some(home) = &self.home {
+            argv.extend(["--member-home".to_owned(), home.clone()]);
+        }
         argv.extend(words.iter().map(|word| (*word).to_owned()));
         argv
     }
@@ -353,33 +343,16 @@ impl Report for Copies {
     }
 }
 
-/// Names the directories of hosts that services write, or have written.
-async fn task_directory_options(client: &ApiClient) -> Result<Vec<String>, CliError> {
-    let document = client.document().await?;
-    let mut paths = BTreeSet::new();
-    for record in records_with_removed(&document).values() {
-        paths.extend(record.all_specs().flat_map(app_writable_paths));
-        paths.extend(record.volumes.keys().cloned());
-    }
-    for machine in machines(&document).values() {
-        paths.extend(machine.lifecycle.left_data.keys().cloned());
-    }
-
-    paths.retain(|path| path.starts_with('/') && !is_system_directory(path));
-    Ok(paths.iter().map(|path| format!("--task-directory={path}")).collect())
-}
-
 pub async fn run(globals: &GlobalOptions, arguments: CpArguments) -> CommandResult<'_> {
     if arguments.sources.iter().chain([&arguments.target]).all(|it| split_remote(it).is_none()) {
         return Err(CliError::usage("all these paths are on this computer")
             .with_hint("a remote path has a colon: NODE:PATH or APP/SERVICE:PATH"));
     }
     let client = agent::open(globals).await?.client;
-    let host_options = task_directory_options(&client).await?;
-    let target = Side::find(globals, &client, &arguments.target, &host_options).await?;
+    let target = Side::find(globals, &client, &arguments.target).await?;
     let mut sources = Vec::new();
     for source in &arguments.sources {
-        sources.push(Side::find(globals, &client, source, &host_options).await?);
+        sources.push(Side::find(globals, &client, source).await?);
     }
     let mut places: Vec<&str> =
         sources.iter().chain([&target]).map(|it| it.place.as_str()).collect();

@@ -4,7 +4,6 @@
 //! below must be in a directory that came before it. Neither end follows a link that a task may have planted.
 
 mod destination;
-mod task_directories;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -18,6 +17,7 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
+use raptor_agent::services::TaskDirectories;
 use raptor_sys::os::O_PATH;
 use raptor_sys::untrusted_files::{UntrustedPath, locate_below, open_below};
 use rustix::fs::{FileType, Mode, OFlags, Stat, fchmod, readlinkat};
@@ -26,7 +26,6 @@ use tar::{Archive, Builder, Entry, EntryType, Header};
 use walkdir::WalkDir;
 
 use crate::cli::operations::copy_archive::destination::{Destination, TEMPORARY_PREFIX};
-pub use crate::cli::operations::copy_archive::task_directories::TaskDirectories;
 
 /// Without setuid, setgid and the sticky bit.
 const PERMISSIONS: u32 = 0o777;
@@ -54,6 +53,23 @@ impl Unpacked {
     }
 }
 
+/// Which links are followed in the path that the operator has named.
+#[derive(Debug, Clone, Default, Args)]
+pub struct LinkPolicy {
+    /// Follow no link that a task of the member in this home may have planted [default: follow all, as in a task]
+    #[arg(long, value_name = "DIR")]
+    pub member_home: Option<PathBuf>,
+}
+
+impl LinkPolicy {
+    fn split(&self, path: &Path) -> io::Result<Option<UntrustedPath>> {
+        match &self.member_home {
+            Some(home) => TaskDirectories::load(home)?.split(path),
+            None => Ok(None),
+        }
+    }
+}
+
 #[derive(Debug, Args)]
 pub struct ReceiveArguments {
     /// Accept a folder
@@ -66,7 +82,7 @@ pub struct ReceiveArguments {
     #[arg(long)]
     pub container: Option<String>,
     #[command(flatten)]
-    pub task_directories: TaskDirectories,
+    pub links: LinkPolicy,
     /// The name that the copy gets if the target is a folder
     pub name: PathBuf,
     /// A folder, or the copy's path
@@ -133,8 +149,8 @@ fn unreadable(error: walkdir::Error) -> io::Error {
 }
 
 /// Opens the file or directory that the operator has named.
-fn open_source(source: &Path, task_directories: &TaskDirectories) -> io::Result<Option<File>> {
-    if let Some(UntrustedPath { directory, rest }) = task_directories.split(source)? {
+fn open_source(source: &Path, links: &LinkPolicy) -> io::Result<Option<File>> {
+    if let Some(UntrustedPath { directory, rest }) = links.split(source)? {
         let directory = File::open(directory)?;
         // Only this call names a link in its error.
         locate_below(&directory, &rest)?;
@@ -160,13 +176,9 @@ fn read_link_below(top: &File, path: &Path) -> io::Result<PathBuf> {
 
 /// Goes on after what cannot be read, and fails at the end, as scp does. But links in a folder stay links: a
 /// container or member may have planted one, to get this computer's files when the folder is copied back.
-pub fn pack(
-    source: &Path,
-    task_directories: &TaskDirectories,
-    output: &mut impl Write,
-) -> io::Result<()> {
+pub fn pack(source: &Path, links: &LinkPolicy, output: &mut impl Write) -> io::Result<()> {
     // Everything is read through this handle, because a task may replace a path after it was listed.
-    let top = require_file(open_source(source, task_directories), source)?;
+    let top = require_file(open_source(source, links), source)?;
 
     // A builder that is dropped appends zeros, which could pass for the rest of a file.
     let mut archive = ManuallyDrop::new(Builder::new(output));
@@ -256,7 +268,7 @@ impl ReceiveArguments {
         }
 
         // After this, `rest` leads from `start` to the target without any link that may be followed.
-        let (start, rest) = match self.task_directories.split(target).map_err(at(target))? {
+        let (start, rest) = match self.links.split(target).map_err(at(target))? {
             Some(UntrustedPath { directory, rest }) => (directory, rest),
             None if target.is_dir() => (target.to_owned(), PathBuf::new()),
             None if target.is_symlink() => split_name(&target.canonicalize().map_err(at(target))?),

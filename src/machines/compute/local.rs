@@ -26,6 +26,7 @@ use serde_json::{Map, Value};
 
 use crate::compute::docker::remove_service_containers;
 use crate::compute::{Availability, ComputeCause, ComputeError, Driver};
+use crate::config::Home;
 
 /// Prefix of a folder that is being created. Names of machines contain no dots.
 pub(super) const STAGING_PREFIX: &str = ".new-";
@@ -209,15 +210,26 @@ impl Driver for LocalDriver {
     }
 
     async fn may_have_data(&self, machine: &Machine) -> Result<bool, ComputeError> {
-        let notes = crate::config::Home::new(&machine.id).data_notes_folder();
-        match fs::read_dir(&notes) {
-            Ok(mut entries) => Ok(entries.next().is_some()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => {
-                let cause = ComputeCause::io("read", notes, error);
-                Err(self.error(Some(&machine.name), "look for its data", cause))
+        let found = has_data(&Home::new(&machine.id));
+        found.map_err(|cause| self.error(Some(&machine.name), "look for its data", cause))
+    }
+}
+
+/// Whether the member in `home`, or a member whose home is inside it, has a data note.
+fn has_data(home: &Home) -> Result<bool, ComputeCause> {
+    for cluster in folders_in(&home.machines_folder())? {
+        for guest in folders_in(&cluster)? {
+            if has_data(&Home::new(guest))? {
+                return Ok(true);
             }
         }
+    }
+
+    let notes = home.data_notes_folder();
+    match fs::read_dir(&notes) {
+        Ok(mut entries) => Ok(entries.next().is_some()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(ComputeCause::io("read", notes, error)),
     }
 }
 
@@ -262,7 +274,7 @@ pub(super) fn sweep(cluster_folder: &Path) -> Result<(), ComputeCause> {
     for folder in folders_in(cluster_folder)? {
         let name = folder.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if name.starts_with(STAGING_PREFIX) || name.starts_with(REMOVING_PREFIX) {
-            raptor_sys::memory_folder::remove(&crate::config::Home::new(&folder).memory_link());
+            raptor_sys::memory_folder::remove(&Home::new(&folder).memory_link());
             match fs::remove_dir_all(&folder) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(ComputeCause::io("remove", &folder, error));

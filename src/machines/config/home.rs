@@ -173,8 +173,8 @@ impl Home {
         self.root.join("services")
     }
 
-    /// Has a file for each volume and written path of this member, and one for irreplaceable snapshots. A member
-    /// without any file here has no data that its destruction would lose.
+    /// Has a file for each volume and written path of this member, for irreplaceable snapshots, and for guests.
+    /// A member without any file here has no data that its destruction would lose.
     pub fn data_notes_folder(&self) -> PathBuf {
         self.services_folder().join("data-notes")
     }

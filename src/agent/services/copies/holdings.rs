@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::AgentContext;
 use crate::handle::Command;
+use crate::services::data_guard::Holding;
 
 /// Call this after the stores were published. After a failure, the next upkeep tries again.
 pub(super) async fn record(agent: &AgentContext) {
@@ -23,6 +24,8 @@ pub(super) async fn record(agent: &AgentContext) {
 async fn write_changes(agent: &AgentContext) -> Result<(), AgentError> {
     let me = agent.me();
     let fleet = agent.handle().ask(Command::Fleet).await?;
+    let has_guests = !fleet.computers.nested_in(me).is_empty();
+    agent.data_guard().note_holding(Holding::Guests, has_guests).await;
     if fleet.members.get(&me).is_none_or(|member| member.role.is_worker()) {
         return Ok(());
     }

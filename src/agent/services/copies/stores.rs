@@ -45,6 +45,7 @@ use crate::http::peers::Caller;
 use crate::services::copies::copier::Job;
 use crate::services::copies::forks::fork_of_removed_app;
 use crate::services::copies::{blocking, list_all, records, unavailable, worker_access};
+use crate::services::data_guard::Holding;
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -751,9 +752,7 @@ async fn note_irreplaceable_snapshots(agent: &AgentContext, stores: &[StoreRepor
         let mut snapshots = store.snapshots.iter();
         snapshots.any(|snapshot| !snapshot.kind.expires() || dead.contains(&store.id.owner))
     });
-    if let Err(error) = agent.data_guard().note_snapshots(is_irreplaceable).await {
-        tracing::warn!(%error, "cannot record whether this member has irreplaceable snapshots");
-    }
+    agent.data_guard().note_holding(Holding::Snapshots, is_irreplaceable).await;
 }
 
 /// Keeps up all stores, as long as the agent runs.

@@ -4,20 +4,13 @@ use super::*;
 
 fn receiver(name: &str, target: &Path) -> ReceiveArguments {
     let (name, target) = (name.into(), target.to_owned());
-    let task_directories = TaskDirectories::default();
-    ReceiveArguments {
-        recursive: true,
-        preserve: true,
-        container: None,
-        task_directories,
-        name,
-        target,
-    }
+    let links = LinkPolicy::default();
+    ReceiveArguments { recursive: true, preserve: true, container: None, links, name, target }
 }
 
 fn packed(source: &Path) -> Vec<u8> {
     let mut bytes = Vec::new();
-    pack(source, &TaskDirectories::default(), &mut bytes).unwrap();
+    pack(source, &LinkPolicy::default(), &mut bytes).unwrap();
     bytes
 }
 
@@ -173,7 +166,7 @@ fn what_cannot_be_read_fails_the_copy_after_the_rest() {
     fs::write(from.path().join("a"), "text").unwrap();
     assert!(Command::new("mkfifo").arg(from.path().join("broken")).status().unwrap().success());
     let mut bytes = Vec::new();
-    let error = pack(from.path(), &TaskDirectories::default(), &mut bytes).unwrap_err();
+    let error = pack(from.path(), &LinkPolicy::default(), &mut bytes).unwrap_err();
     assert!(error.to_string().contains("broken"));
     receiver(".", to.path()).receive(bytes.as_slice()).unwrap();
     assert_eq!(names(to.path()), ["a"]);
@@ -230,12 +223,14 @@ fn named_path_follows_no_link_inside_a_directory_of_tasks() {
     fs::create_dir(&outside).unwrap();
     fs::write(outside.join("key"), "good").unwrap();
     fs::create_dir_all(root.path().join("home/agent")).unwrap();
-    let task_directories =
-        TaskDirectories { host_paths: vec![root.path().join("srv")], as_task: false };
+    let home = root.path().join("home");
+    TaskDirectories::remember(&home, [root.path().canonicalize().unwrap().join("srv")].into())
+        .unwrap();
+    let links = LinkPolicy { member_home: Some(home) };
     let archive = forged(&[("file", EntryType::Regular, "")]);
     let receive = |target: &Path| {
-        let task_directories = task_directories.clone();
-        ReceiveArguments { task_directories, ..receiver("key", target) }.receive(archive.as_slice())
+        let links = links.clone();
+        ReceiveArguments { links, ..receiver("key", target) }.receive(archive.as_slice())
     };
 
     for place in ["docker/volumes/db/_data", "home/volumes/db", "home/services/tasks/web", "srv"] {
@@ -249,18 +244,17 @@ fn named_path_follows_no_link_inside_a_directory_of_tasks() {
         for path in ["file", "directory", "directory/", "directory/key", "real/../file"] {
             for path in [volume.join(path), shortcut.join(path)] {
                 assert!(receive(&path).is_err(), "{path:?}");
-                assert!(pack(&path, &task_directories, &mut Vec::new()).is_err(), "{path:?}");
+                assert!(pack(&path, &links, &mut Vec::new()).is_err(), "{path:?}");
             }
         }
         assert_eq!(fs::read(outside.join("key")).unwrap(), b"good");
 
         // `..` leaves the link, not the directory that the link leads to.
-        pack(&volume.join("directory/../outside/key"), &task_directories, &mut Vec::new())
-            .unwrap_err();
+        pack(&volume.join("directory/../outside/key"), &links, &mut Vec::new()).unwrap_err();
 
         for path in ["", "real", "real/new", "real/../real"] {
             receive(&shortcut.join(path)).unwrap();
-            pack(&shortcut.join(path), &task_directories, &mut Vec::new()).unwrap();
+            pack(&shortcut.join(path), &links, &mut Vec::new()).unwrap();
         }
         assert_eq!(names(&volume.join("real")), ["key", "new"]);
     }

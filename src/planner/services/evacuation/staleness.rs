@@ -18,12 +18,18 @@ pub fn needs_disk_check(machine: &MachineRecord, statuses: &BTreeMap<NodeId, Sta
     match status {
         Some(Status::Alive) => false,
         Some(_) if has_joined => true,
-        None if has_joined => machine.lifecycle.evicted_unreachable,
-        // Only a member that is missing here can have completed its creation.
+        None if has_joined => machine.lifecycle.may_have_unknown_data,
+        _ if !machine.is_meant_to_join() => false,
         _ => {
+            // Nothing is known about a machine that was found without a record.
+            let lifecycle = &machine.lifecycle;
+            let is_adopted = lifecycle.lease.is_some() && lifecycle.rule.is_none();
+
+            // Otherwise, only a member that is or was missing here can have completed its creation.
             let mut others = statuses.iter().filter(|(node, _)| Some(**node) != machine.node);
-            machine.is_meant_to_join()
-                && others.any(|(_, status)| !matches!(status, Status::Alive | Status::Booting))
+            let is_anyone_missing =
+                others.any(|(_, status)| !matches!(status, Status::Alive | Status::Booting));
+            is_adopted || is_anyone_missing || lifecycle.may_have_unknown_data
         }
     }
 }

@@ -420,14 +420,20 @@ fn disk_needs_a_check_unless_its_member_could_report_its_data() {
         needs_disk_check(&serde_json::from_value(machine).unwrap(), &statuses)
     };
     let joined = || serde_json::json!({"node": node(THIRD)});
-    let evicted_unreachable = serde_json::json!({"node": node(THIRD), "evicted_unreachable": true});
+    let may_have_unknown_data =
+        serde_json::json!({"node": node(THIRD), "may_have_unknown_data": true});
     let requested = || serde_json::json!({});
 
     for status in Status::ALL {
         assert_eq!(check(joined(), Some(status), Status::Alive), status != Status::Alive);
     }
     assert!(!check(joined(), None, Status::Failed));
-    assert!(check(evicted_unreachable, None, Status::Alive));
+    assert!(check(may_have_unknown_data, None, Status::Alive));
     assert!(!check(requested(), None, Status::Alive));
     assert!(check(requested(), None, Status::Failed));
+    assert!(check(serde_json::json!({"may_have_unknown_data": true}), None, Status::Alive));
+
+    let lease = serde_json::json!({"holder": node(OWNER), "at": Timestamp::default()});
+    assert!(check(serde_json::json!({"lease": lease}), None, Status::Alive));
+    assert!(!check(serde_json::json!({"lease": lease, "rule": "default"}), None, Status::Alive));
 }

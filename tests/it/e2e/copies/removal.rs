@@ -298,6 +298,9 @@ fn rule_keeps_a_machine_that_the_other_side_of_a_partition_has_created_and_given
     signal("new", Signal::STOP);
     signal("local-1", Signal::CONT);
 
+    sandbox.wait_for_status("local-1", "local-2", "failed");
+    sandbox.raptor_at("local-1", ["evict", "--force", "local-2", "--yes"]).limit(LIMIT).success();
+
     // The rule adopts the unknown machine, and fails to make it a member.
     sandbox.raptor_at("local-1", ["config", "set", "fleet.adopt_after_ms", "1000"]).success();
     sandbox.raptor_at("local-1", ["scale", "1", "--yes"]).success();

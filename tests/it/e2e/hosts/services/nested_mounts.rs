@@ -89,6 +89,7 @@ fn restarted_container_follows_no_link_in_a_directory_of_the_host() {
     check_planted_link(&app, data.to_str().unwrap(), &data);
 
     assert!(data.join("moved/own").exists());
+    app.shop.sandbox.raptor(["volume", "rm", "--yes"]).arg(&data).success();
     let planted = format!("local-1:{}/sub/secret", data.display());
     let copy = app.shop.sandbox.raptor(["cp", &planted]).arg(app.shop.sandbox.path());
     copy.run().status(1).stderr_contains("sub is a link");
