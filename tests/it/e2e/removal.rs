@@ -9,6 +9,7 @@ use rustix::process::Signal;
 
 use crate::e2e::text;
 use crate::e2e::tickets::{join, newcomer, ticket};
+use crate::support::run::Invocation;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::{stays, wait_until};
 
@@ -252,6 +253,19 @@ pub(super) fn make_old(sandbox: &Sandbox, name: &str, paths: &[String]) {
     ask(sandbox, name, "POST", &change).unwrap();
 }
 
+/// Makes the records at `times` old, and prepares the `prune` that removes them.
+///
+/// A member that seems to have been admitted before the agent started may have run unobserved, so it needs `--force`.
+pub(super) fn prune_as_old(sandbox: &Sandbox, times: &[String]) -> Invocation {
+    if !times.is_empty() {
+        make_old(sandbox, "local-1", times);
+    }
+
+    let prune = sandbox.raptor(["prune", "--yes"]);
+    let is_admitted = times.iter().any(|path| path.starts_with("members."));
+    if is_admitted { prune.arg("--force") } else { prune }
+}
+
 /// Asks the agent of the machine `name` for its document, including machines and members.
 pub(super) fn ask(
     sandbox: &Sandbox,
@@ -327,10 +341,8 @@ fn prune_destroys_the_machine_of_a_killed_spawn() {
     // The agent may still complete the dead command's last request. What is too young to prune now is old
     // enough in the next round.
     wait_until(CONVERGENCE_LIMIT, "nothing left of it", || {
-        if let Ok(times) = times_of(&sandbox, "local-2") {
-            make_old(&sandbox, "local-1", &times);
-        }
-        let run = sandbox.raptor(["prune", "--yes"]).success();
+        let times = times_of(&sandbox, "local-2").unwrap_or_default();
+        let run = prune_as_old(&sandbox, &times).success();
         let (folders, members) = (sandbox.folders(), names(&sandbox));
         let is_gone = !folders.contains("local-2") && !members.contains("local-2");
         if is_gone { Ok(()) } else { Err(format!("{folders:?}, {members:?} after {run:?}")) }

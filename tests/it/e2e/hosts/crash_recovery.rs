@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::e2e::hosts::{WORK_LIMIT, configure, text};
-use crate::e2e::removal::{make_old, times_of};
+use crate::e2e::removal::{prune_as_old, times_of};
 use crate::support::docker::docker;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
 use crate::support::wait::wait_until;
@@ -90,10 +90,7 @@ pub(super) fn wait_until_settled(sandbox: &Sandbox, step: &str, see: impl Fn() -
         if seen.0 == seen.1 && is_requested != seen.0.is_empty() {
             return Ok(());
         }
-        if !times.is_empty() {
-            make_old(sandbox, "local-1", &times);
-        }
-        sandbox.raptor(["prune", "--yes"]).limit(WORK_LIMIT).success();
+        prune_as_old(sandbox, &times).limit(WORK_LIMIT).success();
         Err(format!("{step}: {seen:?}"))
     });
 }
