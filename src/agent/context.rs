@@ -2,7 +2,6 @@
 //! members, on which it runs programs and opens terminals and connections.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -71,10 +70,9 @@ pub struct AgentContext {
     project_files: ArtefactStore,
     bans: Arc<Bans>,
     images: Images,
-    volumes: PathBuf,
+    home: Home,
     data_guard: DataGuard,
     copies: Arc<Copies>,
-    services: PathBuf,
     ring: Arc<RingState>,
     pub(crate) presence: Arc<Mutex<Leases>>,
     caller: Caller,
@@ -89,21 +87,19 @@ impl AgentContext {
         images: Images,
         home: &Home,
     ) -> Self {
-        let (artefacts, volumes) = (ArtefactStore::new(home), home.volumes_folder());
         let (me, ring) = (key.node_id(), Arc::new(RingState::new(key, home)));
         Self {
             me,
             handle,
             client,
             controller,
-            artefacts,
+            artefacts: ArtefactStore::new(home),
             project_files: ArtefactStore::of_projects(home),
             bans: Arc::new(Bans::new(home, me)),
             images,
-            volumes,
+            home: home.clone(),
             data_guard: DataGuard::new(home),
             copies: Arc::new(Copies::new(home)),
-            services: home.services_folder(),
             ring,
             presence: Arc::default(),
             caller: Caller::Owner,
@@ -172,8 +168,8 @@ impl AgentContext {
         &self.controller.journal
     }
 
-    pub(crate) fn home(&self) -> &Path {
-        self.services.parent().unwrap_or(&self.services)
+    pub(crate) fn home(&self) -> &Home {
+        &self.home
     }
 
     pub(crate) fn data_guard(&self) -> &DataGuard {
@@ -182,14 +178,6 @@ impl AgentContext {
 
     pub(crate) fn copies(&self) -> &Copies {
         &self.copies
-    }
-
-    pub fn volumes_folder(&self) -> &Path {
-        &self.volumes
-    }
-
-    pub(crate) fn services_folder(&self) -> &Path {
-        &self.services
     }
 
     pub async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {
@@ -407,7 +395,7 @@ impl AgentContext {
             return self.client.terminal(member.id, request).await;
         }
         let (near, far) = duplex(PIPE_SIZE);
-        spawn(terminal::serve(far, terminal::with_home(request, self.home())));
+        spawn(terminal::serve(far, request, self.home.clone()));
         Ok(Box::new(near))
     }
 

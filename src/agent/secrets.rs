@@ -104,6 +104,12 @@ impl Vault {
         app
     }
 
+    /// Like [`Self::open_service`], for all services. The options of a volume are sealed with the services that
+    /// use the volume.
+    pub fn open_all_services(&self, app: &Arc<AppSpec>) -> Arc<AppSpec> {
+        app.services.keys().fold(Arc::clone(app), |app, service| self.open_service(&app, service))
+    }
+
     /// What a deploy of `app` needs to find out which values are new. Many who deploy have no key.
     pub async fn of_app(&self, app: &str) -> Result<StoredSecrets, clock::RandomError> {
         let names = || -> Vec<String> {

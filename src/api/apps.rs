@@ -47,9 +47,6 @@ pub struct AppStatus {
     pub revision: Revision,
     /// Its services.
     pub services: Vec<ServiceReport>,
-    /// During a deploy, those that the last good revision does not have. Nobody misses them yet.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub new_services: BTreeSet<String>,
     /// Its volumes that are copied.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<CopyStatus>,

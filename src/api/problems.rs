@@ -169,9 +169,8 @@ fn readiness_problem(name: &str, app: &AppStatus, service: &ServiceReport) -> Op
     }
     // `ready` leaves out the tasks that are being replaced, although they serve.
     let serving = tasks.iter().filter(|task| task.state == ReportedState::Ready).count();
-    let is_new = app.new_services.contains(&service.service);
     let is_deploying = app.state == AppState::Deploying;
-    let is_harmless = serving >= *replicas as usize || (is_deploying && (is_new || serving > 0));
+    let is_harmless = serving >= *replicas as usize || (is_deploying && serving > 0);
     let why = if note.is_empty() { "its tasks are on their way" } else { note };
     let message = format!("{name} {ready}/{replicas}: {why}");
     let problem = if tasks.is_empty() || !service.engine_problems.is_empty() {

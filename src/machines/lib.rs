@@ -7,6 +7,7 @@
 pub mod cluster_key;
 pub mod compute;
 pub mod config;
+pub mod data_notes;
 pub mod executor;
 pub mod initialise;
 pub mod machine_facts;

@@ -6,6 +6,7 @@ pub mod action;
 pub mod app;
 pub mod certificate;
 pub mod cluster;
+pub mod data_note;
 pub mod display;
 pub mod event;
 pub mod exposure;

@@ -3,8 +3,6 @@
 //! If a task writes `./data` and a container mounts `./data/sub`, the task can replace `sub` with a link to any
 //! directory of the host, and the engine follows that link. The agent therefore pins such a mount (decision 52).
 
-use serde::{Deserialize, Serialize};
-
 use crate::service::{Mount, MountSource, Runtime, paths_overlap};
 use crate::{AppSpec, ServiceSpec};
 
@@ -13,51 +11,18 @@ pub fn is_system_directory(path: &str) -> bool {
     ["/", "/dev", "/etc", "/proc", "/run", "/sys", "/var/run"].contains(&path)
 }
 
-/// A mount of an absolute path, directly or as the `device` of a volume.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct HostMount {
-    pub path: String,
-    pub is_writable: bool,
-    /// False for a process, which follows links with its own rights.
-    pub is_of_container: bool,
-    /// The mount's entry in [`ServiceSpec::nested_mounts`].
-    pub pinned_below: Option<String>,
-}
-
-pub fn host_mounts(app: &AppSpec, service: &ServiceSpec) -> Vec<HostMount> {
-    let mut mounts = Vec::new();
-    for mount in &service.mounts {
-        let Some(path) = source_path(app, mount).filter(|path| path.starts_with('/')) else {
-            continue;
-        };
-        mounts.push(HostMount {
-            path: path.to_owned(),
-            is_writable: !mount.read_only && !is_system_directory(path),
-            is_of_container: service.runtime != Runtime::Process,
-            pinned_below: service.nested_mounts.get(&mount.target).cloned(),
-        });
-    }
-    mounts
-}
-
-/// A mounted path, and a path above it that a task can write. Both are written as in [`MountSource`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Nesting {
-    pub inner: String,
-    pub outer: String,
-}
-
 /// The engine mounts the `device` of a volume by itself, so the agent cannot pin it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{service} mounts {} through a volume, and a service that writes {} could replace it with a link to any \
-     directory of the host",
-    .nesting.inner,
-    .nesting.outer
+    "{service} mounts {inner} through a volume, and a service that writes {outer} could replace it with a link to \
+     any directory of the host"
 )]
 pub struct NestedVolume {
     pub service: String,
-    pub nesting: Nesting,
+    /// The volume's `device`.
+    pub inner: String,
+    /// The path above `inner` that a service writes.
+    pub outer: String,
 }
 
 /// Sets [`ServiceSpec::nested_mounts`] for all services of `app`.
@@ -82,8 +47,11 @@ pub fn mark_nested_mounts(app: &mut AppSpec) -> Result<(), NestedVolume> {
             let Some(outer) = above.min_by_key(|outer| outer.len()) else { continue };
 
             if matches!(mount.source, MountSource::Volume { .. }) {
-                let nesting = Nesting { inner: inner.to_owned(), outer: outer.clone() };
-                return Err(NestedVolume { service: name.clone(), nesting });
+                return Err(NestedVolume {
+                    service: name.clone(),
+                    inner: inner.to_owned(),
+                    outer: outer.clone(),
+                });
             }
             service.nested_mounts.insert(mount.target.clone(), outer.clone());
         }
@@ -92,38 +60,8 @@ pub fn mark_nested_mounts(app: &mut AppSpec) -> Result<(), NestedVolume> {
     Ok(())
 }
 
-/// A service, and the revision of the app that it belongs to.
-#[derive(Debug, Clone, Copy)]
-pub struct ServiceRevision<'a> {
-    pub app: &'a AppSpec,
-    pub service: &'a ServiceSpec,
-}
-
-impl ServiceRevision<'_> {
-    /// Finds a mount of this service that `writer` can replace, and that no pin protects from `writer`.
-    ///
-    /// That happens only between two revisions, because [`mark_nested_mounts`] sees one revision.
-    pub fn mount_exposed_to(self, writer: ServiceRevision<'_>) -> Option<Nesting> {
-        if self.service.runtime == Runtime::Process {
-            return None;
-        }
-
-        for outer in writable_paths(writer.app, writer.service) {
-            for mount in &self.service.mounts {
-                let Some(inner) = source_path(self.app, mount) else { continue };
-                // A pin trusts the path down to its own outer directory.
-                let trusted = self.service.nested_mounts.get(&mount.target);
-                if is_below(trusted.map_or(inner, String::as_str), &outer) {
-                    return Some(Nesting { inner: inner.to_owned(), outer });
-                }
-            }
-        }
-        None
-    }
-}
-
 /// The path of a mount that other mounts may share. Copies of project files are private to their mount.
-fn source_path<'a>(app: &'a AppSpec, mount: &'a Mount) -> Option<&'a str> {
+pub fn source_path<'a>(app: &'a AppSpec, mount: &'a Mount) -> Option<&'a str> {
     match &mount.source {
         MountSource::HostPath { path } | MountSource::Project { path, is_written: true, .. } => {
             Some(path)
@@ -136,7 +74,8 @@ fn source_path<'a>(app: &'a AppSpec, mount: &'a Mount) -> Option<&'a str> {
     }
 }
 
-fn writable_paths(app: &AppSpec, service: &ServiceSpec) -> Vec<String> {
+/// The paths in which a task of `service` can plant a link.
+pub fn writable_paths(app: &AppSpec, service: &ServiceSpec) -> Vec<String> {
     let writable = service.mounts.iter().filter(|mount| !mount.read_only);
     let paths = writable.filter_map(|mount| source_path(app, mount));
     paths.filter(|path| !is_system_directory(path)).map(str::to_owned).collect()
@@ -194,22 +133,5 @@ mod tests {
     #[test]
     fn volume_with_a_nested_device_is_rejected() {
         assert_eq!(app(&["/srv"], &["bound:ro"]).unwrap_err().service, "reader");
-    }
-
-    #[test]
-    fn mount_is_exposed_only_to_a_writer_that_its_revision_does_not_know() {
-        let is_exposed = |of_reader: &AppSpec, of_writer: &AppSpec| {
-            let reader = ServiceRevision { app: of_reader, service: &of_reader.services["reader"] };
-            let writer = ServiceRevision { app: of_writer, service: &of_writer.services["writer"] };
-            reader.mount_exposed_to(writer).is_some()
-        };
-        let alone = app(&[], &["./data/sub"]).unwrap();
-        let nested = app(&["./data"], &["./data/sub"]).unwrap();
-        let wider = app(&["."], &["./data/sub"]).unwrap();
-
-        assert!(is_exposed(&alone, &nested));
-        assert!(is_exposed(&nested, &wider));
-        assert!(!is_exposed(&nested, &nested));
-        assert!(!is_exposed(&wider, &nested));
     }
 }

@@ -99,7 +99,8 @@ pub struct ServiceSpec {
     #[serde(skip_serializing_if = "is_default")]
     pub mounts: Vec<Mount>,
     /// For each mount whose source a task of the app can replace, by its target: the outermost path above the
-    /// source that a task writes. A deploy sets this; see [`crate::nested_mounts`].
+    /// source that a task writes. A deploy sets this, so that a new writer changes the fingerprint of the tasks
+    /// that it endangers; see [`crate::nested_mounts`].
     #[serde(skip_serializing_if = "is_default")]
     pub nested_mounts: BTreeMap<String, String>,
     /// Secrets of the cluster, as files.

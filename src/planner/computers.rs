@@ -41,6 +41,11 @@ impl Site {
         }
     }
 
+    /// Whether `driver` creates all its machines on one computer.
+    pub fn is_used_by(driver: &str) -> bool {
+        Self::new(driver, "any").is_some()
+    }
+
     /// The host name or the engine's id.
     fn computer(&self) -> &str {
         let (Self::Local(scope) | Self::Vagrant(scope) | Self::Docker(scope)) = self;

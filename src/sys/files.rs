@@ -48,6 +48,32 @@ pub fn create_folder(path: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
+/// Lists a directory in the order of the names. A missing directory counts as empty.
+///
+/// # Errors
+///
+/// Fails if the directory exists, but cannot be read.
+pub fn list_directory(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    paths.sort();
+    Ok(paths)
+}
+
+/// Like [`list_directory`], but leaves out files and links.
+///
+/// # Errors
+///
+/// Fails if the directory exists, but cannot be read.
+pub fn subdirectories(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = list_directory(directory)?;
+    paths.retain(|path| path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()));
+    Ok(paths)
+}
+
 /// The home of the user for that of a `local` machine, which is in its `machines/CLUSTER/NAME`. Otherwise
 /// `home` itself.
 pub fn outermost_home(home: &Path) -> &Path {

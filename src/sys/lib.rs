@@ -14,6 +14,7 @@ pub mod http;
 pub mod lease_file;
 pub mod log_files;
 pub mod memory_folder;
+pub mod mount_table;
 pub mod os;
 pub mod pinned_mounts;
 pub mod process;

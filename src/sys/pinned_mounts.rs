@@ -26,22 +26,13 @@ pub const PINS_DIRECTORY: &str = "/run/raptor-mounts";
 /// container, instead of starting it on an empty directory.
 const READY: &str = "ready";
 
-/// A file or directory to pin.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PinSource {
-    /// A directory that tasks can write, but not replace.
-    pub outer: PathBuf,
-    /// The path below `outer`. No part of it may be a link.
-    pub inner: PathBuf,
-}
-
 /// The pins of one task. They last until they are removed or the host reboots.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Pins {
+pub struct MountPins {
     directory: PathBuf,
 }
 
-impl Pins {
+impl MountPins {
     /// Names the pins of `task`, which belongs to the agent in `home`.
     pub fn of_task(home: &Path, task: &str) -> Self {
         Self { directory: Path::new(PINS_DIRECTORY).join(format!("{}{task}", name_prefix(home))) }
@@ -57,6 +48,10 @@ impl Pins {
             .collect()
     }
 
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
     pub fn exist(&self) -> bool {
         self.directory.exists()
     }
@@ -66,13 +61,14 @@ impl Pins {
         self.directory.join(READY).join(index.to_string())
     }
 
-    /// Pins what is at `sources` now, and replaces any earlier pins of the task.
+    /// Pins what is at the real paths `sources` now, and replaces any earlier pins of the task.
     ///
     /// # Errors
     ///
     /// Fails if a source is missing or leads through a link, and if this process may not mount.
-    pub fn create(&self, sources: &[PinSource]) -> io::Result<()> {
-        let files = sources.iter().map(PinSource::open).collect::<io::Result<Vec<File>>>()?;
+    pub fn create(&self, sources: &[PathBuf]) -> io::Result<()> {
+        let files =
+            sources.iter().map(|source| locate(source)).collect::<io::Result<Vec<File>>>()?;
         self.unmount()?;
 
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
@@ -113,13 +109,9 @@ impl Pins {
     }
 }
 
-impl PinSource {
-    fn open(&self) -> io::Result<File> {
-        let opened = File::open(&self.outer).and_then(|outer| locate_below(outer, &self.inner));
-        opened.map_err(|error| {
-            io::Error::other(format!("{}: {error}", self.outer.join(&self.inner).display()))
-        })
-    }
+fn locate(source: &Path) -> io::Result<File> {
+    let located = locate_below(File::open("/")?, source.strip_prefix("/").unwrap_or(source));
+    located.map_err(|error| io::Error::other(format!("{}: {error}", source.display())))
 }
 
 fn name_prefix(home: &Path) -> String {

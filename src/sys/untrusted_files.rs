@@ -1,7 +1,8 @@
 //! Opens and removes files that a task controls. A task can replace any name with a link, a pipe or a device
 //! at any time, and can nest directories to any depth.
 
-use std::ffi::{CStr, OsStr};
+use std::collections::BTreeSet;
+use std::ffi::{CStr, OsStr, OsString};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
@@ -23,22 +24,55 @@ const LINKS_MAX: usize = 40;
 /// A path that must be opened with [`locate_below`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct UntrustedPath {
-    /// A directory that tasks cannot replace.
+    /// The real path of the first directory on the way whose entries a task can change.
     pub directory: PathBuf,
     /// The rest of the path, without `..`. It is empty if the path names `directory` itself.
     pub rest: PathBuf,
 }
 
+/// The result of [`resolve`].
+#[derive(Debug)]
+pub struct ResolvedPath {
+    /// The absolute path, without `..` and without the links that were followed.
+    pub real: PathBuf,
+    /// The real path of each directory in which a name was looked up. Whoever writes one of them can redirect
+    /// the path.
+    pub traversed: BTreeSet<PathBuf>,
+    /// `None` if the path enters no untrusted directory, so that it can be opened as usual.
+    pub untrusted: Option<UntrustedPath>,
+}
+
+/// An error of [`locate_below`].
+#[derive(Debug, thiserror::Error)]
+pub enum LocateError {
+    #[error(
+        "{} is a link that a task may have planted; remove it, or use the path that it leads to",
+        .0.display()
+    )]
+    Link(OsString),
+    #[error("{} leads out of its directory; write the path without `..`", .0.display())]
+    Outside(PathBuf),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl From<LocateError> for io::Error {
+    fn from(error: LocateError) -> Self {
+        match error {
+            LocateError::Io(error) => error,
+            error => Self::other(error),
+        }
+    }
+}
+
 /// Follows the links in `path` until it enters a directory that `is_untrusted` accepts, given its real path.
-/// Returns `None` if `path` enters no such directory, so that it can be opened as usual.
+/// The path need not exist.
 ///
 /// # Errors
 ///
 /// Fails if the working directory is unknown, or if there are too many links.
-pub fn split_at_untrusted(
-    path: &Path,
-    is_untrusted: impl Fn(&Path) -> bool,
-) -> io::Result<Option<UntrustedPath>> {
+pub fn resolve(path: &Path, is_untrusted: impl Fn(&Path) -> bool) -> io::Result<ResolvedPath> {
+    let mut traversed = BTreeSet::new();
     let mut remaining = std::path::absolute(path)?;
     let mut resolved = PathBuf::new();
     let mut entered: Option<PathBuf> = None;
@@ -54,6 +88,9 @@ pub fn split_at_untrusted(
             resolved.pop();
             has_left |= entered.take_if(|directory| !resolved.starts_with(directory)).is_some();
         } else if component != Component::CurDir {
+            if component != Component::RootDir {
+                traversed.insert(resolved.clone());
+            }
             resolved.push(component);
         }
 
@@ -76,9 +113,12 @@ pub fn split_at_untrusted(
     if entered.is_none() && has_left {
         entered = Some(resolved.parent().unwrap_or(&resolved).to_owned());
     }
-    let Some(directory) = entered else { return Ok(None) };
-    let rest = resolved.strip_prefix(&directory).map_err(io::Error::other)?.to_owned();
-    Ok(Some(UntrustedPath { directory, rest }))
+    let mut untrusted = None;
+    if let Some(directory) = entered {
+        let rest = resolved.strip_prefix(&directory).map_err(io::Error::other)?.to_owned();
+        untrusted = Some(UntrustedPath { directory, rest });
+    }
+    Ok(ResolvedPath { real: resolved, traversed, untrusted })
 }
 
 /// Opens the regular file or directory at the relative `path` for reading, without following any link.
@@ -96,13 +136,21 @@ pub fn open_below(top: impl AsFd, path: &Path) -> io::Result<Option<File>> {
     }
 
     let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    open_located(&File::from(openat(&directory, last, flags | os::O_PATH, Mode::empty())?))
+}
+
+/// Opens a handle of [`locate_below`] for reading. Returns `None` unless it names a regular file or a directory.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read.
+pub fn open_located(handle: &File) -> io::Result<Option<File>> {
     // Opening a device has effects: a watchdog reboots the host. `O_PATH` does not reach the driver.
-    let handle = File::from(openat(&directory, last, flags | os::O_PATH, Mode::empty())?);
     let metadata = handle.metadata()?;
     if !metadata.is_file() && !metadata.is_dir() {
         return Ok(None);
     }
-    os::reopen_for_reading(&handle).map(Some)
+    os::reopen_for_reading(handle).map(Some)
 }
 
 /// Returns a handle that names the file at the relative `path`, whatever happens to that path later. The file
@@ -111,22 +159,19 @@ pub fn open_below(top: impl AsFd, path: &Path) -> io::Result<Option<File>> {
 /// # Errors
 ///
 /// Fails if the file does not exist, or if any part of `path` is a link or `..`.
-pub fn locate_below(top: impl AsFd, path: &Path) -> io::Result<File> {
+pub fn locate_below(top: impl AsFd, path: &Path) -> Result<File, LocateError> {
     let mut handle = File::from(top.as_fd().try_clone_to_owned()?);
     for component in path.components() {
         let name = match component {
             Component::Normal(name) => name,
             Component::CurDir => continue,
-            _ => return Err(io::Error::other("the path leads out of its directory")),
+            _ => return Err(LocateError::Outside(path.to_owned())),
         };
 
         let flags = os::O_PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        handle = File::from(openat(&handle, name, flags, Mode::empty())?);
+        handle = File::from(openat(&handle, name, flags, Mode::empty()).map_err(io::Error::from)?);
         if handle.metadata()?.is_symlink() {
-            return Err(io::Error::other(format!(
-                "{} is a link that a task may have planted; remove it, or use the path that it leads to",
-                name.display()
-            )));
+            return Err(LocateError::Link(name.to_owned()));
         }
     }
     Ok(handle)

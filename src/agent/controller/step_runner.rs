@@ -23,6 +23,7 @@ use raptor_model::{
     NoProgress, NodeId, RequestId, Status,
 };
 use raptor_planner::machines::{ChangeSet, FleetStep, StepOutcome};
+use raptor_planner::services::evacuation::DiskCheck;
 use serde_json::json;
 use tokio::sync::watch;
 
@@ -103,8 +104,8 @@ impl StepRunner {
             FleetStep::Write(edits) => self.write(edits).await,
             FleetStep::Create { request_id, record } => self.create(request_id, &record).await,
             FleetStep::Enter { request_id, record } => self.enter(request_id, *record).await,
-            FleetStep::CheckDisk { request_id, record } => {
-                self.check_disk(request_id, &record).await
+            FleetStep::CheckDisk { request_id, record, check } => {
+                self.check_disk(request_id, &record, &check).await
             }
             FleetStep::Evict { node, spares_data } => match self.evict(node, spares_data).await {
                 Err(ClientError::Refused(AgentError::NotFound(_))) => {
@@ -140,9 +141,14 @@ impl StepRunner {
         StepResult { outcome, listed, gone, was_needless }
     }
 
-    async fn check_disk(&self, request_id: RequestId, record: &MachineRecord) -> Result<()> {
+    async fn check_disk(
+        &self,
+        request_id: RequestId,
+        record: &MachineRecord,
+        check: &DiskCheck,
+    ) -> Result<()> {
         let compute = self.executor.compute(&record.compute_type)?;
-        if may_have_data(compute.as_ref(), request_id).await? {
+        if may_have_data(compute.as_ref(), request_id, check).await? {
             bail!(
                 "{name} may have data that the reachable members have not heard of, so it stays: bring it \
                  back, or give up that data with `raptor destroy --force {name}`",

@@ -11,10 +11,11 @@ use raptor_api::{AdmitRequest, AgentError, BootstrapInfo, MemberCount};
 use raptor_mesh::{JoinRequestId, Peer};
 use raptor_model::label::ID_PREFIX_LENGTH_MIN;
 use raptor_model::{
-    Facts, FieldChange, FieldPath, Member, Moment, Name, NodeId, PROTOCOL, Role, SignedFacts,
-    Status, Timestamp,
+    Facts, FieldChange, FieldPath, FleetLimits, Member, Moment, Name, NodeId, PROTOCOL, Role,
+    SignedFacts, Status, Timestamp,
 };
 use raptor_planner::computers::GUESTS;
+use raptor_planner::services::evacuation::{UnreachableMember, may_run_unseen};
 use raptor_store::document::{MACHINES, MEMBERS, MemberRecord, TicketRecord};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn;
@@ -399,6 +400,34 @@ impl Core {
         })
     }
 
+    /// Records on which machines `evicted` may have put data that it could not report. A later removal of such a
+    /// machine then checks its disk.
+    fn unknown_data_marks(&self, evicted: &Member) -> Vec<FieldChange> {
+        let records = self.fleet_records();
+        let limits = FleetLimits::deserialize(&records.config["fleet"]).unwrap_or_default();
+        let is_unreachable = may_run_unseen(evicted.id, evicted.status, &records.machines);
+        let since = self.statuses().get(&evicted.id).map_or(self.now(), |(_, since)| *since);
+        let unreachable =
+            UnreachableMember { node: evicted.id, unreachable_for: self.now().since(since) };
+
+        let mut changes = Vec::new();
+        for (id, machine) in &records.machines {
+            let is_affected = if is_unreachable {
+                unreachable.may_have_used(machine, wall_clock(), &limits)
+            } else {
+                evicted.status == Status::Alive && machine.node == Some(evicted.id)
+            };
+            if is_affected && machine.lifecycle.may_have_unknown_data != is_unreachable {
+                let path = FieldPath::root()
+                    .join(MACHINES)
+                    .join(id.to_string())
+                    .join("may_have_unknown_data");
+                changes.push(FieldChange::Set { path, value: json!(is_unreachable) });
+            }
+        }
+        changes
+    }
+
     /// Evicts a member: removes its key from the document and informs it.
     pub(super) fn evict(&mut self, name_or_id: &str, reply: ReplySender<Member>) {
         let member = match self.check_full_role().and_then(|()| self.find(name_or_id)) {
@@ -426,20 +455,7 @@ impl Core {
             let path = FieldPath::root().join(MACHINES).join(machine.to_string()).join(GUESTS);
             changes.push(FieldChange::Set { path, value: json!(guests) });
         }
-        // A later `destroy` must know whether the member could still be asked for its data.
-        let is_unreachable = member.status != Status::Alive;
-        for (id, machine) in &self.fleet_records().machines {
-            let is_affected = match &machine.lifecycle.lease {
-                Some(lease) => is_unreachable && lease.holder == member.id,
-                None if machine.node.is_none() => is_unreachable,
-                None => machine.node == Some(member.id),
-            };
-            if is_affected && machine.lifecycle.may_have_unknown_data != is_unreachable {
-                let machine = FieldPath::root().join(MACHINES).join(id.to_string());
-                let path = machine.join("may_have_unknown_data");
-                changes.push(FieldChange::Set { path, value: json!(is_unreachable) });
-            }
-        }
+        changes.extend(self.unknown_data_marks(&member));
         let note = format!("evict {}", member.name);
         self.write(
             &note,

@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use raptor_api::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest};
+use raptor_machines::config::Home;
 use raptor_sys::files::{OWN_HOME, OWN_PROGRAM};
 use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, join, split,
@@ -31,7 +32,8 @@ const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Runs one session over `stream` until the program ends or the caller hangs up. Without a program in the
 /// request it runs the login shell; with zero rows it uses pipes instead of a terminal. If the caller hangs
 /// up, the program and everything it started are killed. It returns only after the caller has hung up.
-pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalRequest) {
+pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalRequest, home: Home) {
+    let request = with_home(request, home.root());
     let (mut reader, mut writer) = split(stream);
     let cleans_up = request.argv.iter().any(|word| word == OWN_PROGRAM);
     match open(&request) {
@@ -45,7 +47,7 @@ pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalReques
 }
 
 /// Replaces [`OWN_HOME`] among the options of a request that runs raptor itself.
-pub fn with_home(mut request: TerminalRequest, home: &Path) -> TerminalRequest {
+fn with_home(mut request: TerminalRequest, home: &Path) -> TerminalRequest {
     if request.argv.first().is_some_and(|program| program == OWN_PROGRAM) {
         for word in request.argv.iter_mut().take_while(|word| *word != "--") {
             if word == OWN_HOME {
@@ -240,7 +242,7 @@ mod tests {
             argv: argv.iter().map(|&word| word.to_owned()).collect(),
         };
         let (mut near, far) = tokio::io::duplex(4096);
-        let serving = tokio::spawn(serve(far, request));
+        let serving = tokio::spawn(serve(far, request, Home::new("home")));
         let mut bytes = Vec::new();
         for frame in typed {
             frame.encode(&mut bytes);
@@ -300,7 +302,7 @@ mod tests {
             argv: vec!["cat".to_owned()],
         };
         let (near, far) = tokio::io::duplex(1024);
-        let serving = tokio::spawn(serve(far, request));
+        let serving = tokio::spawn(serve(far, request, Home::new("home")));
         let (mut reader, mut writer) = split(near);
         let typing = async {
             let mut bytes = Vec::new();
@@ -324,7 +326,7 @@ mod tests {
             let argv = ["sh", "-c", script].map(str::to_owned).to_vec();
             let request = TerminalRequest { rows, columns: 80, term: "xterm".to_owned(), argv };
             let (mut near, far) = tokio::io::duplex(1024);
-            let serving = tokio::spawn(serve(far, request));
+            let serving = tokio::spawn(serve(far, request, Home::new("home")));
             let mut frames = FrameDecoder::default();
             let mut text = String::new();
             while !text.ends_with('\n') {

@@ -341,7 +341,6 @@ fn status(
         log: if failure.is_some() { report.log.clone() } else { Vec::new() },
         revision: report.revision.clone(),
         services: if known.is_none() { unknown(record) } else { report.services.clone() },
-        new_services: if state == AppState::Deploying { new_services(record) } else { [].into() },
         volumes: report.volumes.clone(),
         problems: report
             .problems
@@ -350,13 +349,6 @@ fn status(
             .chain(unattended(app, record, report, deploy_age))
             .collect(),
     }
-}
-
-fn new_services(record: &AppRecord) -> BTreeSet<String> {
-    let good = record.last_good.as_ref().and_then(|good| record.spec(good));
-    let desired = record.spec(record.desired.revision()).into_iter();
-    let names = desired.flat_map(|spec| with_jobs(spec).services.into_keys());
-    names.filter(|name| !good.is_some_and(|good| good.services.contains_key(name))).collect()
 }
 
 /// A deploy that has not reached the coordinator, although it reached this member `age` ago.
@@ -406,7 +398,6 @@ fn removing(app: &str, report: &AppReport) -> AppStatus {
         log: Vec::new(),
         revision: report.revision.clone(),
         services: report.services.clone(),
-        new_services: BTreeSet::new(),
         volumes: Vec::new(),
         problems: Vec::new(),
     }

@@ -14,6 +14,7 @@ use raptor_model::TaskSpec;
 use raptor_model::service::{RestartCondition, Runtime};
 use raptor_runtime::BOOT_MARKER;
 use raptor_sys::memory_folder::is_tmpfs;
+use raptor_sys::pinned_mounts::PINS_DIRECTORY;
 use rustix::process::geteuid;
 
 use crate::exec::is_systemd_unit;
@@ -24,7 +25,7 @@ use crate::services::file_work::FileWork;
 pub(super) async fn option(spec: &TaskSpec, is_job: bool) -> Option<String> {
     let service = &spec.service;
     // With an SELinux label, the engine would replace a missing pin with an empty directory.
-    let has_pins = !service.nested_mounts.is_empty();
+    let has_pins = spec.carried.values().any(|path| path.starts_with(PINS_DIRECTORY));
     let waits = (is_job || !service.depends_on.is_empty() || service.has_own_volume() || has_pins)
         && service.runtime != Runtime::Process
         && service.restart.condition != RestartCondition::Never;

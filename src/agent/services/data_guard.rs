@@ -30,15 +30,6 @@ use crate::services::runtime_watch::explain;
 /// The file that [`DataGuard::note_engine_use`] creates.
 const ENGINE_MARKER: &str = "has-docker-volumes";
 
-/// What a member can hold besides volumes and written paths; see [`DataGuard::note_holding`].
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Holding {
-    /// Snapshots that may exist nowhere else.
-    Snapshots,
-    /// Other members that run inside its machine.
-    Guests,
-}
-
 /// As Docker creates a missing path.
 const PATH_MODE: u32 = 0o755;
 
@@ -224,31 +215,6 @@ impl DataGuard {
         let entries = fs::read_dir(&self.notes).into_iter().flatten().flatten();
         let notes = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&hash));
         notes.map(|entry| entry.path()).collect()
-    }
-
-    /// Records whether this member has `holding`. Compute drivers read the notes before an unreachable machine is
-    /// destroyed. A failure is only logged, because the next upkeep tries again.
-    pub(super) async fn note_holding(&self, holding: Holding, is_held: bool) {
-        let folder = self.notes.clone();
-        let note = folder.join(match holding {
-            Holding::Snapshots => "snapshots",
-            Holding::Guests => "guests",
-        });
-
-        let noted = blocking(move || {
-            if note.exists() == is_held {
-                return Ok(());
-            }
-            if is_held {
-                create_folder(&folder)?;
-                write_atomic(&note, b"")
-            } else {
-                fs::remove_file(&note).map_err(FileError::new("remove", &note))
-            }
-        });
-        if let Err(error) = noted.await {
-            tracing::warn!(%error, ?holding, "cannot record what would be lost with this member");
-        }
     }
 
     /// Remembers that the Docker engine may have volumes of this member that no app uses.

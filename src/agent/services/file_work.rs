@@ -13,7 +13,7 @@ use raptor_model::manifest::Manifest;
 use raptor_model::service::Mount;
 use raptor_model::{AppRecord, ServiceSpec};
 use raptor_sys::files::{OWN_PROGRAM, installed_program};
-use raptor_sys::pinned_mounts::{PinSource, Pins};
+use raptor_sys::pinned_mounts::MountPins;
 use raptor_sys::task::spawn;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
@@ -24,7 +24,7 @@ use tokio::task::spawn_blocking;
 
 use crate::disks;
 use crate::exec::{is_systemd_unit, process};
-use crate::services::host_paths::{HostPathCheck, reject_planted_link};
+use crate::services::nested_mounts::{self, ClaimRequest};
 use crate::services::project_folder::parts::PathSelection;
 use crate::services::project_folder::{ProjectFolders, remove_copies};
 use crate::services::task_directories::TaskDirectories;
@@ -61,12 +61,13 @@ pub(crate) enum FileWork {
         path: PathBuf,
     },
     CreateBootMarker,
-    CheckHostPaths(HostPathCheck),
-    Pin {
-        pins: Pins,
-        sources: Vec<PinSource>,
+    ClaimMounts(ClaimRequest),
+    PinMounts {
+        home: PathBuf,
+        pins: MountPins,
+        sources: Vec<PathBuf>,
     },
-    Unpin(Pins),
+    UnpinMounts(MountPins),
     RemoveFolder(PathBuf),
     FindObstructingMount {
         old: PathBuf,
@@ -169,13 +170,15 @@ impl FileWork {
             Self::FindMissing(paths) => answer(data_guard::missing(paths)),
             Self::CreatePath { home, path } => {
                 let known = TaskDirectories::load(&home);
-                outcome(known.and_then(|known| reject_planted_link(&path, &known)))?;
+                outcome(known.and_then(|known| known.reject_planted_link(&path)))?;
                 outcome(data_guard::create_as_docker(&path))
             }
             Self::CreateBootMarker => answer(boot_marker::create()),
-            Self::CheckHostPaths(check) => outcome(check.perform()),
-            Self::Pin { pins, sources } => outcome(pins.create(&sources)),
-            Self::Unpin(pins) => outcome(pins.remove()),
+            Self::ClaimMounts(request) => outcome(request.perform()),
+            Self::PinMounts { home, pins, sources } => {
+                outcome(nested_mounts::create_pins(&home, &pins, &sources))
+            }
+            Self::UnpinMounts(pins) => outcome(pins.remove()),
             Self::RemoveFolder(folder) => outcome(volumes::remove_folder(&folder)),
             Self::FindObstructingMount { old, new } => {
                 answer(volumes::obstructing_mount(&old, &new))

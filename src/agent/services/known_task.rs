@@ -63,9 +63,6 @@ pub(super) struct KnownTask {
     // What its runner must do.
     /// The names that lead to the gateway. It is not created before they are known.
     pub(super) hosts: Option<BTreeMap<String, IpAddr>>,
-    /// Why it must not be created yet; see [`crate::services::nested_mounts::conflict`]. This is set before
-    /// `hosts`.
-    pub(super) mount_conflict: Option<String>,
     /// The first table of the gateway in which it drains.
     pub(super) drain_table: Option<u64>,
     pub(super) is_stopping: bool,
@@ -124,7 +121,6 @@ impl KnownTask {
             is_job: false,
             created: now,
             hosts: None,
-            mount_conflict: None,
             drain_table: None,
             is_stopping: false,
             must_resume: false,
@@ -183,9 +179,20 @@ impl KnownTask {
         self.app()?.services.get(self.id.service())
     }
 
-    /// Whether this agent has known the task for longer than `other`. Of two tasks, exactly one is older.
-    pub(super) fn is_older_than(&self, other: &Self) -> bool {
-        (self.created, &self.id) < (other.created, &other.id)
+    /// Whether its program has exited, and neither its runtime nor the coordinator will start it again.
+    pub(super) fn is_finished(&self) -> bool {
+        let (Some(TaskPhase::Exited { exit }), Some(service)) = (self.phase(), self.service())
+        else {
+            return false;
+        };
+        // A restart of the engine may give a failed container further attempts.
+        let may_be_retried = match service.restart.condition {
+            RestartCondition::Never => false,
+            RestartCondition::OnFailure => exit.code != Some(0),
+            RestartCondition::Unset => !self.is_job && exit.code != Some(0),
+            RestartCondition::Always => !self.is_job,
+        };
+        self.has_ended_for_good(exit) && !may_be_retried
     }
 
     pub(super) fn phase(&self) -> Option<&TaskPhase> {

@@ -39,7 +39,7 @@ use crate::services::held_tasks;
 use crate::services::hooks::AppHooks;
 use crate::services::hosts_file::Hosts;
 use crate::services::known_task::{KnownTask, OwnTasks, Serials};
-use crate::services::nested_mounts;
+use crate::services::nested_mounts::MountClaims;
 use crate::services::one_off::OneOff;
 use crate::services::publish::{
     Publisher, add_logins, listeners, merge_listeners, release_task_ports,
@@ -230,7 +230,7 @@ impl TaskManager {
         let RunnerContext { preparer, gateway, metadata, wake, .. } = &*self.context;
         let mut watchers = JoinSet::new();
         for (kind, runtime) in &self.runtimes {
-            let file = listing_file(&preparer.folder, *kind);
+            let file = listing_file(&preparer.home.services_folder(), *kind);
             watchers.spawn(runtime.watch.clone().run(file, Arc::clone(wake)).boxed());
             watchers.spawn(runtime.watch.clone().ping(Arc::clone(wake)).boxed());
             if *kind == RuntimeKind::Docker {
@@ -264,7 +264,6 @@ impl TaskManager {
         self.startup_deadline.get_or_insert_with(|| Instant::now() + STARTUP_TIMEOUT);
         self.end_removed_apps();
         self.set_poll_intervals();
-        self.update_mount_conflicts();
         let here = self.known.iter().filter(|(name, _)| has_tasks(&self.tasks, name));
         self.names.find_networks(here.filter_map(|(_, app)| app.target_spec()));
         if self.is_starting_up() && self.names.is_busy() {
@@ -275,23 +274,6 @@ impl TaskManager {
         self.update_hosts(table);
         if !self.is_starting_up() || self.context.gateway.published().table >= table {
             self.report();
-        }
-    }
-
-    fn update_mount_conflicts(&self) {
-        let now = self.apps.clock.now();
-        for (id, task) in &self.tasks {
-            if task.known.borrow().status.is_some() {
-                continue;
-            }
-
-            let known = task.known.borrow().clone();
-            let mut others = self.tasks.iter().filter(|(other, _)| *other != id);
-            let conflict = others
-                .find_map(|(_, other)| nested_mounts::conflict(&known, &other.known.borrow(), now));
-            if conflict != known.mount_conflict {
-                task.known.send_modify(|task| task.mount_conflict = conflict);
-            }
         }
     }
 
@@ -346,7 +328,8 @@ impl TaskManager {
             return;
         }
         let before = std::mem::replace(&mut runtime.seen, Arc::clone(&listing));
-        runtime.has_listed |= matches!(*listing, Listing::Listed { .. });
+        let is_first_listing = !runtime.has_listed && matches!(*listing, Listing::Listed { .. });
+        runtime.has_listed |= is_first_listing;
         let (now, runtime) = (self.apps.clock.now(), Arc::clone(&runtime.watch.runtime));
         let statuses = match &*listing {
             Listing::Listed { tasks, .. } | Listing::Remembered(tasks) => tasks,
@@ -381,6 +364,12 @@ impl TaskManager {
             });
         }
         self.names.check_idle_networks();
+
+        if is_first_listing {
+            // An earlier agent may have died before it created a task, or missed the task's removal.
+            let exists = |id: &TaskId| self.tasks.get(id).is_some_and(|task| !task.is_premature);
+            MountClaims::of(&self.context.preparer.home).retain(kind, exists);
+        }
     }
 
     fn adopt(&mut self, kind: RuntimeKind, status: &TaskStatus) {

@@ -22,7 +22,6 @@ mod handle;
 mod held_tasks;
 mod hidden_home;
 mod hooks;
-mod host_paths;
 mod hosts_file;
 mod jobs;
 mod known_task;
@@ -167,7 +166,7 @@ impl AppController {
             hooks,
             preparer: TaskPreparer {
                 cluster: *cluster,
-                folder: home.services_folder(),
+                home: home.clone(),
                 projects: projects.clone(),
                 vault: Arc::clone(&self.vault),
             },

@@ -12,10 +12,11 @@ use raptor_api::error::chain;
 use raptor_machines::config::Home;
 use raptor_model::{ClusterId, NodeId};
 use raptor_runtime::{DockerRuntime, RuntimeKind, STOP_GRACE, TaskError, TaskRuntime};
-use raptor_sys::pinned_mounts::Pins;
+use raptor_sys::pinned_mounts::MountPins;
 use tokio::time::{sleep, timeout};
 
 use crate::services::gateway::{Gateway as _, LocalGateway, Table};
+use crate::services::nested_mounts::MountClaims;
 use crate::services::runtime_watch::{had_tasks, listing_file};
 use crate::services::{docker_settings, nested_mounts, open_process_runtime};
 
@@ -54,10 +55,15 @@ pub(crate) async fn retire_tasks(
         async { clear(&open_process_runtime(home)?, RuntimeKind::Process, &services).await },
         clear(&docker, RuntimeKind::Docker, &services)
     );
-    for pins in Pins::of_home(home.root()) {
+    for pins in MountPins::of_home(home.root()) {
         nested_mounts::unpin(pins).await;
     }
-    processes.and(containers)
+    processes.and(containers)?;
+
+    for kind in RuntimeKind::ALL {
+        MountClaims::of(home).retain(kind, |_| false);
+    }
+    Ok(())
 }
 
 async fn clear(

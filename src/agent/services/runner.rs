@@ -25,7 +25,7 @@ use raptor_sys::lease_file;
 use raptor_sys::retry::retry_until;
 use raptor_sys::task::spawn_blocking;
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::exec::process;
 use crate::services::boot_marker;
@@ -35,11 +35,11 @@ use crate::services::data_guard::{DataGuard, volumes};
 use crate::services::gateway::{GatewayLink, OpenTraffic};
 use crate::services::known_task::KnownTask;
 use crate::services::logs::PreviousLogs;
+use crate::services::nested_mounts::{self, ClaimRequest, MountClaims};
 use crate::services::project_folder::TaskFiles;
 use crate::services::runtime_watch::{RuntimeWatch, explain};
 use crate::services::takeover::Takeovers;
 use crate::services::task_spec::{TaskPreparer, protect_secrets};
-use crate::services::{host_paths, nested_mounts};
 
 /// A task that could not be started shows its error for this long. Then it makes room for another try.
 const START_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -53,6 +53,7 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a task waits for a deploy to replace an old task whose mounts conflict with its own.
 const MOUNT_CONFLICT_TIMEOUT: Duration = Duration::from_secs(45);
+const MOUNT_CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const STOP_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -207,18 +208,13 @@ impl TaskRunner {
             self.unless_stopped(self.await_release()).await?.map_err(StepAbort::Failed)?;
         }
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
-        self.unless_stopped(self.await_end_of_mount_conflict())
-            .await?
-            .map_err(StepAbort::Failed)?;
-        let checked = host_paths::check(&self.context.preparer, &revision, &spec.service);
-        self.unless_stopped(checked).await?.map_err(StepAbort::Failed)?;
+        self.claim_mounts(&revision).await?;
 
         let takeovers = &self.context.takeovers;
         takeovers.make_room(&revision, self.id.service()).await.map_err(StepAbort::Failed)?;
         self.apply_files(&mut spec, manifest).await?;
 
-        let home = self.context.preparer.home();
-        let pinned = nested_mounts::pin(&home, &self.id, &spec.service).await;
+        let pinned = nested_mounts::pin(&self.context.preparer.home, &self.id).await;
         spec.carried.extend(pinned.map_err(StepAbort::Failed)?);
         Ok(spec)
     }
@@ -256,7 +252,11 @@ impl TaskRunner {
 
     /// Returns the lease's file. The error is for people.
     async fn await_lease(&self) -> Result<PathBuf, String> {
-        let path = lease_path(&self.context.preparer.folder, self.context.me, self.id.app());
+        let path = lease_path(
+            &self.context.preparer.home.services_folder(),
+            self.context.me,
+            self.id.app(),
+        );
         let is_held = || std::future::ready(lease_file::is_held(&path).then_some(()));
         retry_until(OWNER_TIMEOUT, LEASE_POLL_INTERVAL, is_held).await.ok_or(NO_LEASE)?;
         Ok(path)
@@ -273,13 +273,33 @@ impl TaskRunner {
         })
     }
 
-    /// The error is for people.
-    async fn await_end_of_mount_conflict(&self) -> Result<(), String> {
-        let resolved = self.wait_for(|task| task.mount_conflict.is_none().then_some(()));
-        if timeout(MOUNT_CONFLICT_TIMEOUT, resolved).await.is_ok() {
-            return Ok(());
+    /// Waits until the task can neither redirect the mount of another task, nor have a mount redirected.
+    async fn claim_mounts(&self, revision: &Arc<AppSpec>) -> Result<(), StepAbort> {
+        let TaskPreparer { home, vault, .. } = &self.context.preparer;
+        let mut app = Arc::clone(revision);
+        if app.volumes.values().any(|volume| !volume.driver_options.is_empty()) {
+            app = vault.open_all_services(&app);
         }
-        self.task.borrow().mount_conflict.clone().map_or(Ok(()), Err)
+        let Some(request) = ClaimRequest::new(home, &self.id, &app) else { return Ok(()) };
+
+        let deadline = Instant::now() + MOUNT_CONFLICT_TIMEOUT;
+        // A stop waits for each attempt, which would otherwise write its claim after the task is gone.
+        while let Some(conflict) = request.submit().await.map_err(StepAbort::Failed)? {
+            if !conflict.may_end_with_deploy(&self.id) || Instant::now() >= deadline {
+                return Err(StepAbort::Failed(conflict.to_string()));
+            }
+            self.update(|task| {
+                "waits for an old task that shares its paths".clone_into(&mut task.stage);
+            });
+            self.unless_stopped(sleep(MOUNT_CONFLICT_POLL_INTERVAL)).await?;
+        }
+        Ok(())
+    }
+
+    /// The container of a finished job stays for its logs, and must not keep other tasks from starting.
+    async fn release_mounts_when_finished(&self) {
+        self.wait_for(|task| task.is_finished().then_some(())).await;
+        MountClaims::of(&self.context.preparer.home).remove(&self.id);
     }
 
     /// Whether the task was probably started with a lease. The engine refuses one that lacks it.
@@ -377,10 +397,7 @@ impl TaskRunner {
     /// Restores what a boot has removed, and starts the task's container. The error is for people.
     async fn start_again(&self) -> Result<(), String> {
         self.restore_secrets().await?;
-
-        let service = self.task.borrow().service().cloned().unwrap_or_default();
-        nested_mounts::pin(&self.context.preparer.home(), &self.id, &service).await?;
-
+        nested_mounts::pin(&self.context.preparer.home, &self.id).await?;
         self.watch.runtime.resume(&self.id).await.map_err(|error| explain(&error))
     }
 
@@ -435,7 +452,7 @@ impl TaskRunner {
             self.run_commands("post_start", post_start, POST_START_WAIT).await;
         };
         let accompany = async {
-            tokio::join!(begin, self.drain(), self.resume());
+            tokio::join!(begin, self.drain(), self.resume(), self.release_mounts_when_finished());
         };
         tokio::select! {
             () = self.watch.unlisted(&self.id) => {}

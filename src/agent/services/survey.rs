@@ -100,12 +100,13 @@ pub(crate) async fn answer(
     agent: AgentContext,
     SurveyMember(survey): SurveyMember,
 ) -> Result<Inventory, AgentError> {
-    let note =
-        read_notes(agent.services_folder()).map_err(AgentError::Unavailable)?.remove(&survey.app);
+    let note = read_notes(&agent.home().services_folder())
+        .map_err(AgentError::Unavailable)?
+        .remove(&survey.app);
     let mut inventory = Inventory {
         computer: file_id(Path::new("/")).unwrap_or_else(|| agent.me().to_string()),
         is_taking_over: note.as_ref().is_some_and(|note| !note.stopped.is_empty()),
-        found: find_paths(agent.volumes_folder(), &survey).await?,
+        found: find_paths(&agent.home().volumes_folder(), &survey).await?,
         docker_architecture: process::is_installed(DOCKER).then(|| architecture().to_owned()),
         ..Inventory::default()
     };

@@ -4,21 +4,26 @@
 //! therefore follow no link inside these directories, even after the task is gone.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use raptor_machines::config::Home;
+use raptor_model::nested_mounts::is_system_directory;
 use raptor_sys::file_lock::wait_for_folder;
 use raptor_sys::files::{outermost_home, write_atomic};
+use raptor_sys::mount_table::MountTable;
 use raptor_sys::pinned_mounts::PINS_DIRECTORY;
-use raptor_sys::untrusted_files::{UntrustedPath, split_at_untrusted};
+use raptor_sys::untrusted_files::{
+    LocateError, ResolvedPath, UntrustedPath, locate_below, resolve,
+};
+use serde::de::DeserializeOwned;
 
 /// The volumes and files of all tasks, and the directories of the host that tasks have been allowed to write.
 #[derive(Debug, Clone, Default)]
 pub struct TaskDirectories {
-    /// Real paths.
-    written: BTreeSet<PathBuf>,
+    /// Real paths, with their aliases.
+    pub(super) written: BTreeSet<PathBuf>,
 }
 
 impl TaskDirectories {
@@ -28,14 +33,11 @@ impl TaskDirectories {
     ///
     /// Fails if one of their lists exists, but cannot be read.
     pub fn load(home: &Path) -> io::Result<Self> {
-        let outermost = Home::new(outermost_home(home));
-        let mut written = read_list(&outermost)?;
-        for cluster in subdirectories(&outermost.machines_folder()) {
-            for machine in subdirectories(&cluster) {
-                written.extend(read_list(&Home::new(machine))?);
-            }
+        let mut written = BTreeSet::new();
+        for home in Home::new(outermost_home(home)).with_local_machines()? {
+            written.extend(read_list(&home)?);
         }
-        Ok(Self { written })
+        Ok(Self { written: with_aliases(&written, &MountTable::read()) })
     }
 
     /// Adds real paths to the list of the member in `home`.
@@ -55,16 +57,49 @@ impl TaskDirectories {
         write_atomic(&list_file(&home), &serde_json::to_vec(&written)?).map_err(io::Error::other)
     }
 
-    /// Follows the links in `path` up to the first of these directories; see [`split_at_untrusted`].
+    /// Follows the links in `path` up to the first of these directories; see [`resolve`].
     ///
     /// # Errors
     ///
     /// Fails if the path cannot be resolved.
-    pub fn split(&self, path: &Path) -> io::Result<Option<UntrustedPath>> {
-        split_at_untrusted(path, |directory| {
-            self.written.contains(directory) || is_made_for_tasks(directory)
-        })
+    pub fn resolve(&self, path: &Path) -> io::Result<ResolvedPath> {
+        resolve(path, |directory| self.written.contains(directory) || is_made_for_tasks(directory))
     }
+
+    /// Fails if `path` leads through a link in one of these directories. The path need not exist.
+    pub(super) fn reject_planted_link(&self, path: &Path) -> io::Result<()> {
+        let reject =
+            |why: &str| Err(io::Error::other(format!("cannot mount {}: {why}", path.display())));
+        let Some(UntrustedPath { directory, rest }) = self.resolve(path)?.untrusted else {
+            return Ok(());
+        };
+        // The engine would resolve `link/..` by following the link.
+        if path.components().any(|component| component == Component::ParentDir) {
+            return reject("write it without `..`");
+        }
+        if rest.as_os_str().is_empty() {
+            return Ok(());
+        }
+
+        let opened = File::open(directory).map_err(LocateError::Io);
+        match opened.and_then(|directory| locate_below(directory, &rest)) {
+            Ok(_) => Ok(()),
+            // The engine reports a missing path.
+            Err(LocateError::Io(error)) if error.kind() == ErrorKind::NotFound => Ok(()),
+            // This includes a directory that the agent may not read. The engine would follow a link in there.
+            Err(error) => reject(&error.to_string()),
+        }
+    }
+}
+
+/// Adds the other paths at which the host's bind mounts show `directories`.
+pub(super) fn with_aliases(
+    directories: &BTreeSet<PathBuf>,
+    mounts: &MountTable,
+) -> BTreeSet<PathBuf> {
+    let aliases = directories.iter().flat_map(|directory| mounts.aliases(directory));
+    let aliases = aliases.filter(|alias| !is_system_directory(&alias.to_string_lossy()));
+    aliases.chain(directories.iter().cloned()).collect()
 }
 
 /// Recognizes volumes and the files of tasks by the layout of their path. Asking the engine would miss other
@@ -95,15 +130,14 @@ fn list_file(home: &Home) -> PathBuf {
 }
 
 fn read_list(home: &Home) -> io::Result<BTreeSet<PathBuf>> {
-    let file = list_file(home);
-    let list = match fs::read(&file) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
-    };
-    list.map_err(|error| io::Error::other(format!("{}: {error}", file.display())))
+    Ok(read_json(&list_file(home))?.unwrap_or_default())
 }
 
-fn subdirectories(directory: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
+/// Returns `None` if the file does not exist. An error names the file.
+pub(super) fn read_json<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
+    let value = match fs::read(file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+    };
+    value.map_err(|error| io::Error::other(format!("{}: {error}", file.display())))
 }

@@ -14,7 +14,6 @@ use raptor_model::{AppSpec, ClusterId, TaskId, TaskSpec};
 use raptor_runtime::process::TaskFolder;
 use raptor_sys::files::{FileError, create_folder, write_atomic};
 use raptor_sys::memory_folder;
-use raptor_sys::pinned_mounts::Pins;
 use raptor_sys::sync::lock;
 
 use crate::images::RegistryLogin;
@@ -40,8 +39,7 @@ pub(super) fn in_memory_folder(
 #[derive(Clone)]
 pub(super) struct TaskPreparer {
     pub(super) cluster: ClusterId,
-    /// `services` in the agent's home.
-    pub(super) folder: PathBuf,
+    pub(super) home: Home,
     pub(super) projects: ProjectFolders,
     pub(super) vault: Arc<Vault>,
 }
@@ -55,7 +53,7 @@ impl TaskPreparer {
             self.vault.open_for(&app.name, name)?;
             return Err(format!("the secret {name} lacks values of the service; deploy it again"));
         }
-        hidden_home::hide_with_stores(self.home().root(), app, &mut service);
+        hidden_home::hide_with_stores(self.home.root(), app, &mut service);
         Ok(TaskSpec {
             id: task.id.clone(),
             cluster: self.cluster,
@@ -75,15 +73,11 @@ impl TaskPreparer {
         })
     }
 
-    pub(super) fn home(&self) -> Home {
-        Home::new(self.folder.parent().unwrap_or(&self.folder))
-    }
-
     pub(super) async fn forget(&self, id: &TaskId) {
-        nested_mounts::unpin(Pins::of_task(self.home().root(), &id.to_string())).await;
+        nested_mounts::release(&self.home, id).await;
         self.remove_secrets(id);
         self.note_stopping(id, false);
-        let remains = TaskFolder::of(&self.folder.join("tasks"), id).remains();
+        let remains = TaskFolder::of(&self.home.services_folder().join("tasks"), id).remains();
         if remains.exists()
             && let Err(error) = FileWork::RemoveFolder(remains).run::<bool>().await
         {
@@ -92,7 +86,7 @@ impl TaskPreparer {
     }
 
     fn stop_note(&self, id: &TaskId) -> PathBuf {
-        self.folder.join("stopping").join(id.to_string())
+        self.home.services_folder().join("stopping").join(id.to_string())
     }
 
     /// The next agent must end a stop that this one has begun. Otherwise a server that exits with 0 on its
@@ -140,7 +134,7 @@ impl TaskPreparer {
         let _alone = lock(&MEMORY);
         // Most tasks have none. Earlier versions had them on the disk.
         for kind in ["secrets", "logins", "new"] {
-            let _ = fs::remove_dir_all(self.folder.join(kind).join(id.to_string()));
+            let _ = fs::remove_dir_all(self.home.services_folder().join(kind).join(id.to_string()));
             if memory_folder::find(&self.memory()).is_some() {
                 let _ = fs::remove_dir_all(self.in_memory(kind, id));
             }
@@ -154,7 +148,7 @@ impl TaskPreparer {
     }
 
     fn memory(&self) -> PathBuf {
-        self.folder.join("memory")
+        self.home.services_folder().join("memory")
     }
 
     fn in_memory(&self, kind: &str, id: &TaskId) -> PathBuf {
@@ -218,7 +212,7 @@ impl TaskPreparer {
         }
 
         let path = self.variables_file(id);
-        let written = in_memory_folder(&self.folder, || {
+        let written = in_memory_folder(&self.home.services_folder(), || {
             write_atomic(&path, &serde_json::to_vec(&variables)?).map_err(|error| error.source)
         });
         written
@@ -270,7 +264,7 @@ impl TaskPreparer {
     /// An empty folder that only this user can open.
     fn new_folder(&self, folder: &Path) -> Result<(), String> {
         let _alone = lock(&MEMORY);
-        create_folder(&self.folder).map_err(|error| chain(&error))?;
+        create_folder(&self.home.services_folder()).map_err(|error| chain(&error))?;
         let created = memory_folder::create(&self.memory());
         created.map_err(|error| {
             format!("cannot create a folder in memory for its secrets: {error}")

@@ -455,7 +455,7 @@ impl Cluster {
             hooks: hooks.clone(),
             preparer: TaskPreparer {
                 cluster: cluster(),
-                folder: folder.to_owned(),
+                home: Home::new(folder),
                 projects: ProjectFolders::new(&Home::new(folder)),
                 vault: Arc::clone(&vault),
             },

@@ -20,6 +20,7 @@ use raptor_snapshots::data_bytes;
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::{FileError, create_folder, sync_folder};
+use raptor_sys::mount_table::MountTable;
 use raptor_sys::os::syncfs;
 use raptor_sys::process::boot_id;
 use raptor_sys::untrusted_files::remove_tree;
@@ -74,7 +75,8 @@ struct EngineVolume {
 impl OwnVolumes {
     pub(crate) async fn of(agent: &AgentContext) -> Result<Self, AgentError> {
         let apps = agent.handle().ask(Command::Apps).await?;
-        let (folder, guard) = (agent.volumes_folder().to_owned(), agent.data_guard().clone());
+        let folder = agent.home().volumes_folder();
+        let guard = agent.data_guard().clone();
         Ok(Self { folder, guard, me: agent.me(), apps, vault: Arc::clone(agent.vault()) })
     }
 
@@ -166,8 +168,7 @@ impl OwnVolumes {
                     .current_specs()
                     .find(|spec| spec.volumes.contains_key(&volume.key))
                     .map(|spec| {
-                        let open = |app, service: &String| self.vault.open_service(&app, service);
-                        spec.services.keys().fold(Arc::new(spec.clone()), open).volumes[&volume.key]
+                        self.vault.open_all_services(&Arc::new(spec.clone())).volumes[&volume.key]
                             .clone()
                     })
             });
@@ -401,17 +402,11 @@ pub(super) fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
     }
 }
 
-fn mount_points() -> Vec<PathBuf> {
-    let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
-    let table = String::from_utf8_lossy(&table);
-    let points = table.lines().filter_map(|line| line.split(' ').nth(4));
-    points.map(|point| PathBuf::from(point.replace("\\040", " "))).collect()
-}
-
 /// A file system that is mounted inside a folder would move with it, and be emptied with the old data.
 pub(super) fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
     let Ok(folder) = folder.canonicalize() else { return Ok(()) };
-    let inside = mount_points().into_iter().find(|it| it.starts_with(&folder) && *it != folder);
+    let inside =
+        MountTable::read().mount_points().find(|it| it.starts_with(&folder) && *it != folder);
     inside.map_or(Ok(()), |point| {
         Err(FileError::new("replace", &point)(std::io::Error::other("unmount it first")))
     })
@@ -420,7 +415,7 @@ pub(super) fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
 /// The mount point that keeps `new` from taking the place of `old`.
 pub(super) fn obstructing_mount(old: &Path, new: &Path) -> Option<PathBuf> {
     let (old, new) = (old.canonicalize().ok()?, new.canonicalize().ok()?);
-    mount_points().into_iter().find(|point| obstructs(point, &old, &new))
+    MountTable::read().mount_points().find(|point| obstructs(point, &old, &new))
 }
 
 fn obstructs(mount_point: &Path, old: &Path, new: &Path) -> bool {

@@ -107,8 +107,6 @@ fn only_what_harms_now_is_a_problem() {
     ] {
         assert_eq!(kinds(&of_apps(&[app(state, &changes)])), expected, "{state} {changes}");
     }
-    let first = AppStatus { new_services: ["db".to_owned()].into(), ..app("deploying", &down) };
-    assert_eq!(kinds(&of_apps(&[first])), ["Warning Service"]);
 }
 
 #[test]

@@ -14,6 +14,7 @@ use raptor_machines::provision::install::{self, UninstallReport};
 use raptor_machines::ssh::{InstallPaths, openssh};
 use raptor_model::Name;
 use raptor_model::shell::hint_argument;
+use raptor_sys::files::subdirectories;
 use raptor_sys::memory_folder;
 use serde::Serialize;
 
@@ -223,8 +224,8 @@ fn clean_user_home(root: &Path) -> io::Result<UninstallReport> {
     }
 
     let home = Home::new(root);
-    let mut data = folders(&home.volumes_folder())?;
-    data.extend(folders(&home.snapshots_folder())?);
+    let mut data = subdirectories(&home.volumes_folder())?;
+    data.extend(subdirectories(&home.snapshots_folder())?);
     let kept = data.iter().map(|path| path.display().to_string()).collect();
     Ok(UninstallReport { left: Vec::new(), kept })
 }
@@ -259,7 +260,7 @@ fn work(home: &Path, layout: &InstallPaths) -> io::Result<CleanupPlan> {
     let is_there = |path: &PathBuf| path.symlink_metadata().is_ok();
     // Without machines, the folder has only Vagrant's own notes.
     let vagrant = home.join("vagrant");
-    let is_unused = folders(&vagrant)?.iter().all(|folder| folder.ends_with(VAGRANT_HOME));
+    let is_unused = subdirectories(&vagrant)?.iter().all(|folder| folder.ends_with(VAGRANT_HOME));
     let owned = OWNED.iter().map(|name| home.join(name)).chain(is_unused.then_some(vagrant));
     let mut installed = Vec::new();
     if home == Path::new(&layout.home()) {
@@ -288,17 +289,15 @@ async fn uninstall(layout: &InstallPaths) -> Result<UninstallReport, CliError> {
 /// The volumes in the homes of the local machines.
 fn local_volumes(home: &Path) -> Vec<String> {
     let machines = homes(home).unwrap_or_default().into_iter().skip(1);
-    let volumes = machines.filter_map(|home| folders(&Home::new(home).volumes_folder()).ok());
+    let volumes =
+        machines.filter_map(|home| subdirectories(&Home::new(home).volumes_folder()).ok());
     volumes.flatten().map(|path| path.display().to_string()).collect()
 }
 
 /// This home, and those of the local machines (`machines/CLUSTER/NAME`).
 fn homes(home: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut homes = vec![home.to_owned()];
-    for cluster in folders(&home.join("machines"))? {
-        homes.extend(folders(&cluster)?);
-    }
-    Ok(homes)
+    let homes = Home::new(home).with_local_machines()?;
+    Ok(homes.iter().map(|home| home.root().to_owned()).collect())
 }
 
 /// The homes whose agent answers or is about to be restarted.
@@ -307,24 +306,6 @@ fn running(home: &Path) -> io::Result<Vec<Home>> {
         home.socket_file().symlink_metadata().is_ok() || local::is_running(home.root())
     };
     Ok(homes(home)?.into_iter().map(Home::new).filter(runs).collect())
-}
-
-/// The folders in `path`, sorted by name; none if it does not exist.
-pub(super) fn folders(path: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?,
-    };
-    let mut folders = Vec::new();
-    for entry in entries {
-        let entry = entry?;
-        // Do not follow links: they lead out of raptor's folder.
-        if entry.file_type()?.is_dir() {
-            folders.push(entry.path());
-        }
-    }
-    folders.sort();
-    Ok(folders)
 }
 
 fn remove(path: &Path) -> io::Result<()> {

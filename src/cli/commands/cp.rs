@@ -226,6 +226,7 @@ impl Side {
                 Err(CliError::remote(format!("{place} cannot copy: {why}"))
                     .with_hint(OTHER_VERSION))
             }
+            // `docker cp` mounts the pins again, and reports a deleted file only in its message.
             _ if self.container.is_some() && why.contains(PINS_DIRECTORY) => {
                 Err(CliError::user(format!("on {place}: a file that it mounts has been replaced"))
                     .with_hint("`raptor service restart` gives the service the new file"))

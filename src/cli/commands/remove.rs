@@ -258,7 +258,8 @@ pub async fn evict(globals: &GlobalOptions, arguments: EvictArguments) -> Comman
 /// Its volumes, recovery keys and last copies of snapshots stay there, and the command names them.
 ///
 /// Volumes first move to members that stay. If any data would be lost, the command names it and stops,
-/// unless you add --force. --all destroys the data on the machines that raptor created, too.
+/// unless you add --force. --all destroys the data on the machines that raptor created, too. An unreachable
+/// virtual machine or cloud server that still exists needs --force, because raptor cannot read its disk.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor destroy web-1 web-2
@@ -322,7 +323,8 @@ pub async fn destroy(
 /// Members that were shut down have ten minutes to return (fleet.replace_stopped_after_ms).
 ///
 /// If a machine may have data that exists nowhere else, the command names it and stops, unless you add --force.
-/// That includes every unreachable virtual machine or cloud server, because raptor cannot read its disk.
+/// An unreachable virtual machine or cloud server that still exists needs --force, because raptor cannot read
+/// its disk.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor prune --dry-run

@@ -17,11 +17,11 @@ use raptor_machines::initialise;
 use raptor_machines::provision::service::restart_script;
 use raptor_machines::ssh::InstallPaths;
 use raptor_model::{ClusterId, Genesis, Machine, MachineRecords, Member, Name, Status};
+use raptor_sys::files::subdirectories;
 use raptor_sys::wait::announced;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::cli::commands::clean;
 use crate::cli::connect::{Connection, Context, Endpoint, SshEndpoint, agent};
 use crate::cli::error::{CliError, ExitStatus, with_causes};
 use crate::cli::global_options::GlobalOptions;
@@ -274,7 +274,7 @@ fn is_locked(home: &Home) -> bool {
 
 /// The folders in `path`, without hidden ones: those are no machines.
 fn folders(path: &Path) -> Vec<PathBuf> {
-    let mut folders = clean::folders(path).unwrap_or_default();
+    let mut folders = subdirectories(path).unwrap_or_default();
     folders.retain(|folder| {
         folder.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b"."))
     });

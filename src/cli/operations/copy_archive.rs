@@ -19,7 +19,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Args;
 use raptor_agent::services::TaskDirectories;
 use raptor_sys::os::O_PATH;
-use raptor_sys::untrusted_files::{UntrustedPath, locate_below, open_below};
+use raptor_sys::untrusted_files::{UntrustedPath, locate_below, open_below, open_located};
 use rustix::fs::{FileType, Mode, OFlags, Stat, fchmod, readlinkat};
 use serde::{Deserialize, Serialize};
 use tar::{Archive, Builder, Entry, EntryType, Header};
@@ -64,7 +64,7 @@ pub struct LinkPolicy {
 impl LinkPolicy {
     fn split(&self, path: &Path) -> io::Result<Option<UntrustedPath>> {
         match &self.member_home {
-            Some(home) => TaskDirectories::load(home)?.split(path),
+            Some(home) => Ok(TaskDirectories::load(home)?.resolve(path)?.untrusted),
             None => Ok(None),
         }
     }
@@ -90,7 +90,7 @@ pub struct ReceiveArguments {
 }
 
 /// Where the first entry of an archive goes. All other entries go below it.
-struct Top {
+struct CopyRoot {
     /// The name of that entry in the archive.
     sent: PathBuf,
     directory: File,
@@ -100,7 +100,7 @@ struct Top {
     name: PathBuf,
 }
 
-impl Top {
+impl CopyRoot {
     /// The path of the archive's entry `name` below [`Self::directory`]. Its parent must be one of `directories`.
     fn path_of(&self, name: &Path, directories: &BTreeSet<PathBuf>) -> io::Result<PathBuf> {
         let is_plain = |rest: &&Path| {
@@ -115,7 +115,8 @@ impl Top {
         }
     }
 
-    /// Runs `work` at `path`, and names that path in an error.
+    /// Calls `work` with the destination for `path`, which is relative to [`Self::directory`]. Adds the path to
+    /// any error.
     fn work_at<T>(
         &self,
         path: &Path,
@@ -151,10 +152,7 @@ fn unreadable(error: walkdir::Error) -> io::Error {
 /// Opens the file or directory that the operator has named.
 fn open_source(source: &Path, links: &LinkPolicy) -> io::Result<Option<File>> {
     if let Some(UntrustedPath { directory, rest }) = links.split(source)? {
-        let directory = File::open(directory)?;
-        // Only this call names a link in its error.
-        locate_below(&directory, &rest)?;
-        return open_below(&directory, &rest);
+        return open_located(&locate_below(File::open(directory)?, &rest)?);
     }
 
     let metadata = fs::metadata(source)?;
@@ -259,7 +257,7 @@ impl ReceiveArguments {
     }
 
     /// Decides where the first entry goes, which is called `sent` in the archive.
-    fn top(&self, target: &Path, sent: &Path, kind: EntryType) -> io::Result<Top> {
+    fn copy_root(&self, target: &Path, sent: &Path, kind: EntryType) -> io::Result<CopyRoot> {
         if kind.is_dir() && !self.recursive {
             return refuse("the source is a folder; -r copies folders");
         }
@@ -279,9 +277,9 @@ impl ReceiveArguments {
         let handle = File::from(opened.map_err(at(&start))?);
 
         let sent = sent.to_owned();
-        match locate_below(&handle, &rest) {
+        match locate_below(&handle, &rest).map_err(io::Error::from) {
             Ok(directory) if directory.metadata()?.is_dir() => {
-                return Ok(Top {
+                return Ok(CopyRoot {
                     sent,
                     directory,
                     shown: target.to_owned(),
@@ -297,15 +295,16 @@ impl ReceiveArguments {
             return refuse(format!("there is no folder {}", text.trim_end_matches('.')));
         }
         let (parent, name) = split_name(&rest);
-        let directory = locate_below(&handle, &parent).map_err(at(target))?;
-        Ok(Top { sent, directory, shown: start.join(parent).components().collect(), name })
+        let directory =
+            locate_below(&handle, &parent).map_err(io::Error::from).map_err(at(target))?;
+        Ok(CopyRoot { sent, directory, shown: start.join(parent).components().collect(), name })
     }
 
     fn unpack(&self, input: impl Read, target: &Path) -> io::Result<Unpacked> {
         let mut archive = Archive::new(input);
         let mut entries = archive.entries()?;
         let Some(first) = entries.next().transpose()? else { return refuse("nothing has arrived") };
-        let top = self.top(target, &first.path()?, first.header().entry_type())?;
+        let top = self.copy_root(target, &first.path()?, first.header().entry_type())?;
 
         let mut unpacked = Unpacked { copied: Copied::default(), skipped: None };
         let mut directories = BTreeSet::new();

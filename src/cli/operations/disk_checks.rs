@@ -11,10 +11,10 @@ use futures_util::{StreamExt as _, stream};
 use raptor_api::ApiClient;
 use raptor_api::error::chain;
 use raptor_machines::compute::Driver;
-use raptor_machines::executor::machine_records::machines;
+use raptor_machines::executor::machine_records::{machines, tombstones};
 use raptor_machines::executor::may_have_data;
 use raptor_model::{Name, Plan, PlanAction, RequestId};
-use raptor_planner::services::evacuation::{Loss, needs_disk_check};
+use raptor_planner::services::evacuation::{DiskCheck, Loss};
 
 use crate::cli::configuration;
 use crate::cli::error::CliError;
@@ -69,14 +69,18 @@ impl DiskChecks {
         if self.is_empty() {
             return Ok(Vec::new());
         }
-        let records = machines(&client.document().await?);
+        let document = client.document().await?;
+        let records = machines(&document);
+        let destroyed = tombstones(&document);
         let members = client.members().await?;
         let statuses = members.iter().map(|member| (member.id, member.status)).collect();
 
         let mut checks = Vec::new();
         for (request_id, record) in &records {
-            if self.drivers.contains_key(request_id) && needs_disk_check(record, &statuses) {
-                checks.push(self.check(globals, *request_id, &record.name));
+            if self.drivers.contains_key(request_id)
+                && let Some(check) = DiskCheck::of(record, &statuses, &records, &destroyed)
+            {
+                checks.push(self.check(globals, *request_id, &record.name, check));
             }
         }
         let losses: Vec<Option<Loss>> =
@@ -89,11 +93,12 @@ impl DiskChecks {
         globals: &GlobalOptions,
         request_id: RequestId,
         name: &Name,
+        check: DiskCheck,
     ) -> Option<Loss> {
         let verdict = match self.drivers.get(&request_id)? {
-            Ok(driver) => {
-                may_have_data(driver.as_ref(), request_id).await.map_err(|error| chain(&error))
-            }
+            Ok(driver) => may_have_data(driver.as_ref(), request_id, &check)
+                .await
+                .map_err(|error| chain(&error)),
             Err(why) => Err(why.clone()),
         };
 

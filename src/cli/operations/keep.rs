@@ -7,8 +7,9 @@ use raptor_api::{ApiClient, DocumentChange, PinImage, WriteRequest};
 use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::compute::docker::DockerSettings;
 use raptor_machines::config::Config;
+use raptor_machines::executor::machine_records::tombstones;
 use raptor_machines::needs::modules_of;
-use raptor_model::{Plan, PlanAction, Progress, Tombstones};
+use raptor_model::{Plan, PlanAction, Progress};
 use raptor_planner::machines::keep::{INNER_COMPUTE_TYPE, KeepPlan, plan_keep};
 use raptor_planner::machines::spawn::SpawnRequest;
 use raptor_runtime::DockerImages;
@@ -161,11 +162,7 @@ async fn add_rule(
     KeepPlan { name, rule, .. }: &KeepPlan,
     show: impl Fn(&str),
 ) -> Result<(), CliError> {
-    let tombstones = async || {
-        let retired = client.document().await?.get("retired").cloned().unwrap_or_default();
-        Ok::<Tombstones, CliError>(serde_json::from_value(retired).unwrap_or_default())
-    };
-    let earlier = tombstones().await?;
+    let earlier = tombstones(&client.document().await?);
     let mut value = json!(rule);
     // In the configuration, null deletes a key.
     if let Value::Object(fields) = &mut value {
@@ -187,7 +184,7 @@ async fn add_rule(
             show(&progress);
             (shown, since) = (progress, Instant::now());
         }
-        let failure = tombstones().await?.into_iter().find(|(id, gone)| {
+        let failure = tombstones(&client.document().await?).into_iter().find(|(id, gone)| {
             gone.failed && gone.rule.as_ref() == Some(name) && !earlier.contains_key(id)
         });
         let why = if let Some((_, gone)) = failure {

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use data_encoding::HEXLOWER;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use raptor_model::data_note::DataNote;
 use raptor_model::{ClusterId, Machine, MachineAccess, MachineSpec, RequestId};
 use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
 use raptor_sys::retry::retry_until;
@@ -240,9 +241,8 @@ impl DockerDriver {
         Err(ComputeCause::DidNotBoot { console })
     }
 
-    /// Whether it ended at least once: the engine may have restarted it.
-    /// Looks into the container `id`, which need not run.
-    pub(super) async fn has_data_notes(&self, id: &str) -> Result<bool, ComputeCause> {
+    /// Reads the data notes in the container `id`, which need not run.
+    pub(super) async fn read_data_notes(&self, id: &str) -> Result<Vec<DataNote>, ComputeCause> {
         /// How Docker 20, later versions and Podman report a missing path or container.
         const MISSING: [&str; 3] =
             ["no such container", "could not find the file", "could not be found"];
@@ -254,16 +254,14 @@ impl DockerDriver {
             Err(error) => {
                 let message = error.refusal().unwrap_or_default().to_ascii_lowercase();
                 let is_missing = MISSING.iter().any(|phrase| message.contains(phrase));
-                return if is_missing { Ok(false) } else { Err(error.into()) };
+                return if is_missing { Ok(Vec::new()) } else { Err(error.into()) };
             }
         };
 
-        // The first entry is the directory itself.
-        let mut archive = tar::Archive::new(archive.as_slice());
-        let entries = archive.entries().map_err(|error| ComputeCause::io("read", notes, error))?;
-        Ok(entries.take(2).count() != 1)
+        notes_in_archive(&archive).map_err(|error| ComputeCause::io("read", notes, error))
     }
 
+    /// Whether it ended at least once: the engine may have restarted it.
     async fn has_ended(&self, id: &str) -> bool {
         let found = self.inspect(&[id]).await.unwrap_or_default();
         found.iter().any(|found| found.state.status != "running" || found.restart_count > 0)
@@ -518,10 +516,29 @@ impl Driver for DockerDriver {
         done.map_err(|cause| self.error(Some(&machine.name), "remove its container", cause))
     }
 
-    async fn may_have_data(&self, machine: &Machine) -> Result<bool, ComputeError> {
-        let found = self.has_data_notes(&machine.id).await;
+    async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataNote>>, ComputeError> {
+        let found = self.read_data_notes(&machine.id).await.map(Some);
         found.map_err(|cause| self.error(Some(&machine.name), "look for its data", cause))
     }
+}
+
+/// Reads the output of `docker cp` for the directory of the data notes.
+fn notes_in_archive(archive: &[u8]) -> std::io::Result<Vec<DataNote>> {
+    let mut archive = tar::Archive::new(archive);
+    let mut entries = archive.entries()?;
+    let top = entries.next().ok_or(std::io::ErrorKind::UnexpectedEof)??;
+    if !top.header().entry_type().is_dir() {
+        return Err(std::io::ErrorKind::NotADirectory.into());
+    }
+
+    let mut notes = Vec::new();
+    for entry in entries {
+        let path = entry?.path()?.into_owned();
+        notes.push(DataNote::from_file_name(
+            &path.file_name().unwrap_or_default().to_string_lossy(),
+        ));
+    }
+    Ok(notes)
 }
 
 fn container_name(request_id: RequestId) -> String {

@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use raptor_model::data_note::DataNote;
 use raptor_model::{ClusterId, Labels, Machine, MachineAccess, MachineSpec, Name, RequestId};
 use raptor_sys::error::SystemError;
 use raptor_sys::file_lock::FileLock;
-use raptor_sys::files::{create_folder, sync_folder, write_atomic};
+use raptor_sys::files::{create_folder, subdirectories, sync_folder, write_atomic};
 use raptor_sys::process::{self, KILL_TIMEOUT, ProcessGroup, ProcessStat};
 use raptor_sys::retry::retry_until;
 use raptor_sys::task::spawn_blocking;
@@ -27,6 +28,7 @@ use serde_json::{Map, Value};
 use crate::compute::docker::remove_service_containers;
 use crate::compute::{Availability, ComputeCause, ComputeError, Driver};
 use crate::config::Home;
+use crate::data_notes;
 
 /// Prefix of a folder that is being created. Names of machines contain no dots.
 pub(super) const STAGING_PREFIX: &str = ".new-";
@@ -209,28 +211,20 @@ impl Driver for LocalDriver {
         done.map_err(|cause| self.error(Some(&machine.name), "destroy it", cause))
     }
 
-    async fn may_have_data(&self, machine: &Machine) -> Result<bool, ComputeError> {
-        let found = has_data(&Home::new(&machine.id));
+    async fn data_notes(&self, machine: &Machine) -> Result<Option<Vec<DataNote>>, ComputeError> {
+        let found = read_data_notes(&Home::new(&machine.id)).map(Some);
         found.map_err(|cause| self.error(Some(&machine.name), "look for its data", cause))
     }
 }
 
-/// Whether the member in `home`, or a member whose home is inside it, has a data note.
-fn has_data(home: &Home) -> Result<bool, ComputeCause> {
-    for cluster in folders_in(&home.machines_folder())? {
-        for guest in folders_in(&cluster)? {
-            if has_data(&Home::new(guest))? {
-                return Ok(true);
-            }
-        }
+/// Reads the notes of the member in `home`, and of the members whose homes are inside it.
+fn read_data_notes(home: &Home) -> Result<Vec<DataNote>, ComputeCause> {
+    let unreadable = |error| ComputeCause::io("read", home.root(), error);
+    let mut notes = Vec::new();
+    for home in home.with_local_machines().map_err(unreadable)? {
+        notes.extend(data_notes::list(&home).map_err(|error| unreadable(error.source))?);
     }
-
-    let notes = home.data_notes_folder();
-    match fs::read_dir(&notes) {
-        Ok(mut entries) => Ok(entries.next().is_some()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(ComputeCause::io("read", notes, error)),
-    }
+    Ok(notes)
 }
 
 struct LocalMachine {
@@ -253,19 +247,7 @@ impl LocalMachine {
 
 /// The folders in `folder`, without symbolic links; none if it does not exist.
 pub(super) fn folders_in(folder: &Path) -> Result<Vec<PathBuf>, ComputeCause> {
-    let fail = |source| ComputeCause::io("read", folder, source);
-    let entries = match fs::read_dir(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(fail)?,
-    };
-    let mut folders = Vec::new();
-    for entry in entries {
-        let entry = entry.map_err(fail)?;
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            folders.push(entry.path());
-        }
-    }
-    Ok(folders)
+    subdirectories(folder).map_err(|source| ComputeCause::io("read", folder, source))
 }
 
 /// Removes what a crash left half-created or half-removed. Call it only with the lock: then nobody else uses

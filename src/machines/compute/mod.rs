@@ -21,6 +21,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use async_trait::async_trait;
+use raptor_model::data_note::DataNote;
 use raptor_model::{ClusterId, Machine, MachineSpec, Name, Platform, RequestId};
 use raptor_sys::docker::DockerError;
 use raptor_sys::error::SystemError;
@@ -79,10 +80,10 @@ pub trait Driver: Send + Sync {
     /// with another request id or cluster. After an error the machine may still exist.
     async fn destroy(&self, machine: &Machine) -> Result<(), ComputeError>;
 
-    /// Whether the disk of a machine may have data of apps, even if the machine is stopped or cut off. A driver
-    /// that cannot read the disk returns true. See [`Home::data_notes_folder`](crate::config::Home).
-    async fn may_have_data(&self, _machine: &Machine) -> Result<bool, ComputeError> {
-        Ok(true)
+    /// Reads the data notes on the disk of a machine, even if the machine is stopped or cut off. Returns `None`
+    /// if this driver cannot read the disk.
+    async fn data_notes(&self, _machine: &Machine) -> Result<Option<Vec<DataNote>>, ComputeError> {
+        Ok(None)
     }
 
     /// Starts a stopped machine. Returns false if this compute type cannot start machines.

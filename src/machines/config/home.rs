@@ -1,10 +1,11 @@
 //! Paths in a home folder.
 
 use std::ffi::OsString;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use raptor_model::{ClusterId, Name, RequestId};
-use raptor_sys::files::outermost_home;
+use raptor_sys::files::{outermost_home, subdirectories};
 
 /// A home folder of a user or a machine. Machines of the compute type `local` have homes of their own inside
 /// the user's: `machines/<cluster>/<name>/`.
@@ -95,6 +96,21 @@ impl Home {
         self.root.join("machines")
     }
 
+    /// Returns this home, and then the homes of the `local` machines inside it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a directory exists, but cannot be listed.
+    pub fn with_local_machines(&self) -> io::Result<Vec<Self>> {
+        let mut homes = vec![self.clone()];
+        for cluster in subdirectories(&self.machines_folder())? {
+            for machine in subdirectories(&cluster)? {
+                homes.extend(Self::new(machine).with_local_machines()?);
+            }
+        }
+        Ok(homes)
+    }
+
     pub fn machine(&self, cluster: &Name, name: &Name) -> Self {
         Self::new(self.machines_folder().join(cluster.as_str()).join(name.as_str()))
     }
@@ -173,7 +189,7 @@ impl Home {
         self.root.join("services")
     }
 
-    /// Has a file for each volume and written path of this member, for irreplaceable snapshots, and for guests.
+    /// Contains the [data notes](raptor_model::data_note) of this member.
     /// A member without any file here has no data that its destruction would lose.
     pub fn data_notes_folder(&self) -> PathBuf {
         self.services_folder().join("data-notes")

@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{AdmitRequest, ApiClient, BootstrapInfo, DocumentChange};
+use raptor_model::data_note::DataNote;
 use raptor_model::{Machine, MachineAccess, MachineSpec, Name, NodeId};
+use raptor_planner::computers::Site;
 use raptor_store::document::THROWAWAY;
 use raptor_sys::files::{OWN_PROGRAM, rotate_log};
 use raptor_sys::task::spawn_blocking;
@@ -23,6 +25,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::compute::{ComputeError, LOOK_FIRST};
 use crate::config::Home;
+use crate::data_notes;
 use crate::executor::batch::{
     BatchContext, INTERRUPTED, InFlightGuard, JoinMode, MachineFailure, MachineOutcome,
     MachineSource, MachineToAdd, request_changes, write, write_joined,
@@ -37,7 +40,7 @@ use crate::executor::{self, AgentLocation, Interrupted, WithHint, is_interrupted
 use crate::initialise::{self, InitResponse};
 use crate::machine_file::{InitRequest, MachineDescription, NewCluster};
 use crate::provision::Rollback;
-use crate::ssh::KnownHosts;
+use crate::ssh::{InstallPaths, KnownHosts};
 
 /// How long the machine that has bootstrapped the cluster may go on after an interruption.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -240,7 +243,23 @@ impl BatchContext {
             ends_at: expires_at.map(|at| at.after(EXPIRY_GRACE).as_millis() / 1000),
             needs: self.executor.grant(compute.as_ref(), server_type, self.cluster_id).await?,
         };
+        self.note_guest(job).context("record that the machine runs on this host")?;
         compute.create(&spec).await.context("create the machine")
+    }
+
+    /// Destroying the machine on which this program runs would also destroy a machine that is created inside it.
+    /// The note keeps the other side of a network partition from doing that (decision 45).
+    fn note_guest(&self, job: &MachineToAdd) -> Result<()> {
+        let home = self.executor.home();
+        let is_installed_member =
+            *home == Home::new(InstallPaths::default().home()) && home.machine_file().exists();
+        let compute_type = self.executor.config().compute_types.get(&job.record.compute_type);
+        if is_installed_member
+            && compute_type.is_some_and(|compute_type| Site::is_used_by(&compute_type.driver))
+        {
+            data_notes::add(home, &DataNote::Guest(job.request_id))?;
+        }
+        Ok(())
     }
 
     async fn place_local(

@@ -17,6 +17,7 @@ use raptor_model::{
     ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction,
     RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
 };
+use raptor_planner::services::evacuation::DiskCheck;
 use raptor_store::document::MEMBERS;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::Semaphore;
@@ -97,9 +98,10 @@ pub async fn destroy_instance(
 pub async fn may_have_data(
     driver: &dyn Driver,
     request_id: RequestId,
+    check: &DiskCheck,
 ) -> Result<bool, ComputeError> {
     match driver.find(request_id).await? {
-        Some(machine) => driver.may_have_data(&machine).await,
+        Some(machine) => Ok(check.finds_data(driver.data_notes(&machine).await?.as_deref())),
         None => Ok(false),
     }
 }

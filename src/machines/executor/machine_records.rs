@@ -1,11 +1,16 @@
 //! Identifies a machine that is added: checks the key that it claims, and finds its record. Under another
 //! address it is still one machine, with one record. No I/O.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Result, anyhow};
 use raptor_api::{DocumentChange, member_overview};
 use raptor_model::shell::hint_argument;
-use raptor_model::{Challenge, MachineRecord, MachineRecords, Member, Name, NodeId, RequestId};
+use raptor_model::{
+    Challenge, MachineRecord, MachineRecords, Member, Name, NodeId, RequestId, Tombstones,
+};
 use raptor_planner::machines::ADOPTED;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::executor::WithHint;
@@ -14,12 +19,21 @@ use crate::provision::InitResponse;
 
 /// The machines in the document. Leaves out records that cannot be read.
 pub fn machines(document: &Value) -> MachineRecords {
-    let entries = document.get("machines").and_then(Value::as_object);
+    records_at(document, "machines")
+}
+
+/// The destroyed machines in the document. Leaves out records that cannot be read.
+pub fn tombstones(document: &Value) -> Tombstones {
+    records_at(document, "retired")
+}
+
+fn records_at<T: DeserializeOwned>(document: &Value, key: &str) -> BTreeMap<RequestId, T> {
+    let entries = document.get(key).and_then(Value::as_object);
     entries
         .into_iter()
         .flatten()
         .filter_map(|(request_id, record)| {
-            let record: MachineRecord = serde_json::from_value(record.clone()).ok()?;
+            let record = serde_json::from_value(record.clone()).ok()?;
             Some((request_id.parse().ok()?, record))
         })
         .collect()

@@ -3,6 +3,7 @@
 //! Everything that a leaving member holds either moves to a member that stays, exists on such a member
 //! already, or is a [`Loss`]. What cannot be checked counts as a loss.
 
+mod disk_check;
 mod loss;
 mod staleness;
 #[cfg(test)]
@@ -23,8 +24,9 @@ use crate::services::forks::leftovers;
 use crate::services::plan::{DataMove, MovePlan};
 use crate::services::volumes::{AppVolume, MODULE_DATA, app_data, data_name, volumes_of};
 
+pub use disk_check::{DiskCheck, UnreachableMember, may_run_unseen};
 pub use loss::{Loss, LossReason};
-pub use staleness::{Contact, needs_disk_check};
+pub use staleness::Contact;
 
 /// What the removal of some members means for the cluster's data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -322,9 +322,9 @@ pub(super) fn volume_requests(spec: &TaskSpec) -> Vec<Value> {
 }
 
 fn source_of(spec: &TaskSpec, mount: &Mount) -> Option<String> {
-    let is_nested = spec.service.nested_mounts.contains_key(&mount.target);
+    let is_pinned = spec.carried.contains_key(&mount.target);
     match &mount.source {
-        MountSource::HostPath { path } if !is_nested => Some(path.clone()),
+        MountSource::HostPath { path } if !is_pinned => Some(path.clone()),
         MountSource::HostPath { .. } | MountSource::Project { .. } | MountSource::Inline { .. } => {
             spec.carried.get(&mount.target).map(|path| path.to_string_lossy().into_owned())
         }

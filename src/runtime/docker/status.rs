@@ -248,7 +248,7 @@ impl Container {
         }
         // A boot removes the pins, and a pin is useless once a task has deleted its file.
         if self.state.status == "exited" && error.contains(PINS_DIRECTORY) {
-            let reason = Some("a nested mount has to be set up again".to_owned());
+            let reason = Some("it waits for the agent to mount its paths again".to_owned());
             return TaskExit { code: None, reason, is_stopped: false, at };
         }
         let reason = if *out_of_memory {

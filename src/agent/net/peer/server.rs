@@ -207,8 +207,7 @@ impl PeerServer {
                 exec(argv, input, limit, &mut send, &mut receive).await
             }
             PeerRequest::Terminal(request) => {
-                let request = terminal::with_home(request, self.agent.home());
-                terminal::serve(join(receive, send), request).await;
+                terminal::serve(join(receive, send), request, self.agent.home().clone()).await;
                 Ok(())
             }
             PeerRequest::Artefact { sha256, offset, compressed } => match worker {

@@ -60,7 +60,7 @@ pub(super) async fn find_writers(
         #[serde(rename = "RW")]
         is_written: bool,
     }
-    let tasks = agent.services_folder().join("tasks");
+    let tasks = agent.home().services_folder().join("tasks");
     let mut processes = blocking(move || running_tasks(&tasks)).await?;
     let is_source = |name: &str| sources.iter().any(|source| source.name == name);
     processes.retain(|(spec, _)| data_guard::volumes(spec).iter().any(|it| is_source(&it.2)));

@@ -1,9 +1,14 @@
 //! Records what would be lost with this member, so that the others still know it while it is unreachable:
 //! the snapshots of removed apps, which have no coordinator, and the members that run inside its machine.
 
+use std::collections::BTreeSet;
+use std::io;
+
 use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{AgentError, DocumentChange, WriteRequest};
-use raptor_model::snapshot::StoreReport;
+use raptor_machines::data_notes;
+use raptor_model::data_note::DataNote;
+use raptor_model::snapshot::{StoreId, StoreReport};
 use raptor_model::volume_history::KeptSnapshots;
 use raptor_model::{AppRecords, FieldPath, NodeId};
 use raptor_planner::computers::GUESTS;
@@ -12,7 +17,7 @@ use serde_json::json;
 
 use crate::AgentContext;
 use crate::handle::Command;
-use crate::services::data_guard::Holding;
+use crate::services::copies::{blocking, records};
 
 /// Call this after the stores were published. After a failure, the next upkeep tries again.
 pub(super) async fn record(agent: &AgentContext) {
@@ -23,9 +28,21 @@ pub(super) async fn record(agent: &AgentContext) {
 
 async fn write_changes(agent: &AgentContext) -> Result<(), AgentError> {
     let me = agent.me();
+    // A machine is in the document before its note is written, so the notes must be read first.
+    let mut noted = read_notes(agent).await?;
+    noted.retain(|note| matches!(note, DataNote::Guest(_)));
     let fleet = agent.handle().ask(Command::Fleet).await?;
-    let has_guests = !fleet.computers.nested_in(me).is_empty();
-    agent.data_guard().note_holding(Holding::Guests, has_guests).await;
+
+    let nested = fleet.computers.nested_in(me);
+    let mut guests = BTreeSet::new();
+    for (request_id, machine) in &fleet.machines {
+        let note = DataNote::Guest(*request_id);
+        if noted.contains(&note) || machine.node.is_some_and(|node| nested.contains(&node)) {
+            guests.insert(note);
+        }
+    }
+    replace_notes(agent, noted, guests).await?;
+
     if fleet.members.get(&me).is_none_or(|member| member.role.is_worker()) {
         return Ok(());
     }
@@ -42,6 +59,53 @@ async fn write_changes(agent: &AgentContext) -> Result<(), AgentError> {
 
     let note = "record what this member holds".to_owned();
     agent.handle().ask(|reply| Command::Write(WriteRequest { note, changes }, reply)).await
+}
+
+/// Updates the data notes for this member's `stores`.
+pub(super) async fn note_snapshots(
+    agent: &AgentContext,
+    stores: &[StoreReport],
+) -> Result<(), AgentError> {
+    let apps = records(agent);
+    let dead = agent.apps().dead_members.borrow().clone();
+
+    let mut wanted = BTreeSet::new();
+    for StoreReport { id, snapshots, notice, .. } in stores {
+        // A store whose catalog cannot be read looks empty.
+        let is_unreadable = snapshots.is_empty() && notice.is_some();
+        if is_unreadable || snapshots.iter().any(|snapshot| !snapshot.kind.expires()) {
+            wanted.insert(DataNote::KeptSnapshots);
+        }
+        if !snapshots.is_empty() && (dead.contains(&id.owner) || !is_of_former_owner(id, &apps)) {
+            wanted.insert(DataNote::Copies(id.clone()));
+        }
+    }
+
+    let mut noted = read_notes(agent).await?;
+    noted.retain(|note| matches!(note, DataNote::Copies(_) | DataNote::KeptSnapshots));
+    replace_notes(agent, noted, wanted).await
+}
+
+/// Whether all data that the store's owner once had of the app has gone to other members.
+fn is_of_former_owner(store: &StoreId, apps: &AppRecords) -> bool {
+    let Some(record) = apps.get(&store.app) else { return false };
+    let histories = || record.data.histories.values();
+    histories().any(|history| history.has_been_on(store.owner))
+        && histories().all(|history| history.owner() != Some(store.owner))
+}
+
+async fn read_notes(agent: &AgentContext) -> Result<BTreeSet<DataNote>, AgentError> {
+    let home = agent.home().clone();
+    blocking(move || data_notes::list(&home).map_err(io::Error::other)).await
+}
+
+async fn replace_notes(
+    agent: &AgentContext,
+    old: BTreeSet<DataNote>,
+    new: BTreeSet<DataNote>,
+) -> Result<(), AgentError> {
+    let home = agent.home().clone();
+    blocking(move || data_notes::replace(&home, &old, &new).map_err(io::Error::other)).await
 }
 
 fn changed_snapshots(me: NodeId, apps: &AppRecords, stores: &[StoreReport]) -> Vec<DocumentChange> {

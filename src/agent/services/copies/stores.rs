@@ -44,8 +44,7 @@ use crate::handle::{Command, Fact};
 use crate::http::peers::Caller;
 use crate::services::copies::copier::Job;
 use crate::services::copies::forks::fork_of_removed_app;
-use crate::services::copies::{blocking, list_all, records, unavailable, worker_access};
-use crate::services::data_guard::Holding;
+use crate::services::copies::{blocking, holdings, list_all, records, unavailable, worker_access};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -206,6 +205,13 @@ impl Stores {
     }
 
     async fn publish(&self, agent: &AgentContext) {
+        if let Err(error) = self.try_publish(agent).await {
+            tracing::warn!(%error, "cannot record which snapshots would be lost with this member");
+        }
+    }
+
+    /// Updates the report of the stores and their data notes. Only the notes can fail.
+    async fn try_publish(&self, agent: &AgentContext) -> Result<(), AgentError> {
         let _in_order = self.catalog_locks.lock("").await;
         let listed = self.list(agent.me()).await;
         let is_complete = listed.is_ok();
@@ -217,9 +223,8 @@ impl Stores {
         let _ = agent.handle().set_fact(Fact::Problem(Subsystem::Stores, failure)).await;
         let _ = agent.handle().set_fact(Fact::Problem(Subsystem::Forks, fork)).await;
 
-        if is_complete {
-            note_irreplaceable_snapshots(agent, &stores).await;
-        }
+        let noted =
+            if is_complete { holdings::note_snapshots(agent, &stores).await } else { Ok(()) };
 
         for StoreReport { snapshots, .. } in &mut stores {
             let (mut covered, mut told, mut has_kept) = (BTreeSet::new(), Vec::new(), false);
@@ -246,6 +251,7 @@ impl Stores {
             (report.stores, report.is_short_of_room) = (stores, is_short);
             is_new
         });
+        noted
     }
 
     pub(crate) async fn open(
@@ -416,6 +422,7 @@ impl Stores {
         mut outcome: SessionOutcome,
     ) -> Result<Option<u64>, AgentError> {
         let OpenSession { store, opened_at, received_bytes, .. } = self.renew(agent, session)?;
+        let adds_snapshot = matches!(outcome, SessionOutcome::Added { .. });
         let close = |catalog: &mut Catalog| {
             let age = opened_at.elapsed();
             worker_access::check_outcome(agent, &store, &catalog.snapshots, age, &mut outcome)?;
@@ -427,8 +434,13 @@ impl Stores {
         };
         let closed = self.change(&store, close).await;
         lock(&self.sessions).remove(session);
-        self.publish(agent).await;
+        let noted = self.try_publish(agent).await;
         self.changed.notify_one();
+
+        // Without its note, the snapshot would not keep this machine from being destroyed.
+        if adds_snapshot {
+            noted?;
+        }
         closed
     }
 
@@ -745,16 +757,6 @@ async fn keep_up_or_note(agent: AgentContext, store: StoreId) {
     }
 }
 
-/// Named snapshots and forks have no original, and the original of a dead owner may be gone.
-async fn note_irreplaceable_snapshots(agent: &AgentContext, stores: &[StoreReport]) {
-    let dead = agent.apps().dead_members.borrow().clone();
-    let is_irreplaceable = stores.iter().any(|store| {
-        let mut snapshots = store.snapshots.iter();
-        snapshots.any(|snapshot| !snapshot.kind.expires() || dead.contains(&store.id.owner))
-    });
-    agent.data_guard().note_holding(Holding::Snapshots, is_irreplaceable).await;
-}
-
 /// Keeps up all stores, as long as the agent runs.
 pub(super) async fn run(agent: &AgentContext) {
     let stores = &agent.copies().stores;
@@ -779,7 +781,7 @@ pub(super) async fn run(agent: &AgentContext) {
             }
         }
         stores.publish(agent).await;
-        super::holdings::record(agent).await;
+        holdings::record(agent).await;
         tokio::select! {
             _ = timeout(UPKEEP_INTERVAL, stores.changed.notified()) => {}
             () = histories_changed(agent, &known) => {}

@@ -26,13 +26,11 @@ pub(super) struct Destination {
 impl Destination {
     /// Opens the directory that contains the relative `path`.
     pub(super) fn below(top: &File, path: &Path) -> io::Result<Self> {
-        let mut components = path.components();
-        let name = components.next_back().ok_or(io::ErrorKind::InvalidInput)?;
-        let directory = locate_below(top, components.as_path())?;
-        Ok(Self { directory, name: name.as_os_str().to_owned() })
+        let (parent, name) = super::split_name(path);
+        Ok(Self { directory: locate_below(top, &parent)?, name: name.into() })
     }
 
-    /// Describes what has this name now, if anything does.
+    /// Returns the metadata of the file that has this name, or `None` if there is no such file.
     pub(super) fn existing(&self) -> Option<Stat> {
         statat(&self.directory, &self.name, AtFlags::SYMLINK_NOFOLLOW).ok()
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use raptor_sys::docker::{DockerClient, DockerCommand, HOME_LABEL};
-use raptor_sys::pinned_mounts::Pins;
+use raptor_sys::pinned_mounts::MountPins;
 
 use crate::compute::ComputeCause;
 
@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// uses then. Named volumes stay. Does nothing without a Docker engine.
 pub async fn remove_service_containers(home: &Path) -> Result<(), ComputeCause> {
     // A running container keeps its own mounts. Pins that cannot be removed disappear at the next boot.
-    for pins in Pins::of_home(home) {
+    for pins in MountPins::of_home(home) {
         let _ = pins.remove();
     }
 

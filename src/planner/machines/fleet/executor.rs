@@ -13,7 +13,7 @@ use raptor_model::{MachineRecord, Moment, Name, NodeId, PlanAction, RequestId, S
 use crate::machines::fleet::change_set::{ChangeSet, DocumentEdit};
 use crate::machines::fleet::plan::{FleetAction, FleetPlan};
 use crate::machines::fleet::view::FleetView;
-use crate::services::evacuation::needs_disk_check;
+use crate::services::evacuation::{DiskCheck, UnreachableMember, may_run_unseen};
 
 /// Shortest and longest wait before something that failed is tried again.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
@@ -42,8 +42,9 @@ pub enum FleetStep {
         request_id: RequestId,
         record: Box<MachineRecord>,
     },
-    /// Fail if a machine may have data on its disk; see [`needs_disk_check`].
+    /// Fail if a machine may have data on its disk.
     CheckDisk {
+        check: DiskCheck,
         request_id: RequestId,
         record: Box<MachineRecord>,
     },
@@ -480,18 +481,19 @@ impl MachineOperation {
         let is_irreversible =
             matches!(self.stage, OperationStage::Evicting | OperationStage::Destroying);
         if is_irreversible && !self.is_disk_cleared {
-            if may_hide_data(view, request_id) {
+            if let Some(check) = disk_check(view, request_id) {
                 self.stage = OperationStage::CheckingDisk;
-            } else {
-                self.is_disk_cleared = true;
+                return Some(FleetStep::CheckDisk {
+                    request_id,
+                    record: Box::new(self.record.clone()?),
+                    check,
+                });
             }
+            self.is_disk_cleared = true;
         }
 
         let (compute_type, now) = (self.compute_type.clone(), view.now);
         Some(match (self.stage, &self.record) {
-            (OperationStage::CheckingDisk, Some(record)) => {
-                FleetStep::CheckDisk { request_id, record: Box::new(record.clone()) }
-            }
             (OperationStage::Creating, Some(record)) => {
                 FleetStep::Create { request_id, record: Box::new(record.clone()) }
             }
@@ -526,30 +528,40 @@ impl MachineOperation {
                 let (reason, failed) = self.ending.as_ref()?;
                 FleetStep::Write(ChangeSet::retire(request_id, &record.name, reason, *failed, now))
             }
-            (_, None) => return None,
+            (OperationStage::CheckingDisk, _) | (_, None) => return None,
         })
     }
 }
 
-/// Whether the disk of a machine must be checked before a rule removes the machine.
-fn may_hide_data(view: &FleetView, request_id: RequestId) -> bool {
-    let Some(record) = view.machines.get(&request_id) else { return false };
-    let lifecycle = &record.lifecycle;
-
-    // No other member has worked on it. Keeping such machines would let a failing rule rent without end.
-    let is_own_first_attempt = lifecycle.rule.is_some()
-        && lifecycle
-            .lease
-            .as_ref()
-            .is_some_and(|lease| lease.holder == view.me && lease.attempt == 0);
+/// Returns the check that the disk of a machine must pass before a rule removes the machine.
+fn disk_check(view: &FleetView, request_id: RequestId) -> Option<DiskCheck> {
+    let record = view.machines.get(&request_id)?;
     // The disk was checked before that eviction.
-    let is_evicted_by_rule = lifecycle.evicted_for.is_some();
-    if is_own_first_attempt || is_evicted_by_rule || view.ends_with_its_data(request_id) {
-        return false;
+    let is_evicted_by_rule = record.lifecycle.evicted_for.is_some();
+    if is_evicted_by_rule || view.ends_with_its_data(request_id) {
+        return None;
     }
 
     let statuses = view.members.iter().map(|(node, member)| (*node, member.status)).collect();
-    needs_disk_check(record, &statuses)
+    let mut check = DiskCheck::of(record, &statuses, &view.machines, &view.tombstones)?;
+    // Otherwise, each failed attempt to replace a dead member would leave a rented server behind.
+    check.accepts_unreadable_disk = is_unknown_to_unreachable_members(view, record);
+    Some(check)
+}
+
+/// Whether a rule has tried to create the machine, and no unreachable member can have heard of it.
+fn is_unknown_to_unreachable_members(view: &FleetView, record: &MachineRecord) -> bool {
+    let lifecycle = &record.lifecycle;
+    let is_first_attempt = lifecycle.lease.as_ref().is_some_and(|lease| lease.attempt == 0);
+    if !is_first_attempt || lifecycle.rule.is_none() || lifecycle.may_have_unknown_data {
+        return false;
+    }
+
+    view.members.iter().all(|(node, member)| {
+        let unreachable = UnreachableMember { node: *node, unreachable_for: member.status_for };
+        !may_run_unseen(*node, member.status, &view.machines)
+            || !unreachable.may_have_used(record, view.now, &view.limits)
+    })
 }
 
 /// Whether its removal was cancelled.

@@ -166,6 +166,14 @@ fn refuse(
             BlockReason::NoDriver,
             format!("{lacking} more needed, and no running member can create {listed} machines"),
         ),
+        SkipReason::FailedMachines(names) => (
+            BlockReason::BackOff,
+            format!(
+                "{lacking} more needed, but {} failed to join and must be destroyed first; `raptor destroy` does \
+                 that, or says why it cannot",
+                names.join(", ")
+            ),
+        ),
         SkipReason::BackOff(left) => (
             BlockReason::BackOff,
             format!(
@@ -418,6 +426,23 @@ pub(super) enum SkipReason {
     Undriven,
     /// It failed; it is tried again after this time.
     BackOff(Duration),
+    /// Too many machines whose creation failed still exist. These are their names.
+    FailedMachines(Vec<String>),
+}
+
+/// Names the machines that `rule` has failed to create with `source`, and that are not destroyed yet.
+fn failed_machines(view: &FleetView, rule: &str, source: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    for record in view.machines.values().filter(|record| record.compute_type == source) {
+        let lifecycle = &record.lifecycle;
+        let has_failed = lifecycle.ending().is_some_and(|mark| mark.failed);
+        // The machines on a dead host must not keep the survivors from replacing them.
+        let is_driven = || view.drivers(source, lifecycle.driver_scope.as_deref()).next().is_some();
+        if has_failed && lifecycle.rule.as_deref() == Some(rule) && is_driven() {
+            names.push(record.name.to_string());
+        }
+    }
+    names
 }
 
 /// The compute type for the next machine: the first that a member can use and that has not failed repeatedly.
@@ -432,13 +457,21 @@ pub(super) fn source<'r>(
         if view.drivers(source, None).next().is_none() {
             continue;
         }
+
+        // A machine that may have data is kept. Without this limit, a failing rule would rent more and more.
+        let failed = failed_machines(view, name, source);
+        if count(failed.iter()) >= FAILURES_MAX {
+            refusal = SkipReason::FailedMachines(failed);
+            continue;
+        }
+
         let (failures, left) = failures(view, name, source);
         if left.is_zero() {
             return Ok(source);
         }
         refusal = match refusal {
             SkipReason::BackOff(earlier) => SkipReason::BackOff(earlier.min(left)),
-            SkipReason::Undriven => SkipReason::BackOff(left),
+            SkipReason::Undriven | SkipReason::FailedMachines(_) => SkipReason::BackOff(left),
         };
         if failures < FAILURES_MAX {
             break;

@@ -5,34 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::{AppRecords, MachineRecord, MachineRecords, NodeId, Role, Status};
+use raptor_model::{AppRecords, MachineRecords, NodeId, Role};
 
 use crate::services::forks::leftovers;
 use crate::services::volumes::app_data;
-
-/// Whether `machine` may have received data on the other side of a network partition. If so, it may only be
-/// destroyed if its disk turns out to have no data. `statuses` has all members.
-pub fn needs_disk_check(machine: &MachineRecord, statuses: &BTreeMap<NodeId, Status>) -> bool {
-    let status = machine.node.and_then(|node| statuses.get(&node));
-    let has_joined = machine.node.is_some() && machine.lifecycle.lease.is_none();
-    match status {
-        Some(Status::Alive) => false,
-        Some(_) if has_joined => true,
-        None if has_joined => machine.lifecycle.may_have_unknown_data,
-        _ if !machine.is_meant_to_join() => false,
-        _ => {
-            // Nothing is known about a machine that was found without a record.
-            let lifecycle = &machine.lifecycle;
-            let is_adopted = lifecycle.lease.is_some() && lifecycle.rule.is_none();
-
-            // Otherwise, only a member that is or was missing here can have completed its creation.
-            let mut others = statuses.iter().filter(|(node, _)| Some(**node) != machine.node);
-            let is_anyone_missing =
-                others.any(|(_, status)| !matches!(status, Status::Alive | Status::Booting));
-            is_adopted || is_anyone_missing || lifecycle.may_have_unknown_data
-        }
-    }
-}
 
 /// Which members the asking member is in contact with.
 #[derive(Debug, Clone)]

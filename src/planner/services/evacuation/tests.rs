@@ -417,7 +417,11 @@ fn disk_needs_a_check_unless_its_member_could_report_its_data() {
         machine.as_object_mut().unwrap().extend(record.as_object().unwrap().clone());
         let mut statuses = BTreeMap::from([(node(OWNER), other)]);
         statuses.extend(own.map(|status| (node(THIRD), status)));
-        needs_disk_check(&serde_json::from_value(machine).unwrap(), &statuses)
+        disk_check::needs_disk_check(
+            &serde_json::from_value(machine).unwrap(),
+            &statuses,
+            &MachineRecords::new(),
+        )
     };
     let joined = || serde_json::json!({"node": node(THIRD)});
     let may_have_unknown_data =
@@ -431,6 +435,7 @@ fn disk_needs_a_check_unless_its_member_could_report_its_data() {
     assert!(check(may_have_unknown_data, None, Status::Alive));
     assert!(!check(requested(), None, Status::Alive));
     assert!(check(requested(), None, Status::Failed));
+    assert!(check(requested(), None, Status::Booting));
     assert!(check(serde_json::json!({"may_have_unknown_data": true}), None, Status::Alive));
 
     let lease = serde_json::json!({"holder": node(OWNER), "at": Timestamp::default()});

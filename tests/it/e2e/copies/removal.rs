@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::e2e::copies::{Counter, LIMIT, VOLUME};
 use crate::e2e::services::Shop;
+use crate::e2e::text;
 use crate::e2e::ui::Client;
 use crate::support::run::Invocation;
 use crate::support::sandbox::Sandbox;
@@ -279,14 +280,59 @@ fn volume_from_the_other_side_of_a_partition_is_destroyed_only_by_force() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
+fn standby_that_dies_together_with_its_unknown_owner_is_destroyed_only_by_force() {
+    let shop = Shop::new(6);
+    let sandbox = &shop.sandbox;
+    let majority = ["local-1", "local-2", "local-3", "local-4"];
+    let minority = ["local-5", "local-6"];
+
+    for name in majority {
+        signal_agent(sandbox, name, Signal::STOP);
+    }
+    for name in majority {
+        sandbox.wait_for_status("local-5", name, "failed");
+    }
+    shop.write_web("one", 1, "    volumes: ['data:data']\nvolumes: {data: {}}\n");
+    let file = sandbox.path().join("shop/compose.yaml");
+    sandbox.raptor_at("local-5", ["deploy", "--yes"]).arg(file).limit(LIMIT).success();
+    let standby = wait_until(LIMIT, "the first copy", || {
+        let volumes =
+            sandbox.raptor_at("local-5", ["volume", "ls", "-o", "json"]).run().stdout_json();
+        let copy = &volumes[0]["copy"];
+        if copy["copied_at"].is_string() { Ok(text(&copy["standbys"][0])) } else { Err(volumes) }
+    });
+
+    for name in minority {
+        sandbox.kill_machine(name);
+    }
+    for name in majority {
+        signal_agent(sandbox, name, Signal::CONT);
+    }
+    for name in majority {
+        for other in majority {
+            sandbox.wait_for_status(name, other, "alive");
+        }
+        for other in minority {
+            sandbox.wait_for_status(name, other, "failed");
+        }
+    }
+
+    let destroy = sandbox.raptor(["destroy", &standby, "--yes"]).limit(LIMIT).run();
+    destroy.status(1).stderr_contains(&format!("unknown data on {standby}"));
+}
+
+fn signal_agent(sandbox: &Sandbox, name: &str, signal: Signal) {
+    for verb in ["supervise", "run"] {
+        sandbox.agent(name, verb).unwrap().signal(signal);
+    }
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
 fn rule_keeps_a_machine_that_the_other_side_of_a_partition_has_created_and_given_data() {
     let sandbox = Sandbox::new();
     sandbox.spawn(2);
-    let signal = |name: &str, signal: Signal| {
-        for verb in ["supervise", "run"] {
-            sandbox.agent(name, verb).unwrap().signal(signal);
-        }
-    };
+    let signal = |name: &str, signal: Signal| signal_agent(&sandbox, name, signal);
 
     signal("local-1", Signal::STOP);
     sandbox.wait_for_status("local-2", "local-1", "failed");

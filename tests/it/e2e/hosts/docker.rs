@@ -67,6 +67,23 @@ fn stopped_container_is_pruned_only_if_its_disk_has_no_data() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
+fn container_is_kept_from_the_moment_that_it_has_a_guest() {
+    let sandbox = sandbox();
+    sandbox.spawn(1);
+    spawn(&sandbox, 1).success();
+    let container = container_of(&sandbox, "docker-1");
+
+    docker(&["exec", &container, "raptor", "spawn", "--compute-type", "local", "--no-join"]);
+    docker(&["kill", &container]);
+    sandbox.wait_for_status("local-1", "docker-1", "failed");
+
+    let prune = sandbox.raptor(["prune", "--yes", "docker-1"]).run();
+    prune.status(1).stderr_contains("unknown data on docker-1");
+    sandbox.raptor(["prune", "--yes", "--force", "docker-1"]).success();
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
 fn containers_are_created_restarted_and_destroyed() {
     let sandbox = sandbox();
     spawn(&sandbox, 3).success();

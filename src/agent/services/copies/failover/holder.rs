@@ -79,7 +79,7 @@ fn shared_holder(agent: &AgentContext, app: &str) -> Arc<SharedHolder> {
                 HolderRecord { serial: 0, terms }
             }),
         };
-        let file = lease_file::open(&lease_path(agent.services_folder(), agent.me(), app));
+        let file = lease_file::open(&lease_path(&agent.home().services_folder(), agent.me(), app));
         let holder = LeaseHolder::new(record, file.as_ref().map(lease_file::expiry));
         Arc::new(SharedHolder {
             holder: holder.into(),
@@ -114,7 +114,7 @@ pub(in crate::services::copies) async fn suspend(
 /// Keeps a [`Keeper`] for each app that fails over, or has done so.
 pub(super) async fn run(agent: &AgentContext) {
     let (mut changes, mut keepers) = (agent.apps().records.subscribe(), JoinSet::new());
-    let path = lease_path(agent.services_folder(), agent.me(), "");
+    let path = lease_path(&agent.home().services_folder(), agent.me(), "");
     let files = path.parent().into_iter().flat_map(fs::read_dir).flatten().flatten();
     let app_of =
         |file: fs::DirEntry| Some(file.path().to_str()?.strip_prefix(path.to_str()?)?.to_owned());
@@ -159,7 +159,7 @@ impl Keeper {
     fn new(agent: &AgentContext, app: String) -> Self {
         Self {
             agent: agent.clone(),
-            path: lease_path(agent.services_folder(), agent.me(), &app),
+            path: lease_path(&agent.home().services_folder(), agent.me(), &app),
             shared: shared_holder(agent, &app),
             app,
             stored: None,
@@ -320,7 +320,7 @@ impl Keeper {
 
     async fn tell_fence(&self, expiry: Moment) -> io::Result<()> {
         if uptime() < expiry {
-            in_memory_folder(self.agent.services_folder(), || {
+            in_memory_folder(&self.agent.home().services_folder(), || {
                 lease_file::write(&self.path, expiry)
             })?;
         }
@@ -329,7 +329,7 @@ impl Keeper {
         if !lacks_fence() {
             return Ok(());
         }
-        fence::start(&self.path, &self.agent.services_folder().join("tasks"))?;
+        fence::start(&self.path, &self.agent.home().services_folder().join("tasks"))?;
         retry_until(FENCE_TIMEOUT, POLL_INTERVAL, || ready((!lacks_fence()).then_some(())))
             .await
             .ok_or_else(|| io::Error::other("its process does not start"))

@@ -1,8 +1,10 @@
+use raptor_model::data_note::DataNote;
+use raptor_model::snapshot::StoreId;
 use raptor_model::{MachineRecord, RemovalMark, Status};
 
 use super::*;
 use crate::machines::fleet::reconcile;
-use crate::machines::fleet::testing::{FleetScenario, NOW, node, request_id};
+use crate::machines::fleet::testing::{FleetScenario, NOW, ago, node, request_id};
 
 const SOON: Moment = Moment::at(Duration::from_secs(100));
 
@@ -306,9 +308,66 @@ fn unreachable_member_is_evicted_only_if_its_disk_has_no_data() {
 fn machine_that_a_missing_member_may_have_completed_is_checked_before_it_is_given_up() {
     let has_data = StepOutcome::Failed("it may have data".to_owned());
     let mut story = held().story.status(2, Status::Failed, 999);
-    assert_eq!(removal_steps(&story, 7, &has_data)[0], "destroy");
+    assert_eq!(removal_steps(&story, 7, &has_data), ["check the disk"]);
 
     story.record(7).lifecycle.lease.as_mut().unwrap().attempt = 1;
     assert_eq!(removal_steps(&story, 7, &has_data), ["check the disk"]);
     assert_eq!(removal_steps(&story.status(2, Status::Alive, 999), 7, &has_data)[0], "destroy");
+}
+
+#[test]
+fn failed_cloud_server_is_destroyed_only_if_no_unreachable_member_can_know_it() {
+    for (age, unreachable_for, is_kept) in [(60, 100, false), (60, 30, true), (600, 999, true)] {
+        let mut story = held().story.status(2, Status::Failed, unreachable_for);
+        story.record(7).created_at = ago(age);
+
+        let check = disk_check(&story.0, request_id(7)).unwrap();
+        assert_eq!(check.finds_data(None), is_kept, "{age} s old");
+        assert!(check.finds_data(Some(&[DataNote::from_file_name("volume")])));
+    }
+}
+
+#[test]
+fn new_machine_that_has_run_and_was_then_cut_off_alone_is_checked() {
+    let mut story = held().story.status(3, Status::Failed, 30);
+    story.record(7).node = Some(node(3));
+    story.record(7).created_at = ago(60);
+
+    assert!(disk_check(&story.0, request_id(7)).unwrap().finds_data(None));
+    assert_eq!(disk_check(&story.status(3, Status::Booting, 30).0, request_id(7)), None);
+}
+
+#[test]
+fn disk_passes_its_check_only_with_copies_of_reachable_owners_and_without_guests() {
+    let story = FleetScenario::of(3).status(2, Status::Failed, 9).status(3, Status::Failed, 9);
+    let check = disk_check(&story.0, request_id(3)).unwrap();
+    let copies = |owner| DataNote::Copies(StoreId { app: "shop".to_owned(), owner: node(owner) });
+
+    for (note, is_data) in [
+        (copies(1), false),
+        (copies(2), true),
+        (copies(9), true),
+        (DataNote::KeptSnapshots, true),
+        // This machine is in the same scope, so it is a sibling.
+        (DataNote::Guest(request_id(2)), false),
+        (DataNote::Guest(request_id(9)), true),
+    ] {
+        let read = DataNote::from_file_name(&note.to_string());
+        assert_eq!(read, note);
+        assert_eq!(check.finds_data(Some(&[read])), is_data, "{note}");
+    }
+}
+
+#[test]
+fn rule_stops_renting_while_three_failed_machines_still_exist() {
+    let mut story = FleetScenario::of(1).rule("default", 2, None);
+    for number in 7..10 {
+        assert!(story.plan().waits.is_empty(), "{:?}", story.lines());
+        story = story.request(number, 1, Duration::ZERO);
+        story.retire(number, "it did not join", true);
+        story.record(number).lifecycle.removal.as_mut().unwrap().at = ago(9_999);
+    }
+
+    let lines = story.lines().join("\n");
+    assert!(lines.contains("local-7, local-8, local-9"), "{lines}");
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use raptor_sys::pinned_mounts::Pins;
+use raptor_sys::pinned_mounts::MountPins;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Containers;
@@ -11,12 +11,13 @@ use crate::e2e::hosts::images::PACKAGES;
 use crate::e2e::hosts::{Site, WORK_LIMIT};
 use crate::support::container::Container;
 use crate::support::docker::{LABEL, docker, image, image_with, run_name, small_image};
+use crate::support::run::Invocation;
 use crate::support::wait::wait_until;
 
 impl Containers {
-    /// Deploys one idle service for each pair of a name and a mount.
-    fn deploy_mounts(&self, services: &[(&str, String)]) {
-        let mut lines = vec![format!("name: {}\nservices:", self.name)];
+    /// Returns the command that deploys `app`, with one idle service for each pair of a name and a mount.
+    fn deploy_mounts(&self, app: &str, services: &[(&str, String)]) -> Invocation {
+        let mut lines = vec![format!("name: {app}\nservices:")];
         for (name, mount) in services {
             lines.push(format!(
                 "  {name}: {{image: {}, command: sleep 1000, stop_signal: SIGKILL, restart: always, \
@@ -26,7 +27,7 @@ impl Containers {
             ));
         }
         self.shop.write("compose.yaml", &lines.join("\n"));
-        self.shop.deploy(&["--yes"]).limit(WORK_LIMIT).success();
+        self.shop.deploy(&["--yes"]).limit(WORK_LIMIT)
     }
 
     fn container(&self, service: &str) -> String {
@@ -35,8 +36,9 @@ impl Containers {
     }
 }
 
-/// `data` is the outer path as the Compose file has it, and `on_disk` is where the test fills it.
-fn check_planted_link(app: &Containers, data: &str, on_disk: &Path) {
+/// `data` is the outer path as the Compose file has it, and `on_disk` is where the test fills it. The writer
+/// belongs to the app `writer_app`.
+fn check_planted_link(app: &Containers, writer_app: &str, data: &str, on_disk: &Path) {
     let sandbox = &app.shop.sandbox;
     let outside = sandbox.path().join("outside");
     fs::create_dir(&outside).unwrap();
@@ -46,12 +48,23 @@ fn check_planted_link(app: &Containers, data: &str, on_disk: &Path) {
 
     // The reader exists before any service can replace its mount.
     let reader = ("reader", format!("{data}/sub:/sub"));
-    app.deploy_mounts(std::slice::from_ref(&reader));
-    app.deploy_mounts(&[reader, ("writer", format!("{data}:/data"))]);
+    let writer = ("writer", format!("{data}:/data"));
+    app.deploy_mounts(&app.name, std::slice::from_ref(&reader)).success();
+    if writer_app == app.name {
+        app.deploy_mounts(writer_app, &[reader, writer]).success();
+    } else {
+        let deploy = || app.deploy_mounts(writer_app, std::slice::from_ref(&writer));
+        let endangered = format!("{}/reader", app.name);
+        deploy().run().stderr_contains(&format!("`raptor service restart {endangered}`"));
+        sandbox.raptor(["service", "restart", &endangered]).limit(WORK_LIMIT).success();
+        deploy().success();
+    }
     let reader = app.container("reader");
-    let in_writer = |script: &str| docker(&["exec", &app.container("writer"), "sh", "-c", script]);
 
-    in_writer(&format!("mv /data/sub /data/moved; ln -s {} /data/sub", outside.display()));
+    let plant = format!("mv /data/sub /data/moved; ln -s {} /data/sub", outside.display());
+    sandbox
+        .raptor(["service", "exec", &format!("{writer_app}/writer"), "--", "sh", "-c", &plant])
+        .success();
     let inspect = |format: &str| docker(&["inspect", "--format", format, &reader]);
     let pid = Pid::from_raw(inspect("{{.State.Pid}}").parse().unwrap()).unwrap();
     kill_process(pid, Signal::KILL).unwrap();
@@ -69,7 +82,7 @@ fn check_planted_link(app: &Containers, data: &str, on_disk: &Path) {
 
     sandbox.raptor(["service", "rm", &app.name, "--yes"]).success();
     wait_until(WORK_LIMIT, "the end of the pins", || {
-        let pins = Pins::of_home(&sandbox.machine("local-1"));
+        let pins = MountPins::of_home(&sandbox.machine("local-1"));
         if pins.is_empty() { Ok(()) } else { Err(format!("{pins:?}")) }
     });
 }
@@ -78,7 +91,7 @@ fn check_planted_link(app: &Containers, data: &str, on_disk: &Path) {
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn restarted_container_follows_no_link_in_the_project_directory() {
     let app = Containers::new("nested");
-    check_planted_link(&app, "./data", &app.shop.sandbox.path().join("shop/data"));
+    check_planted_link(&app, &app.name, "./data", &app.shop.sandbox.path().join("shop/data"));
 }
 
 #[test]
@@ -86,13 +99,23 @@ fn restarted_container_follows_no_link_in_the_project_directory() {
 fn restarted_container_follows_no_link_in_a_directory_of_the_host() {
     let app = Containers::new("nestedhost");
     let data = app.shop.sandbox.path().join("data");
-    check_planted_link(&app, data.to_str().unwrap(), &data);
+    check_planted_link(&app, &app.name, data.to_str().unwrap(), &data);
 
     assert!(data.join("moved/own").exists());
     app.shop.sandbox.raptor(["volume", "rm", "--yes"]).arg(&data).success();
     let planted = format!("local-1:{}/sub/secret", data.display());
     let copy = app.shop.sandbox.raptor(["cp", &planted]).arg(app.shop.sandbox.path());
     copy.run().status(1).stderr_contains("sub is a link");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn restarted_container_follows_no_link_of_another_app() {
+    let app = Containers::new("nestedapps");
+    let other = format!("{}files", app.name);
+    let data = app.shop.sandbox.path().join("data");
+    check_planted_link(&app, &other, data.to_str().unwrap(), &data);
+    app.shop.sandbox.raptor(["service", "rm", &other, "--yes"]).success();
 }
 
 #[test]

@@ -1,0 +1,189 @@
+//! Stores which directories each task writes, and which directories its mounts depend on.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::{fmt, fs};
+
+use raptor_machines::config::Home;
+use raptor_model::TaskId;
+use raptor_runtime::RuntimeKind;
+use raptor_sys::files::{create_folder, list_directory, write_atomic};
+use serde::{Deserialize, Serialize};
+
+use crate::services::task_directories::read_json;
+
+/// The directories of the host that one task uses.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct MountClaim {
+    pub(super) task: TaskId,
+    pub(super) is_container: bool,
+    /// The real paths in which the task can plant a link.
+    pub(super) written: BTreeSet<PathBuf>,
+    /// The source of each pinned mount, by the mount's target.
+    pub(super) pinned: BTreeMap<String, PathBuf>,
+    pub(super) unpinned: Vec<UnpinnedMount>,
+}
+
+/// A mount whose source the engine resolves at every start of the container.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct UnpinnedMount {
+    /// The source as the Compose file has it.
+    pub(super) source: String,
+    /// The real paths of the directories that lead to the source.
+    pub(super) traversed: BTreeSet<PathBuf>,
+    pub(super) obstacle: Option<PinObstacle>,
+}
+
+/// Why the agent cannot pin a mount.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum PinObstacle {
+    AgentIsNotRoot,
+    /// The engine mounts the `device` of a volume by itself.
+    VolumeDevice,
+}
+
+/// A mount of `reader` that `writer` could redirect by planting a link in `directory`.
+#[derive(Debug, Serialize, Deserialize)]
+struct ExposedMount {
+    reader: TaskId,
+    mount: UnpinnedMount,
+    writer: TaskId,
+    directory: PathBuf,
+}
+
+/// Why a claim was rejected. `Display` explains that, and names the remedy.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct MountConflict {
+    /// This is never empty.
+    exposed: Vec<ExposedMount>,
+}
+
+impl MountClaim {
+    /// Compares this claim with itself and with the claims of the `others` on the host.
+    pub(super) fn conflict(&self, others: &[Self]) -> Option<MountConflict> {
+        let mut exposed = self.mounts_exposed_to(self);
+        for other in others {
+            exposed.extend(self.mounts_exposed_to(other));
+            exposed.extend(other.mounts_exposed_to(self));
+        }
+        if exposed.is_empty() { None } else { Some(MountConflict { exposed }) }
+    }
+
+    fn mounts_exposed_to(&self, writer: &Self) -> Vec<ExposedMount> {
+        let mut exposed = Vec::new();
+        for mount in &self.unpinned {
+            if let Some(directory) = mount.traversed.intersection(&writer.written).next() {
+                exposed.push(ExposedMount {
+                    reader: self.task.clone(),
+                    mount: mount.clone(),
+                    writer: writer.task.clone(),
+                    directory: directory.clone(),
+                });
+            }
+        }
+        exposed
+    }
+}
+
+impl MountConflict {
+    /// Whether `task` conflicts only with other tasks of its own app, which the same deploy may replace.
+    pub(crate) fn may_end_with_deploy(&self, task: &TaskId) -> bool {
+        self.exposed.iter().all(|ExposedMount { reader, writer, .. }| {
+            reader != writer && reader.app() == task.app() && writer.app() == task.app()
+        })
+    }
+}
+
+impl fmt::Display for MountConflict {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = |task: &TaskId| format!("{}/{}", task.app(), task.service());
+
+        // A restart does not help if any of the mounts cannot be pinned.
+        let worst = self.exposed.iter().min_by_key(|exposed| exposed.mount.obstacle.is_none());
+        let Some(ExposedMount { reader, mount, writer, directory }) = worst else { return Ok(()) };
+        let directory = directory.display();
+        let source = &mount.source;
+        write!(
+            formatter,
+            "{} writes {directory}, and could replace {source}, which {} mounts, with a link to any directory \
+             of the host",
+            name(writer),
+            name(reader)
+        )?;
+
+        match mount.obstacle {
+            Some(PinObstacle::AgentIsNotRoot) => formatter.write_str(
+                "; only an agent that runs as root can prevent that: mount the outer directory with `:ro`, or \
+                 mount only one of the two",
+            ),
+            Some(PinObstacle::VolumeDevice) => {
+                write!(formatter, ": mount {source} by its path instead of a volume")
+            }
+            None => {
+                let readers: BTreeSet<String> = self.exposed.iter().map(|exposed| name(&exposed.reader)).collect();
+                formatter.write_str("; a restart protects the mount: run")?;
+                for reader in readers {
+                    write!(formatter, " `raptor service restart {reader}`,")?;
+                }
+                formatter.write_str(" and deploy again")
+            }
+        }
+    }
+}
+
+/// The claims of one member's tasks. They are files, because tasks outlive their agent, and because `local`
+/// members share a host.
+pub(crate) struct MountClaims {
+    pub(super) directory: PathBuf,
+}
+
+impl MountClaims {
+    pub(crate) fn of(home: &Home) -> Self {
+        Self { directory: home.services_folder().join("mount-claims") }
+    }
+
+    pub(super) fn get(&self, task: &TaskId) -> io::Result<Option<MountClaim>> {
+        read_json(&self.file(task))
+    }
+
+    pub(super) fn list(&self) -> io::Result<Vec<MountClaim>> {
+        let mut claims = Vec::new();
+        for file in list_directory(&self.directory)? {
+            // Other files are left by an interrupted write.
+            if file.extension().is_some_and(|extension| extension == "json") {
+                claims.extend(read_json(&file)?);
+            }
+        }
+        Ok(claims)
+    }
+
+    pub(super) fn insert(&self, claim: &MountClaim) -> io::Result<()> {
+        create_folder(&self.directory).map_err(io::Error::other)?;
+        write_atomic(&self.file(&claim.task), &serde_json::to_vec(claim)?).map_err(io::Error::other)
+    }
+
+    /// A failure is only logged. A stale claim endangers nothing, and the next agent removes it.
+    pub(crate) fn remove(&self, task: &TaskId) {
+        if let Err(error) = fs::remove_file(self.file(task))
+            && error.kind() != ErrorKind::NotFound
+        {
+            tracing::warn!(%task, %error, "cannot release the paths of a removed task");
+        }
+    }
+
+    /// Removes the claims of the tasks of `runtime` for which `exists` returns false.
+    pub(crate) fn retain(&self, runtime: RuntimeKind, exists: impl Fn(&TaskId) -> bool) {
+        // The next task with a claim reports an unreadable file.
+        let Ok(claims) = self.list() else { return };
+        for claim in claims {
+            if claim.is_container == (runtime == RuntimeKind::Docker) && !exists(&claim.task) {
+                self.remove(&claim.task);
+            }
+        }
+    }
+
+    fn file(&self, task: &TaskId) -> PathBuf {
+        self.directory.join(format!("{task}.json"))
+    }
+}

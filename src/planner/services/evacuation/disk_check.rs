@@ -1,0 +1,124 @@
+//! Decides when the disk of an unreachable machine must be read before the machine is destroyed, and what its
+//! data notes mean (decision 45). Removal commands and scaling rules share these decisions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_model::data_note::DataNote;
+use raptor_model::{
+    FleetLimits, MachineRecord, MachineRecords, NodeId, RequestId, Status, Timestamp, Tombstones,
+};
+
+/// Judges the data notes of one machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskCheck {
+    /// These members still have the originals of their snapshots, or can report that they are lost.
+    reachable: BTreeSet<NodeId>,
+    /// These machines are destroyed already, or run beside the checked machine instead of inside it.
+    unaffected: BTreeSet<RequestId>,
+    /// Whether a disk that the driver cannot read passes the check.
+    pub accepts_unreadable_disk: bool,
+}
+
+impl DiskCheck {
+    /// Returns `None` if `machine` needs no check. `statuses` has all members.
+    pub fn of(
+        machine: &MachineRecord,
+        statuses: &BTreeMap<NodeId, Status>,
+        machines: &MachineRecords,
+        tombstones: &Tombstones,
+    ) -> Option<Self> {
+        if !needs_disk_check(machine, statuses, machines) {
+            return None;
+        }
+
+        let scope = &machine.lifecycle.driver_scope;
+        let mut unaffected: BTreeSet<RequestId> = tombstones.keys().copied().collect();
+        for (request_id, other) in machines {
+            if scope.is_some() && other.lifecycle.driver_scope == *scope {
+                unaffected.insert(*request_id);
+            }
+        }
+
+        let alive = statuses.iter().filter(|(_, status)| **status == Status::Alive);
+        let reachable = alive.map(|(node, _)| *node).collect();
+        Some(Self { reachable, unaffected, accepts_unreadable_disk: false })
+    }
+
+    /// Whether destroying the machine may lose data. `notes` is `None` if the driver cannot read the disk.
+    pub fn finds_data(&self, notes: Option<&[DataNote]>) -> bool {
+        let Some(notes) = notes else { return !self.accepts_unreadable_disk };
+        notes.iter().any(|note| match note {
+            DataNote::Copies(store) => !self.reachable.contains(&store.owner),
+            DataNote::Guest(machine) => !self.unaffected.contains(machine),
+            DataNote::KeptSnapshots | DataNote::AppData(_) => true,
+        })
+    }
+}
+
+/// Whether `machine` may have received data on the other side of a network partition. If so, it may only be
+/// destroyed if its disk turns out to have no data. `statuses` has all members.
+pub(super) fn needs_disk_check(
+    machine: &MachineRecord,
+    statuses: &BTreeMap<NodeId, Status>,
+    machines: &MachineRecords,
+) -> bool {
+    let status = machine.node.and_then(|node| statuses.get(&node));
+    let has_joined = machine.node.is_some() && machine.lifecycle.lease.is_none();
+    match status {
+        Some(Status::Alive) => false,
+        Some(status) if has_joined || *status != Status::Booting => true,
+        None if has_joined => machine.lifecycle.may_have_unknown_data,
+        _ if !machine.is_meant_to_join() => false,
+        _ => {
+            // Nothing is known about a machine that was found without a record.
+            let lifecycle = &machine.lifecycle;
+            let is_adopted = lifecycle.lease.is_some() && lifecycle.rule.is_none();
+
+            // Otherwise, only a member that is or was missing here can have completed its creation.
+            let mut others = statuses.iter().filter(|(node, _)| Some(**node) != machine.node);
+            let is_anyone_missing =
+                others.any(|(node, status)| may_run_unseen(*node, *status, machines));
+            is_adopted || is_anyone_missing || lifecycle.may_have_unknown_data
+        }
+    }
+}
+
+/// Whether a member may be running on the other side of a network partition.
+pub fn may_run_unseen(node: NodeId, status: Status, machines: &MachineRecords) -> bool {
+    match status {
+        Status::Alive => false,
+        // After a restart of the asking agent, this status also covers old members that it has not seen since.
+        Status::Booting => !machines
+            .values()
+            .any(|machine| machine.node == Some(node) && machine.lifecycle.lease.is_some()),
+        Status::Suspect | Status::Failed | Status::Left => true,
+    }
+}
+
+/// A member that cannot be asked what it has done.
+#[derive(Debug, Clone, Copy)]
+pub struct UnreachableMember {
+    pub node: NodeId,
+    pub unreachable_for: Duration,
+}
+
+impl UnreachableMember {
+    /// Whether this member may have put data on `machine`: it runs there, or may have completed its creation.
+    pub fn may_have_used(
+        self,
+        machine: &MachineRecord,
+        now: Timestamp,
+        limits: &FleetLimits,
+    ) -> bool {
+        if machine.node == Some(self.node) {
+            return true;
+        }
+        let Some(lease) = &machine.lifecycle.lease else { return machine.node.is_none() };
+
+        // A member learns of a machine from its request, or adopts it after the driver has listed it for a while.
+        let age = now.since(machine.created_at);
+        let knows_request = lease.holder == self.node || self.unreachable_for <= age;
+        knows_request || age >= Duration::from_millis(limits.adopt_after_ms)
+    }
+}

@@ -1,0 +1,109 @@
+//! Reads the mounts that this process sees, in the format of `proc_pid_mountinfo(5)`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// The mounts of one mount namespace.
+#[derive(Debug, Clone, Default)]
+pub struct MountTable {
+    entries: Vec<MountEntry>,
+}
+
+#[derive(Debug, Clone)]
+struct MountEntry {
+    /// Identifies the file system, as `MAJOR:MINOR`.
+    device: String,
+    /// The mounted directory, as a path within its file system.
+    root: PathBuf,
+    mount_point: PathBuf,
+}
+
+impl MountTable {
+    /// Returns an empty table on a system without `/proc`.
+    pub fn read() -> Self {
+        let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
+        Self::parse(&String::from_utf8_lossy(&table))
+    }
+
+    fn parse(text: &str) -> Self {
+        let mut entries = Vec::new();
+        for line in text.lines() {
+            let fields: Vec<&str> = line.split(' ').collect();
+            if let [_, _, device, root, mount_point, ..] = fields[..] {
+                entries.push(MountEntry {
+                    device: device.to_owned(),
+                    root: unescape(root),
+                    mount_point: unescape(mount_point),
+                });
+            }
+        }
+        Self { entries }
+    }
+
+    pub fn mount_points(self) -> impl Iterator<Item = PathBuf> {
+        self.entries.into_iter().map(|entry| entry.mount_point)
+    }
+
+    /// Returns every path at which a mount shows the real path `directory`, or a part of its content.
+    pub fn aliases(&self, directory: &Path) -> Vec<PathBuf> {
+        let mut aliases = Vec::new();
+
+        let above = self.entries.iter().filter(|entry| directory.starts_with(&entry.mount_point));
+        if let Some(entry) = above.max_by_key(|entry| entry.mount_point.as_os_str().len())
+            && let Ok(inner) = directory.strip_prefix(&entry.mount_point)
+        {
+            aliases.extend(self.paths_of(&entry.device, &entry.root.join(inner)));
+        }
+
+        // A container also gets the file systems that are mounted below its directory.
+        for entry in &self.entries {
+            if entry.mount_point.starts_with(directory) && entry.mount_point != directory {
+                aliases.extend(self.paths_of(&entry.device, &entry.root));
+            }
+        }
+        aliases
+    }
+
+    /// `directory` is a path within the file system `device`.
+    fn paths_of(&self, device: &str, directory: &Path) -> Vec<PathBuf> {
+        let mut paths = Vec::new();
+        for entry in self.entries.iter().filter(|entry| entry.device == device) {
+            if entry.root.starts_with(directory) {
+                paths.push(entry.mount_point.clone());
+            } else if let Ok(inner) = directory.strip_prefix(&entry.root) {
+                paths.push(entry.mount_point.join(inner));
+            }
+        }
+        paths
+    }
+}
+
+fn unescape(field: &str) -> PathBuf {
+    let text = field.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n");
+    text.replace("\\134", "\\").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_is_found_behind_each_bind_mount() {
+        let table = MountTable::parse(
+            "1 0 8:1 / / rw\n\
+             2 1 8:2 / /mnt/my\\040disk rw\n\
+             3 1 8:2 /media /srv/media rw\n\
+             4 1 8:2 /media/films/new /new rw",
+        );
+
+        for (directory, expected) in [
+            ("/opt", &["/opt"][..]),
+            ("/srv/media/films", &["/mnt/my disk/media/films", "/srv/media/films", "/new"]),
+            ("/srv", &["/srv", "/mnt/my disk/media", "/srv/media", "/new"]),
+            ("/mnt/my disk/other", &["/mnt/my disk/other"]),
+        ] {
+            let expected: Vec<&Path> = expected.iter().map(Path::new).collect();
+            assert_eq!(table.aliases(Path::new(directory)), expected);
+        }
+    }
+}
