@@ -70,6 +70,19 @@ pub trait TaskRuntime: Send + Sync {
         Ok(None)
     }
 
+    /// Returns the driver options with which a volume was created, or `None` if the engine lacks the volume.
+    async fn volume_options(
+        &self,
+        _name: &str,
+    ) -> Result<Option<BTreeMap<String, String>>, TaskError> {
+        Ok(None)
+    }
+
+    /// Whether a read-only mount also protects the file systems that are mounted below its source.
+    async fn is_read_only_recursive(&self) -> Result<bool, TaskError> {
+        Ok(false)
+    }
+
     /// Sets a task up. Nothing of it runs, also after a reboot.
     async fn create(&self, _spec: &TaskSpec) -> Result<(), TaskError> {
         Ok(())

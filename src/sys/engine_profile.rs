@@ -4,12 +4,15 @@ use serde_json::Value;
 
 /// The default is Docker with its default settings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools)] // They are independent of each other.
 pub struct EngineProfile {
     pub is_podman: bool,
     /// Whether containers can only read files that are labelled for them.
     pub uses_selinux: bool,
     /// Whether systemd stops the containers at a shutdown, because the engine leaves them running.
     pub systemd_stops_containers: bool,
+    /// Whether `:ro` also covers the file systems below the source. That needs Docker 25 and Linux 5.12.
+    pub is_read_only_recursive: bool,
 }
 
 /// An engine, or a setting of an engine, with which raptor cannot run tasks.
@@ -71,8 +74,17 @@ impl EngineProfile {
             is_podman,
             uses_selinux: has_option("name=selinux"),
             systemd_stops_containers: outlive_engine && info["CgroupDriver"] == "systemd",
+            is_read_only_recursive: !is_podman
+                && is_at_least(&info["ServerVersion"], [25, 0])
+                && is_at_least(&info["KernelVersion"], [5, 12]),
         })
     }
+}
+
+/// Compares the major and minor number of a version such as `6.1.0-18-amd64`.
+fn is_at_least(version: &Value, minimum: [u32; 2]) -> bool {
+    let parts = version.as_str().unwrap_or_default().split(['.', '-']);
+    parts.map_while(|part| part.parse::<u32>().ok()).ge(minimum)
 }
 
 #[cfg(test)]
@@ -93,6 +105,18 @@ mod tests {
     }
 
     #[test]
+    fn read_only_mounts_are_recursive_only_with_a_recent_engine_and_kernel() {
+        for (engine, kernel, expected) in [
+            ("26.1.5+dfsg1", "6.1.0-18-amd64", true),
+            ("20.10.24", "6.1.0", false),
+            ("25.0.0", "5.4.0", false),
+        ] {
+            let info = json!({"ServerVersion": engine, "KernelVersion": kernel});
+            assert_eq!(EngineProfile::from_info(&info).unwrap().is_read_only_recursive, expected);
+        }
+    }
+
+    #[test]
     fn systemd_stops_dockers_containers_only_with_live_restore() {
         for (driver, live_restore, expected) in
             [("systemd", true, true), ("systemd", false, false), ("cgroupfs", true, false)]
@@ -108,8 +132,12 @@ mod tests {
         assert_eq!(EngineProfile::from_info(&docker), Ok(EngineProfile::default()));
 
         let podman = json!({"Rootless": false, "SecurityOptions": ["name=selinux"], "CgroupDriver": "systemd"});
-        let expected =
-            EngineProfile { is_podman: true, uses_selinux: true, systemd_stops_containers: true };
+        let expected = EngineProfile {
+            is_podman: true,
+            uses_selinux: true,
+            systemd_stops_containers: true,
+            is_read_only_recursive: false,
+        };
         assert_eq!(EngineProfile::from_info(&podman), Ok(expected));
     }
 }

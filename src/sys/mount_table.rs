@@ -16,6 +16,7 @@ struct MountEntry {
     /// The mounted directory, as a path within its file system.
     root: PathBuf,
     mount_point: PathBuf,
+    is_writable: bool,
 }
 
 impl MountTable {
@@ -25,15 +26,17 @@ impl MountTable {
         Self::parse(&String::from_utf8_lossy(&table))
     }
 
-    fn parse(text: &str) -> Self {
+    /// Ignores malformed lines.
+    pub fn parse(text: &str) -> Self {
         let mut entries = Vec::new();
         for line in text.lines() {
             let fields: Vec<&str> = line.split(' ').collect();
-            if let [_, _, device, root, mount_point, ..] = fields[..] {
+            if let [_, _, device, root, mount_point, options, ..] = fields[..] {
                 entries.push(MountEntry {
                     device: device.to_owned(),
                     root: unescape(root),
                     mount_point: unescape(mount_point),
+                    is_writable: options.starts_with("rw"),
                 });
             }
         }
@@ -42,6 +45,12 @@ impl MountTable {
 
     pub fn mount_points(self) -> impl Iterator<Item = PathBuf> {
         self.entries.into_iter().map(|entry| entry.mount_point)
+    }
+
+    /// The mount points of the writable file systems below the real path `directory`.
+    pub fn writable_below(&self, directory: &Path) -> Vec<PathBuf> {
+        let writable = self.entries_below(directory).filter(|entry| entry.is_writable);
+        writable.map(|entry| entry.mount_point.clone()).collect()
     }
 
     /// Returns every path at which a mount shows the real path `directory`, or a part of its content.
@@ -56,12 +65,16 @@ impl MountTable {
         }
 
         // A container also gets the file systems that are mounted below its directory.
-        for entry in &self.entries {
-            if entry.mount_point.starts_with(directory) && entry.mount_point != directory {
-                aliases.extend(self.paths_of(&entry.device, &entry.root));
-            }
+        for entry in self.entries_below(directory) {
+            aliases.extend(self.paths_of(&entry.device, &entry.root));
         }
         aliases
+    }
+
+    fn entries_below(&self, directory: &Path) -> impl Iterator<Item = &MountEntry> {
+        self.entries.iter().filter(move |entry| {
+            entry.mount_point.starts_with(directory) && entry.mount_point != directory
+        })
     }
 
     /// `directory` is a path within the file system `device`.

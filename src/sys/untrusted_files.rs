@@ -38,6 +38,8 @@ pub struct ResolvedPath {
     /// The real path of each directory in which a name was looked up. Whoever writes one of them can redirect
     /// the path.
     pub traversed: BTreeSet<PathBuf>,
+    /// The real path of each link that was followed.
+    pub links: Vec<PathBuf>,
     /// `None` if the path enters no untrusted directory, so that it can be opened as usual.
     pub untrusted: Option<UntrustedPath>,
 }
@@ -77,7 +79,7 @@ pub fn resolve(path: &Path, is_untrusted: impl Fn(&Path) -> bool) -> io::Result<
     let mut resolved = PathBuf::new();
     let mut entered: Option<PathBuf> = None;
     let mut has_left = false;
-    let mut links = 0;
+    let mut links = Vec::new();
 
     loop {
         let mut components = remaining.components();
@@ -98,8 +100,8 @@ pub fn resolve(path: &Path, is_untrusted: impl Fn(&Path) -> bool) -> io::Result<
             if is_untrusted(&resolved) && resolved.is_dir() {
                 entered = Some(resolved.clone());
             } else if let Ok(destination) = fs::read_link(&resolved) {
-                links += 1;
-                if links > LINKS_MAX {
+                links.push(resolved.clone());
+                if links.len() > LINKS_MAX {
                     return Err(Errno::LOOP.into());
                 }
                 resolved.pop();
@@ -118,7 +120,7 @@ pub fn resolve(path: &Path, is_untrusted: impl Fn(&Path) -> bool) -> io::Result<
         let rest = resolved.strip_prefix(&directory).map_err(io::Error::other)?.to_owned();
         untrusted = Some(UntrustedPath { directory, rest });
     }
-    Ok(ResolvedPath { real: resolved, traversed, untrusted })
+    Ok(ResolvedPath { real: resolved, traversed, links, untrusted })
 }
 
 /// Opens the regular file or directory at the relative `path` for reading, without following any link.

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use raptor_api::deploy::records_with_removed;
+use raptor_api::request::Evict;
 use raptor_api::snapshots::RefuseData;
 use raptor_api::{
     AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientError, DocumentChange, WriteRequest,
@@ -148,7 +150,8 @@ impl StepRunner {
         check: &DiskCheck,
     ) -> Result<()> {
         let compute = self.executor.compute(&record.compute_type)?;
-        if may_have_data(compute.as_ref(), request_id, check).await? {
+        let apps = records_with_removed(&self.client.document().await?);
+        if may_have_data(compute.as_ref(), request_id, check, &apps).await? {
             bail!(
                 "{name} may have data that the reachable members have not heard of, so it stays: bring it \
                  back, or give up that data with `raptor destroy --force {name}`",
@@ -160,6 +163,13 @@ impl StepRunner {
 
     async fn evict(&self, node: NodeId, spares_data: bool) -> Result<(), ClientError> {
         if spares_data {
+            // The plan of `raptor evict` asks all members, which a cluster without apps can do without.
+            if !records_with_removed(&self.client.document().await?).is_empty() {
+                return self
+                    .client
+                    .send_eviction(Evict { node: node.to_string(), force: false })
+                    .await;
+            }
             self.client.call(&RefuseData { node }).await?;
         }
         self.client.force_evict(&node.to_string()).await

@@ -10,7 +10,7 @@ use raptor_api::snapshots::{
     GetComputers, GetDataRefusal, GetEngineId, PlanEvacuation, PlanMoves, RefuseData,
 };
 use raptor_api::{AgentError, VolumeReport};
-use raptor_model::{Member, Name, NodeId, Status};
+use raptor_model::{AppRecords, Member, Name, NodeId, Status};
 use raptor_planner::services::evacuation::{
     Contact, Departure, EvacuationPlan, FoundVolume, VolumeListing,
 };
@@ -124,6 +124,11 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
         departure.volumes.extend(list_volumes(&agent, &others).await);
     }
 
+    // An unreachable member lists nothing, but may have the last copy of a volume that its owner has lost.
+    let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
+    let owners = unlisted_owners(&departure, &apps);
+    departure.volumes.extend(list_volumes(&agent, &owners).await);
+
     // A worker's list may only add losses. It proves neither that a volume is gone, nor that one stays.
     for worker in &workers {
         let Some(listing) = departure.volumes.get_mut(worker) else { continue };
@@ -219,6 +224,20 @@ fn leaving(request: &PlanEvacuation, seen: &FleetObservation) -> BTreeMap<NodeId
         }
     }
     leaving
+}
+
+/// The reachable members that have a leaving standby, and have not listed their volumes yet.
+fn unlisted_owners(departure: &Departure, apps: &AppRecords) -> BTreeSet<NodeId> {
+    let mut owners = BTreeSet::new();
+    for (owner, standbys) in apps.values().flat_map(|record| &record.standbys) {
+        if departure.reachable.contains(owner)
+            && !departure.volumes.contains_key(owner)
+            && standbys.iter().any(|standby| departure.leaving.contains_key(standby))
+        {
+            owners.insert(*owner);
+        }
+    }
+    owners
 }
 
 fn reachable_owners(departure: &Departure) -> BTreeSet<NodeId> {

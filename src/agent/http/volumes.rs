@@ -10,7 +10,8 @@ use raptor_api::request::{
 };
 use raptor_api::volume_history::DeletedVolume;
 use raptor_api::{AgentError, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
-use raptor_model::{EventKind, Member, NodeId, Status};
+use raptor_model::{EventKind, MachineAccess, Member, NodeId, Status};
+use raptor_planner::machines::ADOPTED;
 use raptor_planner::services::volumes::app_volumes;
 use raptor_sys::task::spawn;
 use tokio::time::timeout;
@@ -118,10 +119,44 @@ async fn remove(agent: AgentContext, request: RemoveVolume) -> Result<(), AgentE
         let RemoveVolume(volume) = request;
         let node = other_member(&agent, &volume).await?.unwrap_or(agent.me());
         let name = volume.name.clone();
+        if volume.driver == VolumeDriver::Docker {
+            check_unused_on_engine(&agent, &name, node).await?;
+        }
         agent.call(node, &RemoveOwnVolume(volume)).await?;
         record_removal(&agent, &name, node).await
     });
     removal.await.map_err(|error| AgentError::Bug(error.to_string()))?
+}
+
+/// Fails if an app uses the Docker volume `name` on another member that shares the engine of `node`.
+async fn check_unused_on_engine(
+    agent: &AgentContext,
+    name: &str,
+    node: NodeId,
+) -> Result<(), AgentError> {
+    let fleet = agent.handle().ask(Command::Fleet).await?;
+    // A container or a virtual machine shares its computer, but has an engine of its own.
+    let has_own_engine = |member: NodeId| {
+        fleet.machines.values().any(|machine| {
+            let is_local = matches!(machine.access, Some(MachineAccess::Local { .. }));
+            machine.node == Some(member) && !is_local && machine.compute_type != ADOPTED
+        })
+    };
+
+    let apps = agent.handle().ask(Command::Apps).await?;
+    for volume in app_volumes(&apps) {
+        let Some(owner) = volume.node.filter(|owner| *owner != node) else { continue };
+        let shares_engine = fleet.computers.is_shared(owner, node)
+            && !has_own_engine(owner)
+            && !has_own_engine(node);
+        if volume.name == name && volume.is_container && shares_engine {
+            return Err(AgentError::Conflict(format!(
+                "the volume {name} is used by {} on another member of the same Docker engine",
+                volume.app
+            )));
+        }
+    }
+    Ok(())
 }
 
 async fn remove_own(agent: AgentContext, request: RemoveOwnVolume) -> Result<(), AgentError> {

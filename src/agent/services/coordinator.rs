@@ -43,6 +43,7 @@ use crate::services::app::{
 };
 use crate::services::copy_records::{assess, awaits_news, changed_standbys, checked_leftovers};
 use crate::services::data_records::changed_data;
+use crate::services::deploy_arrivals::DeployArrivals;
 use crate::services::handle::AppsHandle;
 use crate::services::hooks::AppHooks;
 use crate::services::jobs;
@@ -287,7 +288,7 @@ impl Coordinator {
             self.check_worker(term, (*node, &grant), records, &mut known.report);
         }
         term.read_apps(records, &self.vault, &reports);
-        let (views, members) = term.views(now, seen, &reports);
+        let (views, members) = term.views(now, seen, &reports, &self.apps.deploy_arrivals);
         let mut plans = plan_all(&views, &members);
         for (name, plan) in &mut plans {
             let app = (name.as_str(), &term.known[name].record);
@@ -595,6 +596,7 @@ impl Term {
         now: Moment,
         seen: &Membership,
         reports: &KnownReports,
+        arrivals: &DeployArrivals,
     ) -> (BTreeMap<String, AppView>, MemberViews) {
         let mut members = MemberViews::new();
         for (node, member) in &seen.members {
@@ -607,6 +609,7 @@ impl Term {
         for (name, app) in &self.known {
             let mut view = app.view(name, reports, is_member_missing(app, seen));
             view.ignore_suspects(&members);
+            view.ignore_earlier_start_errors(arrivals.age(name, &view.desired));
             let is_quiet = self.is_quiet(now, name, seen);
             views.insert(name.clone(), AppView { awaits_engine, is_quiet, ..view });
         }

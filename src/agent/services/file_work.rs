@@ -13,6 +13,7 @@ use raptor_model::manifest::Manifest;
 use raptor_model::service::Mount;
 use raptor_model::{AppRecord, ServiceSpec};
 use raptor_sys::files::{OWN_PROGRAM, installed_program};
+use raptor_sys::mount_table::MountTable;
 use raptor_sys::pinned_mounts::MountPins;
 use raptor_sys::task::spawn;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -174,7 +175,7 @@ impl FileWork {
                 outcome(data_guard::create_as_docker(&path))
             }
             Self::CreateBootMarker => answer(boot_marker::create()),
-            Self::ClaimMounts(request) => outcome(request.perform()),
+            Self::ClaimMounts(request) => outcome(request.perform(&MountTable::read())),
             Self::PinMounts { home, pins, sources } => {
                 outcome(nested_mounts::create_pins(&home, &pins, &sources))
             }

@@ -185,14 +185,13 @@ impl KnownTask {
         else {
             return false;
         };
-        // A restart of the engine may give a failed container further attempts.
-        let may_be_retried = match service.restart.condition {
-            RestartCondition::Never => false,
-            RestartCondition::OnFailure => exit.code != Some(0),
-            RestartCondition::Unset => !self.is_job && exit.code != Some(0),
-            RestartCondition::Always => !self.is_job,
-        };
-        self.has_ended_for_good(exit) && !may_be_retried
+        // A restart of the engine gives a failed job further attempts. It also resumes any other service, whose
+        // exit may have been part of a shutdown.
+        match service.restart.condition {
+            RestartCondition::Never => true,
+            RestartCondition::OnFailure => self.is_job && exit.code == Some(0),
+            RestartCondition::Unset | RestartCondition::Always => self.is_job,
+        }
     }
 
     pub(super) fn phase(&self) -> Option<&TaskPhase> {

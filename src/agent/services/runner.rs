@@ -4,6 +4,7 @@
 //! reported for as long as the future lives, and the future ends only when nothing of the task can run any
 //! more. The planner relies on this when it gives a volume to a successor.
 
+mod mounts;
 mod one_off;
 
 use std::future::pending;
@@ -25,7 +26,7 @@ use raptor_sys::lease_file;
 use raptor_sys::retry::retry_until;
 use raptor_sys::task::spawn_blocking;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::exec::process;
 use crate::services::boot_marker;
@@ -35,7 +36,7 @@ use crate::services::data_guard::{DataGuard, volumes};
 use crate::services::gateway::{GatewayLink, OpenTraffic};
 use crate::services::known_task::KnownTask;
 use crate::services::logs::PreviousLogs;
-use crate::services::nested_mounts::{self, ClaimRequest, MountClaims};
+use crate::services::nested_mounts;
 use crate::services::project_folder::TaskFiles;
 use crate::services::runtime_watch::{RuntimeWatch, explain};
 use crate::services::takeover::Takeovers;
@@ -50,10 +51,6 @@ const FETCH_VALIDITY: Duration = Duration::from_secs(300);
 /// How long a task waits for the document to say that its data has come to this member, and for a lease.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(30);
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// How long a task waits for a deploy to replace an old task whose mounts conflict with its own.
-const MOUNT_CONFLICT_TIMEOUT: Duration = Duration::from_secs(45);
-const MOUNT_CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const STOP_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -143,7 +140,13 @@ impl TaskRunner {
         if self.task.borrow().is_starting {
             drop(self.unless_stopped(self.await_adopted_start()).await);
         }
-        if self.unless_stopped(self.supervise(&[])).await.is_err() {
+        let supervision = async {
+            tokio::select! {
+                () = self.supervise(&[]) => {}
+                () = self.stop_if_unclaimed() => {}
+            }
+        };
+        if self.unless_stopped(supervision).await.is_err() {
             self.remove().await;
         }
         self.context.preparer.forget(&self.id).await;
@@ -208,7 +211,7 @@ impl TaskRunner {
             self.unless_stopped(self.await_release()).await?.map_err(StepAbort::Failed)?;
         }
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
-        self.claim_mounts(&revision).await?;
+        self.claim_mounts(&revision, &spec).await?;
 
         let takeovers = &self.context.takeovers;
         takeovers.make_room(&revision, self.id.service()).await.map_err(StepAbort::Failed)?;
@@ -271,35 +274,6 @@ impl TaskRunner {
         waited.map(drop).map_err(|_| {
             "its member cannot end `failover` until its standby or witness answers; bring one back, or evict them".to_owned()
         })
-    }
-
-    /// Waits until the task can neither redirect the mount of another task, nor have a mount redirected.
-    async fn claim_mounts(&self, revision: &Arc<AppSpec>) -> Result<(), StepAbort> {
-        let TaskPreparer { home, vault, .. } = &self.context.preparer;
-        let mut app = Arc::clone(revision);
-        if app.volumes.values().any(|volume| !volume.driver_options.is_empty()) {
-            app = vault.open_all_services(&app);
-        }
-        let Some(request) = ClaimRequest::new(home, &self.id, &app) else { return Ok(()) };
-
-        let deadline = Instant::now() + MOUNT_CONFLICT_TIMEOUT;
-        // A stop waits for each attempt, which would otherwise write its claim after the task is gone.
-        while let Some(conflict) = request.submit().await.map_err(StepAbort::Failed)? {
-            if !conflict.may_end_with_deploy(&self.id) || Instant::now() >= deadline {
-                return Err(StepAbort::Failed(conflict.to_string()));
-            }
-            self.update(|task| {
-                "waits for an old task that shares its paths".clone_into(&mut task.stage);
-            });
-            self.unless_stopped(sleep(MOUNT_CONFLICT_POLL_INTERVAL)).await?;
-        }
-        Ok(())
-    }
-
-    /// The container of a finished job stays for its logs, and must not keep other tasks from starting.
-    async fn release_mounts_when_finished(&self) {
-        self.wait_for(|task| task.is_finished().then_some(())).await;
-        MountClaims::of(&self.context.preparer.home).remove(&self.id);
     }
 
     /// Whether the task was probably started with a lease. The engine refuses one that lacks it.

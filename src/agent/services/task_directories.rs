@@ -31,22 +31,19 @@ impl TaskDirectories {
     ///
     /// # Errors
     ///
-    /// Fails if one of their lists exists, but cannot be read.
+    /// Fails if the list exists, but cannot be read.
     pub fn load(home: &Path) -> io::Result<Self> {
-        let mut written = BTreeSet::new();
-        for home in Home::new(outermost_home(home)).with_local_machines()? {
-            written.extend(read_list(&home)?);
-        }
+        let written = read_list(&Home::new(outermost_home(home)))?;
         Ok(Self { written: with_aliases(&written, &MountTable::read()) })
     }
 
-    /// Adds real paths to the list of the member in `home`.
+    /// Adds real paths to the list. `local` members share one list, because a link outlives its member too.
     ///
     /// # Errors
     ///
     /// Fails if the list cannot be read or written.
     pub fn remember(home: &Path, directories: BTreeSet<PathBuf>) -> io::Result<()> {
-        let home = Home::new(home);
+        let home = Home::new(outermost_home(home));
         if directories.is_subset(&read_list(&home)?) {
             return Ok(());
         }

@@ -290,7 +290,7 @@ impl TaskRuntime for FakeRuntime {
     }
 }
 
-fn exited(code: i32) -> TaskPhase {
+pub(super) fn exited(code: i32) -> TaskPhase {
     TaskPhase::Exited { exit: TaskExit { code: Some(code), ..TaskExit::default() } }
 }
 
@@ -375,6 +375,10 @@ pub(super) struct Member {
 }
 
 impl Member {
+    pub(super) fn home(&self) -> Home {
+        Home::new(self.folder.path())
+    }
+
     pub(super) fn apps(&self) -> AppsHandle {
         lock(&self.agent).as_ref().unwrap().0.clone()
     }

@@ -18,7 +18,8 @@ use tokio::sync::oneshot;
 
 use crate::services::LogEvent;
 use crate::services::handle::Orders;
-use crate::services::testing::{Call, Cluster, pass};
+use crate::services::nested_mounts::MountClaims;
+use crate::services::testing::{Call, Cluster, exited, pass};
 
 mod problems;
 mod updates;
@@ -705,4 +706,34 @@ async fn move_ends_without_its_command_and_pins_no_later_replica() {
     cluster.edit(|apps| apps["shop"]["scale"]["main"] = json!(2));
     pass(10).await;
     assert_eq!(cluster.record("shop").nodes["main"].len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn task_keeps_its_mount_claim_while_it_can_run_and_is_replaced_without_one() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut service = db("one");
+    service.mounts[0].source =
+        MountSource::HostPath { path: directory.path().display().to_string() };
+    service.mounts[0].read_only = true;
+    let cluster = running(service).await;
+    let member = &cluster.members[0];
+    let claims = MountClaims::of(&member.home());
+    let restart_agent = async || {
+        cluster.kill_agent(0);
+        cluster.start_agent(0);
+        pass(60).await;
+    };
+
+    restart_agent().await;
+    assert_eq!(member.states(), ["shop.main.1.1 ready"]);
+
+    claims.remove(&"shop.main.1.1".parse().unwrap());
+    restart_agent().await;
+    assert_eq!(member.states(), ["shop.main.1.2 ready"]);
+
+    // A boot resumes a server that has exited with status 0.
+    let id = "shop.main.1.2".parse().unwrap();
+    member.docker.change_tasks(|tasks| tasks.get_mut(&id).unwrap().phase = exited(0));
+    pass(5).await;
+    assert!(!claims.is_missing(&id));
 }

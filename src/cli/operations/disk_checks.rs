@@ -9,11 +9,12 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
 use raptor_api::ApiClient;
+use raptor_api::deploy::records_with_removed;
 use raptor_api::error::chain;
 use raptor_machines::compute::Driver;
 use raptor_machines::executor::machine_records::{machines, tombstones};
 use raptor_machines::executor::may_have_data;
-use raptor_model::{Name, Plan, PlanAction, RequestId};
+use raptor_model::{AppRecords, Name, Plan, PlanAction, RequestId};
 use raptor_planner::services::evacuation::{DiskCheck, Loss};
 
 use crate::cli::configuration;
@@ -71,6 +72,7 @@ impl DiskChecks {
         }
         let document = client.document().await?;
         let records = machines(&document);
+        let apps = records_with_removed(&document);
         let destroyed = tombstones(&document);
         let members = client.members().await?;
         let statuses = members.iter().map(|member| (member.id, member.status)).collect();
@@ -80,7 +82,7 @@ impl DiskChecks {
             if self.drivers.contains_key(request_id)
                 && let Some(check) = DiskCheck::of(record, &statuses, &records, &destroyed)
             {
-                checks.push(self.check(globals, *request_id, &record.name, check));
+                checks.push(self.check(globals, *request_id, &record.name, check, &apps));
             }
         }
         let losses: Vec<Option<Loss>> =
@@ -94,9 +96,10 @@ impl DiskChecks {
         request_id: RequestId,
         name: &Name,
         check: DiskCheck,
+        apps: &AppRecords,
     ) -> Option<Loss> {
         let verdict = match self.drivers.get(&request_id)? {
-            Ok(driver) => may_have_data(driver.as_ref(), request_id, &check)
+            Ok(driver) => may_have_data(driver.as_ref(), request_id, &check, apps)
                 .await
                 .map_err(|error| chain(&error)),
             Err(why) => Err(why.clone()),

@@ -14,8 +14,8 @@ use raptor_gateway::client::GatewayClient;
 use raptor_model::gateway::GatewayPart;
 use raptor_model::snapshot::StoreId;
 use raptor_model::{
-    ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction,
-    RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
+    AppRecords, ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan,
+    PlanAction, RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
 };
 use raptor_planner::services::evacuation::DiskCheck;
 use raptor_store::document::MEMBERS;
@@ -99,9 +99,10 @@ pub async fn may_have_data(
     driver: &dyn Driver,
     request_id: RequestId,
     check: &DiskCheck,
+    apps: &AppRecords,
 ) -> Result<bool, ComputeError> {
     match driver.find(request_id).await? {
-        Some(machine) => Ok(check.finds_data(driver.data_notes(&machine).await?.as_deref())),
+        Some(machine) => Ok(check.finds_data(driver.data_notes(&machine).await?.as_deref(), apps)),
         None => Ok(false),
     }
 }

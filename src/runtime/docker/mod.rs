@@ -15,6 +15,7 @@ mod seccomp;
 mod status;
 mod time;
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -89,6 +90,14 @@ struct Shared {
     networks: Mutex<()>,
     /// Extends the lock `networks` to the other members that use the engine.
     network_lock: PathBuf,
+}
+
+/// The needed parts of `GET /volumes/NAME`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Volume {
+    labels: Option<Labels>,
+    options: Option<BTreeMap<String, String>>,
 }
 
 impl DockerRuntime {
@@ -272,6 +281,12 @@ impl DockerRuntime {
         Ok(())
     }
 
+    async fn find_volume(&self, name: &str) -> Result<Option<Volume>, TaskError> {
+        let path = format!("/volumes/{}", encode(name));
+        let found = async { self.engine().await?.get::<Volume>(&path).await };
+        found.await.map_err(TaskError::new(None, "look for a volume"))
+    }
+
     async fn check_external_volumes(&self, spec: &TaskSpec) -> Result<(), TaskCause> {
         for (name, target) in arguments::external_volumes(spec) {
             let path = format!("/volumes/{}", encode(&name));
@@ -342,15 +357,20 @@ impl TaskRuntime for DockerRuntime {
     }
 
     async fn volume_labels(&self, name: &str) -> Result<Option<Labels>, TaskError> {
-        #[derive(Deserialize)]
-        #[serde(rename_all = "PascalCase")]
-        struct Volume {
-            labels: Option<Labels>,
-        }
-        let path = format!("/volumes/{}", encode(name));
-        let found = async { self.engine().await?.get::<Volume>(&path).await };
-        let found = found.await.map_err(TaskError::new(None, "look for a volume"))?;
-        Ok(found.map(|volume| volume.labels.unwrap_or_default()))
+        Ok(self.find_volume(name).await?.map(|volume| volume.labels.unwrap_or_default()))
+    }
+
+    async fn volume_options(
+        &self,
+        name: &str,
+    ) -> Result<Option<BTreeMap<String, String>>, TaskError> {
+        Ok(self.find_volume(name).await?.map(|volume| volume.options.unwrap_or_default()))
+    }
+
+    async fn is_read_only_recursive(&self) -> Result<bool, TaskError> {
+        let profile =
+            self.profile().await.map_err(TaskError::new(None, "ask for the engine's version"))?;
+        Ok(profile.is_read_only_recursive)
     }
 
     async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {

@@ -22,32 +22,36 @@ pub(super) struct MountClaim {
     pub(super) written: BTreeSet<PathBuf>,
     /// The source of each pinned mount, by the mount's target.
     pub(super) pinned: BTreeMap<String, PathBuf>,
-    pub(super) unpinned: Vec<UnpinnedMount>,
+    pub(super) dependencies: Vec<PathDependency>,
 }
 
-/// A mount whose source the engine resolves at every start of the container.
+/// The directories that no task may write, because a mount is found through them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct UnpinnedMount {
+pub(super) struct PathDependency {
     /// The source as the Compose file has it.
     pub(super) source: String,
-    /// The real paths of the directories that lead to the source.
+    /// Real paths. For a pinned mount, these are only the directories above the links that it follows.
     pub(super) traversed: BTreeSet<PathBuf>,
     pub(super) obstacle: Option<PinObstacle>,
 }
 
-/// Why the agent cannot pin a mount.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// Why a pin cannot protect a mount.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum PinObstacle {
     AgentIsNotRoot,
     /// The engine mounts the `device` of a volume by itself.
     VolumeDevice,
+    /// The source leads through a link, which the next pin could not tell from a planted link.
+    Link {
+        real_path: PathBuf,
+    },
 }
 
 /// A mount of `reader` that `writer` could redirect by planting a link in `directory`.
 #[derive(Debug, Serialize, Deserialize)]
 struct ExposedMount {
     reader: TaskId,
-    mount: UnpinnedMount,
+    mount: PathDependency,
     writer: TaskId,
     directory: PathBuf,
 }
@@ -72,7 +76,7 @@ impl MountClaim {
 
     fn mounts_exposed_to(&self, writer: &Self) -> Vec<ExposedMount> {
         let mut exposed = Vec::new();
-        for mount in &self.unpinned {
+        for mount in &self.dependencies {
             if let Some(directory) = mount.traversed.intersection(&writer.written).next() {
                 exposed.push(ExposedMount {
                     reader: self.task.clone(),
@@ -87,6 +91,11 @@ impl MountClaim {
 }
 
 impl MountConflict {
+    /// Whether pins could protect all exposed mounts.
+    pub(super) fn ends_with_restart(&self) -> bool {
+        self.exposed.iter().all(|exposed| exposed.mount.obstacle.is_none())
+    }
+
     /// Whether `task` conflicts only with other tasks of its own app, which the same deploy may replace.
     pub(crate) fn may_end_with_deploy(&self, task: &TaskId) -> bool {
         self.exposed.iter().all(|ExposedMount { reader, writer, .. }| {
@@ -112,13 +121,19 @@ impl fmt::Display for MountConflict {
             name(reader)
         )?;
 
-        match mount.obstacle {
+        match &mount.obstacle {
             Some(PinObstacle::AgentIsNotRoot) => formatter.write_str(
                 "; only an agent that runs as root can prevent that: mount the outer directory with `:ro`, or \
                  mount only one of the two",
             ),
             Some(PinObstacle::VolumeDevice) => {
                 write!(formatter, ": mount {source} by its path instead of a volume")
+            }
+            Some(PinObstacle::Link { real_path }) => {
+                write!(formatter, ": {source} leads through a link, so mount {} instead", real_path.display())
+            }
+            None if reader.is_one_off() => {
+                write!(formatter, ": deploy again when `raptor service run {}` has finished", name(reader))
             }
             None => {
                 let readers: BTreeSet<String> = self.exposed.iter().map(|exposed| name(&exposed.reader)).collect();
@@ -145,6 +160,10 @@ impl MountClaims {
 
     pub(super) fn get(&self, task: &TaskId) -> io::Result<Option<MountClaim>> {
         read_json(&self.file(task))
+    }
+
+    pub(crate) fn is_missing(&self, task: &TaskId) -> bool {
+        matches!(self.get(task), Ok(None))
     }
 
     pub(super) fn list(&self) -> io::Result<Vec<MountClaim>> {

@@ -2,6 +2,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use raptor_runtime::RuntimeKind;
+use raptor_sys::mount_table::MountTable;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -13,6 +14,7 @@ struct Host {
     /// The `local` member that runs the next task.
     member: &'static str,
     is_root: bool,
+    table: MountTable,
 }
 
 impl Host {
@@ -20,7 +22,7 @@ impl Host {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir_all(root.path().join("data/sub")).unwrap();
         symlink("data", root.path().join("alias")).unwrap();
-        Self { root, member: "one", is_root: true }
+        Self { root, member: "one", is_root: true, table: MountTable::default() }
     }
 
     fn home(&self) -> Home {
@@ -53,7 +55,7 @@ impl Host {
         let mut request =
             ClaimRequest::new(&self.home(), &task, &serde_json::from_value(app).unwrap()).unwrap();
         request.is_root = self.is_root;
-        if let Some(conflict) = request.perform().map_err(|error| error.to_string())? {
+        if let Some(conflict) = request.perform(&self.table).map_err(|error| error.to_string())? {
             return Err(conflict.to_string());
         }
         Ok(MountClaims::of(&self.home()).get(&task).unwrap().unwrap().pinned.into_keys().collect())
@@ -111,7 +113,25 @@ fn mount_depends_on_the_directory_of_a_link_that_it_follows() {
 
     host.start("shop.reader", &["data/link:ro"]).unwrap();
 
-    host.assert_rejected("files.writer", &["data"], "shop/reader");
+    host.assert_rejected("files.writer", &["data"], "/elsewhere instead");
+
+    // The rejected writer has planted nothing, so the link stays trusted.
+    host.stop("shop.reader");
+    host.start("shop.reader", &["data/link:ro"]).unwrap();
+}
+
+#[test]
+fn disk_below_a_read_only_mount_counts_as_written_on_an_old_engine() {
+    let mut host = Host::new();
+    host.table =
+        MountTable::parse(&format!("2 1 8:2 / {}/data/sub rw", host.root.path().display()));
+
+    host.start("files.browser", &["data:ro"]).unwrap();
+
+    assert_eq!(
+        host.start("shop.reader", &["data/other", "data/sub/films"]).unwrap(),
+        ["data/sub/films"]
+    );
 }
 
 #[test]
@@ -133,10 +153,11 @@ fn mount_that_cannot_be_pinned_never_runs_beside_its_writer() {
 
 #[test]
 fn link_is_not_followed_after_its_writer_is_gone() {
-    let host = Host::new();
+    let mut host = Host::new();
     host.start("files.writer", &["data"]).unwrap();
     symlink("/", host.root.path().join("data/planted")).unwrap();
-    host.stop("files.writer");
+    fs::remove_dir_all(host.home().root()).unwrap();
+    host.member = "two";
 
     host.assert_rejected("shop.reader", &["data/planted:ro"], "planted is a link");
     host.assert_rejected("shop.reader", &["data/planted/..:ro"], "without `..`");

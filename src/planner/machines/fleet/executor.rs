@@ -51,7 +51,7 @@ pub enum FleetStep {
     /// Evict a member. It may be gone already.
     Evict {
         node: NodeId,
-        /// Whether the step fails if the member objects that it has data.
+        /// Whether the step fails if the eviction would give up data.
         spares_data: bool,
     },
     Destroy {

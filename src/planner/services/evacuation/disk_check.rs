@@ -5,15 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_model::data_note::DataNote;
+use raptor_model::snapshot::StoreId;
 use raptor_model::{
-    FleetLimits, MachineRecord, MachineRecords, NodeId, RequestId, Status, Timestamp, Tombstones,
+    AppRecords, FleetLimits, MachineRecord, MachineRecords, NodeId, RequestId, Status, Timestamp,
+    Tombstones,
 };
 
 /// Judges the data notes of one machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskCheck {
-    /// These members still have the originals of their snapshots, or can report that they are lost.
-    reachable: BTreeSet<NodeId>,
+    statuses: BTreeMap<NodeId, Status>,
     /// These machines are destroyed already, or run beside the checked machine instead of inside it.
     unaffected: BTreeSet<RequestId>,
     /// Whether a disk that the driver cannot read passes the check.
@@ -40,19 +41,39 @@ impl DiskCheck {
             }
         }
 
-        let alive = statuses.iter().filter(|(_, status)| **status == Status::Alive);
-        let reachable = alive.map(|(node, _)| *node).collect();
-        Some(Self { reachable, unaffected, accepts_unreadable_disk: false })
+        Some(Self { statuses: statuses.clone(), unaffected, accepts_unreadable_disk: false })
     }
 
     /// Whether destroying the machine may lose data. `notes` is `None` if the driver cannot read the disk.
-    pub fn finds_data(&self, notes: Option<&[DataNote]>) -> bool {
+    /// `apps` includes the removed apps.
+    pub fn finds_data(&self, notes: Option<&[DataNote]>, apps: &AppRecords) -> bool {
         let Some(notes) = notes else { return !self.accepts_unreadable_disk };
         notes.iter().any(|note| match note {
-            DataNote::Copies(store) => !self.reachable.contains(&store.owner),
+            DataNote::Copies(store) => !self.is_original_reachable(store, apps),
             DataNote::Guest(machine) => !self.unaffected.contains(machine),
             DataNote::KeptSnapshots | DataNote::AppData(_) => true,
         })
+    }
+
+    /// Whether reachable members own the volumes of which `store` has snapshots. The removal plan asks those
+    /// members whether the files still exist.
+    fn is_original_reachable(&self, store: &StoreId, apps: &AppRecords) -> bool {
+        let is_alive = |node: NodeId| self.statuses.get(&node) == Some(&Status::Alive);
+        if self.statuses.contains_key(&store.owner) {
+            return is_alive(store.owner);
+        }
+
+        // The owner has left the cluster, and may have handed all its data over first.
+        let Some(record) = apps.get(&store.app) else { return false };
+        let mut has_handed_over = false;
+        for history in record.data.histories.values() {
+            let Some(last) = history.last_on(store.owner) else { continue };
+            if !history.includes(last) || !history.owner().is_none_or(is_alive) {
+                return false;
+            }
+            has_handed_over = true;
+        }
+        has_handed_over
     }
 }
 

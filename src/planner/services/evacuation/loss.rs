@@ -94,6 +94,11 @@ impl fmt::Display for Loss {
                 write!(formatter, "{member} cannot list its volumes; `raptor volume ls` shows why")
             }
             LossReason::Unmovable { why } => write!(formatter, "it cannot move: {why}"),
+            LossReason::Unused if data.starts_with('/') => write!(
+                formatter,
+                "no service uses it, so it does not move; save it with `raptor cp -r {member}:{volume} .`, then \
+                 run `raptor volume rm {volume} --node {member}`"
+            ),
             LossReason::Unused => write!(
                 formatter,
                 "no service uses it, so it does not move; save it with `raptor cp -r {member}:PATH .` \

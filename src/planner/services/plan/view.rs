@@ -51,6 +51,22 @@ pub struct AppView {
 }
 
 impl AppView {
+    /// Keeps an attempt from failing because of a task that could not be started before the attempt began. The
+    /// operator may have removed the cause, and the task's member tries again within seconds.
+    pub fn ignore_earlier_start_errors(&mut self, attempt_age: Duration) {
+        if !self.is_attempt() {
+            return;
+        }
+        for task in &mut self.tasks {
+            if task.age > attempt_age
+                && task.program == ProgramState::NotBegun
+                && let TaskState::Unready { has_failed, .. } = &mut task.state
+            {
+                *has_failed = false;
+            }
+        }
+    }
+
     /// The revision that must run: the desired one, or the last good one if that has failed.
     pub fn target(&self) -> &Revision {
         let has_failed = self.failed.contains(&self.desired);

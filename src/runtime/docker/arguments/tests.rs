@@ -170,8 +170,11 @@ fn podman_gets_only_options_that_it_implements() {
     let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
     let mount = Mount { target: "/data".to_owned(), source, read_only: false, options: Vec::new() };
     spec.service.mounts = vec![mount];
-    let podman =
-        EngineProfile { is_podman: true, uses_selinux: false, systemd_stops_containers: true };
+    let podman = EngineProfile {
+        is_podman: true,
+        systemd_stops_containers: true,
+        ..EngineProfile::default()
+    };
 
     let words =
         container(&spec, "web:1", &node(), &Readiness::default(), podman).unwrap().arguments;

@@ -280,6 +280,26 @@ fn volume_from_the_other_side_of_a_partition_is_destroyed_only_by_force() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
+fn standby_of_a_deleted_volume_is_removed_by_no_rule_and_no_command() {
+    let app = Counter::deploy(2, "");
+    let sandbox = &app.shop.sandbox;
+    sandbox.raptor(["service", "stop", "shop/db"]).limit(LIMIT).success();
+    fs::remove_dir_all(app.folder(&app.owner)).unwrap();
+
+    sandbox.raptor(["scale", "1", "--yes"]).success();
+    wait_until(2 * LIMIT, "the rule's refusal in `status`", || {
+        let status = sandbox.raptor_at(&app.owner, ["status"]).run().stdout;
+        if status.contains("give up the copy of shop_data") { Ok(()) } else { Err(status) }
+    });
+
+    sandbox.kill_machine(&app.standby);
+    sandbox.wait_for_status(&app.owner, &app.standby, "failed");
+    let destroy = sandbox.raptor(["destroy", &app.standby, "--yes"]).limit(LIMIT).run();
+    destroy.status(1).stderr_contains("the copy of shop_data");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
 fn standby_that_dies_together_with_its_unknown_owner_is_destroyed_only_by_force() {
     let shop = Shop::new(6);
     let sandbox = &shop.sandbox;
@@ -298,7 +318,7 @@ fn standby_that_dies_together_with_its_unknown_owner_is_destroyed_only_by_force(
     let standby = wait_until(LIMIT, "the first copy", || {
         let volumes =
             sandbox.raptor_at("local-5", ["volume", "ls", "-o", "json"]).run().stdout_json();
-        let copy = &volumes[0]["copy"];
+        let copy = &volumes.as_array().unwrap().last().unwrap()["copy"];
         if copy["copied_at"].is_string() { Ok(text(&copy["standbys"][0])) } else { Err(volumes) }
     });
 

@@ -1,5 +1,7 @@
+use raptor_model::AppRecords;
 use raptor_model::data_note::DataNote;
 use raptor_model::snapshot::StoreId;
+use raptor_model::volume_history::{DataOrigin, Generation};
 use raptor_model::{MachineRecord, RemovalMark, Status};
 
 use super::*;
@@ -322,8 +324,8 @@ fn failed_cloud_server_is_destroyed_only_if_no_unreachable_member_can_know_it() 
         story.record(7).created_at = ago(age);
 
         let check = disk_check(&story.0, request_id(7)).unwrap();
-        assert_eq!(check.finds_data(None), is_kept, "{age} s old");
-        assert!(check.finds_data(Some(&[DataNote::from_file_name("volume")])));
+        assert_eq!(check.finds_data(None, &AppRecords::new()), is_kept, "{age} s old");
+        assert!(check.finds_data(Some(&[DataNote::from_file_name("volume")]), &AppRecords::new()));
     }
 }
 
@@ -333,7 +335,7 @@ fn new_machine_that_has_run_and_was_then_cut_off_alone_is_checked() {
     story.record(7).node = Some(node(3));
     story.record(7).created_at = ago(60);
 
-    assert!(disk_check(&story.0, request_id(7)).unwrap().finds_data(None));
+    assert!(disk_check(&story.0, request_id(7)).unwrap().finds_data(None, &AppRecords::new()));
     assert_eq!(disk_check(&story.status(3, Status::Booting, 30).0, request_id(7)), None);
 }
 
@@ -354,7 +356,35 @@ fn disk_passes_its_check_only_with_copies_of_reachable_owners_and_without_guests
     ] {
         let read = DataNote::from_file_name(&note.to_string());
         assert_eq!(read, note);
-        assert_eq!(check.finds_data(Some(&[read])), is_data, "{note}");
+        assert_eq!(check.finds_data(Some(&[read]), &AppRecords::new()), is_data, "{note}");
+    }
+}
+
+#[test]
+fn copies_of_a_removed_owner_are_dispensable_only_after_a_move_to_a_reachable_member() {
+    let story = FleetScenario::of(3).status(2, Status::Failed, 9).status(3, Status::Failed, 9);
+    let check = disk_check(&story.0, request_id(3)).unwrap();
+    let notes = [DataNote::Copies(StoreId { app: "shop".to_owned(), owner: node(9) })];
+    let generation = |epoch, owner, origin| Generation {
+        epoch,
+        owner: node(owner),
+        previous_owner: None,
+        origin,
+        app_removed_at: None,
+    };
+    let first = generation(1, 9, DataOrigin::Unrelated);
+    let moved = DataOrigin::Move { parent: first.id(), content: String::new() };
+
+    for (next, is_data) in [
+        (generation(2, 1, moved.clone()), false),
+        (generation(2, 2, moved), true),
+        (generation(2, 1, DataOrigin::Unrelated), true),
+    ] {
+        let mut apps = AppRecords::new();
+        let histories = &mut apps.entry("shop".to_owned()).or_default().data.histories;
+        histories.entry("shop_db".to_owned()).or_default().generations =
+            [(first.id(), first.clone()), (next.id(), next)].into();
+        assert_eq!(check.finds_data(Some(&notes), &apps), is_data);
     }
 }
 

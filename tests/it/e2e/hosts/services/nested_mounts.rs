@@ -120,6 +120,36 @@ fn restarted_container_follows_no_link_of_another_app() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
+fn device_of_an_existing_volume_is_claimed_and_only_its_owner_removes_the_volume() {
+    let app = Containers::new("nesteddevice");
+    let sandbox = &app.shop.sandbox;
+    let data = sandbox.path().join("data");
+    fs::create_dir_all(data.join("sub")).unwrap();
+    let volume = format!("{}_bound", app.name);
+    let device = format!("--opt=device={}/sub", data.display());
+    docker(&["volume", "create", "--opt=type=none", "--opt=o=bind", &device, &volume]);
+
+    let deploy = app.deploy_mounts(&app.name, &[("reader", "bound:/sub".to_owned())]);
+    let compose = fs::read_to_string(sandbox.path().join("shop/compose.yaml")).unwrap();
+    app.shop.write("compose.yaml", &format!("{compose}\nvolumes: {{bound: {{}}}}"));
+    deploy.success();
+
+    let other = format!("{}files", app.name);
+    let writer = ("writer", format!("{}:/data", data.display()));
+    app.deploy_mounts(&other, &[writer]).run().status(1).stderr_contains("instead of a volume");
+    sandbox.raptor(["service", "rm", &other, "--yes"]).success();
+
+    sandbox.raptor(["service", "stop", &app.name]).limit(WORK_LIMIT).success();
+    sandbox.raptor(["spawn", "--name", "beside"]).success();
+    sandbox.kill_machine("local-1");
+    sandbox.wait_for_status("beside", "local-1", "failed");
+    let remove = sandbox.raptor(["volume", "rm", &volume, "--node", "beside", "--yes"]);
+    remove.run().stderr_contains("the same Docker engine");
+    docker(&["volume", "rm", &volume]);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
 fn nested_mount_comes_back_after_a_boot_and_its_data_outlives_destroy() {
     let site = Site::new();
     let host =

@@ -1,0 +1,96 @@
+//! Keeps a claim on the paths of a task for as long as the task can run; see [`crate::services::nested_mounts`].
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::VolumeDriver;
+use raptor_model::{AppSpec, TaskSpec};
+use raptor_runtime::TaskError;
+use tokio::time::{Instant, sleep};
+
+use crate::services::data_guard::volumes;
+use crate::services::known_task::KnownTask;
+use crate::services::nested_mounts::{ClaimRequest, MountClaims};
+use crate::services::runner::{StepAbort, TaskRunner};
+
+/// How long a task waits for a deploy to replace an old task whose mounts conflict with its own.
+const CONFLICT_TIMEOUT: Duration = Duration::from_secs(45);
+const CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+impl TaskRunner {
+    /// Waits until the task can neither redirect the mount of another task, nor have a mount redirected.
+    pub(super) async fn claim_mounts(
+        &self,
+        revision: &Arc<AppSpec>,
+        spec: &TaskSpec,
+    ) -> Result<(), StepAbort> {
+        if spec.service.mounts.is_empty() {
+            return Ok(());
+        }
+        let Some(request) = self.unless_stopped(self.claim_request(revision, spec)).await?? else {
+            return Ok(());
+        };
+
+        let deadline = Instant::now() + CONFLICT_TIMEOUT;
+        // A stop waits for each attempt, which would otherwise write its claim after the task is gone.
+        while let Some(conflict) = request.submit().await.map_err(StepAbort::Failed)? {
+            if !conflict.may_end_with_deploy(&self.id) || Instant::now() >= deadline {
+                return Err(StepAbort::Failed(conflict.to_string()));
+            }
+            self.update(|task| {
+                "waits for an old task that shares its paths".clone_into(&mut task.stage);
+            });
+            self.unless_stopped(sleep(CONFLICT_POLL_INTERVAL)).await?;
+        }
+        Ok(())
+    }
+
+    async fn claim_request(
+        &self,
+        revision: &Arc<AppSpec>,
+        spec: &TaskSpec,
+    ) -> Result<Option<ClaimRequest>, TaskError> {
+        let preparer = &self.context.preparer;
+        let runtime = &self.watch.runtime;
+        let mut app = Arc::clone(revision);
+        if app.volumes.values().any(|volume| !volume.driver_options.is_empty()) {
+            app = preparer.vault.open_all_services(&app);
+        }
+
+        // An existing volume keeps its `device`, whatever the Compose file says now.
+        for (driver, key, name) in volumes(spec) {
+            if driver == VolumeDriver::Docker
+                && let Some(options) = runtime.volume_options(&name).await?
+            {
+                Arc::make_mut(&mut app).volumes.entry(key).or_default().driver_options = options;
+            }
+        }
+
+        let Some(mut request) = ClaimRequest::new(&preparer.home, &self.id, &app) else {
+            return Ok(None);
+        };
+        request.is_read_only_recursive = runtime.is_read_only_recursive().await?;
+        Ok(Some(request))
+    }
+
+    /// The container of a finished job stays for its logs, and must not keep other tasks from starting.
+    pub(super) async fn release_mounts_when_finished(&self) {
+        self.wait_for(|task| task.is_finished().then_some(())).await;
+        MountClaims::of(&self.context.preparer.home).remove(&self.id);
+    }
+
+    /// Stops an adopted task whose claim is lost, so that the coordinator replaces it. Never returns.
+    pub(super) async fn stop_if_unclaimed(&self) {
+        let home = &self.context.preparer.home;
+        let needs_claim = self.wait_for(|task| {
+            let request = ClaimRequest::new(home, &self.id, task.app()?);
+            Some(!task.is_finished() && request.is_some_and(|request| request.has_bind_mounts()))
+        });
+        if needs_claim.await && MountClaims::of(home).is_missing(&self.id) {
+            tracing::warn!(task = %self.id, "replacing a task, because the record of its mounts is missing");
+            self.update(KnownTask::stop);
+        }
+        pending::<()>().await;
+    }
+}
