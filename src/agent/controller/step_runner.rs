@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use raptor_api::deploy::records_with_removed;
+use raptor_api::deploy::leave_data;
 use raptor_api::request::Evict;
-use raptor_api::snapshots::RefuseData;
+use raptor_api::snapshots::PlanEvacuation;
 use raptor_api::{
     AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientError, DocumentChange, WriteRequest,
 };
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Config, Home, Modules};
+use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::{
     self, AgentLocation, DestroyResult, ExecutorContext, ExecutorSettings, MachineExecutor,
     MachineSource, MachineToAdd, create, destroy_instance, may_have_data, open_agent,
@@ -25,7 +26,7 @@ use raptor_model::{
     NoProgress, NodeId, RequestId, Status,
 };
 use raptor_planner::machines::{ChangeSet, FleetStep, StepOutcome};
-use raptor_planner::services::evacuation::DiskCheck;
+use raptor_planner::services::evacuation::{DiskCheck, LossReason};
 use serde_json::json;
 use tokio::sync::watch;
 
@@ -150,8 +151,7 @@ impl StepRunner {
         check: &DiskCheck,
     ) -> Result<()> {
         let compute = self.executor.compute(&record.compute_type)?;
-        let apps = records_with_removed(&self.client.document().await?);
-        if may_have_data(compute.as_ref(), request_id, check, &apps).await? {
+        if may_have_data(compute.as_ref(), request_id, check, &self.client).await? {
             bail!(
                 "{name} may have data that the reachable members have not heard of, so it stays: bring it \
                  back, or give up that data with `raptor destroy --force {name}`",
@@ -163,16 +163,44 @@ impl StepRunner {
 
     async fn evict(&self, node: NodeId, spares_data: bool) -> Result<(), ClientError> {
         if spares_data {
-            // The plan of `raptor evict` asks all members, which a cluster without apps can do without.
-            if !records_with_removed(&self.client.document().await?).is_empty() {
-                return self
-                    .client
-                    .send_eviction(Evict { node: node.to_string(), force: false })
-                    .await;
-            }
-            self.client.call(&RefuseData { node }).await?;
+            self.check_holds_no_data(node).await?;
         }
-        self.client.force_evict(&node.to_string()).await
+        self.client.send_eviction(Evict { node: node.to_string(), force: !spares_data }).await
+    }
+
+    /// The eviction repeats this check, but first makes the member refuse data for a minute. A rule tries again
+    /// and again, so it would never let a task with data start on a member that has to stay.
+    async fn check_holds_no_data(&self, node: NodeId) -> Result<(), ClientError> {
+        let members = self.client.members().await?;
+        let Some(member) = members.iter().find(|member| member.id == node) else { return Ok(()) };
+        let leaving = [(node, member.name.clone())].into();
+        let plan =
+            self.client.call(&PlanEvacuation { leaving, ..PlanEvacuation::default() }).await?;
+        if plan.is_complete() {
+            return Ok(());
+        }
+
+        // Once the document has an unused volume, the rule keeps this machine and chooses another.
+        let records = machines(&self.client.document().await?);
+        let mut changes = Vec::new();
+        for loss in &plan.losses {
+            if loss.reason == LossReason::Unused && loss.app.is_none() && !member.role.is_worker() {
+                changes.extend(leave_data(&records, node, &loss.data, "no app"));
+            }
+        }
+        if !changes.is_empty() {
+            let request = WriteRequest {
+                note: format!("keep the unused volumes of {}", member.name),
+                changes,
+            };
+            self.client.write(&request).await?;
+        }
+
+        Err(ClientError::Refused(AgentError::Conflict(format!(
+            "{name} stays, because its removal would give up {}; `raptor destroy {name}` says how to save that",
+            plan.remaining_data().join(", "),
+            name = member.name
+        ))))
     }
 
     async fn write(&self, edits: ChangeSet) -> Result<()> {

@@ -85,7 +85,7 @@ pub(crate) use gateway::start_gateway;
 pub use handle::AppsHandle;
 pub use logs::{LogEvent, MergedLogs};
 pub(crate) use member_link::coordinator;
-pub use task_directories::TaskDirectories;
+pub use task_directories::{TaskDirectories, WriteAccess, remember_access};
 
 /// Pause after the runtimes could not be opened.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);

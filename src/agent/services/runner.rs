@@ -143,7 +143,7 @@ impl TaskRunner {
         let supervision = async {
             tokio::select! {
                 () = self.supervise(&[]) => {}
-                () = self.stop_if_unclaimed() => {}
+                () = self.restore_claim() => {}
             }
         };
         if self.unless_stopped(supervision).await.is_err() {

@@ -10,7 +10,6 @@ use std::path::{Component, Path, PathBuf};
 
 use raptor_machines::config::Home;
 use raptor_model::nested_mounts::is_system_directory;
-use raptor_sys::file_lock::wait_for_folder;
 use raptor_sys::files::{outermost_home, write_atomic};
 use raptor_sys::mount_table::MountTable;
 use raptor_sys::pinned_mounts::PINS_DIRECTORY;
@@ -18,12 +17,42 @@ use raptor_sys::untrusted_files::{
     LocateError, ResolvedPath, UntrustedPath, locate_below, resolve,
 };
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// The directories in which some tasks can plant links, as real paths.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteAccess {
+    pub directories: BTreeSet<PathBuf>,
+    /// The sources of read-only mounts that leave the file systems below them writable.
+    pub read_only_sources: BTreeSet<PathBuf>,
+}
+
+impl WriteAccess {
+    /// Returns every path of the writable directories. That depends on what the host has mounted now.
+    pub(super) fn paths(&self, table: &MountTable) -> BTreeSet<PathBuf> {
+        let mut directories = self.directories.clone();
+        for source in &self.read_only_sources {
+            directories.extend(table.writable_below(source));
+        }
+
+        let mut paths: BTreeSet<PathBuf> =
+            directories.iter().flat_map(|directory| table.aliases(directory)).collect();
+        paths.extend(directories);
+        paths.retain(|path| !is_system_directory(&path.to_string_lossy()));
+        paths
+    }
+
+    pub(super) fn add(&mut self, other: Self) {
+        self.directories.extend(other.directories);
+        self.read_only_sources.extend(other.read_only_sources);
+    }
+}
 
 /// The volumes and files of all tasks, and the directories of the host that tasks have been allowed to write.
 #[derive(Debug, Clone, Default)]
 pub struct TaskDirectories {
     /// Real paths, with their aliases.
-    pub(super) written: BTreeSet<PathBuf>,
+    written: BTreeSet<PathBuf>,
 }
 
 impl TaskDirectories {
@@ -33,25 +62,7 @@ impl TaskDirectories {
     ///
     /// Fails if the list exists, but cannot be read.
     pub fn load(home: &Path) -> io::Result<Self> {
-        let written = read_list(&Home::new(outermost_home(home)))?;
-        Ok(Self { written: with_aliases(&written, &MountTable::read()) })
-    }
-
-    /// Adds real paths to the list. `local` members share one list, because a link outlives its member too.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the list cannot be read or written.
-    pub fn remember(home: &Path, directories: BTreeSet<PathBuf>) -> io::Result<()> {
-        let home = Home::new(outermost_home(home));
-        if directories.is_subset(&read_list(&home)?) {
-            return Ok(());
-        }
-
-        let _alone = wait_for_folder(&list_directory(&home)).map_err(io::Error::other)?;
-        let mut written = read_list(&home)?;
-        written.extend(directories);
-        write_atomic(&list_file(&home), &serde_json::to_vec(&written)?).map_err(io::Error::other)
+        Ok(Self { written: remembered_access(home)?.paths(&MountTable::read()) })
     }
 
     /// Follows the links in `path` up to the first of these directories; see [`resolve`].
@@ -89,16 +100,6 @@ impl TaskDirectories {
     }
 }
 
-/// Adds the other paths at which the host's bind mounts show `directories`.
-pub(super) fn with_aliases(
-    directories: &BTreeSet<PathBuf>,
-    mounts: &MountTable,
-) -> BTreeSet<PathBuf> {
-    let aliases = directories.iter().flat_map(|directory| mounts.aliases(directory));
-    let aliases = aliases.filter(|alias| !is_system_directory(&alias.to_string_lossy()));
-    aliases.chain(directories.iter().cloned()).collect()
-}
-
 /// Recognizes volumes and the files of tasks by the layout of their path. Asking the engine would miss other
 /// engines, and fail while it is down.
 pub(super) fn is_made_for_tasks(directory: &Path) -> bool {
@@ -118,16 +119,23 @@ pub(super) fn is_made_for_tasks(directory: &Path) -> bool {
     }
 }
 
-fn list_directory(home: &Home) -> PathBuf {
-    home.services_folder().join("written-paths")
+/// `local` members share one list, because a link outlives its member too.
+fn list_file(home: &Path) -> PathBuf {
+    Home::new(outermost_home(home)).services_folder().join("written-paths.json")
 }
 
-fn list_file(home: &Home) -> PathBuf {
-    list_directory(home).join("directories.json")
-}
-
-fn read_list(home: &Home) -> io::Result<BTreeSet<PathBuf>> {
+/// Reads what all past and present tasks on the host of the member in `home` could write.
+pub(super) fn remembered_access(home: &Path) -> io::Result<WriteAccess> {
     Ok(read_json(&list_file(home))?.unwrap_or_default())
+}
+
+/// Replaces the list that [`TaskDirectories::load`] reads. The caller must hold the lock of the mount claims.
+///
+/// # Errors
+///
+/// Fails if the list cannot be written.
+pub fn remember_access(home: &Path, access: &WriteAccess) -> io::Result<()> {
+    write_atomic(&list_file(home), &serde_json::to_vec(access)?).map_err(io::Error::other)
 }
 
 /// Returns `None` if the file does not exist. An error names the file.

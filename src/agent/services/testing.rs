@@ -440,6 +440,8 @@ impl Cluster {
         apps.machine.send_modify(|machine| machine.may_change_network = true);
         let (me, folder, vault) =
             (member.id, member.folder.path(), Arc::new(Vault::new(Vec::new())));
+        // In a real agent, opening the runtimes creates this directory.
+        std::fs::create_dir_all(member.home().services_folder()).unwrap();
         let (hooks, _) = AppHooks::new(me);
         let runtimes = Runtimes {
             process: Arc::new(member.process.clone()),

@@ -709,7 +709,7 @@ async fn move_ends_without_its_command_and_pins_no_later_replica() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn task_keeps_its_mount_claim_while_it_can_run_and_is_replaced_without_one() {
+async fn task_keeps_its_mount_claim_while_it_can_run() {
     let directory = tempfile::tempdir().unwrap();
     let mut service = db("one");
     service.mounts[0].source =
@@ -718,21 +718,17 @@ async fn task_keeps_its_mount_claim_while_it_can_run_and_is_replaced_without_one
     let cluster = running(service).await;
     let member = &cluster.members[0];
     let claims = MountClaims::of(&member.home());
-    let restart_agent = async || {
-        cluster.kill_agent(0);
-        cluster.start_agent(0);
-        pass(60).await;
-    };
+    let id = "shop.main.1.1".parse().unwrap();
+    assert!(!claims.is_missing(&id));
 
-    restart_agent().await;
+    cluster.kill_agent(0);
+    claims.remove(&id);
+    cluster.start_agent(0);
+    pass(60).await;
     assert_eq!(member.states(), ["shop.main.1.1 ready"]);
-
-    claims.remove(&"shop.main.1.1".parse().unwrap());
-    restart_agent().await;
-    assert_eq!(member.states(), ["shop.main.1.2 ready"]);
+    assert!(!claims.is_missing(&id));
 
     // A boot resumes a server that has exited with status 0.
-    let id = "shop.main.1.2".parse().unwrap();
     member.docker.change_tasks(|tasks| tasks.get_mut(&id).unwrap().phase = exited(0));
     pass(5).await;
     assert!(!claims.is_missing(&id));

@@ -9,12 +9,10 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
 use raptor_api::ApiClient;
-use raptor_api::deploy::records_with_removed;
-use raptor_api::error::chain;
 use raptor_machines::compute::Driver;
 use raptor_machines::executor::machine_records::{machines, tombstones};
 use raptor_machines::executor::may_have_data;
-use raptor_model::{AppRecords, Name, Plan, PlanAction, RequestId};
+use raptor_model::{Name, Plan, PlanAction, RequestId};
 use raptor_planner::services::evacuation::{DiskCheck, Loss};
 
 use crate::cli::configuration;
@@ -72,7 +70,6 @@ impl DiskChecks {
         }
         let document = client.document().await?;
         let records = machines(&document);
-        let apps = records_with_removed(&document);
         let destroyed = tombstones(&document);
         let members = client.members().await?;
         let statuses = members.iter().map(|member| (member.id, member.status)).collect();
@@ -82,7 +79,7 @@ impl DiskChecks {
             if self.drivers.contains_key(request_id)
                 && let Some(check) = DiskCheck::of(record, &statuses, &records, &destroyed)
             {
-                checks.push(self.check(globals, *request_id, &record.name, check, &apps));
+                checks.push(self.check(globals, *request_id, &record.name, check, client));
             }
         }
         let losses: Vec<Option<Loss>> =
@@ -96,12 +93,12 @@ impl DiskChecks {
         request_id: RequestId,
         name: &Name,
         check: DiskCheck,
-        apps: &AppRecords,
+        client: &ApiClient,
     ) -> Option<Loss> {
         let verdict = match self.drivers.get(&request_id)? {
-            Ok(driver) => may_have_data(driver.as_ref(), request_id, &check, apps)
+            Ok(driver) => may_have_data(driver.as_ref(), request_id, &check, client)
                 .await
-                .map_err(|error| chain(&error)),
+                .map_err(|error| format!("{error:#}")),
             Err(why) => Err(why.clone()),
         };
 

@@ -7,17 +7,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
+use raptor_api::deploy::records_with_removed;
 use raptor_api::error::chain;
+use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::RefuseData;
 use raptor_api::{AgentError, AgentStatus, ApiClient, ClientError, DocumentChange, WriteRequest};
 use raptor_gateway::client::GatewayClient;
+use raptor_model::data_note::DataNote;
 use raptor_model::gateway::GatewayPart;
 use raptor_model::snapshot::StoreId;
 use raptor_model::{
-    AppRecords, ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan,
-    PlanAction, RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
+    ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction,
+    RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
 };
-use raptor_planner::services::evacuation::DiskCheck;
+use raptor_planner::services::evacuation::{DiskCheck, Originals};
 use raptor_store::document::MEMBERS;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::Semaphore;
@@ -94,17 +97,30 @@ pub async fn destroy_instance(
 /// Whether the machine of a request still exists, and may have data of apps on its disk.
 ///
 /// # Errors
-/// Fails if the driver cannot be asked.
+/// Fails if the driver or the member behind `client` cannot be asked.
 pub async fn may_have_data(
     driver: &dyn Driver,
     request_id: RequestId,
     check: &DiskCheck,
-    apps: &AppRecords,
-) -> Result<bool, ComputeError> {
-    match driver.find(request_id).await? {
-        Some(machine) => Ok(check.finds_data(driver.data_notes(&machine).await?.as_deref(), apps)),
-        None => Ok(false),
+    client: &ApiClient,
+) -> anyhow::Result<bool> {
+    let Some(machine) = driver.find(request_id).await? else { return Ok(false) };
+    let notes = driver.data_notes(&machine).await?;
+
+    // Listing the volumes measures them on all members, so it is done only if it matters.
+    let has_copies = notes.iter().flatten().any(|note| matches!(note, DataNote::Copies(_)));
+    let originals = if has_copies { find_originals(client).await? } else { Originals::default() };
+    Ok(check.finds_data(notes.as_deref(), &originals))
+}
+
+async fn find_originals(client: &ApiClient) -> Result<Originals, ClientError> {
+    let volumes = client.call(&ListVolumes).await?;
+    let mut confirmed: BTreeSet<String> =
+        volumes.iter().map(|volume| volume.name.clone()).collect();
+    for volume in volumes.iter().filter(|volume| volume.error.is_some()) {
+        confirmed.remove(&volume.name);
     }
+    Ok(Originals { apps: records_with_removed(&client.document().await?), confirmed })
 }
 
 /// Evicts a member. It may be gone already.

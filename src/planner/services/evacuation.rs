@@ -24,7 +24,7 @@ use crate::services::forks::leftovers;
 use crate::services::plan::{DataMove, MovePlan};
 use crate::services::volumes::{AppVolume, MODULE_DATA, app_data, data_name, volumes_of};
 
-pub use disk_check::{DiskCheck, UnreachableMember, may_run_unseen};
+pub use disk_check::{DiskCheck, Originals, UnreachableMember, may_run_unseen};
 pub use loss::{Loss, LossReason};
 pub use staleness::Contact;
 

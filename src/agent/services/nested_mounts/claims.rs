@@ -9,17 +9,17 @@ use raptor_machines::config::Home;
 use raptor_model::TaskId;
 use raptor_runtime::RuntimeKind;
 use raptor_sys::files::{create_folder, list_directory, write_atomic};
+use raptor_sys::mount_table::MountTable;
 use serde::{Deserialize, Serialize};
 
-use crate::services::task_directories::read_json;
+use crate::services::task_directories::{WriteAccess, read_json};
 
 /// The directories of the host that one task uses.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct MountClaim {
     pub(super) task: TaskId,
     pub(super) is_container: bool,
-    /// The real paths in which the task can plant a link.
-    pub(super) written: BTreeSet<PathBuf>,
+    pub(super) access: WriteAccess,
     /// The source of each pinned mount, by the mount's target.
     pub(super) pinned: BTreeMap<String, PathBuf>,
     pub(super) dependencies: Vec<PathDependency>,
@@ -54,6 +54,8 @@ struct ExposedMount {
     mount: PathDependency,
     writer: TaskId,
     directory: PathBuf,
+    /// Whether `directory` is a file system below a read-only mount of `writer`.
+    is_despite_read_only: bool,
 }
 
 /// Why a claim was rejected. `Display` explains that, and names the remedy.
@@ -65,24 +67,31 @@ pub(crate) struct MountConflict {
 
 impl MountClaim {
     /// Compares this claim with itself and with the claims of the `others` on the host.
-    pub(super) fn conflict(&self, others: &[Self]) -> Option<MountConflict> {
-        let mut exposed = self.mounts_exposed_to(self);
+    pub(super) fn conflict(&self, others: &[Self], table: &MountTable) -> Option<MountConflict> {
+        let mut exposed = self.mounts_exposed_to(self, table);
         for other in others {
-            exposed.extend(self.mounts_exposed_to(other));
-            exposed.extend(other.mounts_exposed_to(self));
+            exposed.extend(self.mounts_exposed_to(other, table));
+            exposed.extend(other.mounts_exposed_to(self, table));
         }
         if exposed.is_empty() { None } else { Some(MountConflict { exposed }) }
     }
 
-    fn mounts_exposed_to(&self, writer: &Self) -> Vec<ExposedMount> {
+    fn mounts_exposed_to(&self, writer: &Self, table: &MountTable) -> Vec<ExposedMount> {
+        let written = writer.access.paths(table);
         let mut exposed = Vec::new();
         for mount in &self.dependencies {
-            if let Some(directory) = mount.traversed.intersection(&writer.written).next() {
+            if let Some(directory) = mount.traversed.intersection(&written).next() {
                 exposed.push(ExposedMount {
                     reader: self.task.clone(),
                     mount: mount.clone(),
                     writer: writer.task.clone(),
                     directory: directory.clone(),
+                    is_despite_read_only: !writer.access.directories.contains(directory)
+                        && writer
+                            .access
+                            .read_only_sources
+                            .iter()
+                            .any(|source| directory.starts_with(source)),
                 });
             }
         }
@@ -110,33 +119,51 @@ impl fmt::Display for MountConflict {
 
         // A restart does not help if any of the mounts cannot be pinned.
         let worst = self.exposed.iter().min_by_key(|exposed| exposed.mount.obstacle.is_none());
-        let Some(ExposedMount { reader, mount, writer, directory }) = worst else { return Ok(()) };
+        let Some(ExposedMount { reader, mount, writer, directory, is_despite_read_only }) = worst
+        else {
+            return Ok(());
+        };
         let directory = directory.display();
         let source = &mount.source;
+        let cause = if *is_despite_read_only {
+            " (on this engine, `:ro` does not cover a disk below the mount)"
+        } else {
+            ""
+        };
         write!(
             formatter,
-            "{} writes {directory}, and could replace {source}, which {} mounts, with a link to any directory \
-             of the host",
+            "{} writes {directory}{cause}, and could replace {source}, which {} mounts, with a link to any \
+             directory of the host",
             name(writer),
             name(reader)
         )?;
 
         match &mount.obstacle {
-            Some(PinObstacle::AgentIsNotRoot) => formatter.write_str(
-                "; only an agent that runs as root can prevent that: mount the outer directory with `:ro`, or \
-                 mount only one of the two",
+            Some(PinObstacle::AgentIsNotRoot) => write!(
+                formatter,
+                "; only an agent that runs as root can prevent that: mount {directory} itself with `:ro`, or \
+                 mount only one of the two"
             ),
             Some(PinObstacle::VolumeDevice) => {
                 write!(formatter, ": mount {source} by its path instead of a volume")
             }
             Some(PinObstacle::Link { real_path }) => {
-                write!(formatter, ": {source} leads through a link, so mount {} instead", real_path.display())
+                write!(
+                    formatter,
+                    ": {source} leads through a link, so mount {} instead",
+                    real_path.display()
+                )
             }
             None if reader.is_one_off() => {
-                write!(formatter, ": deploy again when `raptor service run {}` has finished", name(reader))
+                write!(
+                    formatter,
+                    ": deploy again when `raptor service run {}` has finished",
+                    name(reader)
+                )
             }
             None => {
-                let readers: BTreeSet<String> = self.exposed.iter().map(|exposed| name(&exposed.reader)).collect();
+                let readers: BTreeSet<String> =
+                    self.exposed.iter().map(|exposed| name(&exposed.reader)).collect();
                 formatter.write_str("; a restart protects the mount: run")?;
                 for reader in readers {
                     write!(formatter, " `raptor service restart {reader}`,")?;

@@ -21,15 +21,20 @@ use crate::services::file_work::FileWork;
 use crate::services::nested_mounts::claims::{
     MountClaim, MountClaims, MountConflict, PathDependency, PinObstacle,
 };
-use crate::services::task_directories::{TaskDirectories, is_made_for_tasks, with_aliases};
+use crate::services::task_directories::{
+    TaskDirectories, WriteAccess, is_made_for_tasks, remember_access, remembered_access,
+};
 
 /// The paths that a task may share with other tasks. All paths are written as in the Compose file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools)] // They are independent of each other.
 pub(crate) struct ClaimRequest {
     home: PathBuf,
     task: TaskId,
     is_container: bool,
     pub(super) is_root: bool,
+    /// False if the container exists already, so that its mounts cannot change.
+    pub(crate) may_pin: bool,
     /// See [`raptor_runtime::TaskRuntime::is_read_only_recursive`].
     pub(crate) is_read_only_recursive: bool,
     /// This is empty for a process, which follows links with its own rights.
@@ -45,12 +50,6 @@ struct SharedMount {
     spec: Mount,
 }
 
-impl SharedMount {
-    fn is_volume_device(&self) -> bool {
-        matches!(self.spec.source, MountSource::Volume { .. })
-    }
-}
-
 impl ClaimRequest {
     /// Returns `None` if the task shares no path.
     pub(crate) fn new(home: &Home, task: &TaskId, app: &AppSpec) -> Option<Self> {
@@ -58,9 +57,12 @@ impl ClaimRequest {
         let is_container = service.runtime != Runtime::Process;
 
         let mut mounts = Vec::new();
-        for mount in &service.mounts {
-            if is_container && let Some(source) = source_path(app, mount) {
-                mounts.push(SharedMount { source: source.to_owned(), spec: mount.clone() });
+        if is_container {
+            for mount in &service.mounts {
+                for source in source_path(app, mount).into_iter().chain(overlay_layers(app, mount))
+                {
+                    mounts.push(SharedMount { source: source.to_owned(), spec: mount.clone() });
+                }
             }
         }
         let written = writable_paths(app, service);
@@ -73,6 +75,7 @@ impl ClaimRequest {
             task: task.clone(),
             is_container,
             is_root: geteuid().is_root(),
+            may_pin: true,
             is_read_only_recursive: false,
             mounts,
             written,
@@ -82,11 +85,6 @@ impl ClaimRequest {
                 .flat_map(|other| writable_paths(app, other))
                 .collect(),
         })
-    }
-
-    /// Whether the task needs a claim, whatever the engine says about its volumes.
-    pub(crate) fn has_bind_mounts(&self) -> bool {
-        self.mounts.iter().any(|mount| !mount.is_volume_device())
     }
 
     /// Stores the task's claim, or returns the conflict that prevents it. The error is for people.
@@ -100,31 +98,39 @@ impl ClaimRequest {
     pub(crate) fn perform(&self, table: &MountTable) -> io::Result<Option<MountConflict>> {
         // A network file system can hang, so paths are not resolved under the lock.
         let known = TaskDirectories::load(&self.home)?;
-        let mut written = self.real_directories(&self.written, &known)?;
+        let mut access = self.write_access(&self.written, &known)?;
         let mut paths = Vec::new();
         for mount in &self.mounts {
             let path = self.resolve(&mount.source, &known)?;
             reject_path_into_volume(&mount.source, &path)?;
-            written.extend(self.written_despite_read_only(&mount.spec, &path.real, table));
+            if self.leaves_submounts_writable(&mount.spec)
+                && is_host_path(&mount.source)
+                && !is_system_directory(&path.real.to_string_lossy())
+            {
+                access.read_only_sources.insert(path.real.clone());
+            }
             paths.push(path);
         }
 
         // A writer of the same app may start later, or on another host of a network file system.
-        let mut untrusted =
-            with_aliases(&self.real_directories(&self.written_by_app, &known)?, table);
-        untrusted.retain(|directory| paths.iter().any(|path| path.traversed.contains(directory)));
-        untrusted.extend(written.clone());
+        let mut of_app = self.write_access(&self.written_by_app, &known)?.paths(table);
+        of_app.retain(|directory| paths.iter().any(|path| path.traversed.contains(directory)));
 
         let outermost = Home::new(outermost_home(&self.home));
         let lock =
             wait_for_folder(&MountClaims::of(&outermost).directory).map_err(io::Error::other)?;
-        let pinned_below = &TaskDirectories::load(&self.home)?.written | &untrusted;
-        let claim = self.claim(with_aliases(&written, table), paths, &pinned_below)?;
-        let conflict = claim.conflict(&claims_on_host(&outermost, table)?);
+        let remembered = remembered_access(&self.home)?;
+        let mut untrusted = remembered.clone();
+        untrusted.add(access.clone());
+        untrusted.directories.extend(of_app);
+
+        let claim = self.claim(access, paths, &untrusted.paths(table))?;
+        let conflict = claim.conflict(&claims_on_host(&outermost)?, table);
 
         // After a conflict, the list makes a restart of the endangered task pin its mount.
-        if conflict.as_ref().is_none_or(MountConflict::ends_with_restart) {
-            TaskDirectories::remember(&self.home, untrusted)?;
+        if untrusted != remembered && conflict.as_ref().is_none_or(MountConflict::ends_with_restart)
+        {
+            remember_access(&self.home, &untrusted)?;
         }
         if conflict.is_some() {
             return Ok(conflict);
@@ -144,7 +150,7 @@ impl ClaimRequest {
     /// Builds the task's claim. `paths` has the resolved source of each mount.
     fn claim(
         &self,
-        written: BTreeSet<PathBuf>,
+        access: WriteAccess,
         paths: Vec<ResolvedPath>,
         pinned_below: &BTreeSet<PathBuf>,
     ) -> io::Result<MountClaim> {
@@ -162,7 +168,7 @@ impl ClaimRequest {
             }
 
             let obstacle = self.obstacle(mount);
-            if obstacle.is_none() && !path.traversed.is_disjoint(pinned_below) {
+            if self.may_pin && obstacle.is_none() && !path.traversed.is_disjoint(pinned_below) {
                 pinned.insert(mount.spec.target.clone(), self.path_on_host(&source)?);
             } else {
                 dependencies.push(PathDependency { source, traversed: path.traversed, obstacle });
@@ -171,7 +177,7 @@ impl ClaimRequest {
         Ok(MountClaim {
             task: self.task.clone(),
             is_container: self.is_container,
-            written,
+            access,
             pinned,
             dependencies,
         })
@@ -180,32 +186,17 @@ impl ClaimRequest {
     fn obstacle(&self, mount: &SharedMount) -> Option<PinObstacle> {
         if !self.is_root {
             Some(PinObstacle::AgentIsNotRoot)
-        } else if mount.is_volume_device() {
+        } else if matches!(mount.spec.source, MountSource::Volume { .. }) {
             Some(PinObstacle::VolumeDevice)
         } else {
             None
         }
     }
 
-    /// Finds the file systems that stay writable below a read-only mount of the real path `source`.
-    fn written_despite_read_only(
-        &self,
-        mount: &Mount,
-        source: &Path,
-        table: &MountTable,
-    ) -> Vec<PathBuf> {
-        let is_protected =
-            match mount.options.iter().find_map(|option| option.strip_prefix("bind-recursive=")) {
-                Some(mode) => mode != "writable",
-                None => self.is_read_only_recursive,
-            };
-        if !mount.read_only || is_protected || is_system_directory(&source.to_string_lossy()) {
-            return Vec::new();
-        }
-
-        let mut mount_points = table.writable_below(source);
-        mount_points.retain(|mount_point| !is_made_for_tasks(mount_point));
-        mount_points
+    /// Whether `mount` is read-only, but the file systems below its source are not.
+    fn leaves_submounts_writable(&self, mount: &Mount) -> bool {
+        let mode = mount.options.iter().find_map(|option| option.strip_prefix("bind-recursive="));
+        mount.read_only && mode.map_or(!self.is_read_only_recursive, |mode| mode == "writable")
     }
 
     fn resolve(&self, source: &str, known: &TaskDirectories) -> io::Result<ResolvedPath> {
@@ -220,11 +211,7 @@ impl ClaimRequest {
         Ok(path)
     }
 
-    fn real_directories(
-        &self,
-        sources: &[String],
-        known: &TaskDirectories,
-    ) -> io::Result<BTreeSet<PathBuf>> {
+    fn write_access(&self, sources: &[String], known: &TaskDirectories) -> io::Result<WriteAccess> {
         let mut directories = BTreeSet::new();
         for source in sources {
             let real = self.resolve(source, known)?.real;
@@ -232,7 +219,7 @@ impl ClaimRequest {
                 directories.insert(real);
             }
         }
-        Ok(directories)
+        Ok(WriteAccess { directories, ..WriteAccess::default() })
     }
 
     fn path_on_host(&self, source: &str) -> io::Result<PathBuf> {
@@ -250,13 +237,10 @@ impl ClaimRequest {
 }
 
 /// Reads the claims of the member in the home `outermost`, and of all `local` members inside that home.
-fn claims_on_host(outermost: &Home, table: &MountTable) -> io::Result<Vec<MountClaim>> {
+fn claims_on_host(outermost: &Home) -> io::Result<Vec<MountClaim>> {
     let mut claims = Vec::new();
     for home in outermost.with_local_machines()? {
-        for claim in MountClaims::of(&home).list()? {
-            // The host may have gained bind mounts since the claim was made.
-            claims.push(MountClaim { written: with_aliases(&claim.written, table), ..claim });
-        }
+        claims.extend(MountClaims::of(&home).list()?);
     }
     Ok(claims)
 }
@@ -272,6 +256,22 @@ fn reject_path_into_volume(source: &str, path: &ResolvedPath) -> io::Result<()> 
         )));
     }
     Ok(())
+}
+
+/// The directories of the host that a volume of the type `overlay` combines.
+fn overlay_layers<'a>(app: &'a AppSpec, mount: &Mount) -> Vec<&'a str> {
+    let volume = mount.volume().and_then(|key| app.volumes.get(key));
+    let Some(options) = volume.and_then(|volume| volume.driver_options.get("o")) else {
+        return Vec::new();
+    };
+
+    let mut layers = Vec::new();
+    for option in options.split(',') {
+        if let Some(("lowerdir" | "upperdir" | "workdir", paths)) = option.split_once('=') {
+            layers.extend(paths.split(':').filter(|path| is_host_path(path)));
+        }
+    }
+    layers
 }
 
 fn is_host_path(source: &str) -> bool {

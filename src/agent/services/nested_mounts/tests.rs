@@ -29,11 +29,11 @@ impl Host {
         Home::new(self.root.path().join("home/machines/lab").join(self.member))
     }
 
-    /// Reads `PATH` or `PATH:ro`. The volume `bound` has `data/sub` as its device.
+    /// Reads `PATH` or `PATH:ro`. The volumes `bound` and `layered` lead to `data/sub`.
     fn mount(&self, text: &str) -> Value {
         let path = text.trim_end_matches(":ro");
         let source = match path {
-            "bound" => json!({"type": "volume", "name": path}),
+            "bound" | "layered" => json!({"type": "volume", "name": path}),
             _ if path.starts_with('.') => {
                 json!({"type": "project", "path": path, "is_written": true})
             }
@@ -49,7 +49,10 @@ impl Host {
         let device = self.root.path().join("data/sub");
         let app = json!({
             "services": {task.service(): {"mounts": mounts}},
-            "volumes": {"bound": {"driver_options": {"o": "bind", "device": device}}},
+            "volumes": {
+                "bound": {"driver_options": {"o": "bind", "device": device}},
+                "layered": {"driver_options": {"o": format!("lowerdir=/usr:{}", device.display())}},
+            },
         });
 
         let mut request =
@@ -123,10 +126,9 @@ fn mount_depends_on_the_directory_of_a_link_that_it_follows() {
 #[test]
 fn disk_below_a_read_only_mount_counts_as_written_on_an_old_engine() {
     let mut host = Host::new();
+    host.start("files.browser", &["data:ro"]).unwrap();
     host.table =
         MountTable::parse(&format!("2 1 8:2 / {}/data/sub rw", host.root.path().display()));
-
-    host.start("files.browser", &["data:ro"]).unwrap();
 
     assert_eq!(
         host.start("shop.reader", &["data/other", "data/sub/films"]).unwrap(),
@@ -136,9 +138,11 @@ fn disk_below_a_read_only_mount_counts_as_written_on_an_old_engine() {
 
 #[test]
 fn mount_that_cannot_be_pinned_never_runs_beside_its_writer() {
-    for (is_root, inner, remedy) in
-        [(false, "data/sub:ro", "runs as root"), (true, "bound:ro", "by its path")]
-    {
+    for (is_root, inner, remedy) in [
+        (false, "data/sub:ro", "runs as root"),
+        (true, "bound:ro", "by its path"),
+        (true, "layered:ro", "by its path"),
+    ] {
         let host = Host { is_root, ..Host::new() };
         host.assert_rejected("shop.both", &["data", inner], remedy);
 

@@ -80,16 +80,29 @@ impl TaskRunner {
         MountClaims::of(&self.context.preparer.home).remove(&self.id);
     }
 
-    /// Stops an adopted task whose claim is lost, so that the coordinator replaces it. Never returns.
-    pub(super) async fn stop_if_unclaimed(&self) {
+    /// Gives an adopted task a claim if it has none. If that fails, the task is stopped, so that the coordinator
+    /// replaces it. Never returns.
+    pub(super) async fn restore_claim(&self) {
         let home = &self.context.preparer.home;
-        let needs_claim = self.wait_for(|task| {
-            let request = ClaimRequest::new(home, &self.id, task.app()?);
-            Some(!task.is_finished() && request.is_some_and(|request| request.has_bind_mounts()))
-        });
-        if needs_claim.await && MountClaims::of(home).is_missing(&self.id) {
-            tracing::warn!(task = %self.id, "replacing a task, because the record of its mounts is missing");
-            self.update(KnownTask::stop);
+        let request =
+            self.wait_for(|task| Some(ClaimRequest::new(home, &self.id, task.app()?))).await;
+        let is_finished = self.task.borrow().is_finished();
+
+        if let Some(mut request) = request
+            && !is_finished
+            && MountClaims::of(home).is_missing(&self.id)
+        {
+            request.may_pin = false;
+            request.is_read_only_recursive =
+                self.watch.runtime.is_read_only_recursive().await.unwrap_or(false);
+            let reason = match request.submit().await {
+                Ok(conflict) => conflict.map(|conflict| conflict.to_string()),
+                Err(error) => Some(error),
+            };
+            if let Some(reason) = reason {
+                tracing::warn!(task = %self.id, %reason, "replacing a task whose mounts are not protected");
+                self.update(KnownTask::stop);
+            }
         }
         pending::<()>().await;
     }

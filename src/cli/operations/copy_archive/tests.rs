@@ -1,5 +1,8 @@
 use std::os::unix::fs::{MetadataExt as _, symlink};
 
+use raptor_agent::services::{WriteAccess, remember_access};
+use raptor_machines::config::Home;
+
 use super::*;
 
 fn receiver(name: &str, target: &Path) -> ReceiveArguments {
@@ -224,8 +227,12 @@ fn named_path_follows_no_link_inside_a_directory_of_tasks() {
     fs::write(outside.join("key"), "good").unwrap();
     fs::create_dir_all(root.path().join("home/agent")).unwrap();
     let home = root.path().join("home");
-    TaskDirectories::remember(&home, [root.path().canonicalize().unwrap().join("srv")].into())
-        .unwrap();
+    let access = WriteAccess {
+        directories: [root.path().canonicalize().unwrap().join("srv")].into(),
+        ..WriteAccess::default()
+    };
+    fs::create_dir_all(Home::new(&home).services_folder()).unwrap();
+    remember_access(&home, &access).unwrap();
     let links = LinkPolicy { member_home: Some(home) };
     let archive = forged(&[("file", EntryType::Regular, "")]);
     let receive = |target: &Path| {

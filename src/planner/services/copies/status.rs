@@ -211,6 +211,17 @@ impl<'a> Assessment<'a> {
                     let remedy = format!("`raptor volume recover {name}` brings that copy back");
                     self.add(format!("{name} is missing on {owner}. {copy}"), remedy, false);
                 }
+                (Some(LeftOut::Missing), None)
+                    if self.members.values().any(|member| member.report.is_none()) =>
+                {
+                    let message =
+                        format!("{name} is missing on {owner}, and no reachable member has a copy");
+                    let remedy = format!(
+                        "bring back the unreachable members, which may have a copy; otherwise `raptor volume \
+                         create {name}` begins with an empty volume"
+                    );
+                    self.add(message, remedy, false);
+                }
                 (Some(LeftOut::Missing), None) => {
                     let remedy = format!("`raptor volume create {name}` begins with an empty one");
                     self.add(

@@ -11,6 +11,17 @@ use raptor_model::{
     Tombstones,
 };
 
+use crate::services::volumes::data_name;
+
+/// What the reachable members know about the volumes of which a machine has snapshots.
+#[derive(Debug, Clone, Default)]
+pub struct Originals {
+    /// All apps, including removed apps.
+    pub apps: AppRecords,
+    /// The names of the volumes that their owners have just found on their disks.
+    pub confirmed: BTreeSet<String>,
+}
+
 /// Judges the data notes of one machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskCheck {
@@ -45,35 +56,35 @@ impl DiskCheck {
     }
 
     /// Whether destroying the machine may lose data. `notes` is `None` if the driver cannot read the disk.
-    /// `apps` includes the removed apps.
-    pub fn finds_data(&self, notes: Option<&[DataNote]>, apps: &AppRecords) -> bool {
+    pub fn finds_data(&self, notes: Option<&[DataNote]>, originals: &Originals) -> bool {
         let Some(notes) = notes else { return !self.accepts_unreadable_disk };
         notes.iter().any(|note| match note {
-            DataNote::Copies(store) => !self.is_original_reachable(store, apps),
+            DataNote::Copies(store) => !self.is_original_reachable(store, originals),
             DataNote::Guest(machine) => !self.unaffected.contains(machine),
             DataNote::KeptSnapshots | DataNote::AppData(_) => true,
         })
     }
 
-    /// Whether reachable members own the volumes of which `store` has snapshots. The removal plan asks those
-    /// members whether the files still exist.
-    fn is_original_reachable(&self, store: &StoreId, apps: &AppRecords) -> bool {
+    /// Whether reachable members have the volumes of which `store` has snapshots.
+    fn is_original_reachable(&self, store: &StoreId, originals: &Originals) -> bool {
         let is_alive = |node: NodeId| self.statuses.get(&node) == Some(&Status::Alive);
-        if self.statuses.contains_key(&store.owner) {
-            return is_alive(store.owner);
-        }
+        let has_left = !self.statuses.contains_key(&store.owner);
+        let Some(record) = originals.apps.get(&store.app) else { return is_alive(store.owner) };
 
-        // The owner has left the cluster, and may have handed all its data over first.
-        let Some(record) = apps.get(&store.app) else { return false };
         let mut has_handed_over = false;
-        for history in record.data.histories.values() {
+        // Absolute paths have no snapshots.
+        for (key, history) in record.data.histories.iter().filter(|(key, _)| !key.starts_with('/'))
+        {
             let Some(last) = history.last_on(store.owner) else { continue };
-            if !history.includes(last) || !history.owner().is_none_or(is_alive) {
+            let is_confirmed = originals.confirmed.contains(&data_name(&store.app, key));
+            let is_unavailable =
+                history.owner().is_some_and(|owner| !is_alive(owner) || !is_confirmed);
+            if is_unavailable || (has_left && !history.includes(last)) {
                 return false;
             }
-            has_handed_over = true;
+            has_handed_over = has_left;
         }
-        has_handed_over
+        is_alive(store.owner) || has_handed_over
     }
 }
 

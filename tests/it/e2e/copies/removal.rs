@@ -300,6 +300,28 @@ fn standby_of_a_deleted_volume_is_removed_by_no_rule_and_no_command() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
+fn rule_removes_another_machine_than_the_one_with_an_unused_volume() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(2);
+    sandbox.raptor(["spawn", "--name", "newest"]).success();
+    sandbox
+        .raptor(["volume", "create", "notes", "--driver", "folder", "--node", "newest"])
+        .success();
+    let file = sandbox.machine("newest").join("volumes/notes/file");
+    fs::write(&file, "text").unwrap();
+
+    sandbox.raptor(["scale", "2", "--yes"]).success();
+
+    wait_until(2 * LIMIT, "the removal of an older member", || {
+        assert!(file.exists());
+        let members =
+            sandbox.raptor_at("newest", ["members", "-o", "json"]).success().stdout_json();
+        if members.as_array().unwrap().len() == 2 { Ok(()) } else { Err(members) }
+    });
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
 fn standby_that_dies_together_with_its_unknown_owner_is_destroyed_only_by_force() {
     let shop = Shop::new(6);
     let sandbox = &shop.sandbox;

@@ -7,6 +7,7 @@ use raptor_model::{MachineRecord, RemovalMark, Status};
 use super::*;
 use crate::machines::fleet::reconcile;
 use crate::machines::fleet::testing::{FleetScenario, NOW, ago, node, request_id};
+use crate::services::evacuation::Originals;
 
 const SOON: Moment = Moment::at(Duration::from_secs(100));
 
@@ -324,8 +325,10 @@ fn failed_cloud_server_is_destroyed_only_if_no_unreachable_member_can_know_it() 
         story.record(7).created_at = ago(age);
 
         let check = disk_check(&story.0, request_id(7)).unwrap();
-        assert_eq!(check.finds_data(None, &AppRecords::new()), is_kept, "{age} s old");
-        assert!(check.finds_data(Some(&[DataNote::from_file_name("volume")]), &AppRecords::new()));
+        assert_eq!(check.finds_data(None, &Originals::default()), is_kept, "{age} s old");
+        assert!(
+            check.finds_data(Some(&[DataNote::from_file_name("volume")]), &Originals::default())
+        );
     }
 }
 
@@ -335,7 +338,7 @@ fn new_machine_that_has_run_and_was_then_cut_off_alone_is_checked() {
     story.record(7).node = Some(node(3));
     story.record(7).created_at = ago(60);
 
-    assert!(disk_check(&story.0, request_id(7)).unwrap().finds_data(None, &AppRecords::new()));
+    assert!(disk_check(&story.0, request_id(7)).unwrap().finds_data(None, &Originals::default()));
     assert_eq!(disk_check(&story.status(3, Status::Booting, 30).0, request_id(7)), None);
 }
 
@@ -356,7 +359,7 @@ fn disk_passes_its_check_only_with_copies_of_reachable_owners_and_without_guests
     ] {
         let read = DataNote::from_file_name(&note.to_string());
         assert_eq!(read, note);
-        assert_eq!(check.finds_data(Some(&[read]), &AppRecords::new()), is_data, "{note}");
+        assert_eq!(check.finds_data(Some(&[read]), &Originals::default()), is_data, "{note}");
     }
 }
 
@@ -384,7 +387,11 @@ fn copies_of_a_removed_owner_are_dispensable_only_after_a_move_to_a_reachable_me
         let histories = &mut apps.entry("shop".to_owned()).or_default().data.histories;
         histories.entry("shop_db".to_owned()).or_default().generations =
             [(first.id(), first.clone()), (next.id(), next)].into();
-        assert_eq!(check.finds_data(Some(&notes), &apps), is_data);
+        let mut originals = Originals { apps, confirmed: ["shop_db".to_owned()].into() };
+        assert_eq!(check.finds_data(Some(&notes), &originals), is_data);
+
+        originals.confirmed.clear();
+        assert!(check.finds_data(Some(&notes), &originals));
     }
 }
 
