@@ -193,14 +193,15 @@ fn selinux_label_goes_on_raptors_copies_but_not_on_host_paths() {
     let mut spec = spec();
     spec.carried.insert("/a".to_owned(), "/copy".into());
     let engine = EngineProfile { uses_selinux: true, ..EngineProfile::default() };
-    let argument = |source| {
-        let mount = Mount { target: "/a".to_owned(), source, read_only: true, options: Vec::new() };
+    let argument = |target: &str, source| {
+        let mount =
+            Mount { target: target.to_owned(), source, read_only: true, options: Vec::new() };
         mount_argument(&spec, &mount, engine).unwrap()
     };
 
     let copy =
         MountSource::Project { path: "./a".to_owned(), digest: String::new(), is_written: false };
-    assert_eq!(argument(copy), "--volume=/copy:/a:z,ro");
+    assert_eq!(argument("/a", copy), "--volume=/copy:/a:z,ro");
     let host_path = MountSource::HostPath { path: "/etc".to_owned() };
-    assert_eq!(argument(host_path), "--mount=type=bind,source=/etc,target=/a,readonly");
+    assert_eq!(argument("/b", host_path), "--mount=type=bind,source=/etc,target=/b,readonly");
 }
