@@ -174,8 +174,12 @@ impl StepRunner {
         let members = self.client.members().await?;
         let Some(member) = members.iter().find(|member| member.id == node) else { return Ok(()) };
         let leaving = [(node, member.name.clone())].into();
-        let plan =
-            self.client.call(&PlanEvacuation { leaving, ..PlanEvacuation::default() }).await?;
+        let mut removal = PlanEvacuation { leaving, ..PlanEvacuation::default() };
+        // This adds the members inside the machine. For an unreachable machine, the disk check has covered them.
+        if member.status == Status::Alive {
+            removal.destroyed.insert(node);
+        }
+        let plan = self.client.call(&removal).await?;
         if plan.is_complete() {
             return Ok(());
         }
@@ -183,7 +187,7 @@ impl StepRunner {
         // Once the document has an unused volume, the rule keeps this machine and chooses another.
         let records = machines(&self.client.document().await?);
         let mut changes = Vec::new();
-        for loss in &plan.losses {
+        for loss in plan.losses.iter().filter(|loss| loss.member == member.name) {
             if loss.reason == LossReason::Unused && loss.app.is_none() && !member.role.is_worker() {
                 changes.extend(leave_data(&records, node, &loss.data, "no app"));
             }
