@@ -11,6 +11,7 @@ use raptor_model::{
     AppRecord, Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Problem, RecordVersion,
     Revision, ServiceSpec, Severity, TaskId, Timestamp, UnnamedVolume,
 };
+use raptor_planner::services::evacuation::{FoundVolume, VolumeListing};
 use raptor_planner::services::plan::{FetchState, ProgramState};
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::AppVolume;
@@ -548,6 +549,9 @@ pub struct VolumeReport {
     /// True if an app expects it on a member that does not have it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_missing: bool,
+    /// True if somebody has deleted the Docker volume that the member's apps used, and created this one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_replaced: bool,
     /// True if it is known to contain only directories. In a row without a name, true if the member has
     /// never created a Docker volume on request, so that the document knows all of its volumes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -558,6 +562,29 @@ pub struct VolumeReport {
 }
 
 impl VolumeReport {
+    /// Converts the reports of one member into the input of a removal plan.
+    pub fn listing(reports: &[Self]) -> VolumeListing {
+        // A directory does not stand in for a missing Docker volume of the same name, or the reverse.
+        let failed = reports.iter().filter(|report| report.error.is_some());
+        let unavailable: BTreeSet<&String> = failed.map(|report| &report.name).collect();
+
+        let mut listing = VolumeListing { is_complete: true, ..VolumeListing::default() };
+        for report in reports {
+            if report.name.is_empty() {
+                listing.is_complete = false;
+                listing.may_hide_unused |= !report.is_empty;
+            } else if report.error.is_none() {
+                listing.found.push(FoundVolume {
+                    name: report.name.clone(),
+                    engine: report.engine.clone(),
+                    is_empty: report.is_empty,
+                    is_replaced: report.is_replaced || unavailable.contains(&report.name),
+                });
+            }
+        }
+        listing
+    }
+
     /// A volume of which only the name is known.
     pub fn named(name: &str, driver: VolumeDriver) -> Self {
         Self {
@@ -569,6 +596,7 @@ impl VolumeReport {
             size_bytes: None,
             error: None,
             is_missing: false,
+            is_replaced: false,
             is_empty: false,
             engine: None,
         }

@@ -176,7 +176,8 @@ impl ApiClient {
 
     /// Evicts a member whatever data it has. The caller must have checked that data, or given it up.
     pub async fn force_evict(&self, node: &str) -> Result<(), ClientError> {
-        self.send_eviction(Evict { node: node.to_owned(), force: true }).await
+        self.send_eviction(Evict { node: node.to_owned(), force: true, destroys_machine: false })
+            .await
     }
 
     /// Sends the request, and repeats it if the response is lost.

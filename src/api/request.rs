@@ -237,6 +237,10 @@ pub struct Evict {
     /// Skips the check that the member has no data left.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
+    /// True if the caller destroys the member's machine next, and has not checked its disk. The member must be
+    /// reachable then, and the members inside its machine must have no data either.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub destroys_machine: bool,
 }
 
 /// Shows an agent the proof of its own eviction. The fields come from its record in another member's document.

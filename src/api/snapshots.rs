@@ -86,10 +86,25 @@ pub struct PlanEvacuation {
     /// Those of them whose machines no longer exist, according to their compute driver.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub vanished: BTreeSet<NodeId>,
+    /// Those of them whose machines are destroyed without a check of their disks. They must be reachable.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unchecked: BTreeSet<NodeId>,
     /// True if the removal follows at once. The leaving members get [`RefuseData`] first, so that a plan
     /// without moves and losses stays true.
     #[serde(default)]
     pub is_final: bool,
+}
+
+impl PlanEvacuation {
+    /// Plans the eviction of one member. See [`crate::request::Evict::destroys_machine`].
+    pub fn of_member(node: NodeId, name: Name, destroys_machine: bool) -> Self {
+        let mut request = Self { leaving: [(node, name)].into(), ..Self::default() };
+        if destroys_machine {
+            request.destroyed.insert(node);
+            request.unchecked.insert(node);
+        }
+        request
+    }
 }
 
 /// Makes a member that is about to be removed accept no data for a minute.

@@ -22,13 +22,13 @@ use raptor_machines::executor::{
 };
 use raptor_machines::ssh::{Host, InstallPaths, OpenSshHost, SshTarget};
 use raptor_model::{
-    FieldPath, Genesis, HookEvent, Machine, MachineAccess, MachineRecord, MachineSpec, Name,
-    NoProgress, NodeId, RequestId, Status,
+    FieldPath, Genesis, HookEvent, Machine, MachineAccess, MachineRecord, MachineSpec, Member,
+    Name, NoProgress, NodeId, RequestId, Status,
 };
-use raptor_planner::machines::{ChangeSet, FleetStep, StepOutcome};
-use raptor_planner::services::evacuation::{DiskCheck, LossReason};
+use raptor_planner::machines::{ChangeSet, EvictionCheck, FleetStep, StepOutcome};
+use raptor_planner::services::evacuation::{DiskCheck, Loss, LossReason};
 use serde_json::json;
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 
 use crate::controller::hooks::HookQueue;
 
@@ -36,6 +36,9 @@ use crate::controller::hooks::HookQueue;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 const PEERS_MAX: usize = 100;
+
+/// Takes the place of an app's name in messages such as "notes of no app". No app can have this name.
+const NO_APP: &str = "no app";
 
 pub(super) struct StepResult {
     pub(super) outcome: StepOutcome,
@@ -110,7 +113,7 @@ impl StepRunner {
             FleetStep::CheckDisk { request_id, record, check } => {
                 self.check_disk(request_id, &record, &check).await
             }
-            FleetStep::Evict { node, spares_data } => match self.evict(node, spares_data).await {
+            FleetStep::Evict { node, check } => match self.evict(node, check).await {
                 Err(ClientError::Refused(AgentError::NotFound(_))) => {
                     was_needless = true;
                     Ok(())
@@ -151,7 +154,9 @@ impl StepRunner {
         check: &DiskCheck,
     ) -> Result<()> {
         let compute = self.executor.compute(&record.compute_type)?;
-        if may_have_data(compute.as_ref(), request_id, check, &self.client).await? {
+        if may_have_data(compute.as_ref(), request_id, check, &self.client, &OnceCell::new())
+            .await?
+        {
             bail!(
                 "{name} may have data that the reachable members have not heard of, so it stays: bring it \
                  back, or give up that data with `raptor destroy --force {name}`",
@@ -161,50 +166,61 @@ impl StepRunner {
         Ok(())
     }
 
-    async fn evict(&self, node: NodeId, spares_data: bool) -> Result<(), ClientError> {
-        if spares_data {
-            self.check_holds_no_data(node).await?;
+    async fn evict(&self, node: NodeId, check: EvictionCheck) -> Result<(), ClientError> {
+        let force = check == EvictionCheck::Skip;
+        let destroys_machine = check == EvictionCheck::RunningMachine;
+        if !force {
+            self.check_holds_no_data(node, destroys_machine).await?;
         }
-        self.client.send_eviction(Evict { node: node.to_string(), force: !spares_data }).await
+        self.client.send_eviction(Evict { node: node.to_string(), force, destroys_machine }).await
     }
 
     /// The eviction repeats this check, but first makes the member refuse data for a minute. A rule tries again
     /// and again, so it would never let a task with data start on a member that has to stay.
-    async fn check_holds_no_data(&self, node: NodeId) -> Result<(), ClientError> {
+    async fn check_holds_no_data(
+        &self,
+        node: NodeId,
+        destroys_machine: bool,
+    ) -> Result<(), ClientError> {
         let members = self.client.members().await?;
         let Some(member) = members.iter().find(|member| member.id == node) else { return Ok(()) };
-        let leaving = [(node, member.name.clone())].into();
-        let mut removal = PlanEvacuation { leaving, ..PlanEvacuation::default() };
-        // This adds the members inside the machine. For an unreachable machine, the disk check has covered them.
-        if member.status == Status::Alive {
-            removal.destroyed.insert(node);
-        }
+        let removal = PlanEvacuation::of_member(node, member.name.clone(), destroys_machine);
         let plan = self.client.call(&removal).await?;
         if plan.is_complete() {
             return Ok(());
         }
 
-        // Once the document has an unused volume, the rule keeps this machine and chooses another.
-        let records = machines(&self.client.document().await?);
-        let mut changes = Vec::new();
-        for loss in plan.losses.iter().filter(|loss| loss.member == member.name) {
-            if loss.reason == LossReason::Unused && loss.app.is_none() && !member.role.is_worker() {
-                changes.extend(leave_data(&records, node, &loss.data, "no app"));
-            }
+        // A worker could invent volumes.
+        if !member.role.is_worker() {
+            self.record_unused_volumes(member, &plan.losses).await?;
         }
-        if !changes.is_empty() {
-            let request = WriteRequest {
-                note: format!("keep the unused volumes of {}", member.name),
-                changes,
-            };
-            self.client.write(&request).await?;
-        }
-
         Err(ClientError::Refused(AgentError::Conflict(format!(
             "{name} stays, because its removal would give up {}; `raptor destroy {name}` says how to save that",
             plan.remaining_data().join(", "),
             name = member.name
         ))))
+    }
+
+    /// Once the document has an unused volume, the rule keeps its machine and chooses another.
+    async fn record_unused_volumes(
+        &self,
+        member: &Member,
+        losses: &[Loss],
+    ) -> Result<(), ClientError> {
+        let records = machines(&self.client.document().await?);
+        let mut changes = Vec::new();
+        for loss in losses {
+            if loss.member == member.name && loss.reason == LossReason::Unused && loss.app.is_none()
+            {
+                changes.extend(leave_data(&records, member.id, &loss.data, NO_APP));
+            }
+        }
+        if changes.is_empty() {
+            return Ok(());
+        }
+
+        let note = format!("keep the unused volumes of {}", member.name);
+        self.client.write(&WriteRequest { note, changes }).await
     }
 
     async fn write(&self, edits: ChangeSet) -> Result<()> {

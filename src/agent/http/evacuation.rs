@@ -10,11 +10,8 @@ use raptor_api::snapshots::{
     GetComputers, GetDataRefusal, GetEngineId, PlanEvacuation, PlanMoves, RefuseData,
 };
 use raptor_api::{AgentError, VolumeReport};
-use raptor_model::{AppRecords, Member, Name, NodeId, Status};
-use raptor_planner::services::evacuation::{
-    Contact, Departure, EvacuationPlan, FoundVolume, VolumeListing,
-};
-use raptor_planner::services::volumes::is_working_volume;
+use raptor_model::{Member, Name, NodeId, Status};
+use raptor_planner::services::evacuation::{Contact, Departure, EvacuationPlan, VolumeListing};
 use tokio::time::timeout;
 
 use crate::AgentContext;
@@ -47,8 +44,8 @@ async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError
 
     let Member { id, name, .. } =
         agent.handle().ask(|reply| Command::Find(request.node, reply)).await?;
-    let leaving = [(id, name.clone())].into();
-    let removal = PlanEvacuation { leaving, is_final: true, ..PlanEvacuation::default() };
+    let mut removal = PlanEvacuation::of_member(id, name.clone(), request.destroys_machine);
+    removal.is_final = true;
     // The member must still refuse data when the eviction reaches it.
     let Ok(planned) = timeout(REFUSAL_TIME * 3 / 4, plan(agent.clone(), removal)).await else {
         return Err(AgentError::Unavailable(format!(
@@ -112,22 +109,13 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
 
     // A listing measures every volume, so the other members are asked only if something is at stake.
     departure.volumes = list_volumes(&agent, &sources).await;
-    if departure.volumes.values().any(|listing| !listing.found.is_empty())
-        || departure.stores.iter().any(|store| sources.contains(&store.holder))
-    {
-        let mut others = targets.clone();
-        for store in &departure.stores {
-            if workers.contains(&store.id.owner) && !sources.contains(&store.id.owner) {
-                others.insert(store.id.owner);
-            }
-        }
-        departure.volumes.extend(list_volumes(&agent, &others).await);
+    departure.apps = agent.handle().ask(Command::AppsWithRemoved).await?;
+    let mut others = &departure.owners_to_ask() - &sources;
+    if departure.volumes.values().any(|listing| !listing.found.is_empty()) {
+        // A member that stays may share the engine that keeps these volumes.
+        others.extend(&targets);
     }
-
-    // An unreachable member lists nothing, but may have the last copy of a volume that its owner has lost.
-    let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
-    let owners = unlisted_owners(&departure, &apps);
-    departure.volumes.extend(list_volumes(&agent, &owners).await);
+    departure.volumes.extend(list_volumes(&agent, &others).await);
 
     // A worker's list may only add losses. It proves neither that a volume is gone, nor that one stays.
     for worker in &workers {
@@ -153,6 +141,7 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     };
     departure.with_unknown_data =
         &contact.members_with_unknown_data(&departure.apps) - &request.vanished;
+    departure.with_unknown_data.extend(&request.unchecked - &departure.reachable);
     // The command checks the disks of the machines that it destroys, but cannot look into their guests.
     for host in &request.destroyed - &request.vanished {
         for guest in seen.computers.nested_in(host) {
@@ -226,20 +215,6 @@ fn leaving(request: &PlanEvacuation, seen: &FleetObservation) -> BTreeMap<NodeId
     leaving
 }
 
-/// The reachable members that have a leaving standby, and have not listed their volumes yet.
-fn unlisted_owners(departure: &Departure, apps: &AppRecords) -> BTreeSet<NodeId> {
-    let mut owners = BTreeSet::new();
-    for (owner, standbys) in apps.values().flat_map(|record| &record.standbys) {
-        if departure.reachable.contains(owner)
-            && !departure.volumes.contains_key(owner)
-            && standbys.iter().any(|standby| departure.leaving.contains_key(standby))
-        {
-            owners.insert(*owner);
-        }
-    }
-    owners
-}
-
 fn reachable_owners(departure: &Departure) -> BTreeSet<NodeId> {
     let deployed = departure.apps.values().filter(|record| !record.is_removed());
     let owners = deployed.flat_map(|record| record.volumes.values().copied());
@@ -269,27 +244,11 @@ async fn list_volumes(
 ) -> BTreeMap<NodeId, VolumeListing> {
     let requests = nodes.iter().map(|node| async move {
         match timeout(LIST_TIMEOUT, agent.call(*node, &ListOwnVolumes)).await {
-            Ok(Ok(reports)) => (*node, listing(reports)),
+            Ok(Ok(reports)) => (*node, VolumeReport::listing(&reports)),
             _ => (*node, VolumeListing { may_hide_unused: true, ..VolumeListing::default() }),
         }
     });
     join_all(requests).await.into_iter().collect()
-}
-
-fn listing(reports: Vec<VolumeReport>) -> VolumeListing {
-    let is_complete = reports.iter().all(|report| !report.name.is_empty());
-    let mut listing = VolumeListing { is_complete, ..VolumeListing::default() };
-    for VolumeReport { name, engine, is_empty, is_missing, error, .. } in reports {
-        if name.is_empty() {
-            listing.may_hide_unused |= !is_empty;
-        } else if is_missing {
-            listing.missing.insert(name);
-        } else if error.is_none() {
-            let is_disposable = is_empty || is_working_volume(&name);
-            listing.found.push(FoundVolume { name, engine, is_disposable });
-        }
-    }
-    listing
 }
 
 #[cfg(test)]
@@ -302,7 +261,9 @@ mod tests {
     fn unavailable_engine_hides_volumes_only_if_the_member_has_used_it() {
         let failure = VolumeReport::named("", VolumeDriver::Docker);
 
-        assert!(listing(vec![failure.clone()]).may_hide_unused);
-        assert!(!listing(vec![VolumeReport { is_empty: true, ..failure }]).may_hide_unused);
+        assert!(VolumeReport::listing(std::slice::from_ref(&failure)).may_hide_unused);
+        assert!(
+            !VolumeReport::listing(&[VolumeReport { is_empty: true, ..failure }]).may_hide_unused
+        );
     }
 }

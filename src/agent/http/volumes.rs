@@ -150,9 +150,14 @@ async fn check_unused_on_engine(
             && !has_own_engine(owner)
             && !has_own_engine(node);
         if volume.name == name && volume.is_container && shares_engine {
+            let member = fleet
+                .members
+                .get(&owner)
+                .map_or_else(|| owner.short(), |member| member.name.to_string());
             return Err(AgentError::Conflict(format!(
-                "the volume {name} is used by {} on another member of the same Docker engine",
-                volume.app
+                "the volume {name} is used by {app} on {member}, which runs on the same Docker engine; remove \
+                 the app first with `raptor service rm {app}`",
+                app = volume.app
             )));
         }
     }

@@ -1,8 +1,8 @@
 //! Keeps a task from starting on empty data where it had data before.
 //!
 //! The member notes each volume and written path once it has existed for an app. A note is a file called
-//! `HASH.APP.CREATED`, which counts for no later app of the same name. That of a Docker volume has a hash of
-//! its labels: one that somebody has deleted and made again by hand has others.
+//! `HASH.APP.CREATED`, which counts for a later app only if that app inherits the volume. The note of a Docker
+//! volume contains a hash of its labels, which change if somebody deletes the volume and creates it again.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -74,8 +74,8 @@ impl DataGuard {
             if driver == VolumeDriver::Docker && spec.volumes.get(&key).is_some_and(leads_on) {
                 continue;
             }
-            // The document learns of an unnamed volume only when it exists. The notes do not cover a
-            // volume that an earlier app of this name has left.
+            // The document learns of an unnamed volume only when it exists. The notes do not show that
+            // an inherited volume is missing.
             let is_inherited =
                 record.data.is_inherited(&name) && spec.service.replicas != Replicas::Global;
             let is_recorded = is_inherited
@@ -205,8 +205,20 @@ impl DataGuard {
     ) -> bool {
         match tokio::fs::read_to_string(self.note_path(key, app, record)).await {
             Ok(noted) => found.is_none_or(|found| !noted.is_empty() && noted != found),
-            Err(error) => found.is_none() && error.kind() != io::ErrorKind::NotFound,
+            Err(error) => match found {
+                Some(found) => record.data.is_inherited(key) && self.is_replaced(key, found),
+                None => error.kind() != io::ErrorKind::NotFound,
+            },
         }
+    }
+
+    /// True if apps have had the volume `key` here, but none of them knows it by the identity `found`.
+    pub(super) fn is_replaced(&self, key: &str, found: &str) -> bool {
+        let differs = |note: &PathBuf| {
+            fs::read_to_string(note).is_ok_and(|noted| !noted.is_empty() && noted != found)
+        };
+        let notes = self.notes(key);
+        !notes.is_empty() && notes.iter().all(differs)
     }
 
     /// The notes of all apps about `key`, also of removed apps.
@@ -320,6 +332,7 @@ async fn blocking<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::identity::testing::key;
     use raptor_model::{ClusterId, HostPathRecord, ServiceSpec};
     use serde_json::json;
 
@@ -361,6 +374,24 @@ mod tests {
             let next = AppRecord { created_at: Some(Timestamp::from_millis(1)), ..record };
             start(&guard, &next, &source, "").await.unwrap();
         }
+    }
+
+    #[tokio::test]
+    async fn next_app_notices_that_its_inherited_volume_was_replaced() {
+        let home = tempfile::tempdir().unwrap();
+        let guard = DataGuard::new(&Home::new(home.path()));
+        guard.note("db", ("shop", &AppRecord::default()), "original".to_owned()).await.unwrap();
+
+        let mut next =
+            AppRecord { created_at: Some(Timestamp::from_millis(2)), ..AppRecord::default() };
+        next.data.app_removed_at = Some(Timestamp::from_millis(1));
+        assert!(!guard.is_lost("db", ("shop", &next), Some("other")).await);
+
+        let first = json!({"epoch": 0, "owner": key(1).node_id(), "origin": {"kind": "unrelated"}});
+        let history = serde_json::from_value(json!({"generations": {"first": first}})).unwrap();
+        next.data.histories.insert("db".to_owned(), history);
+        assert!(guard.is_lost("db", ("shop", &next), Some("other")).await);
+        assert!(!guard.is_lost("db", ("shop", &next), Some("original")).await);
     }
 
     #[tokio::test]

@@ -211,7 +211,7 @@ impl TaskRunner {
             self.unless_stopped(self.await_release()).await?.map_err(StepAbort::Failed)?;
         }
         spec.hosts = self.unless_stopped(self.wait_for(|task| task.hosts.clone())).await?;
-        self.claim_mounts(&revision, &spec).await?;
+        self.claim_mounts(&revision).await?;
 
         let takeovers = &self.context.takeovers;
         takeovers.make_room(&revision, self.id.service()).await.map_err(StepAbort::Failed)?;

@@ -98,6 +98,8 @@ struct RuntimeState {
     started: Vec<String>,
     most_running: usize,
     is_down: bool,
+    /// The driver options of every volume, or `None` if there are no volumes.
+    volume_options: Option<BTreeMap<String, String>>,
 }
 
 impl FakeRuntime {
@@ -109,6 +111,13 @@ impl FakeRuntime {
     /// While it is down, all calls fail and its tasks go on.
     pub(super) fn set_down(&self, is_down: bool) {
         self.change(|state| state.is_down = is_down);
+    }
+
+    /// From now on, every volume exists and is bound to the directory `device`.
+    pub(super) fn bind_volumes_to(&self, device: &str) {
+        let options = [("type", "none"), ("o", "bind"), ("device", device)];
+        let options = options.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        self.change(|state| state.volume_options = Some(options.into()));
     }
 
     pub(super) fn count(&self, call: Call) -> usize {
@@ -173,6 +182,13 @@ impl TaskRuntime for FakeRuntime {
             return Err(TaskError::new(None, "pull its image")(cause));
         }
         Ok(())
+    }
+
+    async fn volume_options(
+        &self,
+        _name: &str,
+    ) -> Result<Option<BTreeMap<String, String>>, TaskError> {
+        Ok(self.state.borrow().volume_options.clone())
     }
 
     async fn create(&self, spec: &TaskSpec) -> Result<(), TaskError> {

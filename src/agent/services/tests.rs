@@ -733,3 +733,18 @@ async fn task_keeps_its_mount_claim_while_it_can_run() {
     pass(5).await;
     assert!(!claims.is_missing(&id));
 }
+
+#[tokio::test(start_paused = true)]
+async fn adopted_task_claims_the_device_that_the_engine_reports() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = running(db("one")).await;
+    let member = &cluster.members[0];
+
+    cluster.kill_agent(0);
+    member.docker.bind_volumes_to(directory.path().to_str().unwrap());
+    cluster.start_agent(0);
+    pass(60).await;
+
+    assert_eq!(member.states(), ["shop.main.1.1 ready"]);
+    assert!(!MountClaims::of(&member.home()).is_missing(&"shop.main.1.1".parse().unwrap()));
+}

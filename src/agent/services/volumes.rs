@@ -119,7 +119,13 @@ impl OwnVolumes {
                 || !self.guard.notes(&name).is_empty()
             {
                 let named = VolumeReport::named(&name, VolumeDriver::Docker);
-                reports.push(VolumeReport { path: mountpoint, engine: engine.clone(), ..named });
+                let is_replaced = self.guard.is_replaced(&name, &identities[&name]);
+                reports.push(VolumeReport {
+                    path: mountpoint,
+                    engine: engine.clone(),
+                    is_replaced,
+                    ..named
+                });
             }
         }
         for volume in used.into_iter().filter(|volume| volume.node == Some(self.me)) {
@@ -405,8 +411,9 @@ pub(super) fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
 /// A file system that is mounted inside a folder would move with it, and be emptied with the old data.
 pub(super) fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
     let Ok(folder) = folder.canonicalize() else { return Ok(()) };
-    let inside =
-        MountTable::read().mount_points().find(|it| it.starts_with(&folder) && *it != folder);
+    let inside = MountTable::read()
+        .mount_points()
+        .find(|point| point.starts_with(&folder) && *point != folder);
     inside.map_or(Ok(()), |point| {
         Err(FileError::new("replace", &point)(std::io::Error::other("unmount it first")))
     })

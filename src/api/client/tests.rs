@@ -115,7 +115,8 @@ async fn evict_is_retried_when_the_response_is_lost() {
                 }
             }
         };
-        let request = crate::request::Evict { node: "ann".to_owned(), force: false };
+        let request =
+            crate::request::Evict { node: "ann".to_owned(), force: false, destroys_machine: false };
         let (evicted, ()) = tokio::join!(client.send_eviction(request), serve);
         assert_eq!(evicted.is_ok(), answers[0].is_empty(), "{evicted:?}");
     }

@@ -13,7 +13,8 @@ use raptor_machines::compute::Driver;
 use raptor_machines::executor::machine_records::{machines, tombstones};
 use raptor_machines::executor::may_have_data;
 use raptor_model::{Name, Plan, PlanAction, RequestId};
-use raptor_planner::services::evacuation::{DiskCheck, Loss};
+use raptor_planner::services::evacuation::{DiskCheck, Loss, Originals};
+use tokio::sync::OnceCell;
 
 use crate::cli::configuration;
 use crate::cli::error::CliError;
@@ -74,12 +75,20 @@ impl DiskChecks {
         let members = client.members().await?;
         let statuses = members.iter().map(|member| (member.id, member.status)).collect();
 
+        let originals = OnceCell::new();
         let mut checks = Vec::new();
         for (request_id, record) in &records {
             if self.drivers.contains_key(request_id)
                 && let Some(check) = DiskCheck::of(record, &statuses, &records, &destroyed)
             {
-                checks.push(self.check(globals, *request_id, &record.name, check, client));
+                checks.push(self.check(
+                    globals,
+                    *request_id,
+                    &record.name,
+                    check,
+                    client,
+                    &originals,
+                ));
             }
         }
         let losses: Vec<Option<Loss>> =
@@ -94,9 +103,10 @@ impl DiskChecks {
         name: &Name,
         check: DiskCheck,
         client: &ApiClient,
+        originals: &OnceCell<Originals>,
     ) -> Option<Loss> {
         let verdict = match self.drivers.get(&request_id)? {
-            Ok(driver) => may_have_data(driver.as_ref(), request_id, &check, client)
+            Ok(driver) => may_have_data(driver.as_ref(), request_id, &check, client, originals)
                 .await
                 .map_err(|error| format!("{error:#}")),
             Err(why) => Err(why.clone()),

@@ -84,7 +84,11 @@ impl Eviction {
         let name = member.name.as_str();
         let event =
             |verb| vec![AuditEvent::new(EventKind::Machine, name, &format!("{verb} {name}"))];
-        let request = Evict { node: member.node.to_string(), force: evacuation.is_forced() };
+        let request = Evict {
+            node: member.node.to_string(),
+            force: evacuation.is_forced(),
+            destroys_machine: false,
+        };
         if member.node == status.node {
             journal::record(client, event("started to evict")).await;
             client.send_eviction(request).await?;

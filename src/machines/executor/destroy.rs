@@ -11,7 +11,9 @@ use raptor_api::deploy::records_with_removed;
 use raptor_api::error::chain;
 use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::RefuseData;
-use raptor_api::{AgentError, AgentStatus, ApiClient, ClientError, DocumentChange, WriteRequest};
+use raptor_api::{
+    AgentError, AgentStatus, ApiClient, ClientError, DocumentChange, VolumeReport, WriteRequest,
+};
 use raptor_gateway::client::GatewayClient;
 use raptor_model::data_note::DataNote;
 use raptor_model::gateway::GatewayPart;
@@ -23,7 +25,7 @@ use raptor_model::{
 use raptor_planner::services::evacuation::{DiskCheck, Originals};
 use raptor_store::document::MEMBERS;
 use raptor_sys::clock::wall_clock;
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::JoinSet;
 
 use crate::compute::{ComputeError, Driver};
@@ -94,7 +96,8 @@ pub async fn destroy_instance(
     Ok(DestroyResult::Destroyed)
 }
 
-/// Whether the machine of a request still exists, and may have data of apps on its disk.
+/// Whether the machine of a request still exists, and may have data of apps on its disk. Checks that run at the
+/// same time can share `originals`, which the first of them fills.
 ///
 /// # Errors
 /// Fails if the driver or the member behind `client` cannot be asked.
@@ -103,24 +106,29 @@ pub async fn may_have_data(
     request_id: RequestId,
     check: &DiskCheck,
     client: &ApiClient,
+    originals: &OnceCell<Originals>,
 ) -> anyhow::Result<bool> {
     let Some(machine) = driver.find(request_id).await? else { return Ok(false) };
     let notes = driver.data_notes(&machine).await?;
 
     // Listing the volumes measures them on all members, so it is done only if it matters.
     let has_copies = notes.iter().flatten().any(|note| matches!(note, DataNote::Copies(_)));
-    let originals = if has_copies { find_originals(client).await? } else { Originals::default() };
-    Ok(check.finds_data(notes.as_deref(), &originals))
+    let originals = if has_copies {
+        originals.get_or_try_init(|| find_originals(client)).await?
+    } else {
+        &Originals::default()
+    };
+    Ok(check.finds_data(notes.as_deref(), originals))
 }
 
 async fn find_originals(client: &ApiClient) -> Result<Originals, ClientError> {
-    let volumes = client.call(&ListVolumes).await?;
-    let mut confirmed: BTreeSet<String> =
-        volumes.iter().map(|volume| volume.name.clone()).collect();
-    for volume in volumes.iter().filter(|volume| volume.error.is_some()) {
-        confirmed.remove(&volume.name);
+    let reports = client.call(&ListVolumes).await?;
+    let mut volumes = BTreeMap::new();
+    for member in client.members().await? {
+        let own = reports.iter().filter(|report| report.node.as_ref() == Some(&member.name));
+        volumes.insert(member.id, VolumeReport::listing(&own.cloned().collect::<Vec<_>>()));
     }
-    Ok(Originals { apps: records_with_removed(&client.document().await?), confirmed })
+    Ok(Originals { apps: records_with_removed(&client.document().await?), volumes })
 }
 
 /// Evicts a member. It may be gone already.

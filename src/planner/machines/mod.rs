@@ -12,7 +12,9 @@ pub use crate::secret_recipients::{
 };
 pub use cluster_state::{ADOPTED, Checked, ClusterState, KnownMember};
 pub use fleet::change_set::{ChangeSet, DocumentEdit};
-pub use fleet::executor::{FleetExecutor, FleetStep, Operation, OperationId, StepOutcome};
+pub use fleet::executor::{
+    EvictionCheck, FleetExecutor, FleetStep, Operation, OperationId, StepOutcome,
+};
 pub use fleet::plan::{BlockReason, BlockedAction, FleetPlan};
 pub use fleet::view::{DriverListing, FleetView, ListedMachine, SeenMember};
 

@@ -4,6 +4,7 @@
 //! already, or is a [`Loss`]. What cannot be checked counts as a loss.
 
 mod disk_check;
+mod listing;
 mod loss;
 mod staleness;
 #[cfg(test)]
@@ -22,9 +23,12 @@ use crate::machines::ADOPTED;
 use crate::services::copies::{latest_copy, split_by_path, volume_groups};
 use crate::services::forks::leftovers;
 use crate::services::plan::{DataMove, MovePlan};
-use crate::services::volumes::{AppVolume, MODULE_DATA, app_data, data_name, volumes_of};
+use crate::services::volumes::{
+    AppVolume, MODULE_DATA, app_data, data_name, is_exclusive, is_working_volume, volumes_of,
+};
 
 pub use disk_check::{DiskCheck, Originals, UnreachableMember, may_run_unseen};
+pub use listing::{FoundVolume, VolumeListing};
 pub use loss::{Loss, LossReason};
 pub use staleness::Contact;
 
@@ -111,35 +115,6 @@ pub fn orphans(
     orphans
 }
 
-/// The volumes that one member has found on its disks.
-#[derive(Debug, Clone, Default)]
-pub struct VolumeListing {
-    pub found: Vec<FoundVolume>,
-    /// The volumes that an app expects on the member, but that were deleted or replaced.
-    pub missing: BTreeSet<String>,
-    /// False if there may be more volumes, because the member's Docker engine did not respond.
-    pub is_complete: bool,
-    /// True if the listing may lack volumes that the document does not know either.
-    pub may_hide_unused: bool,
-}
-
-impl VolumeListing {
-    /// Whether a volume that the document expects on the member is there.
-    fn confirms(&self, name: &str) -> bool {
-        !self.missing.contains(name)
-            && (self.is_complete || self.found.iter().any(|volume| volume.name == name))
-    }
-}
-
-#[derive(Debug, Clone)]
-pub struct FoundVolume {
-    pub name: String,
-    /// The id of the Docker engine that keeps the volume. Members on one computer may share an engine.
-    pub engine: Option<String>,
-    /// True if the volume is empty, or is a working directory of raptor.
-    pub is_disposable: bool,
-}
-
 /// Everything that the plan is based on.
 #[derive(Debug, Clone, Default)]
 pub struct Departure {
@@ -153,6 +128,7 @@ pub struct Departure {
     /// See [`Contact::members_with_unknown_data`].
     pub with_unknown_data: BTreeSet<NodeId>,
     pub stores: Vec<StoreReport>,
+    /// The listings of the reachable members that leave, and of [`Self::owners_to_ask`] at least.
     pub volumes: BTreeMap<NodeId, VolumeListing>,
     /// The id of the Docker engine of each worker whose machine is destroyed, as the worker reports it.
     pub worker_engines: BTreeMap<NodeId, String>,
@@ -272,16 +248,55 @@ impl Departure {
 
     /// Whether the files of a volume are known to be on its owner.
     fn has_original(&self, owner: NodeId, volume: &str) -> bool {
-        self.reachable.contains(&owner)
-            && self.volumes.get(&owner).is_none_or(|listing| listing.confirms(volume))
+        let Some(listing) = self.volumes.get(&owner) else { return false };
+        listing.confirms(&self.apps, owner, volume)
+            || (listing.contains(volume) && self.was_empty(owner, volume))
+    }
+
+    /// Whether `owner` has copied a volume, and its latest snapshot in each known store has no bytes.
+    fn was_empty(&self, owner: NodeId, volume: &str) -> bool {
+        let mut sizes = Vec::new();
+        for store in self.stores.iter().filter(|store| store.id.owner == owner) {
+            let mut live =
+                store.snapshots.iter().rev().filter(|snapshot| snapshot.kind.is_of_live_data());
+            sizes.extend(live.find_map(|snapshot| Some(snapshot.volumes.get(volume)?.size_bytes)));
+        }
+        sizes.into_iter().max() == Some(0)
+    }
+
+    /// The reachable members that must list their volumes, because a leaving member may have a copy of one.
+    pub fn owners_to_ask(&self) -> BTreeSet<NodeId> {
+        let mut owners = BTreeSet::new();
+        for (app, record) in &self.apps {
+            let may_have_copy = |node: &NodeId| {
+                self.stores.iter().any(|store| store.holder == *node && store.id.app == *app)
+                    || record.standbys.values().any(|standbys| standbys.contains(node))
+                    || record
+                        .data
+                        .histories
+                        .values()
+                        .any(|history| history.last_on(*node).is_some())
+            };
+            if self.leaving.keys().any(may_have_copy) {
+                owners.extend(record.volumes.values());
+            }
+        }
+        &owners & &self.reachable
     }
 }
 
-/// The volumes that `service rm` has kept, as far as [`latest_copy`] needs to know them.
+/// Whether a key of [`AppRecord::volumes`] can have snapshots, unlike an absolute path or an exclusive service.
+fn can_have_copies(record: &AppRecord, key: &str) -> bool {
+    !key.starts_with('/') && !is_exclusive(record, key)
+}
+
+/// The volumes that no service mounts any more, after `service rm` or a deploy without them. Only the fields
+/// that [`latest_copy`] needs are set.
 fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
-    if !record.is_removed() {
-        return Vec::new();
-    }
+    let mounted = volumes_of(app, record);
+    let is_kept = |key: &str| {
+        can_have_copies(record, key) && !mounted.iter().any(|volume| volume.placed_by.contains(key))
+    };
 
     let volume = |(key, owner): (&String, &NodeId)| AppVolume {
         app: app.to_owned(),
@@ -293,7 +308,7 @@ fn kept_volumes(app: &str, record: &AppRecord) -> Vec<AppVolume> {
         node: Some(*owner),
         placed_by: [key.clone()].into(),
     };
-    record.volumes.iter().map(volume).collect()
+    record.volumes.iter().filter(|(key, _)| is_kept(key)).map(volume).collect()
 }
 
 /// Collects the losses of one member.
@@ -388,7 +403,7 @@ impl<'a> LeavingMember<'a> {
 
         let mut unused = BTreeMap::<String, Option<&str>>::new();
         for volume in listing.iter().flat_map(|listing| &listing.found) {
-            if !volume.is_disposable {
+            if !volume.is_empty && !is_working_volume(&volume.name) {
                 unused.insert(volume.name.clone(), None);
             }
         }
@@ -446,17 +461,18 @@ impl<'a> LeavingMember<'a> {
         }
     }
 
-    /// Whether the member has listed a volume of this name, even a disposable volume.
+    /// Whether the member has listed a volume of this name, even an empty volume.
     fn lists(&self, name: &str) -> bool {
         let listing = self.departure.volumes.get(&self.node);
-        listing.is_some_and(|listing| listing.found.iter().any(|volume| volume.name == name))
+        listing.is_some_and(|listing| listing.contains(name))
     }
 
     /// Whether the member has confirmed that it has no volume of this name.
     fn lacks(&self, name: &str) -> bool {
-        self.departure.volumes.get(&self.node).is_some_and(|listing| {
-            listing.is_complete && listing.found.iter().all(|volume| volume.name != name)
-        })
+        self.departure
+            .volumes
+            .get(&self.node)
+            .is_some_and(|listing| listing.is_complete && !listing.contains(name))
     }
 
     /// Whether a member that stays has the very same Docker volume.
@@ -479,8 +495,8 @@ impl<'a> LeavingMember<'a> {
                     && !self.departure.has_original(owner, &volume.name)
                     && self.may_have_last_copy(record, owner, &volume)
                 {
-                    let reason = if record.is_removed() {
-                        LossReason::LastCopyOfRemovedApp
+                    let reason = if volume.services.is_empty() {
+                        LossReason::LastCopyOfUnusedVolume
                     } else {
                         LossReason::LastCopy
                     };
@@ -493,11 +509,9 @@ impl<'a> LeavingMember<'a> {
     fn may_have_last_copy(&self, record: &AppRecord, owner: NodeId, volume: &AppVolume) -> bool {
         let departure = self.departure;
         if !self.is_reachable() {
+            let standbys = record.standbys.get(&owner);
             return self.node != owner
-                && record
-                    .standbys
-                    .get(&owner)
-                    .is_some_and(|standbys| standbys.contains(&self.node));
+                && standbys.is_some_and(|standbys| standbys.contains(&self.node));
         }
 
         let content = |part: &AppVolume, stores: Vec<&'a StoreReport>| {

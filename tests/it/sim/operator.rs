@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use rand::RngExt;
 use raptor_model::{NodeId, RequestId, Status};
 use raptor_planner::machines::{
-    BlockReason, BlockedAction, ChangeSet, DocumentEdit, FleetStep, StepOutcome,
+    BlockReason, BlockedAction, ChangeSet, DocumentEdit, EvictionCheck, FleetStep, StepOutcome,
 };
 use serde_json::json;
 
@@ -100,7 +100,7 @@ impl World {
         self.log(|| format!("a person at {who} destroys {request_id}"));
         let mut steps: VecDeque<FleetStep> = record
             .node
-            .map(|node| FleetStep::Evict { node, spares_data: false })
+            .map(|node| FleetStep::Evict { node, check: EvictionCheck::Skip })
             .into_iter()
             .collect();
         steps.push_back(FleetStep::Destroy { request_id, compute_type: CLOUD.to_owned() });

@@ -4,12 +4,12 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::VolumeDriver;
-use raptor_model::{AppSpec, TaskSpec};
+use raptor_model::AppSpec;
+use raptor_model::service::{Mount, Runtime};
+use raptor_planner::services::desired::volume_name;
 use raptor_runtime::TaskError;
 use tokio::time::{Instant, sleep};
 
-use crate::services::data_guard::volumes;
 use crate::services::known_task::KnownTask;
 use crate::services::nested_mounts::{ClaimRequest, MountClaims};
 use crate::services::runner::{StepAbort, TaskRunner};
@@ -18,17 +18,13 @@ use crate::services::runner::{StepAbort, TaskRunner};
 const CONFLICT_TIMEOUT: Duration = Duration::from_secs(45);
 const CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How long an adopted task without a claim waits before it asks an unavailable engine again.
+const ENGINE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
 impl TaskRunner {
     /// Waits until the task can neither redirect the mount of another task, nor have a mount redirected.
-    pub(super) async fn claim_mounts(
-        &self,
-        revision: &Arc<AppSpec>,
-        spec: &TaskSpec,
-    ) -> Result<(), StepAbort> {
-        if spec.service.mounts.is_empty() {
-            return Ok(());
-        }
-        let Some(request) = self.unless_stopped(self.claim_request(revision, spec)).await?? else {
+    pub(super) async fn claim_mounts(&self, revision: &Arc<AppSpec>) -> Result<(), StepAbort> {
+        let Some(request) = self.unless_stopped(self.claim_request(revision)).await?? else {
             return Ok(());
         };
 
@@ -46,11 +42,16 @@ impl TaskRunner {
         Ok(())
     }
 
+    /// Returns `None` if the task shares no path.
     async fn claim_request(
         &self,
         revision: &Arc<AppSpec>,
-        spec: &TaskSpec,
     ) -> Result<Option<ClaimRequest>, TaskError> {
+        let service = revision.services.get(self.id.service());
+        let Some(service) = service.filter(|service| !service.mounts.is_empty()) else {
+            return Ok(None);
+        };
+
         let preparer = &self.context.preparer;
         let runtime = &self.watch.runtime;
         let mut app = Arc::clone(revision);
@@ -59,11 +60,12 @@ impl TaskRunner {
         }
 
         // An existing volume keeps its `device`, whatever the Compose file says now.
-        for (driver, key, name) in volumes(spec) {
-            if driver == VolumeDriver::Docker
-                && let Some(options) = runtime.volume_options(&name).await?
+        for key in service.mounts.iter().filter_map(Mount::volume) {
+            if service.runtime != Runtime::Process
+                && let Some(options) = runtime.volume_options(&volume_name(revision, key)).await?
             {
-                Arc::make_mut(&mut app).volumes.entry(key).or_default().driver_options = options;
+                Arc::make_mut(&mut app).volumes.entry(key.to_owned()).or_default().driver_options =
+                    options;
             }
         }
 
@@ -83,27 +85,33 @@ impl TaskRunner {
     /// Gives an adopted task a claim if it has none. If that fails, the task is stopped, so that the coordinator
     /// replaces it. Never returns.
     pub(super) async fn restore_claim(&self) {
-        let home = &self.context.preparer.home;
-        let request =
-            self.wait_for(|task| Some(ClaimRequest::new(home, &self.id, task.app()?))).await;
-        let is_finished = self.task.borrow().is_finished();
-
-        if let Some(mut request) = request
-            && !is_finished
-            && MountClaims::of(home).is_missing(&self.id)
+        let revision = self.wait_for(|task| task.app().cloned().map(Arc::new)).await;
+        if MountClaims::of(&self.context.preparer.home).is_missing(&self.id)
+            && let Err(reason) = self.claim_existing_mounts(&revision).await
         {
-            request.may_pin = false;
-            request.is_read_only_recursive =
-                self.watch.runtime.is_read_only_recursive().await.unwrap_or(false);
-            let reason = match request.submit().await {
-                Ok(conflict) => conflict.map(|conflict| conflict.to_string()),
-                Err(error) => Some(error),
-            };
-            if let Some(reason) = reason {
-                tracing::warn!(task = %self.id, %reason, "replacing a task whose mounts are not protected");
-                self.update(KnownTask::stop);
-            }
+            tracing::warn!(task = %self.id, %reason, "replacing a task whose mounts are not protected");
+            self.update(KnownTask::stop);
         }
         pending::<()>().await;
+    }
+
+    async fn claim_existing_mounts(&self, revision: &Arc<AppSpec>) -> Result<(), String> {
+        // An outage of the engine is no reason to replace a task.
+        let mut request = loop {
+            match self.claim_request(revision).await {
+                Ok(Some(request)) => break request,
+                Ok(None) => return Ok(()),
+                Err(_) => sleep(ENGINE_RETRY_INTERVAL).await,
+            }
+        };
+        if self.task.borrow().is_finished() {
+            return Ok(());
+        }
+
+        request.may_pin = false;
+        match request.submit().await? {
+            Some(conflict) => Err(conflict.to_string()),
+            None => Ok(()),
+        }
     }
 }

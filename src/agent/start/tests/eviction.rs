@@ -2,6 +2,7 @@
 
 use raptor_api::request::{DeliverEviction, Evict};
 use raptor_api::snapshots::{GetDataRefusal, RefuseData, RestoreMode, RestoreSnapshots};
+use raptor_model::{RequestId, Timestamp};
 
 use super::*;
 
@@ -75,13 +76,51 @@ async fn agent_evicts_the_owner_of_a_volume_only_by_force() {
     let generation = json!({"epoch": 0, "owner": node, "origin": {"kind": "unrelated"}});
     machines[0].set("volumes.shop.histories.shop_db.generations.first", generation).await.unwrap();
     let client = machines[0].serve();
-    let evict = |force| client.send_eviction(Evict { node: node.to_string(), force });
+    let evict = |force| {
+        client.send_eviction(Evict { node: node.to_string(), force, destroys_machine: false })
+    };
 
     for response in [evict(false).await, client.call(&RefuseData { node }).await] {
         let error = AgentError::from(response.unwrap_err());
         assert!(matches!(&error, AgentError::Conflict(why) if why.contains("shop_db")), "{error}");
     }
     evict(true).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn guests_refuse_data_before_a_rule_evicts_their_host() {
+    let machines = cluster(3).await;
+    let [first, host, guest] = &machines[..] else { unreachable!() };
+    let clients: Vec<_> = machines.iter().map(Machine::serve).collect();
+    for (number, node, guests) in [(1, host.node, vec![guest.node]), (2, guest.node, Vec::new())] {
+        let record = json!({
+            "name": format!("machine-{number}"), "compute_type": "docker", "server_type": "bare",
+            "created_at": Timestamp::default(), "node": node, "guests": guests,
+        });
+        first
+            .set(&format!("machines.{}", RequestId::from_bytes([number; 10])), record)
+            .await
+            .unwrap();
+    }
+
+    let request = Evict { node: host.node.to_string(), force: false, destroys_machine: true };
+    // The outcome depends on the volumes of this computer's Docker engine, but the refusal does not.
+    drop(clients[0].send_eviction(request).await);
+
+    assert!(clients[2].call(&GetDataRefusal).await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_becomes_unreachable_is_not_destroyed_without_a_disk_check() {
+    let mut machines = cluster(2).await;
+    machines[1].crash().await;
+    until("it is unreachable", async || machines[0].alive().await == 1).await;
+
+    let request =
+        Evict { node: machines[1].node.to_string(), force: false, destroys_machine: true };
+    let error = machines[0].serve().send_eviction(request).await.unwrap_err();
+
+    assert!(error.to_string().contains("unknown data"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -51,8 +51,7 @@ pub enum FleetStep {
     /// Evict a member. It may be gone already.
     Evict {
         node: NodeId,
-        /// Whether the step fails if the eviction would give up data.
-        spares_data: bool,
+        check: EvictionCheck,
     },
     Destroy {
         request_id: RequestId,
@@ -74,6 +73,17 @@ pub enum FleetStep {
     List {
         compute_type: String,
     },
+}
+
+/// Whose data makes [`FleetStep::Evict`] fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EvictionCheck {
+    /// No data counts, because the machine is gone or has expired.
+    Skip,
+    /// The member's data counts. The machine has passed its disk check, or has never run as a member.
+    Member,
+    /// The data of the member and its guests counts. No disk check was made, so all of them must respond.
+    RunningMachine,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -227,7 +237,7 @@ impl FleetExecutor {
                 self.issue_once(
                     now,
                     key,
-                    || FleetStep::Evict { node: *node, spares_data: false },
+                    || FleetStep::Evict { node: *node, check: EvictionCheck::Skip },
                     operations,
                 );
             }
@@ -505,7 +515,7 @@ impl MachineOperation {
             }
             (OperationStage::Evicting, _) => FleetStep::Evict {
                 node: self.node?,
-                spares_data: !view.ends_with_its_data(request_id),
+                check: eviction_check(view, request_id, self.node?),
             },
             (OperationStage::RecordingEviction, Some(record)) => {
                 let (reason, failed) = self.ending.as_ref()?;
@@ -530,6 +540,16 @@ impl MachineOperation {
             }
             (OperationStage::CheckingDisk, _) | (_, None) => return None,
         })
+    }
+}
+
+fn eviction_check(view: &FleetView, request_id: RequestId, node: NodeId) -> EvictionCheck {
+    if view.ends_with_its_data(request_id) {
+        EvictionCheck::Skip
+    } else if view.members.get(&node).is_some_and(|member| member.status == Status::Alive) {
+        EvictionCheck::RunningMachine
+    } else {
+        EvictionCheck::Member
     }
 }
 

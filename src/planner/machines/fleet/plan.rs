@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use raptor_model::{Labels, Name, NodeId, PlanAction, RequestId, Role, ScalingRule, Timestamp};
+use raptor_model::{
+    Labels, Name, NodeId, PlanAction, RequestId, Role, ScalingRule, Status, Timestamp,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::machines::fleet::assign::{EligibleMembers, choose, choose_staying};
@@ -202,10 +204,13 @@ pub struct BlockedAction {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuleState {
     pub rule: String,
-    /// Running members, including suspected ones.
+    /// Running members that stay, including suspected ones.
     pub alive: u32,
     /// Machines that are being created.
     pub coming: u32,
+    /// Running members that are marked for removal. A member stays marked while it has the last copy of some data.
+    #[serde(default)]
+    pub leaving: u32,
     pub min: u32,
     pub max: Option<u32>,
     pub note: String,
@@ -214,7 +219,11 @@ pub struct RuleState {
 impl RuleState {
     /// Whether the number of members is right.
     pub fn holds(&self) -> bool {
-        self.alive >= self.min && self.max.is_none_or(|max| self.alive <= max)
+        self.alive >= self.min && self.surplus() == 0
+    }
+
+    fn surplus(&self) -> u32 {
+        self.max.map_or(0, |max| self.alive.saturating_add(self.leaving).saturating_sub(max))
     }
 }
 
@@ -231,7 +240,7 @@ pub struct FleetPlan {
 
 impl fmt::Display for RuleState {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { rule, alive, coming, min, max, note } = self;
+        let Self { rule, alive, coming, leaving, min, max, note } = self;
         write!(formatter, "rule {rule}: {alive} running, ")?;
         match max {
             Some(max) if max == min => write!(formatter, "{min} wanted")?,
@@ -241,11 +250,13 @@ impl fmt::Display for RuleState {
         if *coming > 0 {
             write!(formatter, ", {coming} being created")?;
         }
-        let most = max.unwrap_or(u32::MAX);
+        if *leaving > 0 {
+            write!(formatter, ", {leaving} more marked for removal")?;
+        }
         if alive < min {
             write!(formatter, ": {} missing", min - alive)?;
-        } else if *alive > most {
-            write!(formatter, ": {} too many", alive - most)?;
+        } else if self.surplus() > 0 {
+            write!(formatter, ": {} too many", self.surplus())?;
         } else {
             write!(formatter, ": ok")?;
         }
@@ -258,16 +269,6 @@ impl FleetPlan {
     pub fn is_calm(&self) -> bool {
         self.actions.is_empty()
             && self.waits.iter().all(|wait| wait.why == BlockReason::NotExpiring)
-    }
-
-    /// Whether everything requested is done.
-    pub fn is_settled(&self) -> bool {
-        let is_asked_for = |wait: &BlockedAction| {
-            matches!(wait.why, BlockReason::NotExpiring | BlockReason::Expiring)
-        };
-        // Without rules nobody asked for what is waiting.
-        self.rules.is_empty()
-            || self.waits.iter().all(is_asked_for) && self.rules.iter().all(RuleState::holds)
     }
 }
 
@@ -426,14 +427,25 @@ impl<'v> PlanBuilder<'v> {
 }
 
 fn state(name: &str, rule: &ScalingRule, units: &[MachineState<'_>]) -> RuleState {
-    let (mut alive, mut coming) = (0, 0);
+    let mut state = RuleState {
+        rule: name.to_owned(),
+        alive: 0,
+        coming: 0,
+        leaving: 0,
+        min: rule.min,
+        max: rule.max,
+        note: rule.note.clone(),
+    };
     for unit in units.iter().filter(|unit| rule.counts(*unit)) {
+        let is_running = unit
+            .member
+            .is_some_and(|member| matches!(member.status, Status::Alive | Status::Suspect));
         match unit.state {
-            MachinePhase::Alive | MachinePhase::Suspect => alive += 1,
-            MachinePhase::Creating => coming += 1,
+            MachinePhase::Alive | MachinePhase::Suspect => state.alive += 1,
+            MachinePhase::Creating => state.coming += 1,
+            MachinePhase::Destroying if is_running => state.leaving += 1,
             _ => {}
         }
     }
-    let (rule, min, max, note) = (name.to_owned(), rule.min, rule.max, rule.note.clone());
-    RuleState { rule, alive, coming, min, max, note }
+    state
 }

@@ -11,6 +11,7 @@ use raptor_model::{
     Tombstones,
 };
 
+use crate::services::evacuation::{VolumeListing, can_have_copies};
 use crate::services::volumes::data_name;
 
 /// What the reachable members know about the volumes of which a machine has snapshots.
@@ -18,8 +19,14 @@ use crate::services::volumes::data_name;
 pub struct Originals {
     /// All apps, including removed apps.
     pub apps: AppRecords,
-    /// The names of the volumes that their owners have just found on their disks.
-    pub confirmed: BTreeSet<String>,
+    /// The volumes that each member has just found on its disks.
+    pub volumes: BTreeMap<NodeId, VolumeListing>,
+}
+
+impl Originals {
+    fn confirms(&self, owner: NodeId, name: &str) -> bool {
+        self.volumes.get(&owner).is_some_and(|listing| listing.confirms(&self.apps, owner, name))
+    }
 }
 
 /// Judges the data notes of one machine.
@@ -72,13 +79,14 @@ impl DiskCheck {
         let Some(record) = originals.apps.get(&store.app) else { return is_alive(store.owner) };
 
         let mut has_handed_over = false;
-        // Absolute paths have no snapshots.
-        for (key, history) in record.data.histories.iter().filter(|(key, _)| !key.starts_with('/'))
+        for (key, history) in
+            record.data.histories.iter().filter(|(key, _)| can_have_copies(record, key))
         {
             let Some(last) = history.last_on(store.owner) else { continue };
-            let is_confirmed = originals.confirmed.contains(&data_name(&store.app, key));
-            let is_unavailable =
-                history.owner().is_some_and(|owner| !is_alive(owner) || !is_confirmed);
+            let name = data_name(&store.app, key);
+            let is_unavailable = history
+                .owner()
+                .is_some_and(|owner| !is_alive(owner) || !originals.confirms(owner, &name));
             if is_unavailable || (has_left && !history.includes(last)) {
                 return false;
             }

@@ -35,8 +35,8 @@ pub enum LossReason {
     FormerOwner,
     /// The original is unavailable, and no member that stays is known to have an equally recent copy.
     LastCopy,
-    /// Like [`Self::LastCopy`], but there is no app to recover.
-    LastCopyOfRemovedApp,
+    /// Like [`Self::LastCopy`], but no service mounts the volume, so there is nothing to recover.
+    LastCopyOfUnusedVolume,
     /// The member has owned the volume before, and the current files are unavailable.
     LastFiles,
     /// Another member, which `data` names, runs inside the machine of this worker.
@@ -62,7 +62,7 @@ impl Loss {
         let part = match reason {
             LossReason::FormerOwner | LossReason::LastFiles => "the old files of ".to_owned(),
             LossReason::Guest => "the member ".to_owned(),
-            LossReason::LastCopy | LossReason::LastCopyOfRemovedApp => "the copy of ".to_owned(),
+            LossReason::LastCopy | LossReason::LastCopyOfUnusedVolume => "the copy of ".to_owned(),
             LossReason::OnlySnapshot { snapshot } => format!("the snapshot {snapshot} of "),
             _ => String::new(),
         };
@@ -112,10 +112,11 @@ impl fmt::Display for Loss {
             LossReason::LastCopy => formatter.write_str(
                 "the volume is unavailable, and this may be its newest copy; run `raptor volume recover` first",
             ),
-            LossReason::LastCopyOfRemovedApp => write!(
+            LossReason::LastCopyOfUnusedVolume => write!(
                 formatter,
                 "the volume is unavailable, and this may be its newest copy; first run \
-                 `raptor volume restore {volume} --at latest --node NAME` with a member that stays"
+                 `raptor volume restore {volume} --at latest --node NAME` with a member that stays, or give the \
+                 volume up with `raptor volume rm {volume}`"
             ),
             LossReason::LastFiles => write!(
                 formatter,

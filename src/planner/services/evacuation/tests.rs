@@ -25,8 +25,12 @@ fn name(number: u64) -> Name {
 }
 
 fn snapshot(time: u64) -> Snapshot {
-    let volume =
-        SnapshotVolume { content: time.to_string(), epoch: 1, ..SnapshotVolume::default() };
+    let volume = SnapshotVolume {
+        content: time.to_string(),
+        epoch: 1,
+        size_bytes: 1,
+        ..SnapshotVolume::default()
+    };
     Snapshot {
         current_at: Timestamp::from_millis(time),
         volumes: [(VOLUME.to_owned(), volume)].into(),
@@ -52,7 +56,7 @@ fn removing(leaving: &[u64]) -> Departure {
         reachable: [OWNER, STANDBY, THIRD].map(node).into(),
         ..Departure::default()
     };
-    departure.with_snapshot(STANDBY, snapshot(5))
+    departure.with_snapshot(STANDBY, snapshot(5)).with_volume(OWNER, VOLUME, "first")
 }
 
 impl Departure {
@@ -73,6 +77,7 @@ impl Departure {
 
     fn with_unreachable(mut self, number: u64) -> Self {
         self.reachable.remove(&node(number));
+        self.volumes.remove(&node(number));
         self.stores.retain(|store| store.holder != node(number));
         self
     }
@@ -109,7 +114,7 @@ impl Departure {
         let volume = FoundVolume {
             name: name.to_owned(),
             engine: Some(engine.to_owned()),
-            is_disposable: false,
+            ..FoundVolume::default()
         };
         self.volumes.entry(node(number)).or_default().found.push(volume);
         self
@@ -132,7 +137,11 @@ impl Departure {
         history.generations =
             [first, second].map(|generation| (generation.id(), generation)).into();
         self.shop().volumes.insert(VOLUME.to_owned(), node(STANDBY));
-        self
+        self.with_volume(STANDBY, VOLUME, "second")
+    }
+
+    fn listing(&mut self, number: u64) -> &mut VolumeListing {
+        self.volumes.entry(node(number)).or_default()
     }
 
     fn reasons(&self) -> Vec<LossReason> {
@@ -208,10 +217,11 @@ fn data_that_cannot_move_is_named_with_the_cause() {
 fn newest_copy_of_an_unavailable_volume_is_a_loss() {
     let dead_owner = || removing(&[STANDBY]).with_unreachable(OWNER);
     let mut deleted = removing(&[STANDBY]);
-    deleted.volumes.entry(node(OWNER)).or_default().missing.insert(VOLUME.to_owned());
+    deleted.listing(OWNER).found.clear();
     let mut removed_app = dead_owner();
     removed_app.shop().desired = "".into();
-    assert_eq!(removed_app.reasons(), [LossReason::LastCopyOfRemovedApp]);
+    removed_app.shop().revisions.clear();
+    assert_eq!(removed_app.reasons(), [LossReason::LastCopyOfUnusedVolume]);
 
     for departure in [
         dead_owner(),
@@ -223,6 +233,42 @@ fn newest_copy_of_an_unavailable_volume_is_a_loss() {
         assert_eq!(departure.reasons(), [LossReason::LastCopy]);
     }
     assert_eq!(dead_owner().with_snapshot(THIRD, snapshot(5)).reasons(), []);
+}
+
+#[test]
+fn copy_of_an_unused_volume_stays_unless_its_owner_shows_the_data() {
+    let faults: [fn(&mut Departure); 4] = [
+        |departure| departure.listing(OWNER).found.clear(),
+        |departure| departure.listing(OWNER).found[0].is_empty = true,
+        |departure| departure.listing(OWNER).found[0].is_replaced = true,
+        |departure| departure.volumes.retain(|member, _| *member != node(OWNER)),
+    ];
+
+    // The app is removed, or its new revision lacks the volume.
+    for desired in ["", "b"] {
+        let mut intact = removing(&[STANDBY]).with_volume(THIRD, VOLUME, "third");
+        intact.listing(OWNER).is_complete = true;
+        intact.shop().desired = desired.into();
+        intact.shop().revisions =
+            [("b".into(), json!({"name": "shop", "services": {}}).to_string().into())].into();
+        assert_eq!(intact.owners_to_ask(), [node(OWNER)].into());
+        assert_eq!(intact.reasons(), []);
+
+        for fault in faults {
+            let mut departure = intact.clone();
+            fault(&mut departure);
+            assert!(departure.plan().redundant_stores.is_empty());
+            assert_eq!(departure.reasons(), [LossReason::LastCopyOfUnusedVolume]);
+            assert_eq!(
+                departure.with_unreachable(STANDBY).reasons(),
+                [LossReason::LastCopyOfUnusedVolume]
+            );
+        }
+
+        intact.listing(OWNER).found[0].is_empty = true;
+        intact.stores[0].snapshots[0].volumes.get_mut(VOLUME).unwrap().size_bytes = 0;
+        assert_eq!(intact.reasons(), [], "the volume has always been empty");
+    }
 }
 
 #[test]
@@ -265,7 +311,7 @@ fn former_owner_stays_until_its_writes_are_saved() {
     assert_eq!(forked.with_unreachable(THIRD).reasons(), [LossReason::FormerOwner]);
 
     // A move keeps the old files of a volume with `copies: 0`.
-    let moved = removing(&[OWNER]).with_standby_as_owner(true).with_volume(OWNER, VOLUME, "a");
+    let moved = removing(&[OWNER]).with_standby_as_owner(true);
     assert_eq!(moved.reasons(), []);
     assert_eq!(moved.with_unreachable(STANDBY).reasons(), [LossReason::LastFiles]);
 }
@@ -310,7 +356,8 @@ fn machine_with_a_lifetime_takes_no_data_from_a_permanent_machine() {
 fn failed_listing_proves_nothing() {
     for (member, reason) in [(STANDBY, LossReason::Unlisted), (OWNER, LossReason::LastCopy)] {
         let mut departure = removing(&[STANDBY]);
-        departure.volumes.entry(node(member)).or_default().may_hide_unused = true;
+        *departure.listing(member) =
+            VolumeListing { may_hide_unused: true, ..VolumeListing::default() };
         assert_eq!(departure.reasons(), [reason]);
     }
 }
@@ -318,8 +365,7 @@ fn failed_listing_proves_nothing() {
 #[test]
 fn files_of_a_former_owner_that_were_never_copied_are_a_loss() {
     let first = Generation::id_of(0, node(OWNER));
-    let mut forked =
-        removing(&[OWNER]).with_standby_as_owner(false).with_volume(OWNER, VOLUME, "a");
+    let mut forked = removing(&[OWNER]).with_standby_as_owner(false);
     let mut ended = forked.clone();
 
     let history = ended.shop().data.histories.get_mut(VOLUME).unwrap();

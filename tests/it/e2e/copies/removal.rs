@@ -292,10 +292,32 @@ fn standby_of_a_deleted_volume_is_removed_by_no_rule_and_no_command() {
         if status.contains("give up the copy of shop_data") { Ok(()) } else { Err(status) }
     });
 
+    sandbox.raptor(["plan"]).success().stdout_contains("1 more marked for removal: 1 too many");
+
     sandbox.kill_machine(&app.standby);
     sandbox.wait_for_status(&app.owner, &app.standby, "failed");
     let destroy = sandbox.raptor(["destroy", &app.standby, "--yes"]).limit(LIMIT).run();
     destroy.status(1).stderr_contains("the copy of shop_data");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn last_copy_of_a_removed_app_stays_until_it_is_restored() {
+    let app = Counter::deploy(2, "");
+    let sandbox = &app.shop.sandbox;
+    let destroy_standby = || app.remove(&["destroy", &app.standby]).run();
+    let volume = app.folder(&app.owner);
+    sandbox.raptor(["service", "rm", "shop"]).limit(LIMIT).success();
+
+    fs::remove_dir_all(&volume).unwrap();
+    destroy_standby().status(1).stderr_contains("the copy of shop_data");
+    fs::create_dir(&volume).unwrap();
+    destroy_standby().status(1).stderr_contains("the copy of shop_data");
+    fs::remove_dir(&volume).unwrap();
+
+    app.volume("restore", &["--at", "latest", "--node", &app.owner]).success();
+    destroy_standby().status(0);
+    assert!(fs::read_dir(&volume).unwrap().next().is_some());
 }
 
 #[test]

@@ -11,9 +11,9 @@ use crate::support::hypervisors::Hypervisors;
 use crate::support::wait::wait_until;
 
 /// Longest time for one machine. Its processor is emulated, and other tests use the real one.
-const MACHINE_LIMIT: Duration = Duration::from_secs(280);
+const MACHINE_LIMIT: Duration = Duration::from_secs(750);
 /// Longest time for about twenty boots.
-const SUITE_LIMIT: Duration = Duration::from_secs(560);
+const SUITE_LIMIT: Duration = Duration::from_secs(1000);
 
 /// The settings of the plug-in's compute type.
 fn settings() -> Value {

@@ -7,7 +7,7 @@ use raptor_model::{MachineRecord, RemovalMark, Status};
 use super::*;
 use crate::machines::fleet::reconcile;
 use crate::machines::fleet::testing::{FleetScenario, NOW, ago, node, request_id};
-use crate::services::evacuation::Originals;
+use crate::services::evacuation::{FoundVolume, Originals, VolumeListing};
 
 const SOON: Moment = Moment::at(Duration::from_secs(100));
 
@@ -274,7 +274,7 @@ fn machine_stays_if_its_member_objects_to_the_eviction() {
     let view = marked().story.0;
     let mut task = MachineOperation::destroy(&view, request_id(3), "local", "surplus");
 
-    let eviction = FleetStep::Evict { node: node(3), spares_data: true };
+    let eviction = FleetStep::Evict { node: node(3), check: EvictionCheck::RunningMachine };
     assert_eq!(task.next_step(&view, request_id(3)), Some(eviction));
     assert_eq!(task.finished(&StepOutcome::Failed("it has data".to_owned())), NextStep::End);
 }
@@ -387,10 +387,14 @@ fn copies_of_a_removed_owner_are_dispensable_only_after_a_move_to_a_reachable_me
         let histories = &mut apps.entry("shop".to_owned()).or_default().data.histories;
         histories.entry("shop_db".to_owned()).or_default().generations =
             [(first.id(), first.clone()), (next.id(), next)].into();
-        let mut originals = Originals { apps, confirmed: ["shop_db".to_owned()].into() };
+        let found = vec![FoundVolume { name: "shop_db".to_owned(), ..FoundVolume::default() }];
+        let listing = VolumeListing { found, ..VolumeListing::default() };
+        let volumes = [1, 2, 4].map(|number| (node(number), listing.clone())).into();
+        let mut originals = Originals { apps, volumes };
         assert_eq!(check.finds_data(Some(&notes), &originals), is_data);
 
-        originals.confirmed.clear();
+        // A volume of the same name on another member proves nothing.
+        originals.volumes.remove(&node(1));
         assert!(check.finds_data(Some(&notes), &originals));
     }
 }
