@@ -549,9 +549,9 @@ pub struct VolumeReport {
     /// True if an app expects it on a member that does not have it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_missing: bool,
-    /// True if somebody has deleted the Docker volume that the member's apps used, and created this one.
+    /// True if the volume exists, but has replaced the volume that apps have used, or has lost a written path.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_replaced: bool,
+    pub lacks_data: bool,
     /// True if it is known to contain only directories. In a row without a name, true if the member has
     /// never created a Docker volume on request, so that the document knows all of its volumes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -564,10 +564,6 @@ pub struct VolumeReport {
 impl VolumeReport {
     /// Converts the reports of one member into the input of a removal plan.
     pub fn listing(reports: &[Self]) -> VolumeListing {
-        // A directory does not stand in for a missing Docker volume of the same name, or the reverse.
-        let failed = reports.iter().filter(|report| report.error.is_some());
-        let unavailable: BTreeSet<&String> = failed.map(|report| &report.name).collect();
-
         let mut listing = VolumeListing { is_complete: true, ..VolumeListing::default() };
         for report in reports {
             if report.name.is_empty() {
@@ -578,7 +574,7 @@ impl VolumeReport {
                     name: report.name.clone(),
                     engine: report.engine.clone(),
                     is_empty: report.is_empty,
-                    is_replaced: report.is_replaced || unavailable.contains(&report.name),
+                    lacks_data: report.lacks_data,
                 });
             }
         }
@@ -596,7 +592,7 @@ impl VolumeReport {
             size_bytes: None,
             error: None,
             is_missing: false,
-            is_replaced: false,
+            lacks_data: false,
             is_empty: false,
             engine: None,
         }

@@ -139,7 +139,7 @@ pub enum RecoveryForecast {
 pub fn trouble(member: &Member, outlook: RecoveryForecast) -> Option<Problem> {
     let (name, kind) = (&member.name, ProblemKind::Member);
     let failed = format!("{name} failed: no member can reach it");
-    let start = "`raptor agent start` on that machine starts its agent, `raptor prune` removes it unless it has data";
+    let start = "`raptor agent start` on its computer starts its agent, `raptor prune` removes it unless it has data";
     let ping = |message: String, effect: &str| {
         Problem::with_command(kind, message, &format!("net ping {name}"), effect)
     };

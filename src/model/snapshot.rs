@@ -313,6 +313,8 @@ pub enum LeftOut {
     /// No task has needed it yet.
     NotCreated,
     Missing,
+    /// A project directory has lost a path that services write. A new snapshot would supersede its last copy.
+    PathMissing,
     /// See [`UNASKED_SIZE_MAX`].
     TooLarge,
     /// Only root reads the volumes of the Docker engine.
@@ -355,6 +357,7 @@ impl fmt::Display for LeftOut {
         let text: &str = match self {
             Self::NotCreated => "no task has created it yet",
             Self::Missing => "it is missing on its owner",
+            Self::PathMissing => "a path that services write is missing on its owner",
             Self::TooLarge => "it has more than 10 GB, and its `x-raptor` does not set `copies`",
             Self::Unreadable => "the agent of its owner is not root, and cannot read it",
             Self::DoesNotFit { needed_bytes, free_bytes } => &format!(

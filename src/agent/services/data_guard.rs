@@ -1,14 +1,16 @@
 //! Keeps a task from starting on empty data where it had data before.
 //!
 //! The member notes each volume and written path once it has existed for an app. A note is a file called
-//! `HASH.APP.CREATED`, which counts for a later app only if that app inherits the volume. The note of a Docker
-//! volume contains a hash of its labels, which change if somebody deletes the volume and creates it again.
+//! `HASH.APP.CREATED`, which counts for no later app of the same name. It contains the identity of the volume,
+//! which changes if somebody deletes the volume and creates it again: a hash of the labels of a Docker volume,
+//! or the inode and the creation time of a directory.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use raptor_api::VolumeDriver;
 use raptor_api::error::chain;
@@ -74,8 +76,8 @@ impl DataGuard {
             if driver == VolumeDriver::Docker && spec.volumes.get(&key).is_some_and(leads_on) {
                 continue;
             }
-            // The document learns of an unnamed volume only when it exists. The notes do not show that
-            // an inherited volume is missing.
+            // The document learns of an unnamed volume only when it exists. The notes do not cover a
+            // volume that an earlier app of this name has left.
             let is_inherited =
                 record.data.is_inherited(&name) && spec.service.replicas != Replicas::Global;
             let is_recorded = is_inherited
@@ -114,9 +116,8 @@ impl DataGuard {
         record: &AppRecord,
     ) -> Result<(), String> {
         let wants_docker = driver == VolumeDriver::Docker;
-        let other = if wants_docker { VolumeDriver::Folder } else { VolumeDriver::Docker };
         let own_note = self.note_path(&self.key(driver, name), app, record);
-        let other_note = self.note_path(&self.key(other, name), app, record);
+        let other_note = self.note_path(&self.key(other_driver(driver), name), app, record);
 
         if exists(&other_note).await && !exists(&own_note).await {
             return Err(driver_change_error(name, wants_docker));
@@ -204,21 +205,31 @@ impl DataGuard {
         found: Option<&str>,
     ) -> bool {
         match tokio::fs::read_to_string(self.note_path(key, app, record)).await {
-            Ok(noted) => found.is_none_or(|found| !noted.is_empty() && noted != found),
-            Err(error) => match found {
-                Some(found) => record.data.is_inherited(key) && self.is_replaced(key, found),
-                None => error.kind() != io::ErrorKind::NotFound,
-            },
+            Ok(noted) => found.is_none_or(|found| self.differs(key, &noted, found)),
+            Err(error) => found.is_none() && error.kind() != io::ErrorKind::NotFound,
         }
     }
 
-    /// True if apps have had the volume `key` here, but none of them knows it by the identity `found`.
-    pub(super) fn is_replaced(&self, key: &str, found: &str) -> bool {
-        let differs = |note: &PathBuf| {
-            fs::read_to_string(note).is_ok_and(|noted| !noted.is_empty() && noted != found)
-        };
-        let notes = self.notes(key);
-        !notes.is_empty() && notes.iter().all(differs)
+    /// True if apps have had a volume `name` here, and the volume with the identity `found` is another one.
+    /// Unlike [`Self::is_lost`], this also covers removed apps.
+    pub(super) fn is_replaced(&self, driver: VolumeDriver, name: &str, found: &str) -> bool {
+        let key = self.key(driver, name);
+        let notes = self.notes(&key);
+        if notes.is_empty() {
+            return !self.notes(&self.key(other_driver(driver), name)).is_empty();
+        }
+        notes.iter().all(|note| {
+            fs::read_to_string(note).is_ok_and(|noted| self.differs(&key, &noted, found))
+        })
+    }
+
+    /// A new directory that has files passes, because an operator may have copied the home to another disk.
+    fn differs(&self, key: &str, noted: &str, found: &str) -> bool {
+        if noted.is_empty() || noted == found {
+            return false;
+        }
+        let is_directory = Path::new(key).starts_with(&self.volumes);
+        !is_directory || is_blank(Path::new(key))
     }
 
     /// The notes of all apps about `key`, also of removed apps.
@@ -260,11 +271,32 @@ impl DataGuard {
         name: &str,
     ) -> Result<Option<String>, String> {
         if driver == VolumeDriver::Folder {
-            return Ok(exists(&self.volumes.join(name)).await.then(String::new));
+            let directory = self.volumes.join(name);
+            return Ok(exists(&directory).await.then(|| directory_identity(&directory)));
         }
         let labels = runtime.volume_labels(name).await.map_err(|error| explain(&error))?;
         Ok(labels.as_ref().map(identity_of))
     }
+}
+
+fn other_driver(driver: VolumeDriver) -> VolumeDriver {
+    match driver {
+        VolumeDriver::Docker => VolumeDriver::Folder,
+        VolumeDriver::Folder => VolumeDriver::Docker,
+    }
+}
+
+/// Whether a directory looks like a new one, or like the root of a new file system.
+fn is_blank(directory: &Path) -> bool {
+    let Ok(mut entries) = fs::read_dir(directory) else { return false };
+    entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"))
+}
+
+/// File systems reuse inodes, and some have no creation times, so the identity has both.
+pub(super) fn directory_identity(directory: &Path) -> String {
+    let Ok(metadata) = fs::metadata(directory) else { return String::new() };
+    let created = metadata.created().unwrap_or(UNIX_EPOCH).duration_since(UNIX_EPOCH);
+    format!("{}-{}", metadata.ino(), created.unwrap_or_default().as_nanos())
 }
 
 pub(super) fn identity_of(labels: &Labels) -> String {
@@ -332,7 +364,6 @@ async fn blocking<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
-    use raptor_model::identity::testing::key;
     use raptor_model::{ClusterId, HostPathRecord, ServiceSpec};
     use serde_json::json;
 
@@ -377,21 +408,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn next_app_notices_that_its_inherited_volume_was_replaced() {
+    async fn new_directory_replaces_a_volume_only_if_it_has_files() {
         let home = tempfile::tempdir().unwrap();
         let guard = DataGuard::new(&Home::new(home.path()));
-        guard.note("db", ("shop", &AppRecord::default()), "original".to_owned()).await.unwrap();
+        let record = AppRecord::default();
+        let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
+        let volume = guard.volumes.join("shop_db");
+        let is_replaced =
+            |driver| guard.is_replaced(driver, "shop_db", &directory_identity(&volume));
+        start(&guard, &record, &source, "").await.unwrap();
+        assert!(!is_replaced(VolumeDriver::Folder));
+        assert!(is_replaced(VolumeDriver::Docker));
 
-        let mut next =
-            AppRecord { created_at: Some(Timestamp::from_millis(2)), ..AppRecord::default() };
-        next.data.app_removed_at = Some(Timestamp::from_millis(1));
-        assert!(!guard.is_lost("db", ("shop", &next), Some("other")).await);
+        fs::rename(&volume, home.path().join("old")).unwrap();
+        fs::create_dir(&volume).unwrap();
+        assert!(is_replaced(VolumeDriver::Folder));
+        let error = start(&guard, &record, &source, "").await.unwrap_err();
+        assert!(error.contains("was replaced"), "{error}");
 
-        let first = json!({"epoch": 0, "owner": key(1).node_id(), "origin": {"kind": "unrelated"}});
-        let history = serde_json::from_value(json!({"generations": {"first": first}})).unwrap();
-        next.data.histories.insert("db".to_owned(), history);
-        assert!(guard.is_lost("db", ("shop", &next), Some("other")).await);
-        assert!(!guard.is_lost("db", ("shop", &next), Some("original")).await);
+        fs::write(volume.join("file"), "copied by hand").unwrap();
+        start(&guard, &record, &source, "").await.unwrap();
     }
 
     #[tokio::test]

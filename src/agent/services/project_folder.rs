@@ -22,7 +22,7 @@ use raptor_model::manifest::{
 };
 use raptor_model::service::{Mount, MountSource};
 use raptor_model::{AppRecord, AppSpec, TaskSpec};
-use raptor_planner::services::volumes::project_volume;
+use raptor_planner::services::volumes::{AppVolume, project_volume};
 use raptor_runtime::NamedLocks;
 use raptor_store::secrets::AppKey;
 use raptor_sys::file_lock::wait_for_folder;
@@ -399,6 +399,37 @@ impl Applied {
 /// The paths in which services have written in the volume `root`.
 pub(super) async fn written_paths(root: PathBuf) -> io::Result<BTreeSet<String>> {
     Ok(spawn_blocking(move || Applied::read(&root)).await.map_err(io::Error::other)??.written)
+}
+
+/// Whether the volume `root` is a project directory from which a written path has vanished. If services mount
+/// the volume, only their paths count, because an operator may delete the others to free space.
+pub(super) async fn has_lost_path(root: PathBuf, mounted: Option<&AppVolume>) -> bool {
+    if root.extension().is_none_or(|suffix| suffix != "project") {
+        return false;
+    }
+
+    let mounted_paths = mounted.map(|volume| volume.placed_by.clone());
+    let check = spawn_blocking(move || {
+        let is_absent = |path: &String| {
+            let found = root.join(location(path)).symlink_metadata();
+            found.is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        };
+        // This runs before every snapshot, and the state file can be large.
+        if mounted_paths.as_ref().is_some_and(|paths| !paths.iter().any(is_absent)) {
+            return false;
+        }
+
+        let Ok(Applied { written, .. }) = Applied::read(&root) else { return true };
+        let paths = mounted_paths.map_or_else(|| written.clone(), |paths| &paths & &written);
+        paths.iter().filter(|path| is_absent(path)).any(|path| {
+            // A service may delete whatever is inside its own path.
+            !Path::new(path)
+                .ancestors()
+                .skip(1)
+                .any(|outer| paths.contains(&*outer.to_string_lossy()))
+        })
+    });
+    check.await.unwrap_or(true)
 }
 
 fn packs_of(manifest: &Manifest, mounts: &[ProjectPath<'_>]) -> BTreeSet<String> {

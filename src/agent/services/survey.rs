@@ -6,8 +6,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::AgentError;
 use raptor_api::request::SurveyMember;
+use raptor_api::{AgentError, VolumeDriver};
 use raptor_model::manifest::location;
 use raptor_model::{ClusterId, Member, Status, Takeover};
 use raptor_planner::services::survey::{
@@ -26,6 +26,7 @@ use crate::AgentContext;
 use crate::exec::process;
 use crate::handle::Command;
 use crate::services::DOCKER;
+use crate::services::data_guard::{DataGuard, directory_identity, identity_of};
 use crate::services::foreign_containers::{self, ForeignContainer, PROJECT_LABEL};
 use crate::services::known_task::architecture;
 use crate::services::project_folder::written_paths;
@@ -110,10 +111,21 @@ pub(crate) async fn answer(
         docker_architecture: process::is_installed(DOCKER).then(|| architecture().to_owned()),
         ..Inventory::default()
     };
+
+    let guard = agent.data_guard();
+    for (name, kind) in &survey.data {
+        if *kind == DataKind::FolderVolume && inventory.found.contains_key(name) {
+            let identity = directory_identity(&agent.home().volumes_folder().join(name));
+            if guard.is_replaced(VolumeDriver::Folder, name, &identity) {
+                inventory.replaced_volumes.insert(name.clone());
+            }
+        }
+    }
+
     if survey.asks_engines {
         let cluster = agent.handle().ask(Command::Status).await?.cluster_id;
         let earlier = note.filter(|note| note.was_accepted).map(|note| note.takeover);
-        let asking = ask_engine(&survey, cluster, earlier.as_ref(), &mut inventory);
+        let asking = ask_engine(&survey, cluster, earlier.as_ref(), guard, &mut inventory);
         let answer = timeout(STEP_TIMEOUT, asking).await;
         inventory.engine = match answer {
             Ok(Ok(())) => EngineState::Answered,
@@ -205,6 +217,7 @@ async fn ask_engine(
     survey: &Survey,
     cluster: ClusterId,
     earlier: Option<&Takeover>,
+    guard: &DataGuard,
     inventory: &mut Inventory,
 ) -> Result<(), Failure> {
     let client = DockerClient::new(DOCKER);
@@ -225,6 +238,10 @@ async fn ask_engine(
             inventory.found.insert(name.clone(), Found::Data);
             if volume["Labels"][PROJECT_LABEL].is_string() {
                 inventory.compose_volumes.insert(name.clone());
+            }
+            let labels = serde_json::from_value(volume["Labels"].clone()).unwrap_or_default();
+            if guard.is_replaced(VolumeDriver::Docker, name, &identity_of(&labels)) {
+                inventory.replaced_volumes.insert(name.clone());
             }
         }
     }

@@ -33,8 +33,9 @@ use crate::AgentContext;
 use crate::handle::Command;
 use crate::secrets::Vault;
 use crate::services::DOCKER;
-use crate::services::data_guard::{DataGuard, identity_of};
+use crate::services::data_guard::{DataGuard, directory_identity, identity_of};
 use crate::services::file_work::FileWork;
+use crate::services::project_folder::has_lost_path;
 use crate::services::project_folder::parts::PathSelection;
 
 const NAME_LENGTH_MAX: usize = 128;
@@ -93,10 +94,22 @@ impl OwnVolumes {
                 ..VolumeReport::named("", VolumeDriver::Folder)
             });
         }
+        let mut identities = BTreeMap::new();
         for entry in entries.into_iter().flatten().flatten() {
-            let named =
-                VolumeReport::named(&entry.file_name().to_string_lossy(), VolumeDriver::Folder);
-            reports.push(VolumeReport { path: entry.path().display().to_string(), ..named });
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let identity = directory_identity(&entry.path());
+            let mounted =
+                used.iter().find(|volume| volume.name == name && volume.node == Some(self.me));
+            let lacks_data = self.guard.is_replaced(VolumeDriver::Folder, &name, &identity)
+                || has_lost_path(entry.path(), mounted).await;
+            identities.insert(self.guard.key(VolumeDriver::Folder, &name), identity);
+
+            let named = VolumeReport::named(&name, VolumeDriver::Folder);
+            reports.push(VolumeReport {
+                path: entry.path().display().to_string(),
+                lacks_data,
+                ..named
+            });
         }
         let listed = timeout(ENGINE_TIMEOUT, engine_volumes()).await;
         let (engine, volumes, problem) = match listed {
@@ -107,7 +120,6 @@ impl OwnVolumes {
             Ok(Err(error)) => (None, Vec::new(), Some(chain(&error))),
             Err(_) => (None, Vec::new(), Some("its Docker engine does not answer".to_owned())),
         };
-        let mut identities = BTreeMap::new();
         for EngineVolume { name, mountpoint, labels, .. } in volumes {
             let labels = labels.unwrap_or_default();
             identities.insert(name.clone(), identity_of(&labels));
@@ -119,11 +131,12 @@ impl OwnVolumes {
                 || !self.guard.notes(&name).is_empty()
             {
                 let named = VolumeReport::named(&name, VolumeDriver::Docker);
-                let is_replaced = self.guard.is_replaced(&name, &identities[&name]);
+                let lacks_data =
+                    self.guard.is_replaced(VolumeDriver::Docker, &name, &identities[&name]);
                 reports.push(VolumeReport {
                     path: mountpoint,
                     engine: engine.clone(),
-                    is_replaced,
+                    lacks_data,
                     ..named
                 });
             }
@@ -202,15 +215,23 @@ impl OwnVolumes {
     async fn accept(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
         let key = self.guard.key(driver, name);
         let uses = self.uses(driver, name);
-        if uses.is_empty() && !is_working_volume(name) {
+        if uses.is_empty() && is_working_volume(name) && self.guard.notes(&key).is_empty() {
+            return Ok(());
+        }
+
+        let identity = match self.find(driver, name).await? {
+            Some(Content::Folder(_, identity)) => identity,
+            Some(Content::Elsewhere) | None => String::new(),
+        };
+        if uses.is_empty() {
             // The note keeps the machine from being destroyed while it is unreachable.
-            let noted = self.guard.note(&key, ("", &AppRecord::default()), String::new()).await;
+            let noted = self.guard.note(&key, ("", &AppRecord::default()), identity).await;
             return noted.map_err(AgentError::Unavailable);
         }
 
         for volume in uses {
             let Some(record) = self.apps.get(&volume.app) else { continue };
-            let noted = self.guard.note(&key, (&volume.app, record), String::new()).await;
+            let noted = self.guard.note(&key, (&volume.app, record), identity.clone()).await;
             noted.map_err(AgentError::Unavailable)?;
         }
         Ok(())
@@ -308,6 +329,7 @@ impl OwnVolumes {
         let (old, new) = (self.folder_of(driver, name).await?, self.folder_of(driver, with).await?);
         let Some(selection) = selection else {
             FileWork::Replace { old, new }.run::<()>().await.map_err(AgentError::Unavailable)?;
+            self.accept(driver, name).await?;
             return self.remove(driver, &restore_marker(name)).await;
         };
         FileWork::ExchangePaths { old, new, selection }.run().await.map_err(AgentError::Unavailable)
@@ -334,7 +356,8 @@ impl OwnVolumes {
     ) -> Result<Option<Content>, AgentError> {
         if driver == VolumeDriver::Folder {
             let folder = self.folder.join(name);
-            return Ok(folder.exists().then_some(Content::Folder(folder, String::new())));
+            let identity = directory_identity(&folder);
+            return Ok(folder.exists().then_some(Content::Folder(folder, identity)));
         }
         let (_, volumes) = engine_volumes().await.map_err(|error| unavailable(&error))?;
         Ok(volumes.into_iter().find(|volume| volume.name == name).map(|volume| {

@@ -162,8 +162,16 @@ impl MachineExecutor {
 
     /// The UDP address on which machines of a compute type listen, if it is configured.
     pub fn listen(&self, compute_type: &str) -> Option<SocketAddr> {
-        let settings = self.inner.parts.config.compute_types.get(compute_type)?;
-        settings.parameters.get("listen")?.as_str()?.parse().ok()
+        let config = self.config();
+        let settings = config.compute_types.get(compute_type)?;
+        if let Some(listen) = settings.parameters.get("listen") {
+            return listen.as_str()?.parse().ok();
+        }
+
+        // `local` machines share the addresses of this computer, so each needs a port of its own.
+        let address = config.mesh.listen.ip();
+        let is_restricted = settings.driver == compute::LOCAL_DRIVER && !address.is_unspecified();
+        is_restricted.then_some(SocketAddr::new(address, 0))
     }
 
     /// How long a new machine may take until it accepts logins. Zero for drivers that wait themselves.

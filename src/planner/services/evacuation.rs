@@ -248,20 +248,7 @@ impl Departure {
 
     /// Whether the files of a volume are known to be on its owner.
     fn has_original(&self, owner: NodeId, volume: &str) -> bool {
-        let Some(listing) = self.volumes.get(&owner) else { return false };
-        listing.confirms(&self.apps, owner, volume)
-            || (listing.contains(volume) && self.was_empty(owner, volume))
-    }
-
-    /// Whether `owner` has copied a volume, and its latest snapshot in each known store has no bytes.
-    fn was_empty(&self, owner: NodeId, volume: &str) -> bool {
-        let mut sizes = Vec::new();
-        for store in self.stores.iter().filter(|store| store.id.owner == owner) {
-            let mut live =
-                store.snapshots.iter().rev().filter(|snapshot| snapshot.kind.is_of_live_data());
-            sizes.extend(live.find_map(|snapshot| Some(snapshot.volumes.get(volume)?.size_bytes)));
-        }
-        sizes.into_iter().max() == Some(0)
+        self.volumes.get(&owner).is_some_and(|listing| listing.confirms(volume))
     }
 
     /// The reachable members that must list their volumes, because a leaving member may have a copy of one.

@@ -84,6 +84,9 @@ pub struct Inventory {
     pub found: BTreeMap<String, Found>,
     /// Of that, the volumes that Compose has made.
     pub compose_volumes: BTreeSet<String>,
+    /// Of that, the volumes that somebody has deleted and created again since an app used them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub replaced_volumes: BTreeSet<String>,
     /// The running containers that write some of it, and are no tasks of this cluster.
     pub writers: Vec<Container>,
     /// Those with the app's name or the deploy's folder, and the one that it has taken over before.
@@ -179,6 +182,10 @@ impl Survey {
 impl MemberInventory {
     fn found(&self, key: &str) -> Option<Found> {
         self.inventory.as_ref()?.found.get(key).copied()
+    }
+
+    fn has_replaced(&self, key: &str) -> bool {
+        self.inventory.as_ref().is_some_and(|inventory| inventory.replaced_volumes.contains(key))
     }
 
     fn is_silent(&self, kind: DataKind) -> bool {

@@ -366,3 +366,18 @@ fn dry_run_of_agent_commands_stops_and_starts_no_agent() {
     assert_eq!(stopped["stopped"], socket);
     sandbox.raptor(["--home", &home, "agent", "status"]).run().status(1);
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn members_listen_only_on_the_configured_address() {
+    let sandbox = Sandbox::new();
+    sandbox.raptor(["config", "set", "mesh.listen", "127.0.0.1:4863"]).success();
+
+    sandbox.spawn(2);
+
+    for name in ["local-1", "local-2"] {
+        let file = std::fs::read(sandbox.machine(name).join("agent/agent.json")).unwrap();
+        let description: Value = serde_json::from_slice(&file).unwrap();
+        assert_eq!(description["listen"], "127.0.0.1:0");
+    }
+}

@@ -135,7 +135,11 @@ fn second_copy_is_listed_and_only_a_person_gives_up_the_first() {
             .stdout_contains("shop_data of shop");
     }
     sandbox.raptor(["volume", "rm", "shop_data", "--yes"]).success();
-    assert!(!sandbox.raptor(["destroy", new, "--dry-run"]).success().stdout.contains("shop_data"));
+
+    // If the first snapshot was taken before its owner died, it remains as a fork.
+    let plan = sandbox.raptor(["destroy", new, "--dry-run"]).success().stdout;
+    let mut losses = plan.lines().filter(|line| line.contains("shop_data"));
+    assert!(losses.all(|line| line.contains("the snapshot fork-")), "{plan}");
 }
 
 #[test]

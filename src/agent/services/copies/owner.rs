@@ -34,6 +34,7 @@ use crate::services::copies::omissions::Omissions;
 use crate::services::copies::restore::clean_up;
 use crate::services::copies::session::{Session, resume_writers};
 use crate::services::copies::{blocking, forks, records};
+use crate::services::project_folder::has_lost_path;
 use crate::services::volumes::{Content, OwnVolumes};
 
 /// The first snapshot after a deploy, a restore or the agent's start waits so long, for the tasks to settle.
@@ -127,6 +128,9 @@ impl<'a> SnapshotPlan<'a> {
             let why = match folder {
                 _ if is_lost => LeftOut::Missing,
                 None => LeftOut::NotCreated,
+                Some(folder) if is_live && has_lost_path(folder.clone(), Some(volume)).await => {
+                    LeftOut::PathMissing
+                }
                 Some(folder) if is_unreadable(&folder) && volume.is_container => {
                     LeftOut::Unreadable
                 }
@@ -537,8 +541,9 @@ impl Schedule {
                     (round.pause_ms, round.sent_bytes_per_day);
                 self.omissions.record(report, standby, round.left_out, wall_clock());
                 // `status` should soon tell that a volume is there again.
-                let is_awaited =
-                    |why: &LeftOut| matches!(why, LeftOut::NotCreated | LeftOut::Missing);
+                let is_awaited = |why: &LeftOut| {
+                    matches!(why, LeftOut::NotCreated | LeftOut::Missing | LeftOut::PathMissing)
+                };
                 let wait = if report.left_out.values().any(is_awaited) {
                     interval.min(6 * RETRY_INTERVAL)
                 } else {

@@ -230,6 +230,13 @@ impl<'a> Assessment<'a> {
                         false,
                     );
                 }
+                (Some(why @ LeftOut::PathMissing), _) => {
+                    let remedy = format!(
+                        "`raptor volume restore {name} --at latest` brings it back; to begin empty, create the \
+                         path again on {owner}"
+                    );
+                    self.add(format!("{name} is not copied: {why}"), remedy, false);
+                }
                 (Some(LeftOut::TooLarge), _) => {
                     let remedy =
                         "write `copies: 1` into its `x-raptor`, or `copies: 0` to do without";

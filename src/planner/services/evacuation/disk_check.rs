@@ -25,7 +25,7 @@ pub struct Originals {
 
 impl Originals {
     fn confirms(&self, owner: NodeId, name: &str) -> bool {
-        self.volumes.get(&owner).is_some_and(|listing| listing.confirms(&self.apps, owner, name))
+        self.volumes.get(&owner).is_some_and(|listing| listing.confirms(name))
     }
 }
 

@@ -107,10 +107,12 @@ impl fmt::Display for Loss {
             LossReason::FormerOwner => write!(
                 formatter,
                 "they may have writes that the recovered volume lacks; if you still trust {member} and can reach \
-                 it, save what no fork in `raptor volume history` has, then run `raptor volume rm`"
+                 it, save what no fork in `raptor volume history` has, then run \
+                 `raptor volume rm {volume} --node {member}`"
             ),
             LossReason::LastCopy => formatter.write_str(
-                "the volume is unavailable, and this may be its newest copy; run `raptor volume recover` first",
+                "the volume is unavailable, and this may be its newest copy; first run `raptor volume recover`, or \
+                 `raptor volume restore` for a missing path of a project directory",
             ),
             LossReason::LastCopyOfUnusedVolume => write!(
                 formatter,

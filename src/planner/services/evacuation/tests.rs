@@ -25,12 +25,8 @@ fn name(number: u64) -> Name {
 }
 
 fn snapshot(time: u64) -> Snapshot {
-    let volume = SnapshotVolume {
-        content: time.to_string(),
-        epoch: 1,
-        size_bytes: 1,
-        ..SnapshotVolume::default()
-    };
+    let volume =
+        SnapshotVolume { content: time.to_string(), epoch: 1, ..SnapshotVolume::default() };
     Snapshot {
         current_at: Timestamp::from_millis(time),
         volumes: [(VOLUME.to_owned(), volume)].into(),
@@ -237,10 +233,9 @@ fn newest_copy_of_an_unavailable_volume_is_a_loss() {
 
 #[test]
 fn copy_of_an_unused_volume_stays_unless_its_owner_shows_the_data() {
-    let faults: [fn(&mut Departure); 4] = [
+    let faults: [fn(&mut Departure); 3] = [
         |departure| departure.listing(OWNER).found.clear(),
-        |departure| departure.listing(OWNER).found[0].is_empty = true,
-        |departure| departure.listing(OWNER).found[0].is_replaced = true,
+        |departure| departure.listing(OWNER).found[0].lacks_data = true,
         |departure| departure.volumes.retain(|member, _| *member != node(OWNER)),
     ];
 
@@ -264,10 +259,6 @@ fn copy_of_an_unused_volume_stays_unless_its_owner_shows_the_data() {
                 [LossReason::LastCopyOfUnusedVolume]
             );
         }
-
-        intact.listing(OWNER).found[0].is_empty = true;
-        intact.stores[0].snapshots[0].volumes.get_mut(VOLUME).unwrap().size_bytes = 0;
-        assert_eq!(intact.reasons(), [], "the volume has always been empty");
     }
 }
 

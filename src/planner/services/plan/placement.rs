@@ -402,7 +402,7 @@ impl<'a> Placer<'a> {
                     }
                     HostResource::Volume(_) => format!(
                         "{absence} has its data ({key}); \
-                         `raptor volume ls` shows whether it can be recovered from a copy"
+                         `raptor status` shows whether it can be recovered from a copy"
                     ),
                     _ => format!("{absence} has its data ({key})"),
                 });

@@ -188,6 +188,10 @@ impl<'a> Place<'a> {
 
     /// Whether the services can run on a member that has the files of `owner`.
     fn can_use_data_of(&self, owner: &MemberInventory) -> bool {
+        if owner.has_replaced(self.key) {
+            return false;
+        }
+
         self.possible.iter().any(|member| {
             let shares_engine =
                 self.claim.kind == DataKind::DockerVolume && member.shares_computer(owner);
@@ -233,6 +237,11 @@ impl<'a> Place<'a> {
             plan.refusals.push(format!(
                 "{name} is on {node}, where its services may not run: allow {node} in the file, deploy, \
                  and use `raptor service move`. `raptor volume rm {name} --node {node}` deletes the data"
+            ));
+        } else if owner.has_replaced(key) {
+            plan.refusals.push(format!(
+                "{name} on {node} was replaced by another volume: {}",
+                choices(node)
             ));
         } else if owner.found(key).is_some() {
             plan.refusals.push(format!(

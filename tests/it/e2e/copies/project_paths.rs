@@ -128,3 +128,28 @@ fn paths_on_two_members_survive_restores_a_move_and_a_recovery() {
         |row: &Value| row["owner"] == "local-3" && text(&row["name"]).starts_with("replaced");
     assert!(!history(&shop).iter().any(is_saved));
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn last_copy_of_a_vanished_path_is_neither_superseded_nor_destroyed() {
+    let shop = Shop::new(2);
+    let raptor = |words: &[&str]| shop.sandbox.raptor(words).args(["--yes"]).limit(LIMIT);
+    let keeps_standby = || {
+        raptor(&["destroy", "local-1"]).run().status(1).stderr_contains("the copy of shop.project");
+    };
+    deploy(&shop, ["local-2"; 2]);
+    write(&shop, TOGETHER, "saved");
+    volume(&shop, "snapshot", &[]).success();
+
+    let [file, _] = data_files(&shop, TOGETHER);
+    fs::remove_dir_all(file.parent().unwrap()).unwrap();
+    volume(&shop, "snapshot", &[]).run().status(1).stderr_contains("is missing");
+    keeps_standby();
+
+    volume(&shop, "restore", &["--at", "latest"]).success();
+    assert_eq!(read(&shop, TOGETHER), ["saved"; 2]);
+
+    raptor(&["service", "rm", "shop"]).success();
+    fs::remove_dir_all(file.parent().unwrap()).unwrap();
+    keeps_standby();
+}

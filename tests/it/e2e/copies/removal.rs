@@ -313,9 +313,10 @@ fn last_copy_of_a_removed_app_stays_until_it_is_restored() {
     destroy_standby().status(1).stderr_contains("the copy of shop_data");
     fs::create_dir(&volume).unwrap();
     destroy_standby().status(1).stderr_contains("the copy of shop_data");
-    fs::remove_dir(&volume).unwrap();
+    app.shop.deploy(&["--yes"]).run().status(1).stderr_contains("was replaced");
 
     app.volume("restore", &["--at", "latest", "--node", &app.owner]).success();
+    app.shop.deploy(&[]).success();
     destroy_standby().status(0);
     assert!(fs::read_dir(&volume).unwrap().next().is_some());
 }
