@@ -215,6 +215,7 @@ impl OwnVolumes {
     async fn accept(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
         let key = self.guard.key(driver, name);
         let uses = self.uses(driver, name);
+        // The project directory of a removed app has the name of a working volume, but it has notes.
         if uses.is_empty() && is_working_volume(name) && self.guard.notes(&key).is_empty() {
             return Ok(());
         }
@@ -289,6 +290,7 @@ impl OwnVolumes {
             if !users.is_empty() {
                 return Err(AgentError::Conflict(format!("the volume {name} is used by {users}")));
             }
+            self.remove_empty_replacement(name).await?;
         }
         let marker = restore_marker(name);
         if self.find(driver, name).await?.is_none() {
@@ -314,6 +316,21 @@ impl OwnVolumes {
         }
         self.accept(driver, name).await?;
         Ok(is_swapped)
+    }
+
+    /// Removes an empty Docker volume that was created by hand in the place of a lost one. It has no labels, so
+    /// if it received the data, raptor could not tell it from the next replacement.
+    async fn remove_empty_replacement(&self, name: &str) -> Result<(), AgentError> {
+        if let Some(Content::Folder(directory, identity)) =
+            self.find(VolumeDriver::Docker, name).await?
+            && self.guard.is_replaced(VolumeDriver::Docker, name, &identity)
+            && fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
+            && let Err(error) = docker(&["volume", "rm", "--", name]).await
+        {
+            // A stopped container may still refer to the volume. That must not block a restore.
+            tracing::warn!(volume = name, %error, "restoring into a volume that raptor has not created");
+        }
+        Ok(())
     }
 
     /// Gives `name` the content of `with`, or only the selected paths of a project directory.

@@ -161,6 +161,20 @@ impl<'a> SnapshotPlan<'a> {
         Ok(())
     }
 
+    /// Fails if a written path has vanished since [`Self::sources`], because the new snapshot may lack it.
+    async fn check_paths_remain(&self, sources: &[SourceVolume]) -> Result<(), AgentError> {
+        for SourceVolume { name, folder, .. } in sources {
+            let volume = self.volumes.iter().find(|volume| volume.name == *name);
+            if self.kind.is_of_live_data() && has_lost_path(folder.clone(), volume).await {
+                let why = LeftOut::PathMissing;
+                return Err(AgentError::Conflict(format!(
+                    "cannot take a snapshot of {name}: {why}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// A pause needs space for a shadow. Volumes without writers need no pause, so an operator or a restore
     /// can save a volume that has filled its disk.
     async fn consistency(&self, agent: &AgentContext, sources: &[SourceVolume]) -> Consistency {
@@ -227,6 +241,7 @@ impl<'a> SnapshotPlan<'a> {
             session.run(Job::Take { password, request, pause_max: self.pause_max }).await?;
         // Only closing the session adds the snapshot, so a failed command leaves none behind.
         self.check_required(&omitted)?;
+        self.check_paths_remain(&session.sources).await?;
 
         let absent = omitted.values().filter(|why| !matches!(why, LeftOut::Incomplete { .. }));
         let has_volumes = absent.count() < count;

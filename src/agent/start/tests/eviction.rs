@@ -92,7 +92,7 @@ async fn guests_refuse_data_before_a_rule_evicts_their_host() {
     let machines = cluster(3).await;
     let [first, host, guest] = &machines[..] else { unreachable!() };
     let clients: Vec<_> = machines.iter().map(Machine::serve).collect();
-    for (number, node, guests) in [(1, host.node, vec![guest.node]), (2, guest.node, Vec::new())] {
+    for (number, node, guests) in [(1, guest.node, Vec::new()), (2, host.node, vec![guest.node])] {
         let record = json!({
             "name": format!("machine-{number}"), "compute_type": "docker", "server_type": "bare",
             "created_at": Timestamp::default(), "node": node, "guests": guests,

@@ -6,6 +6,8 @@ use raptor_model::Name;
 use raptor_model::shell::hint_argument;
 use serde::{Deserialize, Serialize};
 
+use crate::services::volumes::project_volume;
+
 /// One piece of data that may exist only on a leaving member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Loss {
@@ -111,8 +113,7 @@ impl fmt::Display for Loss {
                  `raptor volume rm {volume} --node {member}`"
             ),
             LossReason::LastCopy => formatter.write_str(
-                "the volume is unavailable, and this may be its newest copy; first run `raptor volume recover`, or \
-                 `raptor volume restore` for a missing path of a project directory",
+                "the volume is unavailable, and this may be its newest copy; run `raptor volume recover` first",
             ),
             LossReason::LastCopyOfUnusedVolume => write!(
                 formatter,
@@ -134,6 +135,15 @@ impl fmt::Display for Loss {
                  --as NEW --node OTHER`, then `raptor volume forget {volume} {name}` deletes it for all its volumes",
                 name = hint_argument(snapshot)
             ),
+        }?;
+
+        let is_copy = matches!(reason, LossReason::LastCopy | LossReason::LastCopyOfUnusedVolume);
+        if is_copy && self.app.as_ref().is_some_and(|app| *data == project_volume(app)) {
+            formatter.write_str(
+                ". If only one written path is missing, `raptor volume restore` brings it back, and `mkdir` on \
+                 the owner gives it up",
+            )?;
         }
+        Ok(())
     }
 }

@@ -250,7 +250,7 @@ impl<'a> Place<'a> {
             ));
         } else if claim.kind == DataKind::ProjectPath {
             // No command creates a single path, and the app itself may have deleted this one.
-            plan.warnings.push(format!("{key} is missing on {node}, and starts from your files"));
+            plan.warnings.push(format!("{key} is missing on {node}; `raptor volume restore {name} --at latest` brings it back"));
             plan.question.get_or_insert_with(|| format!("start {key} without its data"));
         } else {
             plan.refusals.push(format!(

@@ -210,6 +210,8 @@ volumes: {{data: {{x-raptor: {{pause: 30s}}}}}}
     assert_eq!([lines(standby, "lost"), lines(owner, "cut_data")], [last; 2]);
     volume_that_was_made_again_by_hand_is_refused(standby);
     assert!(recover().status.success());
+    // Without a label, the next replacement would go unnoticed.
+    assert!(standby.sh("docker volume inspect cut_data").contains("raptor.volume"));
     assert_eq!(standby.sh(FACTS), facts);
 
     standby.sh("rm /var/lib/docker/volumes/cut_data/_data/odd/link");
