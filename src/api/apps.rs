@@ -563,7 +563,7 @@ pub struct VolumeReport {
 
 impl VolumeReport {
     /// Converts the reports of one member into the input of a removal plan.
-    pub fn listing(reports: &[Self]) -> VolumeListing {
+    pub fn listing<'a>(reports: impl IntoIterator<Item = &'a Self>) -> VolumeListing {
         let mut listing = VolumeListing { is_complete: true, ..VolumeListing::default() };
         for report in reports {
             if report.name.is_empty() {

@@ -86,7 +86,8 @@ pub struct PlanEvacuation {
     /// Those of them whose machines no longer exist, according to their compute driver.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub vanished: BTreeSet<NodeId>,
-    /// Those of them whose machines are destroyed without a check of their disks. They must be reachable.
+    /// The members in [`Self::destroyed`] whose disks the caller does not check for data. The plan reports
+    /// "unknown data" for such a member if it is unreachable.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unchecked: BTreeSet<NodeId>,
     /// True if the removal follows at once. The leaving members get [`RefuseData`] first, so that a plan
@@ -96,7 +97,8 @@ pub struct PlanEvacuation {
 }
 
 impl PlanEvacuation {
-    /// Plans the eviction of one member. See [`crate::request::Evict::destroys_machine`].
+    /// Builds the request for evicting one member. With `destroys_machine`, the member must be reachable, and the
+    /// plan includes the members that run inside its machine.
     pub fn of_member(node: NodeId, name: Name, destroys_machine: bool) -> Self {
         let mut request = Self { leaving: [(node, name)].into(), ..Self::default() };
         if destroys_machine {

@@ -313,7 +313,8 @@ pub enum LeftOut {
     /// No task has needed it yet.
     NotCreated,
     Missing,
-    /// A project directory has lost a path that services write. A new snapshot would supersede its last copy.
+    /// A writable mount such as `./data` has vanished from the project directory. No snapshot is taken, so that
+    /// the latest snapshot still contains that path.
     PathMissing,
     /// See [`UNASKED_SIZE_MAX`].
     TooLarge,

@@ -37,7 +37,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 const PEERS_MAX: usize = 100;
 
-/// Takes the place of an app's name in messages such as "notes of no app". No app can have this name.
+/// The app name that is recorded for a volume that belongs to no app. Real app names contain no spaces.
 const NO_APP: &str = "no app";
 
 pub(super) struct StepResult {

@@ -261,7 +261,7 @@ mod tests {
     fn unavailable_engine_hides_volumes_only_if_the_member_has_used_it() {
         let failure = VolumeReport::named("", VolumeDriver::Docker);
 
-        assert!(VolumeReport::listing(std::slice::from_ref(&failure)).may_hide_unused);
+        assert!(VolumeReport::listing([&failure]).may_hide_unused);
         assert!(
             !VolumeReport::listing(&[VolumeReport { is_empty: true, ..failure }]).may_hide_unused
         );

@@ -17,6 +17,7 @@ use raptor_sys::task::spawn;
 use tokio::time::timeout;
 
 use crate::AgentContext;
+use crate::controller::FleetObservation;
 use crate::handle::Command;
 use crate::http::server::Routes;
 use crate::services::volumes::OwnVolumes;
@@ -150,10 +151,7 @@ async fn check_unused_on_engine(
             && !has_own_engine(owner)
             && !has_own_engine(node);
         if volume.name == name && volume.is_container && shares_engine {
-            let member = fleet
-                .members
-                .get(&owner)
-                .map_or_else(|| owner.short(), |member| member.name.to_string());
+            let member = member_name(&fleet, owner);
             return Err(AgentError::Conflict(format!(
                 "the volume {name} is used by {app} on {member}, which runs on the same Docker engine; remove \
                  the app first with `raptor service rm {app}`",
@@ -171,8 +169,7 @@ async fn remove_own(agent: AgentContext, request: RemoveOwnVolume) -> Result<(),
 
 async fn record_removal(agent: &AgentContext, name: &str, node: NodeId) -> Result<(), AgentError> {
     let fleet = agent.handle().ask(Command::Fleet).await?;
-    let member =
-        fleet.members.get(&node).map_or_else(|| node.short(), |member| member.name.to_string());
+    let member = member_name(&fleet, node);
     let summary = format!("deleted the volume {name} on {member}");
     agent.journal().record(EventKind::Volume, name, summary.clone(), None);
 
@@ -182,6 +179,10 @@ async fn record_removal(agent: &AgentContext, name: &str, node: NodeId) -> Resul
         return Ok(());
     }
     agent.handle().ask(|reply| Command::Write(WriteRequest { note: summary, changes }, reply)).await
+}
+
+fn member_name(fleet: &FleetObservation, node: NodeId) -> String {
+    fleet.members.get(&node).map_or_else(|| node.short(), |member| member.name.to_string())
 }
 
 /// The member that the request names, unless it is this one.

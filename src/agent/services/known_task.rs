@@ -175,6 +175,11 @@ impl KnownTask {
         self.app.as_deref()
     }
 
+    /// Like [`Self::app`], for a caller that keeps the revision across an `await`.
+    pub(super) fn shared_app(&self) -> Option<Arc<AppSpec>> {
+        self.app.clone()
+    }
+
     pub(super) fn service(&self) -> Option<&ServiceSpec> {
         self.app()?.services.get(self.id.service())
     }

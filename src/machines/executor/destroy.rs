@@ -126,7 +126,7 @@ async fn find_originals(client: &ApiClient) -> Result<Originals, ClientError> {
     let mut volumes = BTreeMap::new();
     for member in client.members().await? {
         let own = reports.iter().filter(|report| report.node.as_ref() == Some(&member.name));
-        volumes.insert(member.id, VolumeReport::listing(&own.cloned().collect::<Vec<_>>()));
+        volumes.insert(member.id, VolumeReport::listing(own));
     }
     Ok(Originals { apps: records_with_removed(&client.document().await?), volumes })
 }

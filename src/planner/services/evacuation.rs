@@ -24,7 +24,7 @@ use crate::services::copies::{latest_copy, split_by_path, volume_groups};
 use crate::services::forks::leftovers;
 use crate::services::plan::{DataMove, MovePlan};
 use crate::services::volumes::{
-    AppVolume, MODULE_DATA, app_data, data_name, is_exclusive, is_working_volume, volumes_of,
+    AppVolume, MODULE_DATA, app_data, can_have_copies, data_name, is_working_volume, volumes_of,
 };
 
 pub use disk_check::{DiskCheck, Originals, UnreachableMember, may_run_unseen};
@@ -128,7 +128,8 @@ pub struct Departure {
     /// See [`Contact::members_with_unknown_data`].
     pub with_unknown_data: BTreeSet<NodeId>,
     pub stores: Vec<StoreReport>,
-    /// The listings of the reachable members that leave, and of [`Self::owners_to_ask`] at least.
+    /// The volumes of each member that was asked. The caller must ask the reachable members that leave, and
+    /// [`Self::owners_to_ask`]. The volumes of an owner without an entry count as unavailable.
     pub volumes: BTreeMap<NodeId, VolumeListing>,
     /// The id of the Docker engine of each worker whose machine is destroyed, as the worker reports it.
     pub worker_engines: BTreeMap<NodeId, String>,
@@ -258,11 +259,7 @@ impl Departure {
             let may_have_copy = |node: &NodeId| {
                 self.stores.iter().any(|store| store.holder == *node && store.id.app == *app)
                     || record.standbys.values().any(|standbys| standbys.contains(node))
-                    || record
-                        .data
-                        .histories
-                        .values()
-                        .any(|history| history.last_on(*node).is_some())
+                    || record.data.histories.values().any(|history| history.has_been_on(*node))
             };
             if self.leaving.keys().any(may_have_copy) {
                 owners.extend(record.volumes.values());
@@ -270,11 +267,6 @@ impl Departure {
         }
         &owners & &self.reachable
     }
-}
-
-/// Whether a key of [`AppRecord::volumes`] can have snapshots, unlike an absolute path or an exclusive service.
-fn can_have_copies(record: &AppRecord, key: &str) -> bool {
-    !key.starts_with('/') && !is_exclusive(record, key)
 }
 
 /// The volumes that no service mounts any more, after `service rm` or a deploy without them. Only the fields

@@ -13,7 +13,7 @@ use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
 
 use crate::services::copies::volume_groups;
 use crate::services::volumes::{
-    AppVolume, app_data, data_name, histories_of, is_exclusive, volumes_of,
+    AppVolume, app_data, can_have_copies, data_name, histories_of, volumes_of,
 };
 
 /// The files of a former owner, which nobody has compared with the current data yet.
@@ -36,7 +36,7 @@ pub fn leftovers<'a>(app: &'a str, record: &'a AppRecord) -> Vec<Leftover<'a>> {
     let mut found = Vec::new();
     for (key, history) in &record.data.histories {
         let Some(current) = history.current() else { continue };
-        if history.generations.len() == 1 || key.starts_with('/') || is_exclusive(record, key) {
+        if history.generations.len() == 1 || !can_have_copies(record, key) {
             continue;
         }
 

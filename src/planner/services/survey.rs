@@ -84,7 +84,7 @@ pub struct Inventory {
     pub found: BTreeMap<String, Found>,
     /// Of that, the volumes that Compose has made.
     pub compose_volumes: BTreeSet<String>,
-    /// Of that, the volumes that somebody has deleted and created again since an app used them.
+    /// The volumes in [`Self::found`] that somebody has deleted and created again since an app used them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub replaced_volumes: BTreeSet<String>,
     /// The running containers that write some of it, and are no tasks of this cluster.

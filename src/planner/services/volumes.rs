@@ -178,12 +178,17 @@ pub fn is_exclusive(record: &AppRecord, key: &str) -> bool {
         && declarations(record, key).next().is_none()
 }
 
+/// Whether a key of [`AppRecord::volumes`] can have snapshots, unlike an absolute path or an exclusive service.
+pub(super) fn can_have_copies(record: &AppRecord, key: &str) -> bool {
+    !key.starts_with('/') && !is_exclusive(record, key)
+}
+
 /// Whether the history of `key` stays when the app is removed, and binds the next app of that name.
 /// `is_empty` says that the owner has reported the volume as empty or missing.
 pub fn outlives_app(apps: &AppRecords, app: &str, key: &str, is_empty: bool) -> bool {
     let Some(record) = apps.get(app) else { return false };
     let Some(current) = record.generation(key) else { return false };
-    if key.starts_with('/') || is_exclusive(record, key) {
+    if !can_have_copies(record, key) {
         return false;
     }
 

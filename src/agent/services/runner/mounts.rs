@@ -18,7 +18,7 @@ use crate::services::runner::{StepAbort, TaskRunner};
 const CONFLICT_TIMEOUT: Duration = Duration::from_secs(45);
 const CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long an adopted task without a claim waits before it asks an unavailable engine again.
+/// How often [`TaskRunner::restore_claim`] tries again while the Docker engine is unavailable.
 const ENGINE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 impl TaskRunner {
@@ -85,7 +85,7 @@ impl TaskRunner {
     /// Gives an adopted task a claim if it has none. If that fails, the task is stopped, so that the coordinator
     /// replaces it. Never returns.
     pub(super) async fn restore_claim(&self) {
-        let revision = self.wait_for(|task| task.app().cloned().map(Arc::new)).await;
+        let revision = self.wait_for(KnownTask::shared_app).await;
         if MountClaims::of(&self.context.preparer.home).is_missing(&self.id)
             && let Err(reason) = self.claim_existing_mounts(&revision).await
         {

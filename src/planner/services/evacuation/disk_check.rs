@@ -11,8 +11,8 @@ use raptor_model::{
     Tombstones,
 };
 
-use crate::services::evacuation::{VolumeListing, can_have_copies};
-use crate::services::volumes::data_name;
+use crate::services::evacuation::VolumeListing;
+use crate::services::volumes::{can_have_copies, data_name};
 
 /// What the reachable members know about the volumes of which a machine has snapshots.
 #[derive(Debug, Clone, Default)]

@@ -15,7 +15,7 @@ pub struct FoundVolume {
     pub name: String,
     /// The id of the Docker engine that keeps the volume. Members on one computer may share an engine.
     pub engine: Option<String>,
-    /// True if the volume is known to contain only directories.
+    /// True if the volume has no files or links. False if the member could not measure it.
     pub is_empty: bool,
     /// True if the volume was replaced by another of the same name, or has lost a written path.
     pub lacks_data: bool,

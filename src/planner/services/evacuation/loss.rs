@@ -37,7 +37,8 @@ pub enum LossReason {
     FormerOwner,
     /// The original is unavailable, and no member that stays is known to have an equally recent copy.
     LastCopy,
-    /// Like [`Self::LastCopy`], but no service mounts the volume, so there is nothing to recover.
+    /// Like [`Self::LastCopy`], but no service mounts the volume, so the remedy is `volume restore` instead of
+    /// `volume recover`.
     LastCopyOfUnusedVolume,
     /// The member has owned the volume before, and the current files are unavailable.
     LastFiles,
