@@ -15,7 +15,9 @@ use raptor_model::{
     FleetLimits, Lifecycle, MachineRecord, NodeId, RequestId, Role, ScalingRule, SecretKey, Status,
     Timestamp,
 };
+use raptor_planner::computers::Computers;
 use raptor_planner::machines::fleet::reconcile;
+use raptor_planner::machines::fleet::sources::{Capacity, SourceSettings};
 use raptor_planner::machines::{FleetView, SeenMember};
 use raptor_planner::services::plan::{MemberView, MemberViews, ProgramState};
 use raptor_planner::services::{AppView, ServiceTarget, Step, TaskState, TaskView, Traffic};
@@ -78,6 +80,7 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
             server_type: record.server_type.clone(),
             labels: record.labels.clone(),
             drives: Some(BTreeMap::from([("cloud".to_owned(), "cloud".to_owned())])),
+            capacity: Capacity::default(),
             is_restarting: false,
         };
         machines.insert(RequestId::from_bytes(bytes), record);
@@ -100,6 +103,9 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
         limits: FleetLimits { max: 2 * MACHINES, ..FleetLimits::default() },
         default_compute_type: "cloud".to_owned(),
         default_server_type: "headless".to_owned(),
+        sources: SourceSettings::default(),
+        computers: Computers::default(),
+        serving: BTreeSet::new(),
         machines,
         tombstones: BTreeMap::new(),
         members,
@@ -132,6 +138,8 @@ fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
             memory_bytes: 0,
             reserved_bytes: 0,
             tasks: 0,
+            computer: *node,
+            is_stand_in: false,
         };
         (*node, member)
     };

@@ -7,7 +7,9 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use raptor_mesh::gossip::{Gossip, GossipSettings};
 use raptor_model::{FleetLimits, Moment, NodeId, Role, ScalingRule, Status, Timestamp};
+use raptor_planner::computers::Computers;
 use raptor_planner::machines::fleet::reconcile;
+use raptor_planner::machines::fleet::sources::{Capacity, SourceSettings};
 use raptor_planner::machines::{FleetView, SeenMember};
 
 use crate::MEMBERS;
@@ -97,6 +99,7 @@ impl World {
                 server_type: "headless".to_owned(),
                 labels: BTreeMap::new(),
                 drives: Some(BTreeMap::from([("cloud".to_owned(), "cloud".to_owned())])),
+                capacity: Capacity::default(),
                 is_restarting: false,
             };
             (node, seen)
@@ -114,6 +117,9 @@ impl World {
             limits: FleetLimits { max: 2 * most, ..FleetLimits::default() },
             default_compute_type: "cloud".to_owned(),
             default_server_type: "headless".to_owned(),
+            sources: SourceSettings::default(),
+            computers: Computers::default(),
+            serving: BTreeSet::new(),
             machines: BTreeMap::new(),
             tombstones: BTreeMap::new(),
             members: members.collect(),

@@ -16,6 +16,7 @@ use raptor_api::{
 use raptor_machines::config::{ArtefactStore, Home};
 use raptor_model::{AppRecord, Member, NodeId, SecretKey, Status};
 use raptor_planner::machines::FleetPlan;
+use raptor_planner::machines::fleet::forecast::plan_with_replacements;
 use raptor_planner::services::Step;
 use raptor_planner::workers::Worker;
 use raptor_sys::task::spawn;
@@ -25,7 +26,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::bans::Bans;
 use crate::certificates;
-use crate::controller::{ControllerHandle, FleetObservation};
+use crate::controller::{ControllerHandle, FleetObservation, FleetSnapshot};
 use crate::exec::process::{self, ProcessEvent};
 use crate::exec::terminal;
 use crate::handle::{AgentHandle, Command};
@@ -247,7 +248,11 @@ impl AgentContext {
 
     /// What the members will do with the fleet, as this member plans it.
     pub async fn plan(&self) -> Result<FleetPlan, AgentError> {
-        self.controller.plan().await.ok_or_else(AgentError::stopping)
+        Ok(plan_with_replacements(&self.fleet().await?.view))
+    }
+
+    pub(crate) async fn fleet(&self) -> Result<FleetSnapshot, AgentError> {
+        self.controller.snapshot().await.ok_or_else(AgentError::stopping)
     }
 
     pub fn handle(&self) -> &AgentHandle {

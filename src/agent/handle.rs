@@ -10,6 +10,7 @@ use raptor_api::{
     IssuedTicket, MeshGraph, MeshView, MetricFamily, SshInfo, TicketRequest, TicketRow,
     WriteRequest,
 };
+use raptor_model::pool::SpareState;
 use raptor_model::{AppRecords, Json, Member, NodeId};
 use raptor_planner::upgrade::UpgradeProgress;
 use raptor_store::document::{Authorship, Batch, HistoryEntry, SyncRequest, SyncResponse};
@@ -30,7 +31,15 @@ pub const COMMAND_QUEUE: usize = 256;
 #[derive(Debug)]
 pub enum Fact {
     /// The compute types whose driver works here, and the scope of each.
-    Drives(BTreeMap<String, String>),
+    Drives {
+        scopes: BTreeMap<String, String>,
+        is_complete: bool,
+    },
+    /// What this member has found on a spare host. `None` withdraws an earlier finding.
+    SpareHost {
+        name: String,
+        state: Option<SpareState>,
+    },
     /// What is wrong with a subsystem.
     Problem(Subsystem, Option<String>),
     ModuleReports(Vec<ModuleReport>),

@@ -9,6 +9,7 @@ pub mod client;
 pub mod compression;
 pub mod deploy;
 pub mod error;
+pub mod fleet;
 pub mod images;
 pub mod jobs;
 pub mod member_overview;

@@ -52,6 +52,8 @@ pub fn member(
     let status = observed.status.unwrap_or(Status::Booting);
     let restarting_for = observed.restarting_for.filter(|_| status != Status::Alive);
     Member {
+        inside: None,
+        stand_in: false,
         id,
         name: admitted.name.clone(),
         address: id.address(),

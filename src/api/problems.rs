@@ -12,6 +12,10 @@ use crate::{
 pub const CONSENT_REMEDY: &str =
     "`raptor deploy` asks whether to open it; `x-scope: private` at the port keeps it closed";
 
+/// For a rule whose machines could not be replaced.
+pub const REPLACEMENT_REMEDY: &str = "add a spare host with `raptor pool add USER@HOST`, install Docker on two \
+    members, or name a cloud with `raptor scale N --compute-type TYPE`";
+
 /// Problems first, then warnings. `fleet` and `apps` are none if the agent did not tell them in time.
 pub fn cluster_problems(
     agent: &AgentStatus,
@@ -52,6 +56,12 @@ fn fleet_problems(fleet: &FleetPlan) -> Vec<Problem> {
     }
     // A rule that does not hold stands for what it waits for. Without rules, nobody has asked for anything.
     let are_waits_news = problems.is_empty() && !fleet.rules.is_empty();
+    for rule in fleet.rules.iter().filter(|rule| rule.holds()) {
+        if let Some(warning) = rule.replacement_warning() {
+            let message = format!("rule {}: {warning}", rule.rule);
+            problems.push(Problem::new(ProblemKind::Fleet, message, REPLACEMENT_REMEDY).warning());
+        }
+    }
     for name in &fleet.overdue {
         let (message, command) =
             (format!("{name} has expired, but is not destroyed"), format!("destroy {name}"));
@@ -125,7 +135,7 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
         }
         if service.is_uneven {
             let message =
-                format!("{name}: one member has several replicas that another could take");
+                format!("{name}: one computer has several replicas that another could take");
             let remedy = "they are spread again when the cluster is quiet";
             problems.push(Problem::new(ProblemKind::Spread, message, remedy).warning());
         }

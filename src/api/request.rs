@@ -28,6 +28,9 @@ use crate::bans::{
     AddBans, BanChange, BanCheck, BanOverview, CheckBans, CompareBans, ListBans, PushBans,
     RemoveBans,
 };
+use crate::fleet::{
+    ChangePoolKey, DestroyMachine, Forecast, PlanWithout, SpareReports, VisitSpareHosts,
+};
 use crate::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
 use crate::ring::{Lap, NextLap, NextLapAnswer, OfferToken, PassToken, TokenChallenge, WatchRing};
 use crate::snapshots::{
@@ -108,6 +111,10 @@ routes! {
     POST   "/v1/tickets"                      TicketRequest => IssuedTicket, SLOW;
     DELETE "/v1/tickets/{id}"                 RevokeTicket => (), SLOW;
     GET    "/v1/plan"                         GetFleetPlan => FleetPlan, QUICK;
+    POST   "/v1/plan/without"                 PlanWithout => Forecast, SLOW;
+    POST   "/v1/pool/key"                     ChangePoolKey => String, SLOW;
+    POST   "/v1/pool/visits"                  VisitSpareHosts => SpareReports, UNLIMITED;
+    POST   "/v1/machines/destroy"             DestroyMachine => (), UNLIMITED;
 
     GET    "/v1/upgrade"                      GetUpgrade => UpgradeView, QUICK;
     GET    "/v1/watch"                        WatchRequest => JsonLines<Update>, UNLIMITED;

@@ -143,6 +143,8 @@ pub enum Command {
     #[command(subcommand)]
     Rule(commands::rule::RuleCommand),
     #[command(subcommand)]
+    Pool(commands::pool::PoolCommand),
+    #[command(subcommand)]
     Ticket(commands::ticket::TicketCommand),
     #[command(subcommand)]
     Context(commands::context::ContextCommand),

@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use raptor_machines::compute::{self, Driver, SecretLookup};
 use raptor_machines::config::load::{self, merge};
 use raptor_machines::config::trust::without;
-use raptor_machines::config::usable::added;
+use raptor_machines::config::usable::{added, of_document};
 use raptor_machines::config::{
     Config, ConfigError, Home, LayerName, LoadedConfig, Problem, schema,
 };
@@ -70,13 +70,31 @@ pub fn as_written(
 ) -> Result<LoadedConfig, CliError> {
     let home = Home::new(&globals.home);
     let layer = document.and_then(|document| document.get(DOCUMENT_KEY));
-    load::load(&home, globals.config_file.as_deref(), layer).map_err(|error| folded(&error))
+    let mut loaded =
+        load::load(&home, globals.config_file.as_deref(), layer).map_err(|error| folded(&error))?;
+
+    // The members read these two sections only from the document.
+    if let Some(document) = document {
+        let followed = of_document(&document[DOCUMENT_KEY], &["rules", "fleet"]);
+        loaded.config.rules = followed.rules;
+        loaded.config.fleet = followed.fleet;
+    }
+    Ok(loaded)
 }
 
 /// The merged, validated configuration as JSON, with defaults and with the values that raptor itself
 /// does not use.
 pub fn load(globals: &GlobalOptions, document: Option<&Value>) -> Result<Value, CliError> {
-    let loaded = as_written(globals, document)?;
+    to_json(&as_written(globals, document)?)
+}
+
+/// Like [`load`], but without this computer's file.
+pub fn load_without_file(globals: &GlobalOptions, document: &Value) -> Result<Value, CliError> {
+    let loaded = load::load_without_file(&Home::new(&globals.home), document.get(DOCUMENT_KEY));
+    to_json(&loaded.map_err(|error| folded(&error))?)
+}
+
+fn to_json(loaded: &LoadedConfig) -> Result<Value, CliError> {
     let mut effective = serde_json::to_value(&loaded.config)
         .map_err(|error| CliError::bug(format!("the configuration has no JSON form: {error}")))?;
     merge(&mut effective, &loaded.layers.merged());

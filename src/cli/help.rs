@@ -15,7 +15,7 @@ const GROUPS: [(&str, &str); 5] = [
     ("Apps", "deploy run services logs service volume image"),
     ("Cluster", "status plan ui events chat config secret backup restore upgrade doctor"),
     ("Network", "net"),
-    ("Setup", "rule ticket context module compute artefact agent completion version"),
+    ("Setup", "rule pool ticket context module compute artefact agent completion version"),
 ];
 
 /// Columns of the list of commands, and of the names in it.
@@ -167,7 +167,38 @@ const REMOVAL_TIP: &str =
     "`raptor service rm APP` removes an app; for machines, see `raptor destroy --help`";
 
 /// Options that users of ssh, scp and docker try: the commands, the options, and what to write instead.
-const OPTION_TIPS: [(&[&str], &[&str], &str); 4] = [
+const OPTION_TIPS: [(&[&str], &[&str], &str); 11] = [
+    (
+        &["run"],
+        &["-i", "-t", "--rm"],
+        "`raptor run` starts a lasting service; `raptor service run APP/SERVICE -- COMMAND` runs one command",
+    ),
+    (
+        &["run"],
+        &["--restart", "--network", "--entrypoint", "-w", "-u"],
+        "write that into a Compose file, and run `raptor deploy`",
+    ),
+    (
+        &["deploy"],
+        &["--build", "--remove-orphans", "--wait"],
+        "leave that option out: `raptor deploy` does this by default",
+    ),
+    (
+        &["deploy"],
+        &["--force-recreate"],
+        "`raptor service restart APP/SERVICE` replaces the tasks of a service",
+    ),
+    (
+        &["deploy"],
+        &["--scale"],
+        "`raptor service scale APP/SERVICE=N` changes the number of replicas",
+    ),
+    (&["deploy"], &["-p", "--project-name"], "`--app NAME` names the app"),
+    (
+        &["services", "ps"],
+        &["-a", "--all"],
+        "leave that option out: stopped services are listed too",
+    ),
     (
         &["slave", "add", "join"],
         &["-p", "-P", "--port"],
@@ -207,7 +238,7 @@ pub fn improve(error: &mut clap::Error, command: &Command, words: &[OsString]) {
         return replace_tips(error, tip);
     }
     if let Some(name) = first.and_then(|first| words.get(first + 1)?.to_str())
-        && let Some(tip) = argument_tip(name, error)
+        && let Some(tip) = habit_tip(name, error, words).or_else(|| argument_tip(name, error))
     {
         return replace_tips(error, &tip);
     }
@@ -238,6 +269,28 @@ fn replace_tips(error: &mut clap::Error, tip: &str) {
     error.remove(ContextKind::SuggestedSubcommand);
     error.remove(ContextKind::SuggestedArg);
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.to_owned().into()]));
+}
+
+/// A tip for a command line that would be right for `docker`, and whose error does not point at the cause.
+fn habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Option<String> {
+    let has = |wanted: &str| words.iter().any(|word| word == wanted);
+    let is_extra_word = error.kind() == ErrorKind::UnknownArgument
+        && matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(word)) if !word.starts_with('-'));
+
+    let tip = match name {
+        "run" if is_extra_word && has("-v") => {
+            "`-V` or `--volume` mounts a volume; `-v` is `--verbose`"
+        }
+        "run" if is_extra_word => "write the command after `--`: `raptor run IMAGE -- COMMAND`",
+        "secret" if is_extra_word && has("set") => {
+            "`raptor secret set NAME` reads the value from standard input, which keeps it out of your shell's history"
+        }
+        "exec" if error.kind() == ErrorKind::UnknownArgument => {
+            "`raptor exec --on NODE -- COMMAND` runs on members, and `raptor service exec APP/SERVICE -- COMMAND` runs in a container"
+        }
+        _ => return None,
+    };
+    Some(tip.to_owned())
 }
 
 /// A tip for a wrong or missing argument of the command `name`.

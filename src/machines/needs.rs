@@ -3,10 +3,11 @@
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_model::shell::hint_argument;
-use raptor_model::{ClusterId, Need, Needs};
-use raptor_planner::machines::ADOPTED;
+use raptor_model::{ClusterId, MachineRecord, Need, Needs, ScalingRule};
+use raptor_planner::machines::{GuestKind, SourceSettings, is_existing_host};
 use raptor_sys::files::{create_folder, open_or_create};
 
+use crate::compute::pool::spare_hosts;
 use crate::compute::{Driver, LOCAL_DRIVER};
 use crate::config::module::ordered;
 use crate::config::{Config, Modules, ProvisioningModule};
@@ -85,10 +86,59 @@ pub fn check_local(
     ))
 }
 
+/// What the fleet planner must know about the compute types and the server types.
+pub fn source_settings(config: &Config, modules: &Modules) -> SourceSettings {
+    let mut settings =
+        SourceSettings { spare_hosts: spare_hosts(config), ..SourceSettings::default() };
+    for (name, entry) in &config.compute_types {
+        if let Some(kind) = GuestKind::of_driver(&entry.driver) {
+            settings.guest_kinds.insert(name.clone(), kind);
+        }
+    }
+
+    for server_type in config.server_types.keys() {
+        let installed = modules_of(config, modules, server_type);
+        let needs = installed.iter().flat_map(|module| &module.manifest.needs);
+        settings.server_needs.insert(server_type.clone(), needs.copied().collect());
+
+        for compute_type in config.compute_types.keys() {
+            let is_container =
+                settings.guest_kinds.get(compute_type) == Some(&GuestKind::Container);
+            if check_local(config, modules, compute_type, server_type).is_err()
+                || (is_container && container_rights(compute_type, &installed).is_err())
+            {
+                settings
+                    .unsupported
+                    .entry(compute_type.clone())
+                    .or_default()
+                    .insert(server_type.clone());
+            }
+        }
+    }
+    settings
+}
+
 impl MachineExecutor {
+    /// The rights for the machine of `record`.
+    ///
+    /// # Errors
+    /// Fails if the machine must be a privileged container, and neither its rule nor this computer allows that.
+    pub async fn grant_to(
+        &self,
+        driver: &dyn Driver,
+        record: &MachineRecord,
+        cluster: ClusterId,
+    ) -> Result<Needs> {
+        let rule = record.lifecycle.rule.as_ref().and_then(|name| self.config().rules.get(name));
+        if !record.role.is_worker() && rule.is_some_and(ScalingRule::allows_privileged) {
+            return rights_for(driver, self.config(), self.modules(), &record.server_type).await;
+        }
+        self.grant(driver, &record.server_type, cluster).await
+    }
+
     /// The rights for a new machine. A command has asked its user for nesting, and records that
     /// here. A member needs such a record, unless raptor has created its machine for the cluster.
-    pub async fn grant(
+    async fn grant(
         &self,
         driver: &dyn Driver,
         server_type: &str,
@@ -107,7 +157,7 @@ impl MachineExecutor {
             return Ok(rights);
         }
         let own = initialise::load(self.home()).map(|(_, file)| file.description);
-        if own.is_ok_and(|own| own.compute_type != ADOPTED && !own.is_local()) {
+        if own.is_ok_and(|own| !is_existing_host(&own.compute_type) && !own.is_local()) {
             return Ok(rights);
         }
         Err(anyhow!(

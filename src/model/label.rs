@@ -115,7 +115,7 @@ impl Selector {
         equal.map(|term| (term.key.as_str(), term.value.as_str()))
     }
 
-    pub(crate) fn equal_to(&self, key: &str) -> Option<&str> {
+    pub fn equal_to(&self, key: &str) -> Option<&str> {
         self.equalities().find(|(named, _)| *named == key).map(|(_, value)| value)
     }
 

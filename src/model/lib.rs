@@ -28,6 +28,7 @@ pub mod member;
 pub mod name;
 pub mod nested_mounts;
 pub mod platform;
+pub mod pool;
 pub mod problem;
 pub mod progress;
 pub mod root_cause;

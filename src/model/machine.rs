@@ -10,6 +10,7 @@ use data_encoding::BASE32_NOPAD;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
+use sha2::{Digest as _, Sha256};
 
 use crate::cluster::ClusterId;
 use crate::identity::NodeId;
@@ -29,6 +30,19 @@ pub struct RequestId([u8; 10]);
 impl RequestId {
     pub fn from_bytes(bytes: [u8; 10]) -> Self {
         Self(bytes)
+    }
+
+    /// Binds the request to a spare host, by replacing the last 32 bits with a hash of the host's name.
+    ///
+    /// A driver finds a machine by the id alone, and a host that is off cannot be asked whose claim it has.
+    #[must_use]
+    pub fn bound_to(mut self, spare_host: &str) -> Self {
+        self.0[6..].copy_from_slice(&Sha256::digest(spare_host)[..4]);
+        self
+    }
+
+    pub fn is_bound_to(self, spare_host: &str) -> bool {
+        self.bound_to(spare_host) == self
     }
 }
 
@@ -199,6 +213,9 @@ pub type MachineRecords = BTreeMap<RequestId, MachineRecord>;
 pub struct Lifecycle {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rule: Option<String>,
+    /// Whether the rule created the machine inside a member, because no better compute type was available.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stand_in: bool,
     /// The member that creates it; none once it has joined.
     #[serde(default, deserialize_with = "whole", skip_serializing_if = "Option::is_none")]
     pub lease: Option<CreationLease>,

@@ -129,6 +129,12 @@ pub struct Member {
     pub protocol: u32,
     pub dc: Name,
     pub compute_type: String,
+    /// The member inside whose machine this one runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inside: Option<Name>,
+    /// See [`crate::Lifecycle::stand_in`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stand_in: bool,
     /// UDP addresses at which others may reach it.
     pub endpoints: Vec<SocketAddr>,
     #[serde(default)]

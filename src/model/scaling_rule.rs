@@ -1,17 +1,24 @@
 //! Rules about the fleet, and the limits for automatic changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::label::{Labels, Selectable, Selector};
 use crate::member::Role;
+use crate::pool::POOL;
 use crate::service::is_default;
 use crate::time::Timestamp;
 
 /// The rule that `raptor scale` writes.
 pub const DEFAULT_RULE: &str = "default";
+
+/// In a rule's compute types, this stands for the default compute type followed by [`AUTO_FALLBACKS`].
+pub const AUTO: &str = "auto";
+
+/// None of these compute types rents a machine.
+pub const AUTO_FALLBACKS: [&str; 3] = [POOL, "vagrant", "docker"];
 
 /// How many members to keep running, and where to create new ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -30,8 +37,12 @@ pub struct ScalingRule {
     /// Most members to keep running; none for no limit. The newest are removed first.
     pub max: Option<u32>,
     /// Compute types for new machines, best first. The next one is used when no member can use the one before
-    /// or when it keeps failing. Empty: the default compute type.
+    /// or when it keeps failing. Empty means `auto`: the default compute type, `pool`, `vagrant`, `docker`.
     pub compute_types: Vec<String>,
+    /// Whether the members may create privileged containers for this rule. Only those can run Docker
+    /// themselves. This is absent until an operator has been asked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub privileged: Option<bool>,
     /// Milliseconds between two requests for machines of this rule.
     pub cooldown_ms: u64,
     /// Most machines to request for this rule in one hour.
@@ -54,6 +65,7 @@ impl Default for ScalingRule {
             min: 0,
             max: None,
             compute_types: Vec::new(),
+            privileged: None,
             cooldown_ms: 1_000,
             max_creates_per_hour: 60,
             ttl_ms: None,
@@ -102,11 +114,29 @@ impl ScalingRule {
 
     /// The compute types for new machines, best first.
     pub fn sources<'r>(&'r self, default_compute_type: &'r str) -> Vec<&'r str> {
-        match (self.compute_types.as_slice(), self.compute_type()) {
-            ([], Some(only)) => vec![only],
-            ([], None) => vec![default_compute_type],
+        let listed = match (self.compute_types.as_slice(), self.compute_type()) {
+            ([], only) => vec![only.unwrap_or(AUTO)],
             (listed, _) => listed.iter().map(String::as_str).collect(),
+        };
+
+        let mut sources = Vec::new();
+        for compute_type in listed {
+            if compute_type == AUTO {
+                sources.push(default_compute_type);
+                sources.extend(AUTO_FALLBACKS);
+            } else {
+                sources.push(compute_type);
+            }
         }
+
+        let mut seen = BTreeSet::new();
+        sources.retain(|source| seen.insert(*source));
+        sources
+    }
+
+    /// A worker in a privileged container would be root on the full member around it.
+    pub fn allows_privileged(&self) -> bool {
+        self.privileged == Some(true) && !self.role.is_worker()
     }
 }
 
@@ -199,7 +229,8 @@ mod tests {
         };
         assert_eq!(rule.labels(), [("zone".to_owned(), "home".to_owned())].into());
         assert_eq!(rule.server_type(), Some("web"));
-        assert_eq!(rule.sources("local"), ["local"]);
+        assert_eq!(rule.sources("local"), ["local", "pool", "vagrant", "docker"]);
+        assert_eq!(rule.sources("docker"), ["docker", "pool", "vagrant"]);
         let rule = ScalingRule {
             select: "compute_type=docker".parse().unwrap(),
             ..ScalingRule::default()

@@ -13,6 +13,9 @@ use crate::time::Timestamp;
 
 /// The cluster's SSH key.
 pub const CLUSTER_KEY: &str = "cluster-ssh";
+/// The SSH keys that log in to the spare hosts.
+pub const POOL_KEY: &str = "pool-ssh";
+
 /// The key with which members sign backups.
 pub const PROOF_SECRET: &str = "backup-proof";
 /// The account at the ACME server.
@@ -21,7 +24,7 @@ pub const ACCOUNT_SECRET: &str = "acme-account";
 pub const ROOT_SECRET: &str = "tls-authority";
 
 /// raptor's own keys. No app and no worker gets them.
-pub const OWN_KEYS: [&str; 4] = [CLUSTER_KEY, PROOF_SECRET, ACCOUNT_SECRET, ROOT_SECRET];
+pub const OWN_KEYS: [&str; 5] = [CLUSTER_KEY, POOL_KEY, PROOF_SECRET, ACCOUNT_SECRET, ROOT_SECRET];
 
 /// `secrets.<name>`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

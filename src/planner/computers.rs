@@ -135,6 +135,17 @@ impl Computers {
         nested
     }
 
+    /// The `hosts`, and all members that would die with them.
+    pub fn with_guests(&self, hosts: impl IntoIterator<Item = NodeId>) -> BTreeSet<NodeId> {
+        hosts.into_iter().flat_map(|host| self.nested_in(host).into_iter().chain([host])).collect()
+    }
+
+    /// The innermost member inside whose machine `guest` runs.
+    pub fn host_of(&self, guest: NodeId) -> Option<NodeId> {
+        let hosts = self.guests.iter().filter(|(_, guests)| guests.contains(&guest));
+        hosts.map(|(host, _)| *host).min_by_key(|host| self.nested_in(*host).len())
+    }
+
     /// Returns the machine of `host` and the new value of its [`GUESTS`], if the recorded value is outdated.
     pub fn unrecorded_guests(
         &self,
@@ -157,7 +168,8 @@ impl Computers {
         data
     }
 
-    fn representative(&self, mut node: NodeId) -> NodeId {
+    /// Returns the same member for all members of one computer.
+    pub fn representative(&self, mut node: NodeId) -> NodeId {
         // The comparison rules out a cycle in a forest that was received from an agent.
         while let Some(parent) = self.parents.get(&node).filter(|parent| **parent < node) {
             node = *parent;

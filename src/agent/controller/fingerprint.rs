@@ -14,6 +14,9 @@ use crate::handle::{AgentHandle, Fact};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
+/// The same while a rule finds no source: Docker may start after the agent, or may have just been installed.
+const SHORTAGE_INTERVAL: Duration = Duration::from_secs(20);
+
 /// Pause before another attempt to publish this member's SSH key.
 const KEY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -42,6 +45,10 @@ impl DriverFingerprints {
     pub(super) fn renew(&mut self, now: Moment) {
         self.asking = JoinSet::new();
         self.due_at = now;
+    }
+
+    pub(super) fn hurry(&mut self, now: Moment) {
+        self.due_at = self.due_at.min(now + SHORTAGE_INTERVAL);
     }
 
     /// Starts a round if it is due. `is_local` is true if the compute type `local` creates machines on this
@@ -101,8 +108,8 @@ async fn ask(
             None => available.remove(name.as_str()).is_none(),
         };
         if !is_as_before || answers.is_empty() {
-            let fingerprints = available.clone();
-            let _ = handle.set_fact(Fact::Drives(fingerprints)).await;
+            let fact = Fact::Drives { scopes: available.clone(), is_complete: answers.is_empty() };
+            let _ = handle.set_fact(fact).await;
         }
     }
     FingerprintResult { available, is_published }

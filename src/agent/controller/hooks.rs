@@ -133,6 +133,7 @@ mod tests {
                 labels: BTreeMap::new(),
                 drives: None,
                 is_restarting: false,
+                capacity: raptor_planner::machines::Capacity::default(),
             };
             (key(number).node_id(), seen)
         };

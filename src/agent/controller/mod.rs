@@ -6,6 +6,7 @@ pub(crate) mod backup_scheduler;
 pub(crate) mod fingerprint;
 pub(crate) mod hooks;
 pub mod observer;
+mod spare_hosts;
 mod step_events;
 pub(crate) mod step_runner;
 
@@ -15,10 +16,11 @@ use std::time::Duration;
 
 use raptor_api::ApiClient;
 use raptor_machines::config::{Home, LoadedConfig, load};
+use raptor_machines::executor::MachineExecutor;
 use raptor_machines::executor::create::sibling_home;
-use raptor_model::{EventKind, Genesis, Moment, NodeId, Problem, ProblemKind};
+use raptor_model::{ClusterId, EventKind, Genesis, Moment, NodeId, Problem, ProblemKind};
 use raptor_planner::machines::fleet::reconcile;
-use raptor_planner::machines::{FleetExecutor, FleetPlan, FleetView, OperationId, StepOutcome};
+use raptor_planner::machines::{BlockReason, FleetExecutor, FleetView, OperationId, StepOutcome};
 use raptor_planner::upgrade::Upgrade;
 use raptor_sys::clock::{Clock, wall_clock};
 use raptor_sys::task::spawn;
@@ -31,6 +33,7 @@ use crate::controller::backup_scheduler::{BackupScheduler, BackupState};
 use crate::controller::fingerprint::DriverFingerprints;
 use crate::controller::hooks::{HookQueue, MembershipWatcher};
 use crate::controller::observer::FleetObserver;
+use crate::controller::spare_hosts::SpareHostMonitor;
 use crate::controller::step_events::StepEvents;
 use crate::controller::step_runner::{StepResult, StepRunner};
 use crate::core::problems::Subsystem;
@@ -93,6 +96,7 @@ impl FleetController {
             observer: FleetObserver::new(),
             runner: None,
             fingerprints: DriverFingerprints::new(),
+            spare_hosts: SpareHostMonitor::default(),
             membership: MembershipWatcher::default(),
             hook_queue: Arc::default(),
             step_events: StepEvents::default(),
@@ -115,8 +119,11 @@ impl FleetController {
                 () = changed.notified() => {}
                 Some((id, done)) = reported.recv() => work.report(self.clock.now(), id, done),
                 Some(reply) = queue.recv() => {
-                    let plan = work.observe_and_plan(&shared, self.clock.now()).await;
-                    let _ = reply.send(plan.map(|(_, plan)| plan).unwrap_or_default());
+                    if let Some(view) = work.observe(&shared, self.clock.now()).await {
+                        let executor = work.runner.as_ref().map(|runner| runner.executor().clone());
+                        let cluster = shared.genesis.cluster_id();
+                        let _ = reply.send(FleetSnapshot { view, cluster, executor });
+                    }
                 }
                 () = tokio::time::sleep(wait) => {}
             }
@@ -140,6 +147,7 @@ struct ControllerState {
     observer: FleetObserver,
     runner: Option<StepRunner>,
     fingerprints: DriverFingerprints,
+    spare_hosts: SpareHostMonitor,
     membership: MembershipWatcher,
     hook_queue: Arc<HookQueue>,
     step_events: StepEvents,
@@ -152,9 +160,11 @@ impl ControllerState {
     /// Observes, plans and starts the steps that are due. Returns the longest time until the next round.
     async fn round(&mut self, shared: &ControllerContext, clock: Clock) -> Duration {
         let now = clock.now();
-        let Some((view, plan)) = self.observe_and_plan(shared, now).await else {
+        let Some(view) = self.observe(shared, now).await else {
             return BUSY_INTERVAL;
         };
+        let plan = reconcile(&view);
+        self.spare_hosts.update(&view, self.runner.as_ref(), &shared.handle);
         let failing = self.step_events.failing(now);
         let _ = shared.handle.set_fact(Fact::Problem(Subsystem::Fleet, failing)).await;
         if view.has_nothing_to_tend() {
@@ -165,6 +175,9 @@ impl ControllerState {
         }
         if let Some(runner) = &self.runner {
             let is_local = sibling_home(&shared.home) != shared.home;
+            if plan.waits.iter().any(|wait| wait.why == BlockReason::NoDriver) {
+                self.fingerprints.hurry(now);
+            }
             self.fingerprints.poll(now, &shared.handle, runner, is_local);
             for order in self.executor.advance(now, &view, &plan) {
                 tracing::info!(step = ?order.step, "fleet: step started");
@@ -180,16 +193,12 @@ impl ControllerState {
         if is_calm && self.executor.busy().is_empty() { CALM_INTERVAL } else { BUSY_INTERVAL }
     }
 
-    /// The observed state and the plan. `None` while the agent cannot answer.
-    async fn observe_and_plan(
-        &mut self,
-        shared: &ControllerContext,
-        now: Moment,
-    ) -> Option<(FleetView, FleetPlan)> {
+    /// The observed state. `None` while the agent cannot answer.
+    async fn observe(&mut self, shared: &ControllerContext, now: Moment) -> Option<FleetView> {
         let inputs = shared.handle.ask(Command::Fleet).await.ok()?;
         let me = inputs.me;
         let event = self.membership.observe(now, me, &inputs.members);
-        let view = self.observer.view(now, wall_clock(), inputs, self.executor.busy());
+        self.observer.set_config_layer(&inputs.config);
         if self.observer.config_changed() || self.runner.is_none() {
             self.runner = self.open_runner(shared, me);
             self.fingerprints.renew(now);
@@ -197,8 +206,7 @@ impl ControllerState {
         if let (Some(event), Some(runner)) = (event, &self.runner) {
             runner.run_hooks(event, None);
         }
-        let plan = reconcile(&view);
-        Some((view, plan))
+        Some(self.observer.view(now, wall_clock(), inputs, self.executor.busy()))
     }
 
     fn open_runner(&mut self, shared: &ControllerContext, me: NodeId) -> Option<StepRunner> {
@@ -225,7 +233,7 @@ impl ControllerState {
             }
             shared.faults.send_replace(faults);
         }
-        self.observer.set_defaults(&config);
+        self.observer.set_defaults(&config, &modules);
         let (genesis, client) = (shared.genesis.clone(), shared.client.clone());
         let (secrets, interrupt) = (shared.vault.source(), self.interrupt.clone());
         let hook_queue = Arc::clone(&self.hook_queue);
@@ -263,6 +271,14 @@ impl ControllerState {
 
 const ASKS: usize = 8;
 
+/// The controller's current state, for the handlers of requests.
+pub struct FleetSnapshot {
+    pub view: FleetView,
+    pub cluster: ClusterId,
+    /// `None` while this member's own configuration file is invalid.
+    pub executor: Option<MachineExecutor>,
+}
+
 #[derive(Clone)]
 pub struct ControllerHandle {
     /// Notified by the event loop when the document or the members change.
@@ -283,11 +299,11 @@ pub struct ControllerHandle {
     pub apps: AppsHandle,
     pub certificates: CertificatesHandle,
     pub journal: JournalHandle,
-    asks: mpsc::Sender<oneshot::Sender<FleetPlan>>,
+    asks: mpsc::Sender<oneshot::Sender<FleetSnapshot>>,
 }
 
 /// The controller's end of a [`ControllerHandle`].
-pub struct ControllerQueue(pub(crate) mpsc::Receiver<oneshot::Sender<FleetPlan>>);
+pub struct ControllerQueue(pub(crate) mpsc::Receiver<oneshot::Sender<FleetSnapshot>>);
 
 impl ControllerHandle {
     pub fn new(vault: Vault, journal: JournalHandle) -> (Self, ControllerQueue) {
@@ -312,8 +328,8 @@ impl ControllerHandle {
         )
     }
 
-    /// The current plan. `None` if no controller is running.
-    pub async fn plan(&self) -> Option<FleetPlan> {
+    /// Returns `None` if no controller is running.
+    pub async fn snapshot(&self) -> Option<FleetSnapshot> {
         let (reply, answer) = oneshot::channel();
         self.asks.send(reply).await.ok()?;
         answer.await.ok()

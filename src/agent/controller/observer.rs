@@ -6,13 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_machines::config::usable::of_document;
-use raptor_machines::config::{AcceptConfig, Config};
+use raptor_machines::config::{AcceptConfig, Config, Modules};
+use raptor_machines::needs::source_settings;
 use raptor_model::{
     CreationLease, FleetLimits, Labels, Lifecycle, Machine, MachineRecords, Moment, Name, NodeId,
     RemovalMark, RequestId, ScalingRules, Status, Timestamp, Tombstones,
 };
 use raptor_planner::computers::Computers;
-use raptor_planner::machines::{DriverListing, FleetView, ListedMachine, SeenMember};
+use raptor_planner::machines::{
+    Capacity, DriverListing, FleetView, ListedMachine, SeenMember, SourceSettings,
+};
 use raptor_store::document::MemberRecord;
 use serde_json::Value;
 
@@ -40,6 +43,8 @@ pub struct FleetObservation {
     pub refutation_time: Duration,
     /// The members whose tasks must go to others.
     pub drained: BTreeSet<NodeId>,
+    /// See [`FleetView::serving`].
+    pub serving: BTreeSet<NodeId>,
     /// See [`FleetView::data`].
     pub data: BTreeMap<NodeId, String>,
     /// The members that may have run while all reachable members were down.
@@ -88,6 +93,7 @@ pub fn seen_member(
         server_type: String::new(),
         labels: Labels::new(),
         drives: None,
+        capacity: Capacity::default(),
         is_restarting: false,
     }
 }
@@ -114,6 +120,7 @@ pub struct FleetObserver {
     limits: FleetLimits,
     default_compute_type: String,
     default_server_type: String,
+    sources: SourceSettings,
 }
 
 impl Default for FleetObserver {
@@ -137,6 +144,7 @@ impl FleetObserver {
             limits: defaults.fleet,
             default_compute_type: defaults.default_compute_type,
             default_server_type: defaults.default_server_type,
+            sources: SourceSettings::default(),
         }
     }
 
@@ -144,14 +152,27 @@ impl FleetObserver {
         &self.config
     }
 
+    /// Takes the configuration layer of the document.
+    pub(crate) fn set_config_layer(&mut self, layer: &Arc<Value>) {
+        if !Arc::ptr_eq(layer, &self.config) && *layer != self.config {
+            self.config_changed = true;
+            // Only the document counts, so that all members follow the same rules.
+            let config = of_document(layer, &["rules", "fleet"]);
+            self.rules = config.rules;
+            self.limits = config.fleet;
+        }
+        self.config = Arc::clone(layer);
+    }
+
     /// True if the layer has changed since the last call.
     pub(crate) fn config_changed(&mut self) -> bool {
         std::mem::take(&mut self.config_changed)
     }
 
-    pub(crate) fn set_defaults(&mut self, config: &Config) {
+    pub(crate) fn set_defaults(&mut self, config: &Config, modules: &Modules) {
         self.default_compute_type.clone_from(&config.default_compute_type);
         self.default_server_type.clone_from(&config.default_server_type);
+        self.sources = source_settings(config, modules);
     }
 
     pub fn listed(&mut self, now: Moment, compute_type: String, machines: Vec<Machine>) {
@@ -184,15 +205,7 @@ impl FleetObserver {
         inputs: FleetObservation,
         busy: BTreeSet<RequestId>,
     ) -> FleetView {
-        if !Arc::ptr_eq(&inputs.config, &self.config) {
-            if inputs.config != self.config {
-                self.config_changed = true;
-                // Only the document counts, so that all members follow the same rules.
-                let config = of_document(&inputs.config, &["rules", "fleet"]);
-                (self.rules, self.limits) = (config.rules, config.fleet);
-            }
-            self.config = inputs.config;
-        }
+        self.set_config_layer(&inputs.config);
         let clock = clock_for_expiry(wall, inputs.clocks);
         let mut rules = self.rules.clone();
         rules.retain(|_, rule| !rule.has_ended(wall));
@@ -204,6 +217,9 @@ impl FleetObserver {
             limits: self.limits.clone(),
             default_compute_type: self.default_compute_type.clone(),
             default_server_type: self.default_server_type.clone(),
+            sources: self.sources.clone(),
+            computers: inputs.computers,
+            serving: inputs.serving,
             lease_known_for: track_unchanged(
                 &mut self.leases,
                 now,
@@ -370,6 +386,7 @@ mod tests {
             is_settled: true,
             refutation_time: Duration::ZERO,
             drained: BTreeSet::new(),
+            serving: BTreeSet::new(),
             data: BTreeMap::new(),
             unobserved: BTreeSet::new(),
             started_now: BTreeSet::new(),

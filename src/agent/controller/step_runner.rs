@@ -13,7 +13,8 @@ use raptor_api::snapshots::PlanEvacuation;
 use raptor_api::{
     AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientError, DocumentChange, WriteRequest,
 };
-use raptor_machines::compute::SecretLookup;
+use raptor_machines::compute::pool::PoolError;
+use raptor_machines::compute::{ComputeCause, SecretLookup};
 use raptor_machines::config::{Config, Home, Modules};
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::{
@@ -21,6 +22,7 @@ use raptor_machines::executor::{
     MachineSource, MachineToAdd, create, destroy_instance, may_have_data, open_agent,
 };
 use raptor_machines::ssh::{Host, InstallPaths, OpenSshHost, SshTarget};
+use raptor_model::pool::POOL;
 use raptor_model::{
     FieldPath, Genesis, HookEvent, Machine, MachineAccess, MachineRecord, MachineSpec, Member,
     Name, NoProgress, NodeId, RequestId, Status,
@@ -154,9 +156,14 @@ impl StepRunner {
         check: &DiskCheck,
     ) -> Result<()> {
         let compute = self.executor.compute(&record.compute_type)?;
-        if may_have_data(compute.as_ref(), request_id, check, &self.client, &OnceCell::new())
-            .await?
-        {
+        let found =
+            may_have_data(compute.as_ref(), request_id, check, &self.client, &OnceCell::new())
+                .await;
+        // A spare host that did not wake up must not stay reserved. Releasing a host never deletes a volume.
+        if found.is_err() && record.compute_type == POOL && record.node.is_none() {
+            return Ok(());
+        }
+        if found? {
             bail!(
                 "{name} may have data that the reachable members have not heard of, so it stays: bring it \
                  back, or give up that data with `raptor destroy --force {name}`",
@@ -240,8 +247,7 @@ impl StepRunner {
         let compute_type = &record.compute_type;
         let compute = self.executor.compute(compute_type)?;
         let keys = self.executor.authorized_keys(compute_type, Some(&self.client)).await;
-        let needs =
-            self.executor.grant(compute.as_ref(), &record.server_type, self.genesis.cluster_id());
+        let needs = self.executor.grant_to(compute.as_ref(), record, self.genesis.cluster_id());
         let spec = MachineSpec {
             request_id,
             cluster: self.genesis.cluster_id(),
@@ -278,7 +284,18 @@ impl StepRunner {
         let compute = self.executor.compute(compute_type)?;
         // A machine of another cluster is not the one that the document has.
         let cluster = Some(self.genesis.cluster_id());
-        Ok(destroy_instance(compute.as_ref(), request_id, cluster).await?)
+        match destroy_instance(compute.as_ref(), request_id, cluster).await {
+            // The machine gets its tombstone, and the next member that finds its claim releases the host.
+            Err(error)
+                if matches!(
+                    *error.cause,
+                    ComputeCause::Pool(PoolError::Ssh(_) | PoolError::Quarantined)
+                ) =>
+            {
+                Ok(DestroyResult::NotFound)
+            }
+            result => Ok(result?),
+        }
     }
 
     /// Starts a separate process that destroys this machine, because that stops the agent.

@@ -72,7 +72,8 @@ impl Core {
             Command::BanView(reply) => answer(reply, self.ban_view()),
             Command::SetFact(fact, reply) => {
                 match fact {
-                    Fact::Drives(drives) => self.set_drives(drives),
+                    Fact::Drives { scopes, is_complete } => self.set_drives(scopes, is_complete),
+                    Fact::SpareHost { name, state } => self.set_spare_state(name, state),
                     Fact::Problem(subsystem, problem) => self.set_problem(subsystem, problem),
                     Fact::ModuleReports(reports) => self.set_module_reports(reports),
                     Fact::Upgrade(progress) => self.set_upgrade_progress(progress),

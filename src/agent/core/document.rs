@@ -103,6 +103,7 @@ pub(super) struct FleetRecords {
     pub(super) removed_apps: AppRecords,
     /// The members whose tasks must go to others.
     pub(super) drained: BTreeSet<NodeId>,
+    pub(super) stand_ins: BTreeSet<NodeId>,
     /// The members that have data of services, and the name of some of it.
     pub(super) data: BTreeMap<NodeId, String>,
     pub(super) certificates: CertificateState,
@@ -142,7 +143,14 @@ impl FleetRecords {
             records: document.certificates(),
         };
         let (machines, tombstones) = (document.machines(), document.retired());
-        let drained = document.drained();
+        let mut drained = document.drained();
+        let mut stand_ins = BTreeSet::new();
+        for machine in machines.values().filter(|machine| machine.lifecycle.stand_in) {
+            stand_ins.extend(machine.node);
+            if machine.lifecycle.removal.is_some() {
+                drained.extend(machine.node);
+            }
+        }
         let data = data_by_member(&all_apps, &machines);
         let (removed_apps, apps) = all_apps.into_iter().partition(|(_, app)| app.is_removed());
         let gateway = of_document(&config, &["gateway"]).gateway;
@@ -161,6 +169,7 @@ impl FleetRecords {
             apps: Arc::new(apps),
             removed_apps,
             drained,
+            stand_ins,
             data,
             certificates,
             gateway,

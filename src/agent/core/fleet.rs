@@ -11,15 +11,17 @@ use raptor_api::member_overview::{self, RecoveryForecast};
 use raptor_machines::config::usable::of_document;
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::GatewayMachine;
+use raptor_model::pool::SpareState;
 use raptor_model::{
     AppRecords, Facts, Member, Moment, NodeId, Problem, RequestId, Role, ScalingRule, Status,
     Timestamp,
 };
-use raptor_planner::machines::SeenMember;
+use raptor_planner::machines::{Capacity, SeenMember};
 use raptor_planner::services::copies::last_copies;
 use raptor_planner::services::evacuation::Contact;
 use raptor_sys::clock::wall_clock;
-use raptor_sys::os::has_cap_net_admin;
+use raptor_sys::os::{has_cap_net_admin, total_memory};
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use crate::controller::FleetObservation;
@@ -33,6 +35,9 @@ use crate::core::{Core, not_synced, send_if_changed};
 
 /// Key in the facts: the compute types whose driver works on this member, and the scope of each.
 const DRIVES: &str = "drives";
+
+/// Key in the facts: the member's [`Capacity`].
+const CAPACITY: &str = "capacity";
 
 /// Key in the facts: the agent stops, and its init system starts it again.
 const IS_RESTARTING: &str = "is_restarting";
@@ -83,6 +88,7 @@ impl Core {
                 server_type,
                 labels,
                 drives: facts.and_then(drives_of).filter(|_| !admission.role.is_worker()),
+                capacity: facts.and_then(capacity_of).unwrap_or_default(),
                 is_restarting: facts.is_some_and(is_restarting),
                 ..seen_member(me, *node, admission, &statuses, now)
             };
@@ -102,6 +108,11 @@ impl Core {
         }
         for (_, seen) in members.iter_mut().filter(|(node, _)| unable_to_plan.contains(*node)) {
             seen.drives = None;
+        }
+        for (node, seen) in &mut members {
+            if full.contains(node) || self.fleet_records().drained.contains(node) {
+                seen.capacity.guest_memory_bytes = 0;
+            }
         }
         let not_synced = self.not_synced_reason(&members);
         let is_settled = self.is_settled(&members);
@@ -143,6 +154,13 @@ impl Core {
             is_settled,
             refutation_time: self.parts.gossip.refutation_time(),
             drained: records.drained.clone(),
+            serving: records
+                .apps
+                .values()
+                .flat_map(|app| app.nodes.values())
+                .flatten()
+                .copied()
+                .collect(),
             data,
             unobserved,
             started_now,
@@ -303,15 +321,30 @@ impl Core {
         )))
     }
 
-    pub(super) fn set_drives(&mut self, drives: BTreeMap<String, String>) {
-        if self.drives.as_ref() != Some(&drives) {
+    pub(super) fn set_drives(&mut self, drives: BTreeMap<String, String>, is_complete: bool) {
+        let is_checking = !is_complete;
+        if self.drives.as_ref() != Some(&drives) || self.capacity.is_checking_drivers != is_checking
+        {
             self.drives = Some(drives);
+            self.capacity.is_checking_drivers = is_checking;
+            self.refresh_soon();
+        }
+    }
+
+    pub(super) fn set_spare_state(&mut self, name: String, state: Option<SpareState>) {
+        let previous = match state {
+            Some(state) => self.capacity.spare_hosts.insert(name, state),
+            None => self.capacity.spare_hosts.remove(&name),
+        };
+        if previous != state {
             self.refresh_soon();
         }
     }
 
     pub(super) fn fleet_facts(&self) -> serde_json::Map<String, Value> {
-        let drives = self.drives.iter().map(|drives| (DRIVES.to_owned(), json!(drives)));
+        let drives = self.drives.iter().flat_map(|drives| {
+            [(DRIVES.to_owned(), json!(drives)), (CAPACITY.to_owned(), json!(self.capacity))]
+        });
         let restarts = self.announces_restart().then(|| (IS_RESTARTING.to_owned(), json!(true)));
         let instance = (INSTANCE.to_owned(), json!(self.instance));
         let problems = self.problem_facts().map(|problems| (PROBLEMS.to_owned(), problems));
@@ -342,6 +375,18 @@ impl Core {
 
 pub(super) fn is_restarting(facts: &Facts) -> bool {
     facts.rest.get(IS_RESTARTING) == Some(&Value::Bool(true)) || is_switching(facts)
+}
+
+/// Guests may use half of the memory, so that the other half is left for the member's own tasks.
+pub(super) fn initial_capacity() -> Capacity {
+    Capacity {
+        guest_memory_bytes: total_memory().map_or(0, |bytes| bytes / 2),
+        ..Capacity::default()
+    }
+}
+
+fn capacity_of(facts: &Facts) -> Option<Capacity> {
+    Capacity::deserialize(facts.rest.get(CAPACITY)?).ok()
 }
 
 /// The compute types in a member's facts. Invalid facts count as none.

@@ -256,6 +256,7 @@ impl Core {
         let (me, now) = (self.me(), self.now());
         let statuses = self.parts.gossip.statuses();
         let mut workers = self.worker_descriptions();
+        let computers = self.computers();
         let mut members: Vec<Member> = admissions
             .iter()
             .map(|(node, admission)| {
@@ -278,6 +279,10 @@ impl Core {
                 let cluster = &self.parts.genesis.name;
                 let member = Member {
                     ipv4: self.document_members().ipv4.members.get(node).copied(),
+                    inside: computers
+                        .host_of(*node)
+                        .and_then(|host| Some(admissions.get(&host)?.name.clone())),
+                    stand_in: self.fleet_records().stand_ins.contains(node),
                     ..member_overview::member(*node, cluster, &admitted, &observed, &names)
                 };
                 match workers.remove(node) {

@@ -36,6 +36,7 @@ use raptor_mesh::{
     EchoToken, JoinRequestId, LocalEndpoints, Mesh, MeshSocket, PacketChannelDriver, StreamEndpoint,
 };
 use raptor_model::{Genesis, Moment, Name, NodeId, Revision, SecretKey, Timestamp};
+use raptor_planner::machines::Capacity;
 use raptor_planner::machines::UnknownHolders;
 use raptor_planner::upgrade::UpgradeProgress;
 use raptor_store::document::Document;
@@ -168,6 +169,7 @@ pub struct Core {
     authorized: Option<String>,
     /// The compute types whose driver works here, once known.
     drives: Option<BTreeMap<String, String>>,
+    capacity: Capacity,
     /// Members that restart for an upgrade and count as suspect, although gossip says that they have failed.
     awaited_restarts: BTreeSet<NodeId>,
     /// The revisions of apps that this version is known to read.
@@ -255,6 +257,7 @@ impl Core {
             pending_pings: BTreeMap::new(),
             authorized: None,
             drives: None,
+            capacity: fleet::initial_capacity(),
             upgrade_progress: crate::upgrade::stored_progress(&parts.home),
             awaited_restarts: BTreeSet::new(),
             readable_revisions: BTreeSet::new(),

@@ -11,7 +11,7 @@ use raptor_api::error::chain;
 use raptor_machines::cluster_key;
 use raptor_machines::ssh::InstallPaths;
 use raptor_model::{EncryptedValue, FieldChange, Member, NodeId, SecretRecords};
-use raptor_planner::machines::{ADOPTED, RecipientCandidate, Recipients, Rewrap};
+use raptor_planner::machines::{RecipientCandidate, Recipients, Rewrap, is_existing_host};
 use raptor_planner::secret_recipients::{assigned_member, due_rewraps};
 use raptor_store::secrets::{AgeRecipient, Decryptor, SealError, seal_key};
 use raptor_sys::clock::{self, wall_clock};
@@ -147,7 +147,7 @@ impl Core {
         let is_machine = self.parts.home.root() == Path::new(&InstallPaths::default().home());
         if !is_machine
             || !self.parts.controller.apps.accept.commands
-            || description.compute_type == ADOPTED
+            || is_existing_host(&description.compute_type)
         {
             return;
         }

@@ -1,7 +1,7 @@
 //! What remains to do after a member was stolen.
 
 use raptor_api::deploy::running_spec;
-use raptor_model::secret::{CLUSTER_KEY, PROOF_SECRET};
+use raptor_model::secret::{CLUSTER_KEY, POOL_KEY, PROOF_SECRET};
 use raptor_model::{FieldPath, NodeId, Problem, ProblemKind};
 use raptor_store::document::{Authorship, MEMBERS};
 
@@ -88,7 +88,7 @@ impl Core {
             let problem = |message, command: &str, effect| {
                 Problem::with_command(ProblemKind::Theft, message, command, effect)
             };
-            problems.push(if [CLUSTER_KEY, PROOF_SECRET].contains(&name.as_str()) {
+            problems.push(if [CLUSTER_KEY, POOL_KEY, PROOF_SECRET].contains(&name.as_str()) {
                 problem(message, &format!("evict --stolen {thief}"), "replaces it")
             } else if record.is_managed() {
                 problem(message, "service certificates", "says why the members have not replaced it yet")

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::Stream;
 use futures_util::stream::unfold;
+use raptor_api::fleet::{Forecast, PlanWithout};
 use raptor_api::request::{
     GetAppReports, GetAppSecrets, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs,
     ListApps, ListCertificates, PerformActions, Versioned, WATCH_TIME, WatchApps,
@@ -34,6 +35,7 @@ use crate::handle::Command;
 use crate::http::app_logs;
 use crate::http::peers::Caller;
 use crate::http::server::Routes;
+use crate::services::forecast::forecast;
 use crate::services::{coordinator, survey};
 
 /// How long to wait for a new coordinator, and the time between two questions.
@@ -42,6 +44,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long one answer may take. A member that died is called failed only after some seconds.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// For a forecast, the coordinator first asks the other members.
+const FORECAST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long the coordinator holds back reports that the caller knows. It is short, so that a watch soon
 /// notices what the coordinator cannot announce: its own death, a successor, or a new certificate.
@@ -62,6 +67,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(watch)
         .json(plan)
         .json(plan_moves)
+        .json(plan_without)
         .json(survey::ask_all)
         .json(survey::answer)
         .json(command)
@@ -242,6 +248,16 @@ pub(super) async fn plan_moves(
         match other_coordinator(&agent).await? {
             Some(node) => within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await,
             None => agent.apps().plan_moves(&*agent.handle().ask(Command::Apps).await?, &request),
+        }
+    })
+    .await
+}
+
+async fn plan_without(agent: AgentContext, request: PlanWithout) -> Result<Forecast, AgentError> {
+    retry_while_unavailable(|| async {
+        match other_coordinator(&agent).await? {
+            Some(node) => within(FORECAST_TIMEOUT, node, agent.call(node, &request)).await,
+            None => forecast(&agent, &request).await,
         }
     })
     .await

@@ -5,6 +5,7 @@ mod apps;
 mod bans;
 mod evacuation;
 mod files;
+mod fleet;
 pub(crate) mod peers;
 pub mod server;
 mod snapshots;

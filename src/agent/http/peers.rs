@@ -3,6 +3,7 @@
 
 use hyper::Method;
 use raptor_api::bans::{CheckBans, CompareBans, PushBans};
+use raptor_api::fleet::PlanWithout;
 use raptor_api::one_off::{PlaceRun, StartRun};
 use raptor_api::request::{
     CreateVolume, GetAppReports, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs,
@@ -67,6 +68,7 @@ static OF_MEMBERS: RouteList = routes_of![
     PlanRequest,
     PlaceRun,
     PlanMoves,
+    PlanWithout,
     RefuseData,
     GetDataRefusal,
     GetEngineId,

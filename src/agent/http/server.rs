@@ -44,7 +44,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::handle::{Command, ReplySender};
-use crate::http::{apps, bans, evacuation, files, peers, snapshots, volumes, watch};
+use crate::http::{apps, bans, evacuation, files, fleet, peers, snapshots, volumes, watch};
 use crate::net::tcp_forward::carry;
 use crate::net::udp_over_stream;
 use crate::{AgentContext, ring};
@@ -64,6 +64,7 @@ static ROUTER: LazyLock<Router> = LazyLock::new(|| {
         snapshots::routes,
         evacuation::routes,
         files::routes,
+        fleet::routes,
         watch::routes,
     ];
     parts.into_iter().fold(Routes::default(), |routes, add| add(routes)).into_router()

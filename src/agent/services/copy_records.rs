@@ -59,7 +59,7 @@ pub(super) fn changed_standbys(
         {
             unfit.extend(own.too_small.keys());
         }
-        let chosen = choose_standbys((group, &current), view, members, &unfit, &seen.computers);
+        let chosen = choose_standbys((group, &current), view, members, &unfit);
         // An empty set is recorded too, because `status` warns only once the choice has been made.
         if record.standbys.get(&group.owner) != Some(&chosen) {
             changes.push(set(app, &["standbys", &group.owner.to_string()], json!(chosen)));
@@ -201,6 +201,8 @@ mod tests {
             is_suspect: false,
             is_drained: false,
             is_full: false,
+            computer: node,
+            is_stand_in: false,
         };
         let mut report = MemberReport::default();
         report.copies.is_complete = kind.is_some();

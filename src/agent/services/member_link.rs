@@ -45,6 +45,9 @@ pub(super) struct ClusterMember {
     pub(super) name: Name,
     pub(super) labels: Labels,
     pub(super) role: Role,
+    /// See [`MemberView::computer`].
+    pub(super) computer: NodeId,
+    pub(super) is_stand_in: bool,
     pub(super) refuses_tasks: bool,
     pub(super) status: Status,
     pub(super) status_for: Duration,
@@ -67,6 +70,8 @@ impl ClusterMember {
             name: self.name.clone(),
             labels: self.labels.clone(),
             role: self.role,
+            computer: self.computer,
+            is_stand_in: self.is_stand_in,
             refuses_tasks: self.refuses_tasks,
             is_alive: self.answers() && report.is_some(),
             is_suspect: self.is_suspect,
@@ -85,10 +90,13 @@ impl Membership {
     pub(super) fn of(seen: &FleetObservation) -> Self {
         let mut members = BTreeMap::new();
         for (node, member) in &seen.members {
+            let machine = member.request_id.and_then(|request_id| seen.machines.get(&request_id));
             let member = ClusterMember {
                 name: member.name.clone(),
                 labels: member.labels.clone(),
                 role: member.role,
+                computer: seen.computers.representative(*node),
+                is_stand_in: machine.is_some_and(|machine| machine.lifecycle.stand_in),
                 refuses_tasks: !seen.accept(*node).tasks,
                 status: member.status,
                 status_for: member.status_for,

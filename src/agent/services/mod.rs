@@ -16,6 +16,7 @@ mod deploy_arrivals;
 mod fetches;
 pub(crate) mod file_work;
 mod firewall;
+pub(crate) mod forecast;
 mod foreign_containers;
 pub(crate) mod gateway;
 mod handle;

@@ -618,6 +618,8 @@ impl MemberLink for Cluster {
                 is_restarting: false,
                 is_drained: false,
                 is_full: member.is_full.load(Ordering::Relaxed),
+                computer: member.id,
+                is_stand_in: false,
             };
             seen.members.insert(member.id, state);
         }

@@ -28,7 +28,7 @@ use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text, print_message};
 
 /// Everything that raptor keeps in its home, except the recovery keys.
-const OWNED: [&str; 19] = [
+const OWNED: [&str; 20] = [
     "agent",
     "artefacts",
     "expiry",
@@ -37,6 +37,7 @@ const OWNED: [&str; 19] = [
     "images",
     "machines",
     "modules",
+    "config-baselines",
     "nesting",
     "founding",
     "programs",

@@ -85,6 +85,14 @@ impl FromArgMatches for Files {
     }
 }
 
+/// `docker compose up` takes services where `raptor deploy` takes files. A service often has a directory of its name.
+fn as_service_name(file: &Path) -> Option<&str> {
+    let word = file.to_str()?;
+    let is_name = word != "-"
+        && word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter));
+    (is_name && (file.is_dir() || !file.exists())).then_some(word)
+}
+
 impl ComposeArguments {
     /// What to read, with the profiles of these `services`. It can be read as long as the files are kept.
     pub fn open(&self, services: &[String]) -> Result<(Request, Vec<InputFile>), CliError> {
@@ -93,6 +101,13 @@ impl ComposeArguments {
                 std::path::absolute(path).map_err(|error| CliError::file("find", path, &error))?;
             Ok::<_, CliError>(path.to_string_lossy().into_owned())
         };
+        if let Some(word) = self.files.0.iter().find_map(|file| as_service_name(file)) {
+            let error = CliError::usage(format!("there is no Compose file named {word}"));
+            return Err(
+                error.with_hint(format!("`raptor deploy --service {word}` deploys one service"))
+            );
+        }
+
         let inputs = self.files.0.iter().map(|file| InputFile::open(file));
         let inputs = inputs.collect::<Result<Vec<_>, CliError>>()?;
         // Relative paths in the file begin at its folder.

@@ -55,7 +55,7 @@ pub struct DeployArguments {
     pub services: Vec<String>,
 
     /// Do not wait until the services are ready
-    #[arg(long)]
+    #[arg(short, long)]
     pub detach: bool,
 }
 
@@ -379,7 +379,7 @@ pub struct RunArguments {
     pub volumes: Vec<String>,
 
     /// Do not wait until the service is ready
-    #[arg(long)]
+    #[arg(short, long)]
     pub detach: bool,
 }
 

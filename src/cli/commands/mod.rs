@@ -14,6 +14,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::cli::arguments::{Arguments, Command};
 use crate::cli::commands::agent::AgentCommand;
 use crate::cli::commands::compute::ComputeCommand;
+use crate::cli::commands::config::pending::{Reminder, remind};
 use crate::cli::commands::module::ModuleCommand;
 use crate::cli::commands::net::NetCommand;
 use crate::cli::error::{CliError, ExitStatus};
@@ -49,6 +50,7 @@ pub mod join;
 pub mod module;
 pub mod module_client;
 pub mod net;
+pub mod pool;
 pub mod ports;
 pub mod remove;
 pub mod restore;
@@ -119,6 +121,7 @@ fn entry(command: Command) -> Entry {
         Command::Relay(it) => net_entry(NetCommand::Relay(it)),
 
         Command::Rule(command) => Entry::new(command, rule::run),
+        Command::Pool(command) => Entry::new(command, pool::run),
         Command::Ticket(command) => Entry::new(command, ticket::run),
         Command::Context(command) => Entry::blocking(command, context::run).unchecked(),
         Command::Module(ModuleCommand::Hook(it)) | Command::Hook(it) => {
@@ -139,6 +142,44 @@ fn entry(command: Command) -> Entry {
             Entry::stateless(|style| print_report(&about::Version::own(), style))
         }
         Command::ConnectStream(it) => Entry::new(it, ssh::connect_stream).unchecked(),
+    }
+}
+
+/// What `command` does about pending edits of `mutable_config.json`.
+fn reminder(command: &Command) -> Reminder {
+    use config::ConfigCommand as Config;
+
+    match command {
+        Command::Spawn(_)
+        | Command::Slave(_)
+        | Command::Scale(_)
+        | Command::Drain(_)
+        | Command::Prune(_)
+        | Command::Deploy(_)
+        | Command::Run(_)
+        | Command::Upgrade(_)
+        | Command::Rule(rule::RuleCommand::Add(_) | rule::RuleCommand::Rm { .. })
+        | Command::Pool(pool::PoolCommand::Add(_) | pool::PoolCommand::Rm { .. })
+        | Command::Config(Config::Set { .. } | Config::Unset { .. } | Config::Edit(_)) => {
+            Reminder::Offer
+        }
+        Command::Service(command) if command.waits() => Reminder::Offer,
+        Command::Volume(command) if command.waits() => Reminder::Offer,
+
+        // These commands need no running cluster, or their output belongs to another program.
+        Command::Agent(_)
+        | Command::Start(_)
+        | Command::Clean(_)
+        | Command::Context(_)
+        | Command::Doctor(_)
+        | Command::Join(_)
+        | Command::Restore(_)
+        | Command::Ssh(_)
+        | Command::ConnectStream(_)
+        | Command::Config(Config::Apply { .. } | Config::Check { .. } | Config::Schema) => {
+            Reminder::Silent
+        }
+        _ => Reminder::Warn,
     }
 }
 
@@ -256,6 +297,7 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CliEr
         !matches!(command, Command::Agent(_) | Command::Start(_) | Command::ConnectStream(_));
     // The backup or the ticket names their cluster.
     let finds_cluster = matches!(command, Command::Restore(_) | Command::Join(_));
+    let reminder = reminder(&command);
     let entry = entry(command);
     let body = match entry.body {
         Body::Stateless(run) => return run(Style { format: global.format(), quiet: global.quiet }),
@@ -306,7 +348,7 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CliEr
             // It must listen before the command begins.
             biased;
             error = watch_interrupt(sender, entry.handles_interrupt) => Err(error),
-            result = perform(body, &globals, interrupt, reports_interrupt) => result,
+            result = perform(body, &globals, reminder, interrupt, reports_interrupt) => result,
         }
     });
     // Do not wait for a pending read of the terminal.
@@ -338,9 +380,16 @@ fn use_cluster_of_job(globals: &mut GlobalOptions) {
 async fn perform(
     body: AsyncBody,
     globals: &GlobalOptions,
-    interrupt: Interrupt,
+    reminder: Reminder,
+    mut interrupt: Interrupt,
     reports_interrupt: bool,
 ) -> Result<ExitStatus, CliError> {
+    tokio::select! {
+        biased;
+        result = Box::pin(remind(globals, reminder)) => result?,
+        () = interrupt.raised() => return Err(CliError::interrupted()),
+    }
+
     let signals = reports_interrupt.then(|| signal(SignalKind::interrupt()).ok()).flatten();
     let status = body(globals, interrupt).await?.finish(globals).await?;
     if let Some(mut signals) = signals.filter(|_| status == ExitStatus::DONE)

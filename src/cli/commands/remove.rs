@@ -122,6 +122,12 @@ impl Report for LockedOut {
                 text.line(format!("  {label}: {item}"));
             }
         }
+        for host in &self.quarantined {
+            text.message(format!(
+                "warning: the thief may still have access to the spare host {host}; it is not used until you have \
+                 checked it and run `raptor pool add` again"
+            ));
+        }
         if !self.unacknowledged.is_empty() {
             text.message(
                 "warning: the changes left to you are still in effect, and apps that the thief deployed still \

@@ -17,6 +17,7 @@ use raptor_machines::config::{Config, Home};
 use raptor_machines::executor::PendingCluster;
 use raptor_machines::recovery_key;
 use raptor_machines::ssh::shell::quote;
+use raptor_model::pool::POOL;
 use raptor_model::shell::hint_argument;
 use raptor_model::{ClusterId, Machine, Name, Status, Timestamp};
 use raptor_store::backup::{Archive, ArchiveError, ArchiveHeader, FoundArchive, catalog, store};
@@ -445,6 +446,10 @@ fn disable_in_document<'h>(document: &mut Value, own_hooks: impl Iterator<Item =
     let config = object(document, CONFIG);
     if let Some(config) = config.as_object_mut() {
         config.remove("backup");
+    }
+    // The spare hosts belong to the real cluster.
+    if let Some(compute_types) = config.get_mut("compute_types").and_then(Value::as_object_mut) {
+        compute_types.remove(POOL);
     }
     // The real cluster orders the certificates of public names.
     object(config, "certificates")["issuer"] = json!("internal");

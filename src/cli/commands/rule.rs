@@ -6,6 +6,8 @@ use clap::{Args, Subcommand};
 use raptor_machines::compute::cloud::DRIVERS as CLOUDS;
 use raptor_machines::config::{Config, LoadedConfig};
 use raptor_machines::executor::machine_records::machines;
+use raptor_model::pool::{NO_WORKERS, POOL};
+use raptor_model::scaling_rule::AUTO;
 use raptor_model::{
     DEFAULT_RULE, FieldChange, FieldPath, Name, Role, ScalingRule, ScalingRules, Selector,
 };
@@ -18,14 +20,15 @@ use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::compute_types::check_available;
 use crate::cli::operations::needs::check_pair;
-use crate::cli::outcome::CommandResult;
+use crate::cli::operations::replacements::{self, ask_for_privileges};
+use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text};
 
 /// Manage rules: how many machines the cluster keeps running
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:
   raptor rule add default --min 3 --max 5
-  raptor rule add home --select zone=home --min 2 --compute-type docker --compute-type local
+  raptor rule add home --select zone=home --min 2 --compute-type pool,docker
   raptor rule add builders --select purpose=build --min 4 --ttl 2h --note 'removed after 2 hours'
   raptor rule ls
   raptor rule rm builders")]
@@ -69,8 +72,9 @@ pub struct RuleAddArguments {
     #[arg(long, value_name = "N")]
     pub max: Option<u32>,
 
-    /// Compute type for new machines, best first; may be repeated [default: default_compute_type]
-    #[arg(long = "compute-type", value_name = "TYPE")]
+    /// Compute types for new machines, best first. `auto` is the default compute type, then spare hosts, then
+    /// Vagrant or Docker inside members [default: auto]
+    #[arg(long = "compute-type", value_name = "TYPE,...", value_delimiter = ',')]
     pub compute_types: Vec<String>,
 
     /// Minimum time between two decisions to create machines
@@ -99,7 +103,8 @@ impl From<RuleAddArguments> for ScalingRule {
             role: arguments.role,
             min: arguments.min,
             max: arguments.max,
-            compute_types: arguments.compute_types,
+            compute_types: stored_list(arguments.compute_types),
+            privileged: None,
             cooldown_ms: arguments.cooldown.map_or(default.cooldown_ms, millis),
             max_creates_per_hour: arguments
                 .max_creates_per_hour
@@ -111,11 +116,15 @@ impl From<RuleAddArguments> for ScalingRule {
     }
 }
 
+/// An empty list means `auto` too, and also fits a rule that selects one compute type.
+fn stored_list(compute_types: Vec<String>) -> Vec<String> {
+    if compute_types == [AUTO] { Vec::new() } else { compute_types }
+}
+
 pub async fn run(globals: &GlobalOptions, command: RuleCommand) -> CommandResult<'_> {
     let sources = ConfigSource::of_cluster(globals).await?;
-    let LoadedConfig { config, modules, .. } =
-        configuration::as_written(globals, sources.document.as_ref())?;
-    let mut rules = config.rules.clone();
+    let loaded = configuration::as_written(globals, sources.document.as_ref())?;
+    let mut rules = loaded.config.rules.clone();
     match command {
         RuleCommand::Ls => {
             rules.retain(|_, rule| !rule.has_ended(wall_clock()));
@@ -123,17 +132,15 @@ pub async fn run(globals: &GlobalOptions, command: RuleCommand) -> CommandResult
         }
         RuleCommand::Add(arguments) => {
             let name = arguments.name.clone();
-            let rule = ScalingRule::from(*arguments);
-            let server_type = rule.server_type().unwrap_or(&config.default_server_type);
-            for compute_type in rule.sources(&config.default_compute_type) {
-                let checked = check_pair(globals, (&config, &modules), (compute_type, server_type));
-                let hint = "choose another --compute-type, or `--select server_type=TYPE`";
-                checked.await.map_err(|error| error.with_hint(hint))?;
-            }
-            warn_of_unusable_clouds(globals, &config, &rule).await;
+            let mut rule = ScalingRule::from(*arguments);
+            check_sources(globals, &loaded, &rule).await?;
+            warn_of_unusable_clouds(globals, &loaded.config, &rule).await;
+            rule.privileged =
+                ask_for_privileges(globals, &sources.client()?, &loaded, &rule).await?;
+
             let value = json!(rule);
             let change = FieldChange::Set { path: path(&name), value: without_nulls(value) };
-            write::with(globals, sources, vec![change], Some(format!("add rule {name}")))
+            save(globals, sources, &name, vec![change], format!("add rule {name}")).await
         }
         RuleCommand::Rm { name } => {
             // Invalid rules, which the cluster ignores, can be removed, too.
@@ -148,6 +155,42 @@ pub async fn run(globals: &GlobalOptions, command: RuleCommand) -> CommandResult
             write::with(globals, sources, vec![change], Some(format!("remove rule {name}")))
         }
     }
+}
+
+/// Rejects a compute type that the rule names, and that cannot provide the rule's machines.
+async fn check_sources(
+    globals: &GlobalOptions,
+    loaded: &LoadedConfig,
+    rule: &ScalingRule,
+) -> Result<(), CliError> {
+    let LoadedConfig { config, modules, .. } = loaded;
+    let server_type = rule.server_type().unwrap_or(&config.default_server_type);
+    for compute_type in rule.compute_types.iter().map(String::as_str).chain(rule.compute_type()) {
+        if compute_type == POOL && rule.role.is_worker() {
+            return Err(CliError::usage(NO_WORKERS));
+        }
+        let checked = check_pair(globals, (config, modules), (compute_type, server_type)).await;
+        checked.map_err(|error| {
+            error.with_hint("choose another --compute-type, or `--select server_type=TYPE`")
+        })?;
+    }
+    Ok(())
+}
+
+/// Writes the `changes` to the rule `name`, and then says who could replace its machines.
+async fn save<'g>(
+    globals: &'g GlobalOptions,
+    sources: ConfigSource,
+    name: &Name,
+    changes: Vec<FieldChange>,
+    note: String,
+) -> CommandResult<'g> {
+    let client = sources.client()?;
+    let status = write::with(globals, sources, changes, Some(note))?.finish(globals).await?;
+    if !globals.dry_run {
+        replacements::report(globals, &client, name.as_str()).await;
+    }
+    Ok(Outcome::Ended(status))
 }
 
 /// It is only a warning, because the members create the machines, and may have a token that this computer
@@ -197,7 +240,11 @@ fn table(rules: &ScalingRules) -> String {
             },
             rule.min.to_string(),
             rule.max.map(|max| max.to_string()).unwrap_or_default(),
-            rule.compute_types.join(","),
+            if rule.compute_types.is_empty() {
+                rule.compute_type().unwrap_or(AUTO).to_owned()
+            } else {
+                rule.compute_types.join(",")
+            },
             ttl.or(rule.expires_at.map(|end| format!("until {end}"))).unwrap_or_default(),
             rule.note.clone(),
         ]);
@@ -209,31 +256,57 @@ fn table(rules: &ScalingRules) -> String {
 ///
 /// The cluster creates missing members, removes the newest if there are too many, and replaces dead
 /// ones. `raptor scale` sets the minimum and the maximum of the rule `default`.
+///
+/// New machines come from the default compute type if a member can create it, then from the spare hosts of
+/// `raptor pool`. As a last resort, members that have Vagrant or Docker run stand-ins inside themselves.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor scale 5
   raptor scale 3 --rule builders
+  raptor scale 3 --compute-type pool,hetzner
   raptor plan                         what the cluster will do")]
 pub struct ScaleArguments {
     /// Number of members
+    #[arg(value_parser = parse_count)]
     pub count: u32,
 
     /// Rule to change [default: default]
     #[arg(long, value_name = "NAME")]
     pub rule: Option<Name>,
+
+    /// Compute types for new machines, best first [default: those that the rule has, or auto]
+    #[arg(long = "compute-type", value_name = "TYPE,...", value_delimiter = ',')]
+    pub compute_types: Vec<String>,
+}
+
+fn parse_count(text: &str) -> Result<u32, &'static str> {
+    text.parse().map_err(
+        |_| "expected a number of machines; `raptor service scale APP/SERVICE=N` scales a service",
+    )
 }
 
 pub async fn scale(globals: &GlobalOptions, arguments: ScaleArguments) -> CommandResult<'_> {
     // Without a cluster, no member would follow the rule.
     let sources = ConfigSource::of_cluster(globals).await?;
     let name = arguments.rule.unwrap_or_else(|| Name::from_hostname(DEFAULT_RULE));
-    let config = configuration::as_written(globals, sources.document.as_ref())?.config;
-    let rule = config.rules.get(name.as_str()).cloned().unwrap_or_default();
-    warn_of_unusable_clouds(globals, &config, &rule).await;
-    let bounds = ["min", "max"]
-        .map(|key| FieldChange::Set { path: path(&name).join(key), value: json!(arguments.count) });
+    let loaded = configuration::as_written(globals, sources.document.as_ref())?;
+    let mut rule = loaded.config.rules.get(name.as_str()).cloned().unwrap_or_default();
+
+    let set = |key: &str, value| FieldChange::Set { path: path(&name).join(key), value };
+    let mut changes = vec![set("min", json!(arguments.count)), set("max", json!(arguments.count))];
+    if !arguments.compute_types.is_empty() {
+        rule.compute_types = stored_list(arguments.compute_types);
+        check_sources(globals, &loaded, &rule).await?;
+        changes.push(set("compute_types", json!(rule.compute_types)));
+    }
+    warn_of_unusable_clouds(globals, &loaded.config, &rule).await;
+    if let Some(privileged) =
+        ask_for_privileges(globals, &sources.client()?, &loaded, &rule).await?
+    {
+        changes.push(set("privileged", json!(privileged)));
+    }
+
     let note = format!("keep the number of members at {} (rule {name})", arguments.count);
-    let mut changes = Vec::from(bounds);
     // The members ignore a rule that has ended.
     let has_ended = rule.has_ended(wall_clock());
     if has_ended {
@@ -251,5 +324,5 @@ pub async fn scale(globals: &GlobalOptions, arguments: ScaleArguments) -> Comman
         )),
         None => {}
     }
-    write::with(globals, sources, changes, Some(note))
+    save(globals, sources, &name, changes, note).await
 }

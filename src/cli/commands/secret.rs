@@ -11,6 +11,7 @@ use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::cluster_key::{self, CLUSTER_KEY};
 use raptor_machines::config::Home;
 use raptor_machines::recovery_key;
+use raptor_model::secret::POOL_KEY;
 use raptor_model::text_decoding::is_quoted;
 use raptor_model::{
     FieldPath, Name, NodeId, SecretExposure, SecretRecord, SecretRecords, Selector, Status,
@@ -22,6 +23,7 @@ use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::cli::commands::pool;
 use crate::cli::connect::reconnect_members::warn_if_cut_off;
 use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
@@ -29,6 +31,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::doctor::RECOVERY_SAVED;
 use crate::cli::operations::journal;
+use crate::cli::operations::pool::Pool;
 use crate::cli::operations::secrets::{self, recipients, sealed, users_of};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text, print};
@@ -251,6 +254,9 @@ async fn rotate(
         let request = WriteRequest { note: format!("rotate secret {name}"), changes: vec![change] };
         return Ok(Outcome::change(request.clone(), write(connection, request, None)));
     }
+    if name.as_str() == POOL_KEY {
+        return Ok(pool::rotate_key(Pool::read(globals, &connection.client).await?));
+    }
     if name.as_str() == PROOF_SECRET {
         let error = CliError::user(format!("{name} is derived from the recovery key"));
         return Err(error.with_hint("`raptor secret recovery --new` replaces both"));
@@ -322,6 +328,7 @@ fn remove<'a>(
 fn check_settable(name: &Name) -> Result<(), CliError> {
     let hint = match name.as_str() {
         CLUSTER_KEY => "`raptor secret rotate cluster-ssh` replaces it",
+        POOL_KEY => "`raptor secret rotate pool-ssh` replaces it",
         PROOF_SECRET => "`raptor secret recovery --new` replaces it",
         _ => return Ok(()),
     };

@@ -74,12 +74,7 @@ pub async fn run(
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
     let targets = targets(&arguments)?;
-    // Stored for later commands, which may run in another folder.
-    let identity_file = arguments.identity_file.as_ref().map(|path| {
-        let failed = |error| CliError::file("read", path, &error);
-        std::fs::File::open(path).and_then(|_| std::path::absolute(path)).map_err(failed)
-    });
-    let identity_file = identity_file.transpose()?;
+    let identity_file = arguments.identity_file.as_deref().map(absolute_key_file).transpose()?;
     if let Some(first) = targets.first().filter(|_| !globals.dry_run) {
         unlock_key(globals, &first.destination, identity_file.clone()).await?;
     }
@@ -97,6 +92,12 @@ pub async fn run(
     Ok(machines::change(globals, plan, async move |plan| {
         Ok(addition.perform(globals, &plan, request.join, interrupt).await?.into())
     }))
+}
+
+/// The path is stored for later commands, which may run in another directory.
+pub(super) fn absolute_key_file(path: &Path) -> Result<PathBuf, CliError> {
+    let absolute = std::fs::File::open(path).and_then(|_| std::path::absolute(path));
+    absolute.map_err(|error| CliError::file("read", path, &error))
 }
 
 /// Asks for the passphrase of a locked key before progress is displayed.

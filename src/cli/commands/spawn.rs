@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use raptor_model::pool::POOL;
 use raptor_model::{Label, Labels, Name, Role};
 use raptor_planner::machines::spawn::SpawnRequest;
 
@@ -12,7 +13,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::addition::Addition;
 use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
-use crate::cli::operations::{expiry, keep, machines, needs};
+use crate::cli::operations::{expiry, keep, machines, needs, pool};
 use crate::cli::outcome::CommandResult;
 use crate::cli::output;
 
@@ -27,6 +28,7 @@ use crate::cli::output;
   raptor spawn --compute-type docker --server-type docker --count 3    for `raptor deploy`
   raptor spawn --compute-type vagrant --server-type docker --keep 3    two are inside the first
   raptor spawn --name web-1
+  raptor spawn --compute-type pool                              takes a spare host over
   raptor spawn --compute-type hetzner --role worker             it commands nobody
   RAPTOR_CLUSTER=test-$$ raptor spawn --count 3 --ttl 2h        a cluster for one test run
   raptor spawn --count 5 --dry-run")]
@@ -112,6 +114,9 @@ pub async fn run(
     }
     if let Some(min) = arguments.keep {
         return keep::spawn_and_keep(globals, addition, request, min, interrupt).await;
+    }
+    if request.compute_type == POOL {
+        return pool::spawn::run(globals, known, &request, interrupt).await;
     }
     let plan = addition.plan_spawn(globals, &request)?;
     addition.check_dry_run(globals, &plan, &interrupt).await?;

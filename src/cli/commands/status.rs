@@ -1,9 +1,11 @@
 //! `raptor status`, `members` and `plan`: what holds, and what the cluster does about the rest.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::rc::Rc;
 
 use clap::Args;
+use raptor_api::fleet::PlanWithout;
 use raptor_api::problems::unknown;
 use raptor_api::request::{GetFleetPlan, Rejoin};
 use raptor_api::{AgentStatus, Update, WatchRequest};
@@ -178,8 +180,14 @@ fn links(status: &AgentStatus) -> String {
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor plan
+  raptor plan --without web1 web2     what would happen if both died
   raptor plan -o json")]
-pub struct PlanArguments {}
+pub struct PlanArguments {
+    /// Show what would happen if these members died: which machines are created, which services move, and
+    /// which volumes wait for recovery. This changes nothing
+    #[arg(long, value_name = "NODE", num_args = 1.., value_delimiter = ',')]
+    pub without: Vec<String>,
+}
 
 #[derive(Debug, Serialize)]
 struct ClusterPlan {
@@ -209,8 +217,16 @@ impl Report for ClusterPlan {
     }
 }
 
-pub async fn plan(globals: &GlobalOptions, _: PlanArguments) -> CommandResult<'_> {
+pub async fn plan(globals: &GlobalOptions, arguments: PlanArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
+    if !arguments.without.is_empty() {
+        let mut members = BTreeSet::new();
+        for name in &arguments.without {
+            members.insert(connection.member(name).await?.id);
+        }
+        return Ok(connection.client.call(&PlanWithout { members }).await?.into());
+    }
+
     let status = ClusterStatus::read(&connection.client, connection.status.clone()).await;
     let fleet = match status.fleet {
         Some(fleet) => fleet,
@@ -226,7 +242,7 @@ pub async fn plan(globals: &GlobalOptions, _: PlanArguments) -> CommandResult<'_
 ///
 /// Type is the server type: what raptor has set the machine up for. `headless`, the default, is a plain
 /// server. Address is the member's address inside the cluster; a narrow terminal shortens it, while a pipe
-/// and -o json have all of it. DC is the cluster.
+/// and -o json have all of it. DC is the cluster. Inside names the member in whose machine a member runs.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor members

@@ -10,7 +10,7 @@ use raptor_machines::compute;
 use raptor_machines::config::{Config, Home};
 use raptor_machines::ssh::{KnownHosts, SshTarget};
 use raptor_model::{ClusterId, Machine, MachineAccess, RequestId, Role};
-use raptor_planner::machines::ADOPTED;
+use raptor_planner::machines::is_existing_host;
 use raptor_store::document::{CONFIG, MEMBERS};
 use raptor_sys::wait::announced;
 use serde_json::Value;
@@ -128,7 +128,8 @@ pub async fn remember_endpoints(
         let member = record.node.and_then(|node| document[MEMBERS].get(node.to_string()));
         let (Some(member), Some(access)) = (member, &record.access) else { continue };
         store_host_keys(globals, *request_id, access);
-        let way = endpoint_for(access, (record.compute_type != ADOPTED).then_some(*request_id));
+        let way =
+            endpoint_for(access, (!is_existing_host(&record.compute_type)).then_some(*request_id));
         // The member that is asked is believed everything, such as whom to encrypt a secret for.
         if is_worker(member) || member["stolen"] == true {
             context.connections.retain(|known| *known != way);

@@ -304,7 +304,7 @@ async fn check_drivers(executor: &MachineExecutor, jobs: &[MachineToAdd]) -> Res
     }
 }
 
-fn new_request_ids() -> impl Iterator<Item = RequestId> {
+pub(super) fn new_request_ids() -> impl Iterator<Item = RequestId> {
     std::iter::from_fn(|| clock::random().ok().map(RequestId::from_bytes))
 }
 

@@ -15,7 +15,7 @@ use raptor_model::{
     ClusterId, Labels, Lifecycle, Machine, MachineAccess, MachineRecord, MachineRecords, Member,
     Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination, Status, Timestamp,
 };
-use raptor_planner::machines::{ADOPTED, Checked, ClusterState, KnownMember};
+use raptor_planner::machines::{Checked, ClusterState, KnownMember, is_existing_host};
 use raptor_planner::services::volumes::data_by_member;
 use raptor_sys::clock::wall_clock;
 use serde_json::Value;
@@ -218,7 +218,7 @@ impl ClusterSnapshot {
             for request_id in &gone {
                 let Some(record) = self.world.machines.get(request_id) else { continue };
                 let Some(access) = &record.access else { continue };
-                let made = Some(*request_id).filter(|_| record.compute_type != ADOPTED);
+                let made = Some(*request_id).filter(|_| !is_existing_host(&record.compute_type));
                 contexts.forget(&self.cluster, &endpoint_for(access, made));
                 if let MachineAccess::Ssh { destination, .. } = access {
                     forget_keys(globals, *request_id, destination);

@@ -6,13 +6,13 @@ use raptor_api::error::chain;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::load::strip;
 use raptor_machines::config::trust::settings;
-use raptor_model::shell::hint_argument;
 use raptor_model::{Plan, PlanAction};
 use serde_json::{Map, Value, json};
 
 use crate::cli::configuration::{self, DOCUMENT_KEY, ShownLayer};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::pending_edits;
 use crate::cli::trust;
 
 /// Keys that the document stores elsewhere or does not need.
@@ -72,15 +72,19 @@ pub(super) async fn write(globals: &GlobalOptions, client: Option<&ApiClient>) {
     for changes in first_configuration(&layer) {
         let note = "copy the settings of the first user".to_owned();
         if let Err(error) = client.write(&WriteRequest { note, changes }).await {
-            let path = globals.mutable_config();
             globals.note(&format!(
-                "not all settings were copied to the cluster: {}; run `raptor config apply {}`",
-                chain(&error),
-                hint_argument(path.display())
+                "not all settings were copied to the cluster: {}; run `raptor config apply`",
+                chain(&error)
             ));
             return;
         }
     }
+    pending_edits::record_first_settings(globals, client, &layer).await;
+}
+
+/// The settings in this computer's file that belong into a cluster.
+pub(super) fn shared_settings(globals: &GlobalOptions) -> Result<Value, CliError> {
+    Ok(read(globals)?.layer)
 }
 
 fn read(globals: &GlobalOptions) -> Result<InitialSettings, CliError> {

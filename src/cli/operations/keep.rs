@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use raptor_api::request::GetFleetPlan;
 use raptor_api::{ApiClient, DocumentChange, PinImage, WriteRequest};
-use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_machines::compute::docker::DockerSettings;
 use raptor_machines::config::Config;
 use raptor_machines::executor::machine_records::tombstones;
 use raptor_machines::needs::modules_of;
+use raptor_model::pool::POOL;
 use raptor_model::{Plan, PlanAction, Progress};
 use raptor_planner::machines::keep::{INNER_COMPUTE_TYPE, KeepPlan, plan_keep};
 use raptor_planner::machines::spawn::SpawnRequest;
@@ -24,7 +24,7 @@ use crate::cli::operations::addition::Addition;
 use crate::cli::operations::apps::{LocalImage, push_image};
 use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
 use crate::cli::operations::machines::{self, MachineResult, RunReport};
-use crate::cli::operations::{needs, user};
+use crate::cli::operations::{needs, pool, replacements, user};
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::Report;
 use crate::cli::output::progress::progress;
@@ -42,9 +42,23 @@ pub async fn spawn_and_keep(
     mut interrupt: Interrupt,
 ) -> CommandResult<'_> {
     let known = &addition.known;
-    let is_nested = check(globals, known, &request, min).await?;
+    let is_nested = if request.compute_type == POOL {
+        pool::spawn::check(known, &request)?;
+        if request.name.is_some() {
+            return Err(CliError::usage(
+                "with --keep, the rule names the spare hosts; leave out --name",
+            ));
+        }
+        false
+    } else {
+        check(globals, known, &request, min).await?
+    };
     let keep = plan_keep(&request, (min, is_nested), &known.world, &known.config.rules);
     let mut keep = keep.map_err(|error| user(&error))?;
+    if request.compute_type == POOL {
+        // Only members take spare hosts over, so the rule creates all machines.
+        keep.count = 0;
+    }
     request.count = keep.count;
     let mut plan =
         if keep.count == 0 { Plan::default() } else { addition.plan_spawn(globals, &request)? };
@@ -71,7 +85,9 @@ pub async fn spawn_and_keep(
                 send_image(globals, &connection, &config, progress.as_ref()).await?;
             }
             add_rule(&connection.client, &config, &keep, |stage| progress.stage(&title, stage))
-                .await
+                .await?;
+            replacements::report(globals, &connection.client, &keep.name).await;
+            Ok::<(), CliError>(())
         };
         let kept = tokio::select! {
             kept = Box::pin(work) => kept,
@@ -112,7 +128,6 @@ async fn check(
             let inner = (INNER_COMPUTE_TYPE, config.default_server_type.as_str());
             needs::check_pair(globals, (config, modules), inner).await?;
         }
-        None | Some(LOCAL_DRIVER) => {}
         Some("docker" | "vagrant") if !world.is_founded => {
             let why = format!(
                 "members replace machines, and {compute_type} machines of the type {server_type} cannot \
@@ -123,10 +138,7 @@ async fn check(
                  of --keep creates the machines without a rule"
             )));
         }
-        Some(_) => globals.note(&format!(
-            "the rule replaces machines only while a member can create {compute_type} machines; in a cloud, \
-             that needs the setting compute_types.{compute_type}.token_secret"
-        )),
+        _ => {}
     }
     Ok(is_nested)
 }

@@ -11,7 +11,7 @@ use raptor_machines::config::Home;
 use raptor_machines::ssh::shell::quote;
 use raptor_machines::ssh::{Host, HostError, InstallPaths, LocalHost};
 use raptor_model::{MachineAccess, Member, RequestId, Status};
-use raptor_planner::machines::ADOPTED;
+use raptor_planner::machines::is_existing_host;
 use serde_json::Value;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -142,7 +142,7 @@ fn of_members(
         if let Some((id, record)) = records.iter().find(|(_, it)| it.node == Some(member.id))
             && let Some(access) = &record.access
         {
-            let made = (record.compute_type != ADOPTED).then_some(*id);
+            let made = (!is_existing_host(&record.compute_type)).then_some(*id);
             (target.endpoint, target.request_id) = (Some(endpoint_for(access, made)), Some(*id));
             match access {
                 MachineAccess::Ssh { host_keys, .. } => target.host_keys.clone_from(host_keys),

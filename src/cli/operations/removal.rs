@@ -15,6 +15,7 @@ use raptor_machines::executor::{DestroyContext, ExecutorSettings, PendingCluster
 use raptor_machines::machine_file::MachineFile;
 use raptor_machines::needs::BASIC_MODULE;
 use raptor_machines::ssh::{Command, InstallPaths, SshTarget};
+use raptor_model::pool::POOL;
 use raptor_model::{
     ClusterId, Genesis, MachineRecord, Name, NodeId, Plan, PlanAction, RequestId, Status, Timestamp,
 };
@@ -474,6 +475,11 @@ async fn list_running(
     cluster: ClusterId,
     secrets: SecretLookup,
 ) -> Option<Listed> {
+    // The pool leaves out unreachable hosts, so its list does not prove that a machine has stopped.
+    if compute_type == POOL {
+        return None;
+    }
+
     let driver = configuration::open_driver(globals, &known.config, compute_type, secrets).ok()?;
     let (scope, machines) = (driver.scope().await.ok()?, driver.list(cluster).await.ok()?);
     let existing = machines.iter().map(|machine| machine.request_id).collect();

@@ -22,7 +22,7 @@ use raptor_model::{
     ClusterId, Machine, MachineAccess, MachineRecord, MachineRecords, NoProgress, NodeId,
     RequestId, SshDestination,
 };
-use raptor_planner::machines::ADOPTED;
+use raptor_planner::machines::is_existing_host;
 use raptor_store::backup::Archive;
 use raptor_store::document::{CONFIG, MEMBERS, MemberRecord};
 use raptor_store::secrets::{AgeIdentity, Decryptor};
@@ -299,7 +299,7 @@ impl BackupLogin {
         // The path is from the computer that created or added the machine.
         let identity_file = identity_file.clone().filter(|path| path.exists());
         let title = record.name.to_string();
-        let mut target = if record.compute_type == ADOPTED {
+        let mut target = if is_existing_host(&record.compute_type) {
             let via = via.as_ref();
             self.executor.adopted_login(title, request_id, destination, via, host_keys)
         } else {

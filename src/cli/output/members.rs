@@ -52,11 +52,16 @@ fn table(
     let rest: &[&str] = if wide { &["Compute", "Via", "RTT", "Age", "SSH"] } else { &[] };
     let shortened: &[&str] = if wide { &[] } else { &["Address"] };
     let role = members.iter().any(|member| member.role.is_worker()).then_some("Role");
-    let mut table = Table::new(narrow.into_iter().chain(role).chain(rest.iter().copied()))
-        .shortening(shortened);
+    let inside = members.iter().any(|member| member.inside.is_some()).then_some("Inside");
+    let mut table =
+        Table::new(narrow.into_iter().chain(role).chain(inside).chain(rest.iter().copied()))
+            .shortening(shortened);
     for member in members {
         let mut cells = narrow_cells(member);
         cells.extend(role.map(|_| member.role.to_string()));
+        if inside.is_some() {
+            cells.push(inside_cell(member));
+        }
         if wide {
             cells.extend(wide_cells(member, now));
             cells.push(logins.get(&member.id).cloned().unwrap_or_default());
@@ -78,6 +83,14 @@ fn narrow_cells(member: &Member) -> Vec<String> {
         protocol,
         member.dc.to_string(),
     ]
+}
+
+fn inside_cell(member: &Member) -> String {
+    match &member.inside {
+        Some(host) if member.stand_in => format!("{host} (stand-in)"),
+        Some(host) => host.to_string(),
+        None => String::new(),
+    }
 }
 
 fn wide_cells(member: &Member, now: Timestamp) -> Vec<String> {
@@ -116,6 +129,8 @@ mod tests {
             labels: BTreeMap::default(),
             restarting_for_ms: None,
             ipv4: None,
+            inside: None,
+            stand_in: false,
         }
     }
 

@@ -3,6 +3,7 @@
 pub mod colour;
 pub mod events;
 pub mod exec;
+mod forecast;
 pub mod members;
 pub mod progress;
 mod table;

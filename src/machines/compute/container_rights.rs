@@ -3,20 +3,23 @@
 
 use raptor_model::{Need, Needs};
 
+const DROP_SYS_RESOURCE: &str = "--cap-drop=SYS_RESOURCE";
+const TUN_DEVICE: &str = "--device=/dev/net/tun";
+
 /// They concern only the container's own network. The mesh's addresses are IPv6.
 const NETWORK: [&str; 3] =
-    ["--cap-add=NET_ADMIN", "--device=/dev/net/tun", "--sysctl=net.ipv6.conf.all.disable_ipv6=0"];
+    ["--cap-add=NET_ADMIN", TUN_DEVICE, "--sysctl=net.ipv6.conf.all.disable_ipv6=0"];
 
 /// An engine that is itself in a container often lacks `SYS_RESOURCE`, and so cannot grant `--privileged`.
 const NESTING: [&str; 11] = [
     "--cap-add=ALL",
-    "--cap-drop=SYS_RESOURCE",
+    DROP_SYS_RESOURCE,
     "--security-opt=seccomp=unconfined",
     "--security-opt=apparmor=unconfined",
     "--security-opt=label=disable",
     "--security-opt=systempaths=unconfined",
     "--device-cgroup-rule=a *:* rwm",
-    "--device=/dev/net/tun",
+    TUN_DEVICE,
     // An overlay cannot be on an overlay.
     "--volume=/var/lib/docker",
     // The engine must not find the processes of the last boot there.
@@ -31,5 +34,18 @@ pub fn run_arguments(needs: &Needs) -> &'static [&'static str] {
         &NETWORK
     } else {
         &[]
+    }
+}
+
+/// The argument that an engine has rejected with `refusal`, if the machine works without that argument.
+///
+/// An engine inside a container cannot drop a capability that it lacks, and may have no TUN device.
+pub fn dispensable_argument(needs: &Needs, refusal: &str) -> Option<&'static str> {
+    if refusal.contains("CAP_SYS_RESOURCE") {
+        Some(DROP_SYS_RESOURCE)
+    } else if refusal.contains("/dev/net/tun") && !needs.contains(&Need::Network) {
+        Some(TUN_DEVICE)
+    } else {
+        None
     }
 }

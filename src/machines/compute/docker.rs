@@ -32,6 +32,7 @@ use crate::compute::{
 use crate::config::Home;
 use crate::ssh::InstallPaths;
 
+pub(super) use container::CLUSTER_LABEL;
 pub use service_containers::remove_service_containers;
 
 /// The first process of a container.
@@ -122,19 +123,47 @@ impl DockerDriver {
             Ok(id) => Ok(StartedContainer::New(id)),
             Err(ComputeCause::Docker(DockerError::NameTaken)) => Ok(StartedContainer::Before),
             Err(cause) => {
-                // The container was created and not started. Without force, so that a running one is never
-                // removed.
-                let name = container_name(spec.request_id);
-                let _ = self.client.run(DockerCommand::new(&["rm", "--volumes", &name])).await;
+                self.remove_unstarted(spec).await;
                 Err(("start its container", cause))
             }
         }
     }
 
-    /// `docker run`; returns the container's id.
+    /// Removes a container that was created and not started. Without force, a running one is never removed.
+    async fn remove_unstarted(&self, spec: &MachineSpec) {
+        let name = container_name(spec.request_id);
+        let _ = self.client.run(DockerCommand::new(&["rm", "--volumes", &name])).await;
+    }
+
+    /// Starts the container with the rights that this engine can grant, and returns its id.
     async fn run(
         &self,
         spec: &MachineSpec,
+        image: &str,
+        keys: &str,
+    ) -> Result<String, ComputeCause> {
+        let mut rights = container_rights::run_arguments(&spec.needs).to_vec();
+        loop {
+            let result = self.run_with(spec, &rights, image, keys).await;
+            let Err(ComputeCause::Docker(error)) = &result else { return result };
+
+            let rejected = container_rights::dispensable_argument(
+                &spec.needs,
+                error.refusal().unwrap_or_default(),
+            );
+            let Some(index) = rights.iter().position(|right| Some(*right) == rejected) else {
+                return result;
+            };
+            rights.remove(index);
+            self.remove_unstarted(spec).await;
+        }
+    }
+
+    /// `docker run`; returns the container's id.
+    async fn run_with(
+        &self,
+        spec: &MachineSpec,
+        rights: &[&str],
         image: &str,
         keys: &str,
     ) -> Result<String, ComputeCause> {
@@ -152,7 +181,7 @@ impl DockerDriver {
         if let Some(network) = &self.settings.network {
             arguments.extend(["--network", network]);
         }
-        arguments.extend_from_slice(container_rights::run_arguments(&spec.needs));
+        arguments.extend_from_slice(rights);
         arguments.extend(self.publishes_ssh().await.then_some(published_ssh::PUBLISH));
         arguments.extend(self.settings.run_arguments.iter().map(String::as_str));
         arguments.extend(["--entrypoint", "/bin/sh", image, "-c", BOOT_SCRIPT]);

@@ -6,7 +6,7 @@ const HOST_KEYS_MAX: usize = 8;
 
 /// The `TYPE BASE64` of each line that is a public key. Everything else is dropped, since the result is
 /// written to a `known_hosts` file.
-pub(super) fn parse(text: &str) -> Vec<String> {
+pub fn parse(text: &str) -> Vec<String> {
     let sound = |kind: &str, key: &str| {
         kind.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-@.".contains(&byte))
             && key.len() >= 32

@@ -8,9 +8,10 @@ pub mod cloud;
 pub mod conformance;
 mod container_rights;
 pub mod docker;
-mod host_key_parser;
+pub mod host_key_parser;
 pub mod local;
 pub mod plugin;
+pub mod pool;
 mod private_file;
 pub mod vagrant;
 
@@ -22,6 +23,7 @@ use std::{fmt, io};
 
 use async_trait::async_trait;
 use raptor_model::data_note::DataNote;
+use raptor_model::pool::POOL;
 use raptor_model::{ClusterId, Machine, MachineSpec, Name, Platform, RequestId};
 use raptor_sys::docker::DockerError;
 use raptor_sys::error::SystemError;
@@ -36,6 +38,7 @@ use crate::compute::cloud::error::CloudCause;
 use crate::compute::docker::{DockerDriver, DockerSettings};
 use crate::compute::local::{LocalDriver, LocalSettings};
 use crate::compute::plugin::{PluginCause, PluginDriver, PluginSettings};
+use crate::compute::pool::{PoolDriver, PoolError, PoolSettings};
 use crate::compute::vagrant::{VagrantDriver, VagrantSettings};
 
 pub use cloud::BOOT_TIMEOUT_DEFAULT;
@@ -142,7 +145,7 @@ pub const LOCAL_DRIVER: &str = "local";
 /// The key under which the driver `vagrant` gets the settings of the compute type `docker`.
 pub(crate) const DOCKER_SETTINGS_KEY: &str = "docker";
 
-pub const DRIVERS: [&str; 9] = [
+pub const DRIVERS: [&str; 10] = [
     "digitalocean",
     "docker",
     "ec2",
@@ -150,6 +153,7 @@ pub const DRIVERS: [&str; 9] = [
     "linode",
     LOCAL_DRIVER,
     "plugin",
+    POOL,
     "vagrant",
     "vultr",
 ];
@@ -215,6 +219,14 @@ pub fn open_with(
             settings.check().map_err(refuse)?;
             let own = machines.with_file_name("drivers");
             Ok(Box::new(PluginDriver::new(compute_type, settings, &own, secrets)))
+        }
+        POOL if compute_type != POOL => {
+            Err(wrong("driver", "only the compute type `pool` can use this driver"))
+        }
+        POOL => {
+            let settings: PoolSettings = typed(parameters).map_err(refuse)?;
+            let known_hosts = machines.with_file_name("known_hosts");
+            Ok(Box::new(PoolDriver::new(settings.hosts(), known_hosts, secrets)))
         }
         "vagrant" => {
             let docker = parameters.remove(DOCKER_SETTINGS_KEY);
@@ -390,6 +402,8 @@ pub enum ComputeCause {
     #[error(transparent)]
     Plugin(#[from] PluginCause),
     #[error(transparent)]
+    Pool(#[from] PoolError),
+    #[error(transparent)]
     Docker(#[from] DockerError),
     #[error(transparent)]
     System(#[from] SystemError),
@@ -436,6 +450,7 @@ impl ComputeCause {
             Self::Vagrant { hint, .. } => hint.clone(),
             Self::Cloud(cause) => cause.hint(),
             Self::Plugin(cause) => cause.hint(),
+            Self::Pool(cause) => cause.hint().to_owned(),
             Self::System(cause) | Self::Docker(DockerError::System(cause)) => {
                 let addition = match cause {
                     SystemError::ProgramMissing { .. } if Platform::OWN == Platform::Linux => {

@@ -60,6 +60,11 @@ impl Home {
         self.root.join("trusted")
     }
 
+    /// The values on which `mutable_config.json` and the document of `cluster` last agreed.
+    pub fn config_baseline_file(&self, cluster: ClusterId) -> PathBuf {
+        self.root.join("config-baselines").join(format!("{cluster}.json"))
+    }
+
     /// Leads to the secrets of the tasks, which are in memory.
     pub fn memory_link(&self) -> PathBuf {
         self.services_folder().join("memory")

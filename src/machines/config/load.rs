@@ -7,6 +7,7 @@ use raptor_model::{FieldPath, text_decoding};
 use raptor_sys::files::{FileError, read_bounded};
 use serde_json::{Map, Value};
 
+use crate::config::durations::convert_durations;
 use crate::config::error::{ConfigError, LayerSource, Position, Problem, Severity, find};
 use crate::config::home::Home;
 use crate::config::json_decoding::{ValueLocation, read_strictly};
@@ -38,9 +39,27 @@ pub fn load(
     explicit: Option<&Path>,
     document: Option<&Value>,
 ) -> Result<LoadedConfig, ConfigError> {
-    let mut modules = Modules::load(home)?;
     let path = explicit.map_or_else(|| home.config_file(), Path::to_owned);
-    let file = read_file(&path, explicit.is_some())?;
+    load_layers(home, read_file(&path, explicit.is_some())?, document)
+}
+
+/// Like [`load`], but as a member without a file of its own sees the configuration.
+///
+/// # Errors
+/// Fails if a module of `home` is invalid.
+pub fn load_without_file(
+    home: &Home,
+    document: Option<&Value>,
+) -> Result<LoadedConfig, ConfigError> {
+    load_layers(home, None, document)
+}
+
+fn load_layers(
+    home: &Home,
+    file: Option<Layer>,
+    document: Option<&Value>,
+) -> Result<LoadedConfig, ConfigError> {
+    let mut modules = Modules::load(home)?;
     let document = document.map(|value| document_layer(value.clone()));
     let own: Vec<Layer> = file.into_iter().chain(document).collect();
     let warnings = add_inline_modules(&mut modules, &own)?;
@@ -154,7 +173,7 @@ pub(super) fn parse(text: &str, source: &LayerSource) -> Result<Value, ConfigErr
             mend: None,
         })
     };
-    let value: Value = serde_json::from_str(&jsonc::to_json(text)).map_err(|error| {
+    let mut value: Value = serde_json::from_str(&jsonc::to_json(text)).map_err(|error| {
         let position = Position { line: error.line(), column: error.column() };
         let message = error.to_string();
         let message = message.split(" at line ").next().unwrap_or_default();
@@ -164,6 +183,7 @@ pub(super) fn parse(text: &str, source: &LayerSource) -> Result<Value, ConfigErr
         let what = format!("{number} cannot be stored exactly; write it as a string: \"{number}\"");
         return Err(problem(Some(Position::of_byte(text, place)), what));
     }
+    convert_durations(&FieldPath::root(), &mut value);
     if value.is_object() {
         Ok(value)
     } else {

@@ -2,6 +2,7 @@
 //! a home folder.
 
 pub mod artefact_store;
+pub mod durations;
 pub mod error;
 pub mod home;
 pub mod identity_file;
@@ -9,6 +10,7 @@ mod json_decoding;
 pub mod jsonc;
 pub mod load;
 pub mod module;
+pub mod pending;
 pub mod schema;
 pub mod trust;
 pub mod usable;

@@ -1,6 +1,7 @@
 //! Checks what types alone cannot express: that names exist, that numbers make sense, and that rules do not
 //! contradict each other or the fleet's limits.
 
+use raptor_model::scaling_rule::AUTO;
 use raptor_model::{
     FieldChange, FieldPath, Ipv4Range, LinkMode, Name, ScalingRule, UNSELECTABLE_WORDS,
 };
@@ -341,6 +342,9 @@ impl Validator {
             }
             self.selection(config, name, rule);
             for (index, compute_type) in rule.compute_types.iter().enumerate() {
+                if compute_type == AUTO {
+                    continue;
+                }
                 let index = index.to_string();
                 let path = ["rules", name.as_str(), "compute_types", index.as_str()];
                 self.reference(&path, "compute type", compute_type, config.compute_types.keys());

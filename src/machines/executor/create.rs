@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{AdmitRequest, ApiClient, BootstrapInfo, DocumentChange};
 use raptor_model::data_note::DataNote;
+use raptor_model::pool::POOL;
 use raptor_model::{Machine, MachineAccess, MachineSpec, Name, NodeId};
 use raptor_planner::computers::Site;
 use raptor_store::document::THROWAWAY;
@@ -204,6 +205,10 @@ impl BatchContext {
         let machine = self.create(job).await?;
         reached.machine = Some(machine.clone());
         reached.access.clone_from(&machine.access);
+        if job.record.compute_type == POOL {
+            let login = self.executor.pool().login(job.request_id).context("log in")?;
+            return self.place_remote(job, login, reached).await;
+        }
         match machine.access {
             Some(MachineAccess::Local { home }) => {
                 self.place_local(job, Home::new(home), reached).await
@@ -232,7 +237,6 @@ impl BatchContext {
         let compute = &self.computes[&job.record.compute_type];
         let stage = format!("creating machine ({})", compute.title().await);
         self.executor.progress().stage(name.as_str(), &stage);
-        let server_type = &job.record.server_type;
         let expires_at = job.record.lifecycle.expires_at.filter(|_| !job.is_recorded);
         let spec = MachineSpec {
             request_id: job.request_id,
@@ -241,7 +245,7 @@ impl BatchContext {
             labels: job.record.labels.clone(),
             authorized_keys: self.authorized_keys(&job.record.compute_type).await?,
             ends_at: expires_at.map(|at| at.after(EXPIRY_GRACE).as_millis() / 1000),
-            needs: self.executor.grant(compute.as_ref(), server_type, self.cluster_id).await?,
+            needs: self.executor.grant_to(compute.as_ref(), &job.record, self.cluster_id).await?,
         };
         self.note_guest(job).context("record that the machine runs on this host")?;
         compute.create(&spec).await.context("create the machine")

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::deploy::records_with_removed;
 use raptor_api::error::chain;
+use raptor_api::fleet::DestroyMachine;
 use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::RefuseData;
 use raptor_api::{
@@ -17,6 +18,7 @@ use raptor_api::{
 use raptor_gateway::client::GatewayClient;
 use raptor_model::data_note::DataNote;
 use raptor_model::gateway::GatewayPart;
+use raptor_model::pool::POOL;
 use raptor_model::snapshot::StoreId;
 use raptor_model::{
     ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction,
@@ -157,7 +159,15 @@ struct DestroyOptions {
 
 impl DestroyJob {
     fn summary(&self) -> &'static str {
-        if self.destroy.is_some() { "destroyed" } else { "evicted" }
+        match &self.destroy {
+            Some((_, compute_type)) if compute_type == POOL => "returned to the pool",
+            Some(_) => "destroyed",
+            None => "evicted",
+        }
+    }
+
+    fn is_stand_in(&self) -> bool {
+        self.record.as_ref().is_some_and(|record| record.lifecycle.stand_in)
     }
 
     fn outcome(&self, result: Result<String>) -> MachineOutcome {
@@ -245,7 +255,14 @@ impl MachineExecutor {
         let is_executor = |job: &DestroyJob| executor.is_some() && job.evict == executor;
         let jobs = destroy_jobs(retirement.plan, retirement.known);
         let (last, first): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_executor);
-        let mut outcomes = self.destroy_together(first, retirement, false, client.as_ref()).await;
+
+        // Only its host can destroy a stand-in, so the hosts must still be members then.
+        let (stand_ins, others) = first.into_iter().partition(DestroyJob::is_stand_in);
+        let mut outcomes = Vec::new();
+        for jobs in [stand_ins, others] {
+            outcomes.extend(self.destroy_together(jobs, retirement, false, client.as_ref()).await);
+        }
+
         // If the connected member is destroyed, its document goes with it and needs no update. If it stays,
         // it must learn that it was evicted.
         let some_failed = outcomes.iter().any(|outcome| outcome.failure.is_some());
@@ -459,6 +476,37 @@ impl MachineExecutor {
         forget_machine(client, job.name.as_str(), changes).await
     }
 
+    /// Members have created the stand-ins and claimed the spare hosts, and this computer may not reach those.
+    async fn destroy_where_reachable(
+        &self,
+        job: &DestroyJob,
+        request_id: RequestId,
+        compute_type: &str,
+        cluster: ClusterId,
+        client: Option<&ApiClient>,
+    ) -> Result<DestroyResult> {
+        const STEP: &str = "destroy it";
+
+        if (job.is_stand_in() || compute_type == POOL)
+            && let Some(client) = client
+        {
+            match client.call(&DestroyMachine { request_id, is_forwarded: false }).await {
+                Ok(()) => return Ok(DestroyResult::Destroyed),
+                Err(error) if job.is_stand_in() => return Err(anyhow!(error).context(STEP)),
+                Err(error) => tracing::info!(%error, "no member could release the spare host"),
+            }
+        }
+
+        let compute = self.compute(compute_type)?;
+        let result =
+            destroy_instance(compute.as_ref(), request_id, Some(cluster)).await.context(STEP)?;
+        if job.is_stand_in() && result == DestroyResult::NotFound {
+            let error = anyhow!("it runs inside another machine").context(STEP);
+            return Err(error.with_hint("run the command on that machine"));
+        }
+        Ok(result)
+    }
+
     async fn destroy_machine(
         &self,
         job: &DestroyJob,
@@ -470,9 +518,7 @@ impl MachineExecutor {
         self.forget(job, client).await?;
         let Some((request_id, compute_type)) = &job.destroy else { return Ok(summary) };
         self.progress().stage(name, &format!("destroying machine ({compute_type})"));
-        let compute = self.compute(compute_type)?;
-        let destroyed = destroy_instance(compute.as_ref(), *request_id, Some(cluster)).await;
-        match destroyed.context("destroy it")? {
+        match self.destroy_where_reachable(job, *request_id, compute_type, cluster, client).await? {
             DestroyResult::Destroyed => close_ports(job).await,
             DestroyResult::NotFound => {
                 if let Some(MachineAccess::Local { home }) =
@@ -732,7 +778,7 @@ async fn log_in_to(
 
 /// Whether `host` belongs to another cluster. Any member can write its address into a record, and the user's
 /// keys may open it.
-async fn is_of_another(host: &dyn Host, cluster: ClusterId, needs_sudo: bool) -> bool {
+pub(crate) async fn is_of_another(host: &dyn Host, cluster: ClusterId, needs_sudo: bool) -> bool {
     let path = Home::new(InstallPaths::default().home()).machine_file().display().to_string();
     let mut command = Command::new(["cat", path.as_str()]);
     command.sudo = needs_sudo;
@@ -781,7 +827,7 @@ pub(super) async fn uninstall_here(
 }
 
 /// The script alone waits up to a minute for containers to stop. Then it deletes stores, which may be large.
-const UNINSTALL_TIMEOUT: Duration = Duration::from_secs(600);
+pub(crate) const UNINSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Uninstalls raptor from `host`, whatever cluster it belongs to. Only the `redundant` stores are deleted.
 pub async fn uninstall_on(

@@ -263,6 +263,8 @@ mod tests {
             labels: std::collections::BTreeMap::new(),
             restarting_for_ms: None,
             ipv4: None,
+            inside: None,
+            stand_in: false,
         };
         // The second of two hosts that are both called "web".
         for own in ["web-2", "web"] {

@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_model::pool::POOL;
 use raptor_model::{
     ClusterId, JumpHosts, Name, NodeId, Progress, RequestId, SecretRecord, SshDestination,
 };
@@ -44,9 +45,11 @@ use zeroize::Zeroizing;
 
 use crate::cluster_key::{CLUSTER_KEY, full_members};
 use crate::compute::cloud::DRIVERS as CLOUDS;
+use crate::compute::pool::{PoolDriver, spare_hosts};
 use crate::compute::{
     self, BOOT_TIMEOUT_DEFAULT, ComputeError, Driver, LOCAL_DRIVER, SecretLookup,
 };
+use crate::config::schema::SshConfig;
 use crate::config::{Config, Home, Modules};
 use crate::provision::{ProvisionCause, ProvisionError};
 use crate::recovery_key;
@@ -160,6 +163,11 @@ impl MachineExecutor {
         Ok(driver)
     }
 
+    pub fn pool(&self) -> PoolDriver {
+        let secrets = Arc::clone(&self.inner.parts.secrets);
+        PoolDriver::new(spare_hosts(self.config()), self.home().known_hosts_file(), secrets)
+    }
+
     /// The UDP address on which machines of a compute type listen, if it is configured.
     pub fn listen(&self, compute_type: &str) -> Option<SocketAddr> {
         let config = self.config();
@@ -238,14 +246,8 @@ impl MachineExecutor {
     }
 
     pub fn target(&self, destination: SshDestination) -> SshTarget {
-        let ssh = &self.inner.parts.config.ssh;
-        let mut target = SshTarget::new(destination, self.home().known_hosts_file());
-        target.identity_file =
-            self.settings().identity_file.clone().or_else(|| ssh.identity_file.clone());
-        target.config_file.clone_from(&ssh.config_file);
-        target.options =
-            ssh.options.iter().map(|(option, value)| format!("{option}={value}")).collect();
-        target.connect_timeout = Duration::from_millis(ssh.connect_timeout_ms);
+        let mut target = self.config().ssh.target(destination, self.home().known_hosts_file());
+        target.identity_file = self.settings().identity_file.clone().or(target.identity_file);
         target.sudo_password.clone_from(&self.settings().sudo_password);
         target
     }
@@ -256,13 +258,31 @@ impl MachineExecutor {
     }
 
     /// The public SSH key for machines of a compute type. It is created on first use. `None` if the compute
-    /// type does not use SSH.
+    /// type does not use SSH, or has a key of its own.
     async fn own_key(&self, compute_type: &str) -> Result<Option<String>> {
         let settings = self.inner.parts.config.compute_types.get(compute_type);
-        if settings.is_some_and(|settings| settings.driver == LOCAL_DRIVER) {
+        if settings.is_some_and(|settings| [LOCAL_DRIVER, POOL].contains(&settings.driver.as_str()))
+        {
             return Ok(None);
         }
         Ok(Some(own_public_key(self.home()).await?))
+    }
+}
+
+impl SshConfig {
+    /// The login to `destination` with these settings.
+    pub fn target(&self, destination: SshDestination, known_hosts: PathBuf) -> SshTarget {
+        SshTarget {
+            identity_file: self.identity_file.clone(),
+            config_file: self.config_file.clone(),
+            options: self
+                .options
+                .iter()
+                .map(|(option, value)| format!("{option}={value}"))
+                .collect(),
+            connect_timeout: Duration::from_millis(self.connect_timeout_ms),
+            ..SshTarget::new(destination, known_hosts)
+        }
     }
 }
 

@@ -275,6 +275,8 @@ mod tests {
                 labels: [].into(),
                 restarting_for_ms: None,
                 ipv4: None,
+                inside: None,
+                stand_in: false,
             }
         }
     }

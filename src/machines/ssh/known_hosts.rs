@@ -186,6 +186,20 @@ pub async fn configured_login(target: &SshTarget) -> (Option<String>, Option<u16
     (destination.user.clone().or(user), destination.port.or(port))
 }
 
+/// The destination with the user, host name and port of this user's `ssh_config`, which other computers lack.
+pub async fn resolved_destination(target: &SshTarget) -> SshDestination {
+    let answer = output(Command::new("ssh").args(target.query_arguments())).await;
+    let answer = answer.unwrap_or_default();
+    let (user, port) = login_in(&answer);
+
+    let given = target.destination.clone();
+    SshDestination {
+        user: given.user.or(user),
+        host: value_in(&answer, "hostname").unwrap_or(given.host),
+        port: given.port.or(port).filter(|port| *port != 22),
+    }
+}
+
 fn login_in(answer: &str) -> (Option<String>, Option<u16>) {
     (value_in(answer, "user"), value_in(answer, "port").and_then(|port| port.parse().ok()))
 }

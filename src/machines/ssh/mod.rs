@@ -25,7 +25,7 @@ pub use error::{HostError, SshCause};
 pub use host::{Command, CommandOutput, FileContent, Host, Script, SudoPassword, Upload, Uploaded};
 pub use install_paths::InstallPaths;
 pub use keys::SecretFile;
-pub use known_hosts::{KnownHosts, configured_login};
+pub use known_hosts::{KnownHosts, configured_login, resolved_destination};
 pub use local::LocalHost;
 #[cfg(test)]
 pub use mock_host::{HostAnswer, HostCall, MockHost};

@@ -4,12 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use raptor_model::pool::POOL;
 use raptor_model::{
     MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction, RequestId, Role, Status,
 };
 
 /// Compute type of machines that were taken over.
 pub const ADOPTED: &str = "adopted";
+
+/// Whether the machines of a compute type existed before raptor, and are reached with their owner's SSH key.
+pub fn is_existing_host(compute_type: &str) -> bool {
+    compute_type == ADOPTED || compute_type == POOL
+}
 
 /// Shortest prefix of an id that identifies a member.
 const ID_PREFIX_LENGTH_MIN: usize = 4;

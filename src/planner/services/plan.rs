@@ -5,6 +5,7 @@
 mod dry_run;
 mod failure;
 mod fetches;
+pub mod forecast;
 mod jobs;
 mod moves;
 mod one_off;
@@ -31,6 +32,7 @@ pub use one_off::place_one_off;
 pub(crate) use placement::can_execute;
 pub use placement::{MemberView, MemberViews, successor};
 pub use relocations::MoveOutcome;
+pub(crate) use standbys::ZONE_LABEL;
 pub use standbys::{choose_grantors, choose_standbys};
 pub use view::{
     AppView, Condition, EXIT_UNKNOWN, FetchState, FetchView, HostResource, JobKind, JobRuns, Need,

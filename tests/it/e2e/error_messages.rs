@@ -221,3 +221,21 @@ fn home_folder_without_write_permission_is_reported() {
     );
     fs::set_permissions(&home, fs::Permissions::from_mode(0o755)).unwrap();
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh"]
+fn habits_from_docker_get_the_right_command() {
+    let sandbox = Sandbox::new();
+    for (line, advice) in [
+        ("run -v data:/data nginx", "`-V` or `--volume`"),
+        ("run alpine ls", "raptor run IMAGE -- COMMAND"),
+        ("run -it alpine", "raptor service run"),
+        ("deploy -d --build", "does this by default"),
+        ("deploy web", "--service web"),
+        ("scale web=3", "raptor service scale"),
+        ("secret set token value", "standard input"),
+        ("ps -a", "stopped services are listed too"),
+    ] {
+        sandbox.raptor(line.split(' ')).run().status(2).stderr_contains(advice);
+    }
+}

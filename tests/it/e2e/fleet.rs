@@ -168,7 +168,7 @@ fn unresponsive_driver_does_not_delay_other_compute_types() {
     sandbox.raptor(["config", "set", "compute_types.slow", &slow.to_string()]).success();
     sandbox.raptor(["scale", "1"]).success();
     wait_until(MENDED, "the driver is called", || asked.exists().then_some(()).ok_or("not yet"));
-    sandbox.raptor(["plan"]).success().stdout_contains("rule default: 1 running, 1 wanted: ok");
+    sandbox.raptor(["plan"]).success().stdout_contains("rule default: 1 running, 1 wanted");
     sandbox.raptor(["scale", "2"]).success();
     wait_for(&sandbox, 2);
     sandbox.raptor(["destroy", "--all", "--yes"]).success();

@@ -238,6 +238,7 @@ impl Agent {
             refutation_time: Duration::ZERO,
             data: BTreeMap::new(),
             drained: BTreeSet::new(),
+            serving: BTreeSet::new(),
             unobserved: BTreeSet::new(),
             started_now: BTreeSet::new(),
             unable_to_plan: BTreeSet::new(),

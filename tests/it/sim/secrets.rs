@@ -68,6 +68,8 @@ fn seen(node: NodeId, name: &Name) -> Member {
         labels: [(ZONE.to_owned(), zone(node).to_owned())].into(),
         restarting_for_ms: None,
         ipv4: None,
+        inside: None,
+        stand_in: false,
     }
 }
 

@@ -12,7 +12,7 @@ use crate::support::wait::wait_until;
 /// Runs at each boot. Each host creates keys of its own; an RSA key is left out, because it takes a second.
 const CREATE_KEYS: &str = r#"mkdir -p /run/sshd /root/.ssh
 chmod 0700 /root/.ssh
-printf '%s\n' "$AUTHORIZED_KEY" >/root/.ssh/authorized_keys
+grep -qsF "$AUTHORIZED_KEY" /root/.ssh/authorized_keys || printf '%s\n' "$AUTHORIZED_KEY" >/root/.ssh/authorized_keys
 for kind in ecdsa ed25519; do
     key=/etc/ssh/ssh_host_${kind}_key
     [ -e "$key" ] || ssh-keygen -q -t "$kind" -N '' -f "$key"

@@ -4,6 +4,7 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::process::Command;
 
+use raptor_machines::config::durations::convert_durations;
 use raptor_machines::config::jsonc;
 use raptor_model::text_decoding::decode;
 use raptor_model::{FieldChange, FieldPath};
@@ -129,13 +130,14 @@ fn read(file: &Path, before: &Value) -> Result<(String, Vec<FieldChange>), CliEr
     let bytes = std::fs::read(file).map_err(|error| CliError::file("read", file, &error))?;
     let text = decode(&bytes)
         .map_err(|error| CliError::config(format!("the configuration cannot be read: {error}")))?;
-    let after: Value = serde_json::from_str(&jsonc::to_json(&text)).map_err(|error| {
+    let mut after: Value = serde_json::from_str(&jsonc::to_json(&text)).map_err(|error| {
         CliError::config(format!("the configuration is not valid JSON: {error}"))
     })?;
     exact(&text)?;
     if !after.is_object() {
         return Err(CliError::config("the configuration must be a JSON object"));
     }
+    convert_durations(&FieldPath::root(), &mut after);
     Ok((text.into_owned(), between(before, &after)))
 }
 

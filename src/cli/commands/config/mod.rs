@@ -1,15 +1,18 @@
 //! `raptor config`: reads the layers of the configuration and its history; `write` changes it.
 
 mod edit;
+pub(super) mod pending;
 mod value;
 pub(super) mod write;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use raptor_agent::configuration_problems;
+use raptor_api::ApiClient;
 use raptor_api::DocumentLogLine;
 use raptor_api::request::{GetDocumentEntry, GetDocumentLog};
+use raptor_machines::config::durations::convert_durations;
 use raptor_machines::config::jsonc::inexact;
 use raptor_machines::config::trust::DIGEST_LENGTH;
 use raptor_model::{FieldChange, FieldPath, Name, NodeId, Timestamp};
@@ -23,6 +26,7 @@ use crate::cli::connect::{Connection, agent};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::input_file::InputFile;
+use crate::cli::operations::pending_edits;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{AlwaysJson, Report, Table, Text};
 use crate::cli::trust;
@@ -31,7 +35,8 @@ use crate::cli::trust;
 ///
 /// The configuration has layers. From weakest to strongest: bundled modules, installed modules,
 /// mutable_config.json, the replicated document. Changes are written to the document, or to
-/// mutable_config.json if there is no cluster yet. A new cluster copies them from there.
+/// mutable_config.json if there is no cluster yet. A new cluster copies them from there. Later edits of that
+/// file are pending until `raptor config apply` applies them.
 ///
 /// What `docker compose config` does is `raptor service config`.
 #[derive(Debug, Subcommand)]
@@ -67,11 +72,11 @@ pub enum ConfigCommand {
   raptor config set default_compute_type docker
   raptor config set mesh '{\"rings\": 4}' --note 'more links'")]
     Set {
-        /// Path: `a.b.c` or `/a/b/c`
-        path: FieldPath,
-        /// A word, or JSON: a number, true, false, a list or an object
+        /// Path: `a.b.c` or `/a/b/c`. `PATH=VALUE` works too
+        path: String,
+        /// A word, a duration such as 30s, or JSON: a number, true, false, a list or an object
         #[arg(allow_hyphen_values = true)]
-        value: String,
+        value: Option<String>,
         #[command(flatten)]
         note: NoteArguments,
     },
@@ -88,13 +93,18 @@ pub enum ConfigCommand {
     #[command(after_long_help = "Examples:
   EDITOR=nano raptor config edit")]
     Edit(NoteArguments),
-    /// Merge a JSON file into the configuration; null deletes a value
+    /// Apply the pending edits of mutable_config.json, or merge another file
     #[command(after_long_help = "Examples:
+  raptor config apply --dry-run      shows the pending edits
+  raptor config apply
   raptor config apply site.json --dry-run
   raptor config apply site.json")]
     Apply {
-        /// JSON file; `-` for standard input
-        file: PathBuf,
+        /// JSON file to merge, in which null deletes a value; `-` for standard input
+        file: Option<PathBuf>,
+        /// Apply pending edits even to keys that were changed in the cluster meanwhile
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         note: NoteArguments,
     },
@@ -186,13 +196,22 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
                 .with_hint("`raptor config show` prints all values")),
         },
         ConfigCommand::Set { path, value, note } => {
-            write::run(globals, vec![set(path, &value)?], note.note).await
+            write::run(globals, vec![assignment(&path, value.as_deref())?], note.note).await
         }
         ConfigCommand::Unset { path, note } => {
             write::run(globals, vec![FieldChange::Unset { path }], note.note).await
         }
         ConfigCommand::Edit(note) => edit::run(globals, note.note).await,
-        ConfigCommand::Apply { file, note } => {
+        ConfigCommand::Apply { file, force, note } => {
+            // Naming this computer's own file must not send its local keys to the cluster.
+            let Some(file) = file.filter(|file| !is_own_file(globals, file)) else {
+                return pending::apply(globals, force, note.note).await;
+            };
+            if force {
+                return Err(CliError::usage(
+                    "--force is only for pending edits; another file always overwrites",
+                ));
+            }
             let patch = configuration::read_patch(InputFile::open(&file)?.path())?;
             let note = note.note.unwrap_or_else(|| format!("apply {}", file.display()));
             write::run(globals, edit::patch(&patch), Some(note)).await
@@ -218,6 +237,25 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
         ConfigCommand::Check { file } => Ok(check(globals, file)?.into()),
         ConfigCommand::Schema => Ok(AlwaysJson(configuration::schema()).into()),
     }
+}
+
+fn is_own_file(globals: &GlobalOptions, file: &Path) -> bool {
+    let own = globals.mutable_config().canonicalize();
+    own.is_ok_and(|own| file.canonicalize().is_ok_and(|file| file == own))
+}
+
+/// Accepts `PATH VALUE` and `PATH=VALUE`.
+fn assignment(first: &str, second: Option<&str>) -> Result<FieldChange, CliError> {
+    let (path, value) = match second {
+        Some(value) => (first, value),
+        None => first.split_once('=').ok_or_else(|| {
+            CliError::usage(format!("the value for {first} is missing"))
+                .with_hint("write `raptor config set PATH VALUE`")
+        })?,
+    };
+    let parsed =
+        path.parse().map_err(|error| CliError::usage(format!("invalid path {path:?}: {error}")))?;
+    set(parsed, value)
 }
 
 fn parse_digest(text: &str) -> Result<String, String> {
@@ -286,6 +324,12 @@ impl ConfigSource {
         Ok(Self { connection: Some(connection), document: Some(document) })
     }
 
+    /// Fails if there is no cluster.
+    pub(super) fn client(&self) -> Result<ApiClient, CliError> {
+        let connection = self.connection.as_ref().ok_or(agent::ConnectError::NoCluster(None))?;
+        Ok(connection.client.clone())
+    }
+
     /// The layer that changes are written to.
     fn own_layer(&self, globals: &GlobalOptions) -> Result<Value, CliError> {
         let layer = if self.document.is_some() { ShownLayer::Document } else { ShownLayer::File };
@@ -299,7 +343,12 @@ async fn read(globals: &GlobalOptions, arguments: &LayerArguments) -> Result<Val
         ShownLayer::Document | ShownLayer::Effective => ConfigSource::open(globals).await?.document,
         ShownLayer::Bundled | ShownLayer::Installed | ShownLayer::File => None,
     };
-    configuration::layer(globals, layer, document.as_ref())
+    match &document {
+        Some(document) if layer == ShownLayer::Effective => {
+            pending_edits::in_force(globals, document)
+        }
+        _ => configuration::layer(globals, layer, document.as_ref()),
+    }
 }
 
 /// The user's own settings without invalid values, so that `apply` accepts them.
@@ -318,10 +367,13 @@ fn exported(globals: &GlobalOptions, sources: &ConfigSource) -> Result<Value, Cl
 /// The change that sets `path` to `text`. Long numbers keep their digits.
 fn set(path: FieldPath, text: &str) -> Result<FieldChange, CliError> {
     let value = value::parse(&path, text)?;
-    Ok(match inexact(value.as_str()) {
-        Some(_) => FieldChange::SetExact { path, value },
-        None => FieldChange::Set { path, value: value.to_value() },
-    })
+    if inexact(value.as_str()).is_some() {
+        return Ok(FieldChange::SetExact { path, value });
+    }
+
+    let mut value = value.to_value();
+    convert_durations(&path, &mut value);
+    Ok(FieldChange::Set { path, value })
 }
 
 /// Refuses a number that would be stored as another one.

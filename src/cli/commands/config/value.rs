@@ -1,5 +1,6 @@
 //! Reads the value of `config set`: JSON, or a bare word where the schema allows a string.
 
+use raptor_machines::config::durations::is_duration;
 use raptor_model::{FieldPath, Json};
 use serde_json::Value;
 
@@ -17,6 +18,10 @@ pub(super) fn parse(path: &FieldPath, text: &str) -> Result<Json, CliError> {
     let expected = match (type_at(&configuration::schema(), path), json) {
         (Some("string"), _) | (None, Err(_)) => return Ok(Json::from(&Value::from(text))),
         (_, Ok(json)) => return Ok(json),
+        _ if is_duration(path) => match humantime::parse_duration(text) {
+            Ok(_) => return Ok(Json::from(&Value::from(text))),
+            Err(_) => "milliseconds, or a duration such as 30s",
+        },
         (Some("boolean"), _) => "true or false",
         (Some("array"), _) => "a list such as '[\"a\", \"b\"]'",
         (Some("object"), _) => "an object such as '{\"a\": 1}'",

@@ -151,8 +151,7 @@ fn remind(globals: &GlobalOptions, changes: &[FieldChange]) -> Result<(), CliErr
     let removed = changes.iter().filter(|change| matches!(change, FieldChange::Unset { .. }));
     for path in removed.map(FieldChange::path).filter(|path| path.find(&file).is_some()) {
         let file = globals.mutable_config();
-        let message =
-            format!("{path} is still set in {}, for commands on this computer", file.display());
+        let message = format!("{path} is still set in {}; remove it there, too", file.display());
         globals.note(&message);
     }
     Ok(())

@@ -15,8 +15,9 @@ use raptor_machines::config::Home;
 use raptor_machines::executor::login_keys::{USER, revocation};
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::spawned_key_file;
+use raptor_model::pool::POOL;
 use raptor_model::secret::{
-    CLUSTER_KEY, OWN_KEYS, PROOF_SECRET, STOLEN_REASON, is_stolen, mark_stolen,
+    CLUSTER_KEY, OWN_KEYS, POOL_KEY, PROOF_SECRET, STOLEN_REASON, is_stolen, mark_stolen,
 };
 use raptor_model::{EventKind, FieldPath, Name, NodeId, SecretExposure, SecretRecords, Timestamp};
 use raptor_planner::services::volumes::data_by_member;
@@ -32,6 +33,7 @@ use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::confirm::agrees;
 use crate::cli::operations::journal::{self, AuditEvent};
+use crate::cli::operations::pool::Pool;
 use crate::cli::operations::secrets;
 use crate::cli::operations::theft::review::{Remedy, Review, reviewed};
 use crate::cli::output::format_duration;
@@ -62,6 +64,8 @@ pub struct LockedOut {
     pub unacknowledged: Vec<String>,
     pub acknowledged: Vec<String>,
     pub replaced: Vec<String>,
+    /// The spare hosts that are not used until they are added again.
+    pub quarantined: BTreeSet<String>,
     /// The new one, if it was replaced.
     pub recovery_key: Option<PathBuf>,
     /// All that remain.
@@ -399,7 +403,35 @@ impl<'g> Lockout<'g> {
             let key = key.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
             self.write("replace the cluster's SSH key", vec![removal, key]).await?;
         }
+        if is_taken(&[SECRETS, POOL_KEY]) || is_stolen(&secrets, POOL_KEY) {
+            done.quarantined = self.replace_pool_key(&written).await?;
+        }
         Ok(())
+    }
+
+    /// Returns the spare hosts that stay quarantined. `written` are the paths that stolen members have changed.
+    async fn replace_pool_key(
+        &self,
+        written: &[Vec<String>],
+    ) -> Result<BTreeSet<String>, CliError> {
+        let mut pool = Pool::read(self.globals, &self.connection.client).await?;
+        if pool.hosts.is_empty() && self.document[SECRETS].get(POOL_KEY).is_none() {
+            return Ok(BTreeSet::new());
+        }
+
+        // A host that the thief has listed would become a full member. But the owner may have added hosts
+        // through the stolen member too, and then this computer knows the list.
+        let untrusted = trust::untrusted(self.globals, &self.document[CONFIG])?;
+        let is_known =
+            untrusted.iter().all(|setting| setting.path.keys() != ["compute_types", POOL]);
+        let is_suspect = |host: &str| {
+            let entry = [CONFIG, "compute_types", POOL, "hosts", host];
+            !is_known
+                && written
+                    .iter()
+                    .any(|path| path.iter().zip(entry).all(|(key, other)| key == other))
+        };
+        pool.lock_out(is_suspect).await
     }
 
     /// A full member had root on those who hold the secrets that it does not. The members replace their own

@@ -41,7 +41,7 @@ function row(member, taskCount, isSelected) {
       <td class="number optional">${milliseconds(member.rtt_ms)}</td>
       <td class="number optional">${taskCount}</td>
       <td class="optional">${member.type}${member.role === "worker" && ", worker"}</td>
-      <td class="optional">${member.compute_type || "–"}</td>
+      <td class="optional">${member.compute_type || "–"}${member.inside && `, inside ${member.inside}`}</td>
       <td class="optional">${member.build}</td>
       <td class="optional wrap"><${Labels} labels=${member.labels} /></td>
     </tr>`;

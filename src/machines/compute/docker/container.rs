@@ -7,7 +7,7 @@ use raptor_model::{ClusterId, Machine, MachineAccess, MachineSpec, RequestId, Ss
 use serde::Deserialize;
 
 pub(super) const REQUEST_LABEL: &str = "raptor.request_id";
-pub(super) const CLUSTER_LABEL: &str = "raptor.cluster";
+pub(crate) const CLUSTER_LABEL: &str = "raptor.cluster";
 pub(super) const NAME_LABEL: &str = "raptor.name";
 const USER_LABEL_PREFIX: &str = "raptor.label.";
 

@@ -630,6 +630,7 @@ mod tests {
     use crate::compute::docker::DockerSettings;
     use crate::compute::local::LocalSettings;
     use crate::compute::plugin::PluginSettings;
+    use crate::compute::pool::PoolSettings;
     use crate::compute::vagrant::VagrantSettings;
     use crate::compute::{DRIVERS, LOCAL_DRIVER};
 
@@ -641,6 +642,7 @@ mod tests {
             (vec!["docker"], generator.subschema_for::<DockerSettings>()),
             (vec!["vagrant"], generator.subschema_for::<VagrantSettings>()),
             (vec!["plugin"], generator.subschema_for::<PluginSettings>()),
+            (vec!["pool"], generator.subschema_for::<PoolSettings>()),
             (CLOUDS.to_vec(), generator.subschema_for::<CloudSettings>()),
         ];
         let mut described: Vec<&str> =

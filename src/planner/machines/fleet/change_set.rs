@@ -58,6 +58,7 @@ impl DocumentEdit {
             node: None,
             lifecycle: Lifecycle {
                 rule: Some(request.rule.clone()),
+                stand_in: request.stand_in,
                 lease: Some(CreationLease { holder: request.holder, at: now, attempt: 0 }),
                 driver_scope: Some(request.scope.clone()),
                 expires_at: request.expires_at,

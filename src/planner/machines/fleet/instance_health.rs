@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raptor_model::pool::POOL;
 use raptor_model::{MachineRecord, RequestId, Timestamp};
 
 use crate::machines::fleet::plan::{FleetAction, PlanBuilder, PlannedAction};
@@ -34,6 +35,10 @@ pub(super) fn check_health(builder: &mut PlanBuilder<'_>) {
     let mut asked = BTreeSet::new();
     for unit in builder.units.clone() {
         let Some((request_id, record)) = unit.ours() else { continue };
+        // Nothing can tell a spare host that is off from one behind a network partition.
+        if record.compute_type == POOL {
+            continue;
+        }
         let stopped_at = record.lifecycle.stopped_at;
         let is_noted = stopped_at.is_some();
         match unit.state {

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raptor_model::pool::POOL;
 use raptor_model::{CreationLease, MachineRecord, RequestId, Role, ScalingRule, Status};
 
 use crate::machines::fleet::plan::{BlockReason, FleetAction, PlanBuilder};
@@ -121,6 +122,8 @@ fn create(
     let (name, rule) = (unit.name.clone(), record.lifecycle.rule.as_deref());
     let known_for = view.lease_known_for.get(&request_id).copied().unwrap_or_default();
     let lease_time = Duration::from_millis(view.limits.lease_ms);
+    // Members that plan at the same time choose the same spare host, and only one claim succeeds there.
+    let may_be_surplus = rule.is_some() && lease.attempt == 0 && record.compute_type != POOL;
     if lease.holder == view.me {
         if view.busy.contains(&request_id) {
             if known_for * 2 >= lease_time {
@@ -133,7 +136,7 @@ fn create(
             }
         } else if known_for >= lease_time * ATTEMPTS_MAX {
             give_up(builder, unit, request_id, rule, "its compute type does not answer");
-        } else if rule.is_some() && lease.attempt == 0 && !has_propagated(view, known_for) {
+        } else if may_be_surplus && !has_propagated(view, known_for) {
             let message = format!("{name} is created once the other members know of it");
             builder.wait(rule, BlockReason::Stabilizing, message);
         } else {
@@ -229,8 +232,13 @@ pub(super) fn surplus(builder: &PlanBuilder<'_>) -> BTreeSet<RequestId> {
     if surplus.is_empty() {
         return surplus;
     }
-    for rule in builder.view.rules.values() {
-        for request_id in needed(builder, rule) {
+    for (name, rule) in &builder.view.rules {
+        let counted = builder.counted(rule);
+        // A request that replaces a stand-in is needed too.
+        let mut lasting = counted.clone();
+        lasting.retain(|index| !builder.units[*index].is_temporary(builder.view, name));
+
+        for request_id in [counted, lasting].iter().flat_map(|units| needed(builder, rule, units)) {
             surplus.remove(&request_id);
         }
     }
@@ -239,10 +247,11 @@ pub(super) fn surplus(builder: &PlanBuilder<'_>) -> BTreeSet<RequestId> {
 
 /// The machines in creation that `rule` needs to fill its shortage. Those that a person creates come first:
 /// they are not withdrawn.
-fn needed(builder: &PlanBuilder<'_>, rule: &ScalingRule) -> Vec<RequestId> {
-    let (mut there, mut coming) = (0, Vec::new());
-    for index in builder.counted(rule) {
-        let unit = &builder.units[index];
+fn needed(builder: &PlanBuilder<'_>, rule: &ScalingRule, counted: &[usize]) -> Vec<RequestId> {
+    let mut there = 0;
+    let mut coming = Vec::new();
+    for index in counted {
+        let unit = &builder.units[*index];
         match unit.state {
             MachinePhase::Creating => {
                 let is_asked_for =

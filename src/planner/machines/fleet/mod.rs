@@ -7,11 +7,13 @@
 pub mod assign;
 pub mod change_set;
 pub mod executor;
+pub mod forecast;
 mod instance_health;
 mod leases;
 pub mod plan;
 mod removal;
 mod scaling;
+pub mod sources;
 pub mod view;
 
 #[cfg(test)]

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use raptor_model::{
-    Labels, Name, NodeId, PlanAction, RequestId, Role, ScalingRule, Status, Timestamp,
-};
+use raptor_model::display::abridged_list;
+use raptor_model::{Labels, Name, NodeId, PlanAction, RequestId, Role, ScalingRule, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::machines::fleet::assign::{EligibleMembers, choose, choose_staying};
+use crate::machines::fleet::forecast::{NAMES_SHOWN, Replacements};
 use crate::machines::fleet::removal;
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState, inventory};
 
@@ -102,6 +102,11 @@ pub struct MachineRequest {
     /// The scope in which that member uses the compute type.
     pub scope: String,
     pub expires_at: Option<Timestamp>,
+    /// See [`raptor_model::Lifecycle::stand_in`].
+    #[serde(default)]
+    pub stand_in: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spare_host: Option<String>,
 }
 
 impl fmt::Display for FleetAction {
@@ -109,11 +114,12 @@ impl fmt::Display for FleetAction {
         match self {
             Self::RequestMachine(request) => {
                 // Each run of the planner draws another name, so the one that comes is not known yet.
-                write!(
-                    formatter,
-                    "create a machine on {} as {}",
-                    request.compute_type, request.server_type
-                )
+                let MachineRequest { compute_type, server_type, .. } = request.as_ref();
+                if let Some(host) = &request.spare_host {
+                    return write!(formatter, "take over the spare host {host} as {server_type}");
+                }
+                let kind = if request.stand_in { "stand-in" } else { "machine" };
+                write!(formatter, "create a {kind} on {compute_type} as {server_type}")
             }
             Self::CreateMachine { name, .. } => write!(formatter, "create {name}"),
             Self::RenewLease { name, .. } => write!(formatter, "continue to create {name}"),
@@ -214,9 +220,25 @@ pub struct RuleState {
     pub min: u32,
     pub max: Option<u32>,
     pub note: String,
+    /// How many of the running members are stand-ins.
+    #[serde(default)]
+    pub stand_ins: u32,
+    /// Only a plan for an operator has this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replacements: Option<Replacements>,
 }
 
 impl RuleState {
+    /// Says which machines could not be replaced. Returns `None` if all could be, or if that is not known yet.
+    pub fn replacement_warning(&self) -> Option<String> {
+        let replacements = self.replacements.as_ref()?;
+        if replacements.is_provisional || replacements.irreplaceable.is_empty() {
+            return None;
+        }
+        let names = abridged_list(&replacements.irreplaceable, NAMES_SHOWN);
+        Some(format!("no other member could create a replacement for {names}"))
+    }
+
     /// Whether the number of members is right.
     pub fn holds(&self) -> bool {
         self.alive >= self.min && self.surplus() == 0
@@ -240,8 +262,11 @@ pub struct FleetPlan {
 
 impl fmt::Display for RuleState {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { rule, alive, coming, leaving, min, max, note } = self;
+        let Self { rule, alive, coming, leaving, min, max, note, stand_ins, .. } = self;
         write!(formatter, "rule {rule}: {alive} running, ")?;
+        if *stand_ins > 0 {
+            write!(formatter, "{stand_ins} of them standing in, ")?;
+        }
         match max {
             Some(max) if max == min => write!(formatter, "{min} wanted")?,
             Some(max) => write!(formatter, "{min} to {max} wanted")?,
@@ -257,6 +282,10 @@ impl fmt::Display for RuleState {
             write!(formatter, ": {} missing", min - alive)?;
         } else if self.surplus() > 0 {
             write!(formatter, ": {} too many", self.surplus())?;
+        } else if let Some(warning) = self.replacement_warning() {
+            write!(formatter, ", but {warning}")?;
+        } else if self.replacements.as_ref().is_some_and(|found| !found.irreplaceable.is_empty()) {
+            write!(formatter, "; the members are still checking who could replace them")?;
         } else {
             write!(formatter, ": ok")?;
         }
@@ -265,6 +294,14 @@ impl fmt::Display for RuleState {
 }
 
 impl FleetPlan {
+    /// The machines that the plan requests.
+    pub fn requests(&self) -> impl Iterator<Item = &MachineRequest> {
+        self.actions.iter().filter_map(|planned| match &planned.action {
+            FleetAction::RequestMachine(request) => Some(request.as_ref()),
+            _ => None,
+        })
+    }
+
     /// Whether there is nothing to do, now or soon.
     pub fn is_calm(&self) -> bool {
         self.actions.is_empty()
@@ -276,6 +313,9 @@ impl fmt::Display for FleetPlan {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         for state in &self.rules {
             writeln!(formatter, "{state}")?;
+            for source in state.replacements.iter().flat_map(|replacements| &replacements.sources) {
+                writeln!(formatter, "rule {} can use {source}", state.rule)?;
+            }
         }
         for PlannedAction { action, by_name, rule, reason, .. } in &self.actions {
             match rule {
@@ -352,6 +392,10 @@ impl<'v> PlanBuilder<'v> {
 
     pub(super) fn wait(&mut self, rule: Option<&str>, why: BlockReason, message: String) {
         self.plan.waits.push(BlockedAction { rule: rule.map(str::to_owned), why, message });
+    }
+
+    pub(super) fn stays(&self, node: &NodeId) -> bool {
+        !self.going.contains(node)
     }
 
     /// The member that handles `subject`, not `except`.
@@ -435,15 +479,17 @@ fn state(name: &str, rule: &ScalingRule, units: &[MachineState<'_>]) -> RuleStat
         min: rule.min,
         max: rule.max,
         note: rule.note.clone(),
+        stand_ins: 0,
+        replacements: None,
     };
     for unit in units.iter().filter(|unit| rule.counts(*unit)) {
-        let is_running = unit
-            .member
-            .is_some_and(|member| matches!(member.status, Status::Alive | Status::Suspect));
         match unit.state {
-            MachinePhase::Alive | MachinePhase::Suspect => state.alive += 1,
+            MachinePhase::Alive | MachinePhase::Suspect => {
+                state.alive += 1;
+                state.stand_ins += u32::from(unit.is_stand_in());
+            }
             MachinePhase::Creating => state.coming += 1,
-            MachinePhase::Destroying if is_running => state.leaving += 1,
+            MachinePhase::Destroying if unit.is_running() => state.leaving += 1,
             _ => {}
         }
     }

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raptor_model::pool::{POOL, SpareState};
 use raptor_model::{Name, PlanAction, RequestId, Status};
 
 use crate::machines::fleet::assign::choose;
@@ -16,6 +17,9 @@ use crate::machines::fleet::view::{
 };
 
 const OVERDUE_AFTER: Duration = Duration::from_secs(60);
+
+/// How long the tasks of a stand-in may take to start elsewhere before it is removed with them.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How often each compute type is asked for its machines.
 const LIST_INTERVAL: Duration = Duration::from_secs(60);
@@ -52,6 +56,12 @@ pub(super) fn remove_marked(builder: &mut PlanBuilder<'_>) {
             {
                 let message =
                     format!("{} is to be removed, once the other members know of it", unit.name);
+                let rule = unit.record.and_then(|record| record.lifecycle.rule.as_deref());
+                builder.wait(rule, BlockReason::Stabilizing, message);
+            }
+            (Some(request_id), _) if is_draining(builder, &unit, request_id) => {
+                let message =
+                    format!("{} is removed once its tasks run on other members", unit.name);
                 let rule = unit.record.and_then(|record| record.lifecycle.rule.as_deref());
                 builder.wait(rule, BlockReason::Stabilizing, message);
             }
@@ -100,6 +110,15 @@ fn is_undecided(builder: &PlanBuilder<'_>, unit: &MachineState<'_>) -> bool {
         && lives
         && !is_expired(view, unit)
         && !view.limits.paused
+}
+
+/// The coordinator treats a marked stand-in as drained, and moves its tasks away.
+fn is_draining(builder: &PlanBuilder<'_>, unit: &MachineState<'_>, request_id: RequestId) -> bool {
+    let view = builder.view;
+    unit.is_stand_in()
+        && is_undecided(builder, unit)
+        && unit.node.is_some_and(|node| view.serving.contains(&node))
+        && view.mark_known_for.get(&request_id).is_none_or(|known_for| *known_for < DRAIN_TIMEOUT)
 }
 
 /// Whether this member has known the mark of a machine for long enough. Two members that found a surplus at
@@ -279,16 +298,22 @@ pub(super) fn expire(builder: &mut PlanBuilder<'_>) {
 /// Plans regular lists of this member's compute types, and handles unknown machines on them.
 pub(super) fn handle_orphans(builder: &mut PlanBuilder<'_>) {
     let view = builder.view;
-    let own = view.members.get(&view.me).filter(|seen| seen.can_act());
-    let Some(drives) = own.and_then(|seen| seen.drives.as_ref()) else { return };
-    if view.rules.is_empty() {
-        return;
-    }
-    for (compute_type, scope) in drives {
-        let subject = format!("{compute_type} {scope}");
-        if choose(&subject, view.drivers(compute_type, Some(scope))) != Some(view.me) {
+    let Some(own) = view.members.get(&view.me).filter(|seen| seen.can_act()) else { return };
+    for (compute_type, scope) in own.drives.iter().flatten() {
+        let is_responsible = if compute_type == POOL {
+            // Members reach different hosts, and listing them takes a login to each.
+            let states = &own.capacity.spare_hosts;
+            view.unused_spare_hosts()
+                .any(|(name, _)| states.get(name) == Some(&SpareState::Claimed))
+        } else {
+            let subject = format!("{compute_type} {scope}");
+            !view.rules.is_empty()
+                && choose(&subject, view.drivers(compute_type, Some(scope))) == Some(view.me)
+        };
+        if !is_responsible {
             continue;
         }
+
         let listing = view.listings.get(compute_type);
         let orphans = orphans(view, listing);
         let lost = lost(builder, compute_type, scope, listing);
@@ -334,6 +359,11 @@ fn lost(
 ) -> Vec<(RequestId, Name)> {
     let mut lost = Vec::new();
     let Some(listing) = listing else { return lost };
+    // The pool does not list its unreachable hosts.
+    if compute_type == POOL {
+        return lost;
+    }
+
     for unit in &builder.units {
         let Some((request_id, record)) = unit.ours() else { continue };
         let is_evicted = unit.state == MachinePhase::Unmanaged && unit.node.is_some();

@@ -2,48 +2,54 @@
 //!
 //! A rule with too few requests more machines, within the limits. A rule with too many removes those with
 //! a lifetime, then the newest, once the number of members is stable. Those with data of services stay,
-//! because a rule must not delete it.
+//! because a rule must not delete it. Stand-ins are removed as soon as their rule holds without them.
 
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use raptor_model::time::backoff;
+use raptor_model::pool::POOL;
 use raptor_model::{Name, RequestId, Role, ScalingRule, Selectable, Timestamp};
 
 use crate::machines::fleet::assign::new_request_id;
 use crate::machines::fleet::leases;
 use crate::machines::fleet::plan::{BlockReason, FleetAction, MachineRequest, PlanBuilder};
+use crate::machines::fleet::sources::{Obstacle, Source, Supply};
 use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState};
 use crate::machines::spawn::with_suffix;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-const FAILURES_MAX: u32 = 3;
-
-/// Failures older than this do not count.
-const FAILURES_COUNT_FOR: Duration = Duration::from_secs(1_800);
-
-/// Shortest and longest wait before a failed compute type is tried again.
-const BACK_OFF_MIN: Duration = Duration::from_secs(2);
-const BACK_OFF_MAX: Duration = Duration::from_secs(300);
+/// How many more machines a rule needs.
+#[derive(Debug, Clone, Copy)]
+struct Shortage {
+    missing: usize,
+    /// The same if the rule's stand-ins were gone.
+    without_stand_ins: usize,
+}
 
 /// Plans a request for each machine that a rule lacks, within the limits.
 pub(super) fn scale_up(builder: &mut PlanBuilder<'_>) {
     for (name, rule) in &builder.view.rules {
-        let lacking = lacking(builder, name, rule);
-        if lacking > 0 {
-            request_machines(builder, name, rule, lacking);
+        let shortage = shortage(builder, name, rule);
+        if shortage.without_stand_ins > 0 {
+            request_machines(builder, name, rule, shortage);
         }
     }
 }
 
-/// How many machines `rule` lacks. The plan lists the members that may still come back.
-fn lacking(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRule) -> u32 {
-    let (mut held, mut doubtful) = (0, Vec::new());
+/// Also adds the members that may still come back to the plan.
+fn shortage(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRule) -> Shortage {
+    let mut held = 0;
+    let mut stand_ins = 0;
+    let mut doubtful = Vec::new();
     for index in builder.counted(rule) {
         let unit = &builder.units[index];
         match unit.state {
-            MachinePhase::Alive | MachinePhase::Creating => held += 1,
+            MachinePhase::Alive => {
+                held += 1;
+                stand_ins += usize::from(unit.is_temporary(builder.view, name));
+            }
+            MachinePhase::Creating => held += 1,
             MachinePhase::Suspect
             | MachinePhase::Unreachable { .. }
             | MachinePhase::Restarting { .. } => {
@@ -56,23 +62,21 @@ fn lacking(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRule) -> u32
             | MachinePhase::Unmanaged => {}
         }
     }
-    held += requested_for(builder, rule) + u32::try_from(builder.kept(rule)).unwrap_or(u32::MAX);
-    let missing = rule.min.saturating_sub(held);
-    let shown = doubtful.len().min(usize::try_from(missing).unwrap_or(usize::MAX));
-    for index in &doubtful[..shown] {
+
+    // Machines that earlier rules have requested may also count for this rule.
+    held += builder.plan().requests().filter(|request| rule.counts(*request)).count();
+    held += builder.kept(rule);
+
+    let wanted = rule.min as usize;
+    for index in doubtful.iter().take(wanted.saturating_sub(held)) {
         wait_for_recovery(builder, name, *index);
     }
-    missing.saturating_sub(u32::try_from(doubtful.len()).unwrap_or(u32::MAX))
-}
 
-/// Machines requested for earlier rules that also count for this one.
-fn requested_for(builder: &PlanBuilder<'_>, rule: &ScalingRule) -> u32 {
-    let counts = |action: &FleetAction| match action {
-        FleetAction::RequestMachine(request) => rule.counts(request.as_ref()),
-        _ => false,
-    };
-    let requested = builder.plan().actions.iter().filter(|planned| counts(&planned.action));
-    u32::try_from(requested.count()).unwrap_or(u32::MAX)
+    let expected = held + doubtful.len();
+    Shortage {
+        missing: wanted.saturating_sub(expected),
+        without_stand_ins: wanted.saturating_sub(expected - stand_ins),
+    }
 }
 
 fn wait_for_recovery(builder: &mut PlanBuilder<'_>, name: &str, index: usize) {
@@ -115,72 +119,144 @@ fn wait_for_recovery(builder: &mut PlanBuilder<'_>, name: &str, index: usize) {
     builder.wait(Some(name), why, message);
 }
 
-fn request_machines(builder: &mut PlanBuilder<'_>, name: &str, rule: &ScalingRule, lacking: u32) {
+fn request_machines<'v>(
+    builder: &mut PlanBuilder<'v>,
+    name: &str,
+    rule: &'v ScalingRule,
+    shortage: Shortage,
+) {
     let view = builder.view;
-    if let Some(silent) = leases::unreported(view) {
-        let message = format!(
-            "{lacking} more needed; {silent} is still checking where it can create machines"
-        );
-        return builder.wait(Some(name), BlockReason::Stabilizing, message);
-    }
-    let sources = rule.sources(&view.default_compute_type);
-    let source = match source(view, name, &sources) {
-        Ok(source) => source,
-        Err(refusal) => return refuse(builder, name, &sources, lacking, &refusal),
-    };
-    let allowed = allowed(builder, name, rule, lacking);
-    let Some(by) = builder.chosen(&format!("rule {name}"), None) else { return };
-    for index in 0..usize::try_from(allowed).unwrap_or_default() {
-        let request_id = new_request_id(by, name, view.now, index);
-        let holder = builder.chosen_driver(&request_id.to_string(), source, None, None);
-        let scope = holder.and_then(|holder| view.members.get(&holder)?.scope(source));
-        let (Some(holder), Some(scope)) = (holder, scope) else { return };
-        let scope = scope.to_owned();
-        let request = MachineRequest {
-            request_id,
-            name: machine_name(source, request_id),
-            compute_type: source.to_owned(),
-            server_type: rule.server_type().unwrap_or(&view.default_server_type).to_owned(),
-            labels: rule.labels(),
-            role: rule.role,
-            rule: name.to_owned(),
-            holder,
-            scope,
-            expires_at: rule.end_of_machine(view.now),
+    let mut requested = 0;
+
+    // The supply is computed again for each source, because Vagrant and Docker share a member's memory.
+    loop {
+        let missing = shortage.missing.saturating_sub(requested);
+        let Supply { sources, obstacle } = Supply::of(builder, name, rule);
+        let source = sources.into_iter().find(|source| source.free_slots() > 0);
+
+        // A slow check must not cause a stand-in where a better machine is available.
+        let mut checking = leases::unreported(view);
+        if source.as_ref().is_some_and(|source| source.is_stand_in) {
+            checking = view.member_checking_sources().map(Name::to_string);
+        }
+        if let Some(member) = checking {
+            if missing > 0 {
+                let message = format!(
+                    "{missing} more needed; {member} is still checking where it can create machines"
+                );
+                builder.wait(Some(name), BlockReason::Stabilizing, message);
+            }
+            return;
+        }
+
+        let Some(source) = source else {
+            if missing > 0 {
+                explain_shortage(builder, name, rule, missing, obstacle);
+            }
+            return;
         };
-        let reason = format!("{lacking} missing, {} wanted", rule.min);
-        builder.push(by, FleetAction::RequestMachine(Box::new(request)), Some(name), reason);
+
+        let needed = if source.replaces_stand_ins {
+            shortage.without_stand_ins - requested
+        } else {
+            missing
+        };
+        let wanted = needed.min(source.free_slots());
+        if wanted == 0 {
+            return;
+        }
+
+        let reason = if missing > 0 {
+            format!("{} missing, {} wanted", shortage.missing, rule.min)
+        } else {
+            "it replaces a stand-in".to_owned()
+        };
+        let granted = request_from(builder, name, rule, source, wanted, &reason);
+        requested += granted;
+        if granted < wanted || granted == needed {
+            return;
+        }
     }
 }
 
-fn refuse(
+/// Requests up to `wanted` machines, and returns how many the limits have allowed.
+fn request_from(
     builder: &mut PlanBuilder<'_>,
     name: &str,
-    sources: &[&str],
-    lacking: u32,
-    refusal: &SkipReason,
+    rule: &ScalingRule,
+    mut source: Source<'_>,
+    wanted: usize,
+    reason: &str,
+) -> usize {
+    let view = builder.view;
+    let Some(by) = builder.chosen(&format!("rule {name}"), None) else { return 0 };
+    let allowed = allowed(builder, name, rule, u32::try_from(wanted).unwrap_or(u32::MAX)) as usize;
+    let planned = builder.plan().requests().filter(|request| request.rule == name).count();
+    let first_serial = asked_times(view, Some(name)).count() + planned;
+
+    for index in 0..allowed {
+        // The creator does not depend on the time, so that `plan --without` can name it. It does change with
+        // each attempt, so that one broken member cannot block the rule.
+        let serial = first_serial + index;
+        let subject = format!("rule {name} {serial}");
+        let Some(slot) = source.take_slot(&subject, |node| builder.stays(node)) else {
+            return index;
+        };
+
+        let mut request_id = new_request_id(by, name, view.now, serial);
+        if let Some(host) = slot.spare_host {
+            request_id = request_id.bound_to(host);
+        }
+        let request = MachineRequest {
+            request_id,
+            name: machine_name(source.compute_type, request_id),
+            compute_type: source.compute_type.to_owned(),
+            server_type: source.server_type.to_owned(),
+            labels: rule.labels(),
+            role: rule.role,
+            rule: name.to_owned(),
+            holder: slot.creator,
+            scope: slot.scope.to_owned(),
+            expires_at: rule.end_of_machine(view.now),
+            stand_in: source.is_stand_in,
+            spare_host: slot.spare_host.map(str::to_owned),
+        };
+        builder.push(by, FleetAction::RequestMachine(Box::new(request)), Some(name), reason);
+    }
+    allowed
+}
+
+fn explain_shortage(
+    builder: &mut PlanBuilder<'_>,
+    name: &str,
+    rule: &ScalingRule,
+    missing: usize,
+    obstacle: Option<Obstacle<'_>>,
 ) {
-    let listed = sources.join(", ");
-    let (why, message) = match refusal {
-        SkipReason::Undriven => (
-            BlockReason::NoDriver,
-            format!("{lacking} more needed, and no running member can create {listed} machines"),
-        ),
-        SkipReason::FailedMachines(names) => (
-            BlockReason::BackOff,
+    let view = builder.view;
+    let why = if obstacle.is_some() { BlockReason::BackOff } else { BlockReason::NoDriver };
+    let message = match obstacle {
+        None => {
+            let sources = rule.sources(&view.default_compute_type);
+            let has_pool = sources.contains(&POOL) && !view.sources.spare_hosts.is_empty();
+            let hint =
+                if has_pool { "; `raptor pool ls` shows why no spare host is free" } else { "" };
             format!(
-                "{lacking} more needed, but {} failed to join and must be destroyed first; `raptor destroy` does \
-                 that, or says why it cannot",
-                names.join(", ")
-            ),
+                "{missing} more needed, and no running member can create {} machines{hint}",
+                sources.join(", ")
+            )
+        }
+        Some(Obstacle::FailedMachines(names)) => format!(
+            "{missing} more needed, but {} failed to join and must be destroyed first; `raptor destroy` does \
+             that, or says why it cannot",
+            names.join(", ")
         ),
-        SkipReason::BackOff(left) => (
-            BlockReason::BackOff,
+        Some(Obstacle::BackOff { compute_type, left }) => {
             format!(
-                "{lacking} more needed; {listed} failed, next try in {}",
-                format_duration(*left)
-            ),
-        ),
+                "{missing} more needed; {compute_type} failed, next try in {}",
+                format_duration(left)
+            )
+        }
     };
     builder.wait(Some(name), why, message);
 }
@@ -209,17 +285,27 @@ impl Selectable for MachineRequest {
 pub(super) fn scale_down(builder: &mut PlanBuilder<'_>) {
     let mut retired = Vec::new();
     for (name, rule) in &builder.view.rules {
-        let Some(max) = rule.max else { continue };
         let counted = builder.counted(rule);
         let mut alive = counted.clone();
         alive.retain(|index| {
             builder.units[*index].state == MachinePhase::Alive && !retired.contains(index)
         });
-        let most = usize::try_from(max).unwrap_or(usize::MAX);
-        if alive.len() <= most || !is_stable(builder, name, &counted, alive.len() - most) {
-            continue;
+
+        // Stand-ins go first, and on their own, because another surplus machine may be their host.
+        let is_temporary = |unit: &MachineState<'_>| unit.is_temporary(builder.view, name);
+        let running = alive.len();
+        let has_stand_ins =
+            builder.units.iter().any(|unit| is_temporary(unit) && unit.is_running());
+        let surplus = if has_stand_ins {
+            alive.retain(|index| is_temporary(&builder.units[*index]));
+            running.saturating_sub(rule.min as usize).min(alive.len())
+        } else {
+            rule.max.map_or(0, |max| running.saturating_sub(max as usize))
+        };
+
+        if surplus > 0 && is_stable(builder, name, &counted, surplus) {
+            retired.extend(retire(builder, name, alive, surplus, running - surplus));
         }
-        retired.extend(retire(builder, name, alive, most));
     }
 }
 
@@ -258,15 +344,15 @@ fn expires(unit: &MachineState<'_>) -> bool {
     unit.record.is_some_and(|record| record.lifecycle.expires_at.is_some())
 }
 
-/// Marks those of `alive` beyond `most` for removal, and returns them: first those with a lifetime, or the
-/// cluster could be left with machines that all expire; then the newest.
+/// Marks `surplus` of `alive` for removal so that `most` stay, and returns them: first those with a lifetime, or
+/// the cluster could be left with machines that all expire; then the newest.
 fn retire(
     builder: &mut PlanBuilder<'_>,
     name: &str,
     mut alive: Vec<usize>,
+    surplus: usize,
     most: usize,
 ) -> Vec<usize> {
-    let surplus = alive.len() - most;
     alive.sort_by_key(|index| {
         let unit = &builder.units[*index];
         Reverse((expires(unit), unit.born_at, unit.request_id, unit.node))
@@ -274,7 +360,13 @@ fn retire(
     let is_mixed = alive
         .windows(2)
         .any(|pair| expires(&builder.units[pair[0]]) != expires(&builder.units[pair[1]]));
-    let first = if is_mixed { "those with a lifetime" } else { "the newest" };
+    let first = if alive.iter().all(|index| builder.units[*index].is_stand_in()) {
+        "stand-ins"
+    } else if is_mixed {
+        "those with a lifetime"
+    } else {
+        "the newest"
+    };
     let (mut retired, mut acts, mut needed, mut holding) = (Vec::new(), Vec::new(), None, None);
     for index in alive {
         if retired.len() == surplus {
@@ -379,13 +471,9 @@ pub(super) fn allowed(
         return 0;
     }
     let in_hour = |mine: bool| count(asked(mine).filter(|time| view.since(*time) < HOUR));
-    let planned = builder
-        .plan()
-        .actions
-        .iter()
-        .filter(|planned| matches!(planned.action, FleetAction::RequestMachine(_)));
-    let planned = count(planned);
-    let by_rule = rule.max_creates_per_hour.saturating_sub(in_hour(true));
+    let planned = count(builder.plan().requests());
+    let planned_for_rule = count(builder.plan().requests().filter(|request| request.rule == name));
+    let by_rule = rule.max_creates_per_hour.saturating_sub(in_hour(true) + planned_for_rule);
     let by_fleet = view.limits.max_creates_per_hour.saturating_sub(in_hour(false) + planned);
     let by_maximum = view.limits.max.saturating_sub(count(builder.units.iter()) + planned);
     let allowed = wanted.min(by_rule).min(by_fleet).min(by_maximum);
@@ -419,80 +507,6 @@ fn asked_times<'v>(
     let there = view.machines.values().map(|record| (&record.lifecycle.rule, record.created_at));
     let gone = view.tombstones.values().map(|tombstone| (&tombstone.rule, tombstone.created_at));
     there.chain(gone).filter(move |(of, _)| serves(of)).map(|(_, time)| time)
-}
-
-pub(super) enum SkipReason {
-    /// No member can use it.
-    Undriven,
-    /// It failed; it is tried again after this time.
-    BackOff(Duration),
-    /// Too many machines whose creation failed still exist. These are their names.
-    FailedMachines(Vec<String>),
-}
-
-/// Names the machines that `rule` has failed to create with `source`, and that are not destroyed yet.
-fn failed_machines(view: &FleetView, rule: &str, source: &str) -> Vec<String> {
-    let mut names = Vec::new();
-    for record in view.machines.values().filter(|record| record.compute_type == source) {
-        let lifecycle = &record.lifecycle;
-        let has_failed = lifecycle.ending().is_some_and(|mark| mark.failed);
-        // The machines on a dead host must not keep the survivors from replacing them.
-        let is_driven = || view.drivers(source, lifecycle.driver_scope.as_deref()).next().is_some();
-        if has_failed && lifecycle.rule.as_deref() == Some(rule) && is_driven() {
-            names.push(record.name.to_string());
-        }
-    }
-    names
-}
-
-/// The compute type for the next machine: the first that a member can use and that has not failed repeatedly.
-/// Otherwise the reason why there is none.
-pub(super) fn source<'r>(
-    view: &FleetView,
-    name: &str,
-    sources: &[&'r str],
-) -> Result<&'r str, SkipReason> {
-    let mut refusal = SkipReason::Undriven;
-    for source in sources {
-        if view.drivers(source, None).next().is_none() {
-            continue;
-        }
-
-        // A machine that may have data is kept. Without this limit, a failing rule would rent more and more.
-        let failed = failed_machines(view, name, source);
-        if count(failed.iter()) >= FAILURES_MAX {
-            refusal = SkipReason::FailedMachines(failed);
-            continue;
-        }
-
-        let (failures, left) = failures(view, name, source);
-        if left.is_zero() {
-            return Ok(source);
-        }
-        refusal = match refusal {
-            SkipReason::BackOff(earlier) => SkipReason::BackOff(earlier.min(left)),
-            SkipReason::Undriven | SkipReason::FailedMachines(_) => SkipReason::BackOff(left),
-        };
-        if failures < FAILURES_MAX {
-            break;
-        }
-    }
-    Err(refusal)
-}
-
-/// How often a compute type failed recently, and how long until it is tried again.
-fn failures(view: &FleetView, name: &str, source: &str) -> (u32, Duration) {
-    let failed = view.tombstones.values().filter(|tombstone| {
-        tombstone.failed
-            && tombstone.rule.as_deref() == Some(name)
-            && tombstone.compute_type == source
-            && view.since(tombstone.at) < FAILURES_COUNT_FOR
-    });
-    let times: Vec<Duration> = failed.map(|tombstone| view.since(tombstone.at)).collect();
-    let failures = count(times.iter());
-    let Some(last) = times.into_iter().min() else { return (0, Duration::ZERO) };
-    let wait = backoff(BACK_OFF_MIN, BACK_OFF_MAX, failures.saturating_sub(1));
-    (failures, wait.saturating_sub(last))
 }
 
 fn count(items: impl Iterator) -> u32 {

@@ -9,8 +9,10 @@ use raptor_model::{
     ScalingRule, Status, Timestamp,
 };
 
+use crate::computers::Computers;
 use crate::machines::fleet::plan::FleetPlan;
 use crate::machines::fleet::reconcile;
+use crate::machines::fleet::sources::{Capacity, SourceSettings};
 use crate::machines::fleet::view::{DriverListing, FleetView, ListedMachine, SeenMember};
 
 pub(super) const NOW: Timestamp = Timestamp::from_millis(1_795_246_200_000);
@@ -44,6 +46,9 @@ impl FleetScenario {
             limits: FleetLimits::default(),
             default_compute_type: "local".to_owned(),
             default_server_type: "headless".to_owned(),
+            sources: SourceSettings::default(),
+            computers: Computers::default(),
+            serving: BTreeSet::new(),
             machines: BTreeMap::new(),
             tombstones: BTreeMap::new(),
             members: BTreeMap::new(),
@@ -89,6 +94,7 @@ impl FleetScenario {
             server_type: "headless".to_owned(),
             labels: BTreeMap::new(),
             drives: Some(BTreeMap::from([("local".to_owned(), HERE.to_owned())])),
+            capacity: Capacity::default(),
             is_restarting: false,
         };
         self.0.machines.insert(request_id(number), record);

@@ -381,4 +381,5 @@ pub(crate) mod probes;
 pub(crate) mod removal;
 mod requests;
 mod restarts;
+mod sources;
 mod suspects;

@@ -6,12 +6,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raptor_model::pool::{POOL, SpareHost, machine_on};
 use raptor_model::{
     FleetLimits, Labels, MachineRecord, MachineRecords, Name, NodeId, RequestId, Role,
     ScalingRules, Selectable, Status, Timestamp, Tombstones, is_mass_failure,
 };
 
+use crate::computers::Computers;
 use crate::machines::cluster_state::ADOPTED;
+use crate::machines::fleet::sources::{Capacity, SourceSettings};
+
+/// How long a member may take to check all its drivers and spare hosts. Vagrant needs seconds to start.
+pub const SOURCE_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct FleetView {
@@ -25,6 +31,8 @@ pub struct FleetView {
     pub default_compute_type: String,
     /// Server type for rules without one.
     pub default_server_type: String,
+    pub sources: SourceSettings,
+    pub computers: Computers,
     pub machines: MachineRecords,
     pub tombstones: Tombstones,
     /// The members in the document, without evicted ones.
@@ -43,6 +51,8 @@ pub struct FleetView {
     pub busy: BTreeSet<RequestId>,
     /// The members that have data of services, and a list of it for people.
     pub data: BTreeMap<NodeId, String>,
+    /// The members that run tasks.
+    pub serving: BTreeSet<NodeId>,
     /// Time since the members last changed.
     pub settled_for: Duration,
     /// How long this member has known that there is something to manage.
@@ -67,6 +77,7 @@ pub struct SeenMember {
     /// The compute types that it can use, and the scope of each; none from a member that does not manage the
     /// fleet.
     pub drives: Option<BTreeMap<String, String>>,
+    pub capacity: Capacity,
     /// Whether it announced a restart: its machine reboots, or its service was stopped.
     pub is_restarting: bool,
 }
@@ -105,12 +116,44 @@ impl FleetView {
         members.chain(self.rules.values().map(|rule| rule.role)).any(Role::is_worker)
     }
 
-    /// Whether there are no rules, no machine to remove, and none that expires.
+    /// Whether there are no rules and no spare hosts, and no machine expires, stands in or must be removed.
     pub fn has_nothing_to_tend(&self) -> bool {
-        let is_left_alone = |one: &MachineRecord| {
-            one.lifecycle.removal.is_none() && one.lifecycle.expires_at.is_none()
+        let is_left_alone = |MachineRecord { lifecycle, .. }: &MachineRecord| {
+            lifecycle.removal.is_none() && lifecycle.expires_at.is_none() && !lifecycle.stand_in
         };
-        self.rules.is_empty() && self.machines.values().all(is_left_alone)
+        self.rules.is_empty()
+            && self.sources.spare_hosts.is_empty()
+            && self.machines.values().all(is_left_alone)
+    }
+
+    pub(super) fn is_stand_in(&self, member: &SeenMember) -> bool {
+        let record = member.request_id.and_then(|request_id| self.machines.get(&request_id));
+        record.is_some_and(|record| record.lifecycle.stand_in)
+    }
+
+    /// The spare hosts for which the document has no machine.
+    pub fn unused_spare_hosts(&self) -> impl Iterator<Item = (&String, &SpareHost)> {
+        self.sources
+            .spare_hosts
+            .iter()
+            .filter(|(name, _)| machine_on(&self.machines, name).is_none())
+    }
+
+    /// A member that has not yet reported everything that it can create, while it still may.
+    pub(super) fn member_checking_sources(&self) -> Option<&Name> {
+        let is_checking = |member: &SeenMember| {
+            let is_unchecked = |name| !member.capacity.spare_hosts.contains_key(name);
+            member.drives.is_none()
+                || member.capacity.is_checking_drivers
+                || (member.scope(POOL).is_some()
+                    && self.unused_spare_hosts().any(|(name, _)| is_unchecked(name)))
+        };
+        self.members
+            .values()
+            .filter(|member| member.role == Role::Full && member.status == Status::Alive)
+            .filter(|member| self.tended_for.min(member.status_for) < SOURCE_CHECK_TIMEOUT)
+            .find(|member| is_checking(member))
+            .map(|member| &member.name)
     }
 
     /// Time since `time`. A time in the future, beyond normal clock differences, counts as long ago: a wrong
@@ -246,6 +289,21 @@ impl<'v> MachineState<'v> {
     pub(super) fn ours(&self) -> Option<(RequestId, &'v MachineRecord)> {
         let record = self.record.filter(|record| record.compute_type != ADOPTED)?;
         Some((self.request_id?, record))
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.member.is_some_and(|member| matches!(member.status, Status::Alive | Status::Suspect))
+    }
+
+    pub(super) fn is_stand_in(&self) -> bool {
+        self.record.is_some_and(|record| record.lifecycle.stand_in)
+    }
+
+    /// Whether the rule `name` removes this machine as soon as it has a better one. A stand-in with data stays.
+    pub(super) fn is_temporary(&self, view: &FleetView, name: &str) -> bool {
+        self.is_stand_in()
+            && self.record.is_some_and(|record| record.lifecycle.rule.as_deref() == Some(name))
+            && self.node.is_none_or(|node| !view.data.contains_key(&node))
     }
 
     pub(super) fn labels(&self) -> Option<&'v Labels> {

@@ -5,31 +5,36 @@ use std::time::Duration;
 use raptor_model::NodeId;
 
 use crate::services::plan::view::{AppView, ProgramState, TaskState, TaskView, Traffic};
-use crate::services::plan::{MemberViews, Step, plan};
+use crate::services::plan::{MemberViews, ServicePlan, Step, plan};
 
 /// Longer than any new task is watched.
 const LONG: Duration = Duration::from_secs(86_400);
 
 /// Most rounds. An app with a thousand tasks takes a few thousand.
-const ROUNDS_MAX: usize = 10_000;
+pub(super) const ROUNDS_MAX: usize = 10_000;
 
 /// The steps in their order. Each new task is ready at once.
 pub fn dry_run(mut view: AppView, members: &MemberViews) -> Vec<Step> {
     let mut steps = Vec::new();
     for _ in 0..ROUNDS_MAX {
         let plan = plan(&view, members);
-        let is_idle = plan.steps.is_empty() && plan.job_runs.is_empty();
-        view.job_runs.extend(plan.job_runs);
-        view.volumes.extend(plan.volumes);
-        for step in &plan.steps {
-            perform(&mut view, step);
-        }
+        let has_changed = assume_success(&mut view, &plan);
         steps.extend(plan.steps);
-        if !pass_time(&mut view) && is_idle {
+        if !has_changed {
             break;
         }
     }
     steps
+}
+
+/// Changes `view` as if all steps of `plan` had succeeded. Returns `false` if there was nothing left to do.
+pub(super) fn assume_success(view: &mut AppView, plan: &ServicePlan) -> bool {
+    view.job_runs.extend(plan.job_runs.clone());
+    view.volumes.extend(plan.volumes.clone());
+    for step in &plan.steps {
+        perform(view, step);
+    }
+    pass_time(view) || !plan.steps.is_empty() || !plan.job_runs.is_empty()
 }
 
 fn perform(view: &mut AppView, step: &Step) {

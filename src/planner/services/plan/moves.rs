@@ -194,9 +194,10 @@ impl<'a> MovePlanner<'a> {
         standbys: &BTreeSet<NodeId>,
     ) -> Result<(NodeId, Name), String> {
         let mut others: Vec<(&NodeId, &MemberView)> = self.members.iter().collect();
-        // Data cannot leave a worker again, so only a person sends it there.
+        // Data cannot leave a worker again, and would pin a stand-in. Only an operator sends it there.
         others.retain(|(node, member)| {
-            **node != source && wanted.map_or(!member.role.is_worker(), |it| it == **node)
+            let is_eligible = !member.role.is_worker() && !member.is_stand_in;
+            **node != source && wanted.map_or(is_eligible, |wanted| wanted == **node)
         });
         // A member rejects a volume whose name another app uses there.
         let is_occupied = |node: NodeId| {

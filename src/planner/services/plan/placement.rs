@@ -18,6 +18,10 @@ pub struct MemberView {
     pub name: Name,
     pub labels: Labels,
     pub role: Role,
+    /// Equal for members that share a computer. See [`crate::computers::Computers::representative`].
+    pub computer: NodeId,
+    /// See [`raptor_model::Lifecycle::stand_in`].
+    pub is_stand_in: bool,
     /// Whether its own file says that it takes no tasks.
     pub refuses_tasks: bool,
     pub is_alive: bool,
@@ -55,6 +59,14 @@ impl MemberView {
         !self.refuses_tasks && target.placement.allows(&member, &self.architecture)
     }
 
+    /// Data would keep a stand-in from being removed, so it gets data only if the service's placement names it.
+    pub(super) fn may_hold_data_of(&self, target: &ServiceTarget) -> bool {
+        let has_data = target.has_data || target.is_bound();
+        !self.is_stand_in
+            || !has_data
+            || target.placement.members.iter().any(|name| name == self.name.as_str())
+    }
+
     /// Whether the image exists for its architecture.
     pub(super) fn can_execute(&self, target: &ServiceTarget) -> bool {
         let (own, wanted) = (self.architecture.as_str(), &target.placement.architectures);
@@ -69,6 +81,18 @@ impl MemberView {
     pub(super) fn is_open(&self) -> bool {
         self.is_alive && !self.is_drained
     }
+}
+
+/// How many replicas of one service would fail together with another replica. Less is better.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Crowding {
+    pub(super) on_computer: usize,
+    pub(super) on_member: usize,
+}
+
+pub(super) fn shares_computer(members: &MemberViews, one: NodeId, other: NodeId) -> bool {
+    let computer = |node| members.get(&node).map_or(node, |member| member.computer);
+    computer(one) == computer(other)
 }
 
 /// A 64-bit architecture also runs the programs of its 32-bit form.
@@ -366,7 +390,7 @@ impl<'a> Placer<'a> {
         let mut without = self.clone();
         without.release(replica);
         let best = without.best(replica.0, target, &[]).ok()?;
-        (without.count(best, replica.0) < without.count(from, replica.0)).then_some(best)
+        (without.crowding(best, replica.0) < without.crowding(from, replica.0)).then_some(best)
     }
 
     /// The member to which data binds the task of a slot; none if there is no data yet.
@@ -442,6 +466,13 @@ impl<'a> Placer<'a> {
         replaced: &[&TaskView],
     ) -> Result<NodeId, String> {
         let mut fit = able_members(self.members, target)?;
+        keep(
+            &mut fit,
+            |_, member| member.may_hold_data_of(target),
+            || {
+                "it has data, and only stand-ins could run it; name one in `x-machines` to allow that".to_owned()
+            },
+        )?;
         keep(
             &mut fit,
             |_, member| !member.is_drained,
@@ -523,9 +554,18 @@ impl<'a> Placer<'a> {
             .unwrap_or(u32::MAX)
     }
 
+    fn crowding(&self, node: NodeId, service: &str) -> Crowding {
+        let same =
+            self.replicas.keys().filter(|other| shares_computer(self.members, node, **other));
+        Crowding {
+            on_computer: same.map(|other| self.count(*other, service) as usize).sum(),
+            on_member: self.count(node, service) as usize,
+        }
+    }
+
     /// The least is the best: the member to which it moves; one that has fetched for this slot; that of the
-    /// replaced task; then one whose zone, and which itself, has the fewest tasks of the service; then one with
-    /// other services of the app; then the one with the most room.
+    /// replaced task; then one whose zone, whose computer, and which itself, has the fewest tasks of the service;
+    /// then one that is no stand-in; then one with other services of the app; then the one with the most room.
     fn rank(
         &self,
         node: NodeId,
@@ -563,7 +603,8 @@ impl<'a> Placer<'a> {
             (!is_destination, member.is_full, has_failed),
             (!has_fetched, !is_fetching, !is_same_place, has_folder && !is_home, cannot_fetch),
             zones,
-            self.count(node, service),
+            self.crowding(node, service),
+            member.is_stand_in,
             (neighbours / NEIGHBOURS_MAX, Reverse(neighbours)),
             (load, !is_home, node),
         )
@@ -585,6 +626,8 @@ pub(super) mod testing {
         let member = |number: u64| MemberView {
             name: format!("m{number}").parse().unwrap(),
             labels: Labels::new(),
+            computer: node(number),
+            is_stand_in: false,
             is_alive: true,
             is_suspect: false,
             is_drained: false,

@@ -9,7 +9,7 @@ use raptor_model::service::FailureAction;
 use raptor_model::{Fingerprint, NodeId, Revision};
 
 use crate::services::plan::fetches::{FetchGate, Successor};
-use crate::services::plan::placement::{MemberViews, Placer, member_of};
+use crate::services::plan::placement::{Crowding, MemberViews, Placer, member_of, shares_computer};
 use crate::services::plan::view::{
     AppView, ProgramState, ServiceTarget, TaskState, TaskView, Traffic,
 };
@@ -137,7 +137,7 @@ impl<'a> Rollout<'a> {
         }
         let serving = tasks.current.iter().filter(|task| task.is_serving());
         let crowded = serving.max_by_key(|task| (self.crowding(task), task.slot));
-        let Some(task) = crowded.filter(|task| self.crowding(task) > 0) else { return };
+        let Some(task) = crowded.filter(|task| self.crowding(task).on_computer > 0) else { return };
         let Some(node) = placer.emptier_member((self.name, task.slot), target, task.node) else {
             return;
         };
@@ -202,10 +202,14 @@ impl<'a> Rollout<'a> {
         self.target.is_global || placer.place_of_data(self.name, self.target, slot).is_ok()
     }
 
-    /// How many other replicas share the member of a task.
-    fn crowding(&self, task: &TaskView) -> usize {
+    /// How many other replicas share the computer and the member of a task.
+    fn crowding(&self, task: &TaskView) -> Crowding {
         let others = self.tasks.iter().filter(|other| other.slot != task.slot && is_open(other));
-        others.filter(|other| other.node == task.node).count()
+        let beside = others.filter(|other| shares_computer(self.members, task.node, other.node));
+        Crowding {
+            on_computer: beside.clone().count(),
+            on_member: beside.filter(|other| other.node == task.node).count(),
+        }
     }
 
     /// True if the service cannot become ready now, and the deploy does not wait for it.
@@ -263,7 +267,8 @@ impl<'a> Rollout<'a> {
         for (node, member) in self.members {
             // A task outlasts a pause of its engine.
             let stays = !member.has_docker && self.tasks.iter().any(|task| task.node == *node);
-            if !member.is_open() || !(stays || member.may_run(*node, self.target)) {
+            let fits = member.may_run(*node, self.target) && member.may_hold_data_of(self.target);
+            if !member.is_open() || !(stays || fits) {
                 continue;
             }
             // A member keeps its slot when others come and go.

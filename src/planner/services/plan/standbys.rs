@@ -5,23 +5,21 @@ use std::collections::BTreeSet;
 use raptor_model::NodeId;
 use raptor_model::lease::Grantors;
 
-use crate::computers::Computers;
 use crate::services::copies::VolumeGroup;
 use crate::services::plan::placement::{MemberView, MemberViews};
 use crate::services::plan::view::{AppView, ServiceTarget};
 
 /// Members with the same value of this label may fail together.
-const ZONE_LABEL: &str = "zone";
+pub(crate) const ZONE_LABEL: &str = "zone";
 
 /// A standby stays while no other member is clearly better: a new one needs all data again. `unfit` are the
 /// members that have been away for long, or have no room. An owner without another member is its own standby.
-/// A worker is never a standby, not even its own.
+/// A worker is never a standby, not even its own. A stand-in keeps no copies for others.
 pub fn choose_standbys(
     (group, current): (&VolumeGroup, &BTreeSet<NodeId>),
     view: &AppView,
     members: &MemberViews,
     unfit: &BTreeSet<NodeId>,
-    computers: &Computers,
 ) -> BTreeSet<NodeId> {
     let Some(owner) = members.get(&group.owner).filter(|owner| owner.is_alive) else {
         return current.clone();
@@ -35,11 +33,10 @@ pub fn choose_standbys(
             && !member.refuses_tasks
             && (member.is_alive || current.contains(node))
             && !member.role.is_worker()
+            && !member.is_stand_in
     });
     candidates.sort_by_key(|(node, member)| {
         (
-            // A copy on the owner's computer is lost together with the volume.
-            computers.is_shared(**node, group.owner),
             unfit.contains(node) || member.is_full,
             member.is_drained,
             !fits(**node, member),
@@ -51,7 +48,15 @@ pub fn choose_standbys(
             **node < group.owner,
         )
     });
-    let chosen: BTreeSet<NodeId> = candidates.iter().take(group.copies()).map(|it| *it.0).collect();
+
+    // Copies on one computer are lost together, and a copy on the owner's computer is lost with the volume.
+    let mut computers = BTreeSet::from([owner.computer]);
+    let (separate, mut sharing): (Vec<_>, Vec<_>) =
+        candidates.into_iter().partition(|(_, member)| computers.insert(member.computer));
+    sharing.sort_by_key(|(_, member)| member.computer == owner.computer);
+
+    let best = separate.into_iter().chain(sharing).take(group.copies());
+    let chosen: BTreeSet<NodeId> = best.map(|(node, _)| *node).collect();
     if chosen.is_empty() && !owner.role.is_worker() { [group.owner].into() } else { chosen }
 }
 
@@ -98,7 +103,9 @@ pub fn choose_grantors(
                 |other: &MemberView| member.labels.get(ZONE_LABEL) == other.labels.get(ZONE_LABEL);
             // One that dies with the owner prevents the failover.
             (
-                member.is_drained,
+                member.computer == owner.computer,
+                member.computer == place.computer,
+                member.is_drained || member.is_stand_in,
                 shares_zone(owner),
                 !is_current(node),
                 shares_zone(place),
@@ -147,13 +154,7 @@ mod tests {
         change: impl Fn(u64, &mut MemberView, &mut ServiceTarget),
     ) -> Vec<u64> {
         let (group, view, members) = cluster(count, change);
-        let chosen = choose_standbys(
-            (&group, &nodes(current)),
-            &view,
-            &members,
-            &nodes(unfit),
-            &Computers::default(),
-        );
+        let chosen = choose_standbys((&group, &nodes(current)), &view, &members, &nodes(unfit));
         (1..=count).filter(|number| chosen.contains(&node(*number))).collect()
     }
 
@@ -178,23 +179,35 @@ mod tests {
     }
 
     #[test]
+    fn stand_in_is_no_standby_and_witness_is_on_a_third_computer() {
+        assert_eq!(
+            chosen(3, (&[2], &[]), |number, member, _| member.is_stand_in = number == 2),
+            [3]
+        );
+
+        for host in [1, 2] {
+            let (group, view, mut members) = cluster(4, |_, _, _| {});
+            members.get_mut(&node(3)).unwrap().computer = node(host);
+            let current = Some(Grantors { standby: node(2), witness: node(3) });
+            let chosen =
+                choose_grantors((&group, &nodes(&[2]), current), &view, &members, &nodes(&[]));
+            assert_eq!(chosen.unwrap().witness, node(4));
+        }
+    }
+
+    #[test]
     fn another_computer_replaces_the_standby_even_if_it_cannot_run_the_app() {
-        let (group, view, members) = cluster(3, |_, _, target| {
+        let (group, view, mut members) = cluster(3, |_, _, target| {
             target.placement.members = ["m1".to_owned(), "m2".to_owned()].into();
         });
-        let mut computers = Computers::default();
-        computers.join(node(1), node(2));
+        members.get_mut(&node(2)).unwrap().computer = node(1);
 
-        let chosen =
-            choose_standbys((&group, &nodes(&[2])), &view, &members, &nodes(&[]), &computers);
+        let chosen = choose_standbys((&group, &nodes(&[2])), &view, &members, &nodes(&[]));
 
         assert_eq!(chosen, nodes(&[3]));
 
         let too_small = nodes(&[3]);
-        assert_eq!(
-            choose_standbys((&group, &chosen), &view, &members, &too_small, &computers),
-            chosen
-        );
+        assert_eq!(choose_standbys((&group, &chosen), &view, &members, &too_small), chosen);
     }
 
     #[test]

@@ -20,6 +20,7 @@ mod example;
 mod exposure;
 mod failover;
 mod harness;
+mod healing;
 pub(crate) mod host_keys;
 mod hypervisors;
 pub(crate) mod image;

@@ -418,3 +418,36 @@ fn service_does_not_follow_a_network_away_from_its_data() {
         assert_eq!(starts(&plan(&view, &members(2))), [owner]);
     }
 }
+
+#[test]
+fn replicas_spread_over_computers_before_they_spread_over_members() {
+    for separate in 2..=4 {
+        let mut members = members(4);
+        for (_, member) in members.iter_mut().filter(|(id, _)| **id != node(separate)) {
+            member.computer = node(1);
+        }
+
+        let mut view = view(&[("web", target(2))]);
+        assert!(starts(&plan(&view, &members)).contains(&node(separate)));
+
+        let neighbour = if separate == 2 { 3 } else { 2 };
+        view.tasks = vec![task("web", 1, node(1)), task("web", 2, node(neighbour))];
+        view.is_quiet = true;
+        assert_eq!(starts(&plan(&view, &members)), [node(separate)]);
+    }
+}
+
+#[test]
+fn stand_in_gets_data_only_if_the_service_names_it() {
+    let mut members = members(1);
+    members.get_mut(&node(1)).unwrap().is_stand_in = true;
+    assert_eq!(starts(&plan(&view(&[("web", target(1))]), &members)), [node(1)]);
+
+    for is_global in [false, true] {
+        let mut database = ServiceTarget { binds: volume("db"), is_global, ..target(1) };
+        assert_eq!(starts(&plan(&view(&[("db", database.clone())]), &members)), []);
+
+        database.placement.members = ["m1".to_owned()].into();
+        assert_eq!(starts(&plan(&view(&[("db", database)]), &members)), [node(1)]);
+    }
+}

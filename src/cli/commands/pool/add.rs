@@ -1,0 +1,310 @@
+//! `raptor pool add`: authorises the pool's key on a host, and records the host's own key.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+use std::path::PathBuf;
+
+use clap::Args;
+use raptor_api::error::chain;
+use raptor_api::fleet::{ChangePoolKey, VisitPurpose};
+use raptor_machines::compute::host_key_parser;
+use raptor_machines::compute::pool::keyring::comment_of;
+use raptor_machines::compute::pool::{PoolError, SpareSession, host_key_alias};
+use raptor_machines::ssh::{SshCause, SshTarget, resolved_destination};
+use raptor_model::SshDestination;
+use raptor_model::pool::{MacAddress, SPARE_HOSTS_MAX, SpareHost, SpareState, spare_host_name};
+use raptor_sys::clock::wall_clock;
+use serde_json::json;
+
+use crate::cli::commands::pool::{NOT_VISITED, Steps};
+use crate::cli::commands::slave::{absolute_key_file, read_inventory};
+use crate::cli::error::{CliError, ExitStatus};
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::operations::confirm::agrees;
+use crate::cli::operations::machines::{MachineResult, RunReport};
+use crate::cli::operations::pool::{Pool, host_path};
+use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::output::{print_message, printable};
+use crate::cli::{configuration, trust};
+
+const GRANTS_ROOT: &str = "warning: the pool's SSH key gives every full member root on these hosts, until `raptor pool rm` removes it";
+
+/// Add spare hosts
+///
+/// raptor logs in with your SSH settings, adds the pool's key to authorized_keys, and records the host key. It
+/// installs nothing. The key gives every full member root on the host, so the login must be root, or have
+/// sudo without a password.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  raptor pool add root@10.0.0.8 admin@old-desktop
+  raptor pool add root@10.0.0.9 --wake 00:11:22:aa:bb:cc
+  raptor pool add --inventory spares.toml
+  raptor pool add root@10.0.0.10 --host-key ssh_host_ed25519_key.pub")]
+pub struct AddArguments {
+    /// Hosts to add: [USER@]HOST[:PORT]
+    #[arg(value_name = "HOST", required_unless_present = "inventory")]
+    hosts: Vec<SshDestination>,
+
+    /// Private SSH key to use
+    #[arg(short, long, value_name = "KEY")]
+    identity_file: Option<PathBuf>,
+
+    /// JSON or TOML file with more hosts, as for `raptor slave`
+    #[arg(long, value_name = "FILE")]
+    inventory: Option<PathBuf>,
+
+    /// Send a Wake-on-LAN packet to this address when the host is needed
+    #[arg(long, value_name = "MAC")]
+    wake: Option<MacAddress>,
+
+    /// The host's public SSH key, or a file with it. The host then need not exist yet; put `raptor pool key`
+    /// into its image
+    #[arg(long, value_name = "KEY")]
+    host_key: Option<String>,
+}
+
+/// Also accepts a line of `ssh-keyscan`, which starts with the host's name.
+fn parse_host_key(argument: &str) -> Result<String, CliError> {
+    let text = std::fs::read_to_string(argument).unwrap_or_else(|_| argument.to_owned());
+    let without_host = text.lines().filter_map(|line| Some(line.split_once(' ')?.1));
+    let mut keys = text.lines().chain(without_host).flat_map(host_key_parser::parse);
+    keys.next().ok_or_else(|| {
+        CliError::usage(
+            "expected a public key such as 'ssh-ed25519 AAAA...', or a file that contains one",
+        )
+        .with_context("--host-key")
+    })
+}
+
+/// A host that is to be added.
+struct Candidate {
+    /// How this computer logs in.
+    login: SshTarget,
+    host: SpareHost,
+    /// Whether the host is added even if this computer cannot log in.
+    may_be_absent: bool,
+}
+
+pub(super) async fn run<'g>(
+    globals: &'g GlobalOptions,
+    mut pool: Pool<'g>,
+    arguments: AddArguments,
+) -> CommandResult<'g> {
+    let candidates = candidates(globals, &pool, arguments).await?;
+    print_message(GRANTS_ROOT);
+
+    let steps = candidates.values().map(|candidate| {
+        format!("authorise the pool's SSH key for {}", candidate.host.destination)
+    });
+    Ok(Outcome::change(Steps { steps: steps.collect() }, async move {
+        let key = pool.change_key(&ChangePoolKey::Create).await?;
+        let mut results = Vec::new();
+        for (name, candidate) in candidates {
+            let mut result = MachineResult {
+                machine: name.clone(),
+                step: "add it to the pool".to_owned(),
+                ..MachineResult::default()
+            };
+            match add(globals, &pool, &name, candidate, &key).await {
+                Ok(()) => "added to the pool".clone_into(&mut result.step),
+                Err(error) if error.exit_status() == ExitStatus::INTERRUPTED => return Err(error),
+                Err(error) => {
+                    result.error = Some(error.message().to_owned());
+                    result.hint = error.hint().map(str::to_owned);
+                }
+            }
+            results.push(result);
+        }
+
+        check_from_members(globals, &pool, &mut results).await?;
+        Ok(RunReport::from(results).into())
+    }))
+}
+
+/// The login with this user's own SSH settings.
+pub(super) fn own_login(
+    globals: &GlobalOptions,
+    destination: SshDestination,
+) -> Result<SshTarget, CliError> {
+    Ok(configuration::loaded(globals, None)?.config.ssh.target(destination, globals.known_hosts()))
+}
+
+fn logins(globals: &GlobalOptions, arguments: &AddArguments) -> Result<Vec<SshTarget>, CliError> {
+    let mut logins = Vec::new();
+    for destination in &arguments.hosts {
+        logins.push(own_login(globals, destination.clone())?);
+    }
+
+    let Some(path) = &arguments.inventory else { return Ok(logins) };
+    for entry in read_inventory(path)? {
+        if entry.name.is_some()
+            || entry.server_type.is_some()
+            || entry.role.is_some()
+            || !entry.labels.is_empty()
+        {
+            let error = CliError::config(format!(
+                "{}: a spare host takes only dst, port and via",
+                path.display()
+            ));
+            return Err(error.with_hint(
+                "the rule that takes a host over sets its name, labels and server type",
+            ));
+        }
+        let via = entry.via.map(|via| via.hosts().to_vec()).unwrap_or_default();
+        logins.push(SshTarget { via, ..own_login(globals, entry.destination)? });
+    }
+    Ok(logins)
+}
+
+async fn candidates(
+    globals: &GlobalOptions,
+    pool: &Pool<'_>,
+    arguments: AddArguments,
+) -> Result<BTreeMap<String, Candidate>, CliError> {
+    let logins = logins(globals, &arguments)?;
+    if logins.len() > 1 && (arguments.wake.is_some() || arguments.host_key.is_some()) {
+        return Err(CliError::usage("--wake and --host-key describe one host")
+            .with_hint("add each host with its own command"));
+    }
+    let identity_file = arguments.identity_file.as_deref().map(absolute_key_file).transpose()?;
+
+    let mut candidates = BTreeMap::new();
+    for mut login in logins {
+        let destination = resolved_destination(&login).await;
+        let name = spare_host_name(&destination);
+        let listed = pool.hosts.get(&name);
+        if let Some(listed) = listed.filter(|listed| listed.destination.user != destination.user) {
+            let error =
+                CliError::user(format!("{name} is already listed as {}", listed.destination));
+            return Err(error
+                .with_hint(format!("`raptor pool rm {name}` takes the key away from that login")));
+        }
+
+        login.destination.user.clone_from(&destination.user);
+        login.identity_file = identity_file.clone().or(login.identity_file);
+        if let Some(key) = &arguments.host_key {
+            login.host_keys = vec![parse_host_key(key)?];
+        } else if let Some(listed) = listed {
+            login.host_keys.clone_from(&listed.host_keys);
+        }
+        if !login.host_keys.is_empty() {
+            login.host_key_alias = Some(host_key_alias(&name));
+        }
+
+        let host = SpareHost {
+            destination,
+            host_keys: login.host_keys.clone(),
+            wake: arguments.wake.or(listed.and_then(|listed| listed.wake)),
+            identity_file: identity_file.clone(),
+            added_at: wall_clock(),
+            quarantined: false,
+        };
+        candidates
+            .insert(name, Candidate { login, host, may_be_absent: arguments.host_key.is_some() });
+    }
+
+    let others = pool.hosts.keys().filter(|name| !candidates.contains_key(*name));
+    if others.count() + candidates.len() > SPARE_HOSTS_MAX {
+        return Err(CliError::user(format!("a pool can have at most {SPARE_HOSTS_MAX} hosts")));
+    }
+    Ok(candidates)
+}
+
+async fn add(
+    globals: &GlobalOptions,
+    pool: &Pool<'_>,
+    name: &str,
+    candidate: Candidate,
+    key: &str,
+) -> Result<(), CliError> {
+    let Candidate { login, mut host, may_be_absent } = candidate;
+    let session = match SpareSession::open(login).await {
+        Ok(session) => Some(session),
+        Err(error)
+            if may_be_absent
+                && (error.is_login_refused() || error.state() == SpareState::Unreachable) =>
+        {
+            None
+        }
+        Err(error) => return Err(explain(&error)),
+    };
+
+    if let Some(session) = &session {
+        host.host_keys = session.host_keys().await;
+        if host.host_keys.is_empty() {
+            let error = CliError::user("ssh has not recorded the host's key");
+            return Err(error.with_hint("name the key with --host-key"));
+        }
+
+        let inspection = session.inspect().await.map_err(|error| {
+            explain(&error).with_hint("the login must be root, or have sudo without a password")
+        })?;
+        let volumes = inspection.leftover_volumes;
+        if !volumes.is_empty() && accepts_volumes(globals, name, &volumes).await? {
+            session.accept_volumes(&volumes).await.map_err(|error| explain(&error))?;
+        }
+
+        // A thief may know the pool's earlier keys.
+        let earlier_keys = Vec::from_iter(comment_of(key).map(str::to_owned));
+        session.update_keys(Some(key), &earlier_keys).await.map_err(|error| explain(&error))?;
+    }
+
+    trust::remember(globals, host.identity_file.as_deref().map(trust::ssh_key).as_slice());
+    let written = pool
+        .write(&format!("added the spare host {name}"), vec![(host_path(name), Some(json!(host)))])
+        .await;
+    written.map_err(|error| {
+        error.with_hint("the host already accepts the pool's key; run the command again")
+    })
+}
+
+async fn accepts_volumes(
+    globals: &GlobalOptions,
+    name: &str,
+    volumes: &[String],
+) -> Result<bool, CliError> {
+    print_message(&format!(
+        "warning: {name} has volumes, which apps of this cluster could read and change: {}",
+        printable(&volumes.join(", "))
+    ));
+    if !globals.yes && !std::io::stdin().is_terminal() {
+        return Ok(false);
+    }
+    agrees(globals, &format!("use {name} anyway")).await
+}
+
+fn explain(error: &PoolError) -> CliError {
+    let PoolError::Ssh(failure) = error else { return CliError::remote(chain(error)) };
+    let hint = if matches!(failure.cause, SshCause::HostKeyNotRecorded) {
+        "if you have reinstalled the host, name its new key with --host-key".to_owned()
+    } else if error.state() == SpareState::Unreachable {
+        format!("{}; a host that does not exist yet is added with --host-key", failure.hint())
+    } else {
+        failure.hint()
+    };
+    CliError::remote(chain(&failure.cause)).with_hint(hint)
+}
+
+/// This computer reaching a host says nothing about the members, so they log in too.
+async fn check_from_members(
+    globals: &GlobalOptions,
+    pool: &Pool<'_>,
+    results: &mut [MachineResult],
+) -> Result<(), CliError> {
+    let added: Vec<_> = results.iter_mut().filter(|result| result.error.is_none()).collect();
+    let names = added.iter().map(|result| result.machine.clone()).collect();
+    let reports = pool.visit(names, VisitPurpose::Check).await?;
+
+    for result in added {
+        globals.note_for_people(&format!("{}: {}", result.machine, result.step));
+        let obstacle = match reports.get(&result.machine) {
+            Some(report) if matches!(report.state, SpareState::Free | SpareState::Claimed) => {
+                continue;
+            }
+            Some(report) => report.detail.as_str(),
+            None => NOT_VISITED,
+        };
+        result.details.push(format!("no member can take it over now: {obstacle}"));
+    }
+    Ok(())
+}

@@ -1,0 +1,87 @@
+//! Prints the result of `raptor plan --without`.
+
+use raptor_api::fleet::Forecast;
+use raptor_model::Name;
+use raptor_model::shell::hint_argument;
+use raptor_planner::machines::fleet::forecast::CreatedMachine;
+use raptor_planner::services::plan::forecast::{ServiceForecast, VolumeForecast};
+use raptor_sys::clock::wall_clock;
+
+use crate::cli::output::{Report, Text, format_duration, printable};
+
+impl Report for Forecast {
+    fn text(&self, text: &mut Text) {
+        text.line(format!("Without {}:", list(&self.without)));
+
+        let created = self.machines.created.iter().map(machine_line);
+        let blocked = self.machines.blocked.iter().map(|why| format!("not replaced: {why}"));
+        section(text, "Machines", created.chain(blocked), "no rule needs a new machine");
+        section(
+            text,
+            "Services",
+            self.apps.services.iter().map(service_line),
+            "no task is affected",
+        );
+        section(
+            text,
+            "Volumes",
+            self.apps.volumes.iter().map(volume_line),
+            "no volume is affected",
+        );
+    }
+}
+
+fn section(text: &mut Text, heading: &str, lines: impl Iterator<Item = String>, if_empty: &str) {
+    text.line(format!("\n{heading}"));
+    let mut lines = lines.peekable();
+    if lines.peek().is_none() {
+        text.line(format!("  {if_empty}"));
+    }
+    for line in lines {
+        text.line(format!("  {}", printable(&line)));
+    }
+}
+
+fn list<'a>(names: impl IntoIterator<Item = &'a Name>) -> String {
+    names.into_iter().map(Name::as_str).collect::<Vec<_>>().join(", ")
+}
+
+fn machine_line(machine: &CreatedMachine) -> String {
+    let CreatedMachine { rule, compute_type, server_type, by, .. } = machine;
+    let action = match &machine.spare_host {
+        Some(host) => format!("takes over the spare host {host}"),
+        None if machine.stand_in => format!("creates a {compute_type} stand-in inside itself"),
+        None => format!("creates a {compute_type} machine"),
+    };
+    format!("{by} {action} (rule {rule}, server type {server_type})")
+}
+
+fn service_line(forecast: &ServiceForecast) -> String {
+    let ServiceForecast { app, service, before, after, waits } = forecast;
+    let outcome = if after.is_empty() {
+        "is down".to_owned()
+    } else if after.len() < before.len() {
+        format!("keeps {} of {} tasks, on {}", after.len(), before.len(), list(after))
+    } else {
+        format!("moves from {} to {}", list(before), list(after))
+    };
+    match waits {
+        Some(why) => format!("{app}/{service} {outcome}: {why}"),
+        None => format!("{app}/{service} {outcome}"),
+    }
+}
+
+fn volume_line(forecast: &VolumeForecast) -> String {
+    let VolumeForecast { app, volume, owner, .. } = forecast;
+    let Some(copy) = &forecast.copy else {
+        return format!("{volume} of {app} is lost with {owner}: no copy survives");
+    };
+
+    let outcome = match &forecast.fails_over_to {
+        Some(successor) => format!("fails over to {successor}"),
+        None => format!("waits for `raptor volume recover {}`", hint_argument(volume)),
+    };
+    let place = if copy.is_backup { "at the backup target" } else { "on" };
+    let age = format_duration(wall_clock().since(copy.copied_at));
+    format!("{volume} {outcome}; the copy {place} {} is {age} old", copy.holder)
+}

@@ -1,0 +1,185 @@
+//! The commands that raptor runs on a spare host, and their output.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use raptor_model::data_note::DataNote;
+use raptor_model::shell::quote;
+use raptor_model::{ClusterId, Name, RequestId};
+
+use crate::compute::docker::CLUSTER_LABEL;
+use crate::compute::pool::PoolError;
+use crate::config::Home;
+use crate::executor::destroy::{UNINSTALL_TIMEOUT, is_of_another};
+use crate::provision::install::uninstall_script;
+use crate::ssh::shell::quote_all;
+use crate::ssh::{Host, InstallPaths, OpenSshHost, Script, SshTarget};
+
+/// A claim may ask a hanging Docker engine twice, for 20 seconds each.
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Says on a host which machine it is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Claim {
+    pub cluster: ClusterId,
+    pub request_id: RequestId,
+    pub name: Name,
+}
+
+impl fmt::Display for Claim {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} {} {}", self.cluster, self.request_id, self.name)
+    }
+}
+
+impl Claim {
+    fn parse(text: &str) -> Option<Self> {
+        let mut words = text.split(' ');
+        Some(Self {
+            cluster: words.next()?.parse().ok()?,
+            request_id: words.next()?.parse().ok()?,
+            name: words.next()?.parse().ok()?,
+        })
+    }
+}
+
+/// What is on a spare host.
+#[derive(Debug, Default)]
+pub struct Inspection {
+    pub claim: Option<Claim>,
+    /// The data notes of a claimed host.
+    pub notes: Vec<DataNote>,
+    /// Whether raptor is installed although the host has no claim.
+    pub is_installed: bool,
+    /// The volumes of an unclaimed host that no operator has accepted.
+    pub leftover_volumes: Vec<String>,
+}
+
+impl Inspection {
+    /// Returns `None` if the output is incomplete, or has a claim that cannot be read.
+    fn parse(output: &str) -> Option<Self> {
+        let mut inspection = Self::default();
+        for line in output.lines() {
+            match line.split_once(' ').unwrap_or((line, "")) {
+                ("@claim", claim) => inspection.claim = Some(Claim::parse(claim)?),
+                ("@note", name) => inspection.notes.push(DataNote::from_file_name(name)),
+                ("@installed", _) => inspection.is_installed = true,
+                ("@volume", name) => inspection.leftover_volumes.push(name.to_owned()),
+                ("@end", _) => return Some(inspection),
+                _ => {}
+            }
+        }
+        None
+    }
+}
+
+/// A login to a spare host, by a member or by the operator who adds the host.
+pub struct SpareSession {
+    host: OpenSshHost,
+    needs_sudo: bool,
+}
+
+impl SpareSession {
+    /// # Errors
+    /// Fails if the host is unreachable, has another host key, or rejects the login.
+    pub async fn open(target: SshTarget) -> Result<Self, PoolError> {
+        let needs_sudo = !target.destination.is_root();
+        Ok(Self { host: OpenSshHost::connect(target).await?, needs_sudo })
+    }
+
+    /// The host keys that this computer has accepted, each as `TYPE BASE64`.
+    pub async fn host_keys(&self) -> Vec<String> {
+        self.host.host_keys().await
+    }
+
+    /// Adds `key` to the login's `authorized_keys`, and removes the `obsolete` keys.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be replaced. It is then unchanged.
+    pub async fn update_keys(
+        &self,
+        key: Option<&str>,
+        obsolete: &[String],
+    ) -> Result<(), PoolError> {
+        let text = format!(
+            "key={}\nobsolete={}\n{}",
+            quote(key.unwrap_or_default()),
+            quote(&obsolete.join("\n")),
+            include_str!("keys.sh")
+        );
+        self.run(Script::new("updating authorized_keys", text)).await.map(drop)
+    }
+
+    /// # Errors
+    /// Fails if the login cannot become root.
+    pub async fn inspect(&self) -> Result<Inspection, PoolError> {
+        self.call("inspecting it", "", SCRIPT_TIMEOUT).await
+    }
+
+    /// Records on the host that it may be used although it has `volumes`.
+    ///
+    /// # Errors
+    /// Fails if the record cannot be written.
+    pub async fn accept_volumes(&self, volumes: &[String]) -> Result<(), PoolError> {
+        let command = format!("accept {}", quote_all(volumes));
+        self.call("accepting its volumes", &command, SCRIPT_TIMEOUT).await.map(drop)
+    }
+
+    /// Claims the host if it is free. The result has the claim that has won.
+    pub(super) async fn claim(&self, claim: &Claim) -> Result<Inspection, PoolError> {
+        let command = format!("claim {}", quote(&claim.to_string()));
+        self.call("claiming it", &command, SCRIPT_TIMEOUT).await
+    }
+
+    /// Uninstalls raptor and removes `claim`, if the host still has that claim. Volumes and snapshots stay.
+    pub(super) async fn release(&self, claim: &Claim) -> Result<(), PoolError> {
+        // The host's owner may have added it to another cluster meanwhile.
+        let uninstall = if is_of_another(&self.host, claim.cluster, self.needs_sudo).await {
+            String::new()
+        } else {
+            uninstall_script(&InstallPaths::default(), &BTreeSet::new())
+        };
+        let guests = format!("label={CLUSTER_LABEL}={}", claim.cluster);
+        let command = format!("release {}", quote_all(&[claim.to_string(), guests, uninstall]));
+        self.call("releasing it", &command, UNINSTALL_TIMEOUT).await.map(drop)
+    }
+
+    /// Removes the record of the accepted volumes.
+    pub(super) async fn forget(&self) -> Result<Inspection, PoolError> {
+        self.call("removing it from the pool", "forget", SCRIPT_TIMEOUT).await
+    }
+
+    /// Runs a `command` of `host.sh`, and inspects the host afterwards.
+    async fn call(
+        &self,
+        step: &str,
+        command: &str,
+        timeout: Duration,
+    ) -> Result<Inspection, PoolError> {
+        let home = Home::new(InstallPaths::default().home());
+        let text = format!(
+            "home={}\nmachine_file={}\nnotes={}\n{}\n{command}\nreport\n",
+            home.root().display(),
+            home.machine_file().display(),
+            home.data_notes_folder().display(),
+            include_str!("host.sh")
+        );
+
+        let output =
+            self.run(Script { sudo: self.needs_sudo, timeout, ..Script::new(step, text) }).await?;
+        Inspection::parse(&output).ok_or_else(|| PoolError::Script {
+            step: step.to_owned(),
+            detail: "its output cannot be read".to_owned(),
+        })
+    }
+
+    async fn run(&self, script: Script) -> Result<String, PoolError> {
+        let step = script.name.clone();
+        let output = self.host.script(script).await?;
+        if output.status != 0 {
+            return Err(PoolError::Script { step, detail: output.stderr_summary() });
+        }
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+}

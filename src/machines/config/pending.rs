@@ -1,0 +1,143 @@
+//! Finds the edits of `mutable_config.json` that a cluster does not have yet (decision 55). Pure.
+//!
+//! This is a three-way merge of the file and the cluster's document. Their common ancestor is the baseline: for
+//! each key, the last value on which both agreed.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use raptor_model::{FieldChange, FieldPath};
+use serde_json::Value;
+
+/// A key that the operator has changed in the file. `None` stands for a key that is not set.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PendingEdit {
+    pub path: FieldPath,
+    pub in_file: Option<Value>,
+    pub in_cluster: Option<Value>,
+    /// Whether the key has been changed in the cluster, too.
+    pub is_conflict: bool,
+}
+
+impl PendingEdit {
+    /// The change that gives a configuration the file's value.
+    pub fn change(&self) -> FieldChange {
+        let path = self.path.clone();
+        match &self.in_file {
+            Some(value) => FieldChange::Set { path, value: value.clone() },
+            None => FieldChange::Unset { path },
+        }
+    }
+}
+
+impl fmt::Display for PendingEdit {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let show = |value: &Option<Value>| {
+            value.as_ref().map_or_else(|| "(not set)".to_owned(), Value::to_string)
+        };
+        write!(formatter, "{}: {} -> {}", self.path, show(&self.in_cluster), show(&self.in_file))?;
+        if self.is_conflict {
+            formatter.write_str(" (conflict: it was changed in the cluster, too)")?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the pending edits, and records in `baseline` the edits that the cluster already has.
+///
+/// All three values are configuration layers without comments, and `file` has only shared keys.
+pub fn pending_edits(baseline: &mut Value, file: &Value, cluster: &Value) -> Vec<PendingEdit> {
+    let mut paths = leaves(file);
+    for path in leaves(baseline) {
+        // A rule is removed as a whole. Keys that were added in the cluster would otherwise remain as a rule.
+        let is_of_removed_rule = matches!(path.keys(), [section, _, _] if section == "rules")
+            && path.parent().find(file).is_none();
+        paths.insert(if is_of_removed_rule { path.parent() } else { path });
+    }
+
+    let ancestor = baseline.clone();
+    let mut edits = Vec::new();
+    for path in paths {
+        let in_baseline = path.find(&ancestor);
+        let in_file = path.find(file);
+        let in_cluster = path.find(cluster);
+        // An object in the file says only that it exists. Its keys have paths of their own.
+        let agrees_with = |other: Option<&Value>| {
+            in_file == other
+                || (in_file.is_some_and(Value::is_object) && other.is_some_and(Value::is_object))
+        };
+        if agrees_with(in_baseline) {
+            continue;
+        }
+
+        let edit = PendingEdit {
+            in_file: in_file.cloned(),
+            in_cluster: in_cluster.cloned(),
+            is_conflict: in_cluster != in_baseline,
+            path,
+        };
+        if agrees_with(in_cluster) {
+            // This fails only below a value that another pending edit replaces.
+            let _ = edit.change().apply(baseline);
+        } else {
+            edits.push(edit);
+        }
+    }
+    edits
+}
+
+/// The paths of all values that have no keys. An empty entry, such as a server type, counts; an empty section
+/// does not.
+pub fn leaves(layer: &Value) -> BTreeSet<FieldPath> {
+    let mut leaves = BTreeSet::new();
+    let mut unvisited = vec![(FieldPath::root(), layer)];
+    while let Some((path, value)) = unvisited.pop() {
+        match value {
+            Value::Object(entries) if !entries.is_empty() || path.keys().len() < 2 => {
+                unvisited.extend(entries.iter().map(|(key, value)| (path.join(key), value)));
+            }
+            _ => {
+                leaves.insert(path);
+            }
+        }
+    }
+    leaves
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_an_edit_of_the_file_is_pending_and_it_conflicts_with_another_edit() {
+        let layer = |max: Option<u32>| max.map_or(json!({}), |max| json!({"fleet": {"max": max}}));
+        let values = [None, Some(1), Some(2)];
+        for before in values {
+            for file in values {
+                for cluster in values {
+                    let mut baseline = layer(before);
+                    let edits = pending_edits(&mut baseline, &layer(file), &layer(cluster));
+
+                    let is_pending = file != before && file != cluster;
+                    let conflicts: Vec<bool> = edits.iter().map(|edit| edit.is_conflict).collect();
+                    assert_eq!(conflicts, Vec::from_iter(is_pending.then_some(cluster != before)));
+                    assert_eq!(baseline, layer(if is_pending { before } else { file }));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn removed_section_spares_the_keys_of_others_but_a_rule_goes_as_a_whole() {
+        let mut baseline = json!({"fleet": {"max": 5}, "rules": {"web": {"min": 3}}});
+        let cluster =
+            json!({"fleet": {"max": 5, "paused": true}, "rules": {"web": {"min": 3, "max": 3}}});
+        let edits = pending_edits(&mut baseline, &json!({}), &cluster);
+
+        let found: Vec<_> =
+            edits.iter().map(|edit| (edit.path.to_string(), edit.is_conflict)).collect();
+        assert_eq!(found, [("fleet.max".to_owned(), false), ("rules.web".to_owned(), true)]);
+    }
+}

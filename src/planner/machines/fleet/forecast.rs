@@ -1,0 +1,172 @@
+//! Predicts what the rules could do if members died.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use raptor_model::display::abridged_list;
+use raptor_model::{Name, NodeId, ScalingRule, Status};
+use serde::{Deserialize, Serialize};
+
+use crate::machines::fleet::plan::{BlockReason, FleetPlan, PlanBuilder};
+use crate::machines::fleet::reconcile;
+use crate::machines::fleet::sources::{Source, Supply};
+use crate::machines::fleet::view::{FleetView, MachinePhase, MachineState};
+
+/// Longer than any delay that the `fleet` settings allow.
+const LONG: Duration = Duration::from_secs(30 * 86_400);
+
+pub(super) const NAMES_SHOWN: usize = 5;
+
+/// Who could replace the machines of one rule.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replacements {
+    /// The sources that have free capacity, best first.
+    pub sources: Vec<ReplacementSource>,
+    /// The machines whose death would leave the rule with too few members for good.
+    pub irreplaceable: Vec<Name>,
+    /// Whether a member is still checking its drivers, so that more sources may appear.
+    pub is_provisional: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplacementSource {
+    pub compute_type: String,
+    pub stand_in: bool,
+    /// The members that can create such a machine.
+    pub creators: BTreeSet<String>,
+}
+
+impl fmt::Display for ReplacementSource {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let creators = abridged_list(&self.creators, NAMES_SHOWN);
+        let kind = if self.stand_in { "stand-ins inside" } else { "machines, created by" };
+        write!(formatter, "{} {kind} {creators}", self.compute_type)
+    }
+}
+
+/// Like [`reconcile`], and also finds the [`Replacements`] of each rule, which the control loop does not need.
+pub fn plan_with_replacements(view: &FleetView) -> FleetPlan {
+    let mut plan = reconcile(view);
+    let builder = PlanBuilder::new(view);
+    for (state, (name, rule)) in plan.rules.iter_mut().zip(&view.rules) {
+        state.replacements = Some(replacements(&builder, name, rule));
+    }
+    plan
+}
+
+fn replacements<'v>(builder: &PlanBuilder<'v>, name: &str, rule: &'v ScalingRule) -> Replacements {
+    let view = builder.view;
+    let supply = Supply::of(builder, name, rule);
+
+    let counted = builder.counted(rule).into_iter().map(|index| &builder.units[index]);
+    let running: Vec<&MachineState<'_>> = counted
+        .filter(|unit| matches!(unit.state, MachinePhase::Alive | MachinePhase::Suspect))
+        .collect();
+    let nodes: BTreeSet<NodeId> = running.iter().filter_map(|unit| unit.node).collect();
+    let surplus = running.len().saturating_sub(rule.min as usize);
+
+    let mut irreplaceable = Vec::new();
+    for unit in running {
+        let dead = view.computers.with_guests(unit.node);
+        let needed = dead.intersection(&nodes).count().saturating_sub(surplus);
+        if slots_without(&supply, unit, &dead) < needed {
+            irreplaceable.push(unit.name.clone());
+        }
+    }
+    irreplaceable.sort();
+
+    let usable = supply.sources.iter().filter(|source| source.free_slots() > 0);
+    Replacements {
+        sources: usable.map(|source| describe(view, source)).collect(),
+        irreplaceable,
+        is_provisional: view.member_checking_sources().is_some(),
+    }
+}
+
+/// How many machines the other members could create after `unit` has died, together with the rest of `dead`.
+fn slots_without(supply: &Supply<'_>, unit: &MachineState<'_>, dead: &BTreeSet<NodeId>) -> usize {
+    let scope = unit.record.and_then(|record| record.lifecycle.driver_scope.as_deref());
+    let mut slots = 0_usize;
+    for provider in supply.sources.iter().flat_map(|source| &source.providers) {
+        if provider.creators.iter().any(|creator| !dead.contains(creator)) {
+            let frees_slot = unit.is_stand_in() && scope == Some(provider.scope);
+            slots = slots.saturating_add(provider.free_slots).saturating_add(frees_slot.into());
+        }
+    }
+    slots
+}
+
+fn describe(view: &FleetView, source: &Source<'_>) -> ReplacementSource {
+    let providers = source.providers.iter().filter(|provider| provider.free_slots > 0);
+    let creators = providers.flat_map(|provider| &provider.creators);
+    ReplacementSource {
+        compute_type: source.compute_type.to_owned(),
+        stand_in: source.is_stand_in,
+        creators: creators.map(|node| view.name_of(*node)).collect(),
+    }
+}
+
+/// What the rules would do after some members have died.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineForecast {
+    pub created: Vec<CreatedMachine>,
+    /// Sentences that say why other machines would not be replaced.
+    pub blocked: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreatedMachine {
+    pub rule: String,
+    pub compute_type: String,
+    pub server_type: String,
+    pub stand_in: bool,
+    pub spare_host: Option<String>,
+    /// The name of the member that creates the machine.
+    pub by: String,
+}
+
+/// Runs the fleet planner as if the members in `dead` had failed, and all delays had passed.
+pub fn machines_without(mut view: FleetView, dead: &BTreeSet<NodeId>) -> MachineForecast {
+    for (_, member) in view.members.iter_mut().filter(|(node, _)| dead.contains(node)) {
+        member.status = Status::Failed;
+        member.status_for = LONG;
+    }
+    for rule in view.rules.values_mut() {
+        rule.cooldown_ms = 0;
+    }
+    let plan = reconcile(&view);
+
+    let mut forecast = MachineForecast::default();
+    for request in plan.requests() {
+        forecast.created.push(CreatedMachine {
+            rule: request.rule.clone(),
+            compute_type: request.compute_type.clone(),
+            server_type: request.server_type.clone(),
+            stand_in: request.stand_in,
+            spare_host: request.spare_host.clone(),
+            by: view.name_of(request.holder),
+        });
+    }
+
+    if view.rules.is_empty() {
+        forecast.blocked.push("there is no rule; `raptor scale N` adds one".to_owned());
+    }
+    let is_short =
+        |rule: &str| plan.rules.iter().any(|state| state.rule == rule && state.alive < state.min);
+    for wait in &plan.waits {
+        if matches!(wait.why, BlockReason::Expiring | BlockReason::NotExpiring) {
+            continue;
+        }
+        match (&wait.rule, &wait.why) {
+            (Some(rule), _) if is_short(rule) => {
+                forecast.blocked.push(format!("rule {rule}: {}", wait.message));
+            }
+            (None, BlockReason::Paused | BlockReason::NotSynced) => {
+                forecast.blocked.push(wait.message.clone());
+            }
+            _ => {}
+        }
+    }
+    forecast
+}

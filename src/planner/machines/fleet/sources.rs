@@ -1,0 +1,404 @@
+//! Finds out where the machines of a rule can come from, and which members can create them (decision 53).
+//!
+//! Scaling and the forecasts both use [`Supply`], so raptor promises only what it would do.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_model::pool::{POOL, SpareHosts, SpareState};
+use raptor_model::time::backoff;
+use raptor_model::{Need, Needs, NodeId, RequestId, Role, ScalingRule, Selectable, Tombstone};
+use serde::{Deserialize, Serialize};
+
+use crate::machines::fleet::assign::choose_staying;
+use crate::machines::fleet::plan::PlanBuilder;
+use crate::machines::fleet::view::{FleetView, MachinePhase};
+use crate::services::plan::ZONE_LABEL;
+
+/// After this many failures, a rule moves on to its next compute type.
+const FAILURES_MAX: usize = 3;
+
+/// Failures older than this do not count.
+const FAILURES_COUNT_FOR: Duration = Duration::from_secs(1_800);
+
+/// Shortest and longest wait before a failed compute type or spare host is tried again.
+const BACK_OFF_MIN: Duration = Duration::from_secs(2);
+const BACK_OFF_MAX: Duration = Duration::from_secs(300);
+
+const LOCAL: &str = "local";
+
+/// The built-in server types for stand-ins that cannot use the default server type.
+const DOCKER_SERVER_TYPE: &str = "docker";
+const PLAIN_SERVER_TYPE: &str = "headless";
+
+/// The parts of the configuration that decide where machines can come from.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SourceSettings {
+    /// The compute types whose machines run inside the member that creates them.
+    pub guest_kinds: BTreeMap<String, GuestKind>,
+    /// What the modules of each server type need.
+    pub server_needs: BTreeMap<String, Needs>,
+    /// For each compute type, the server types that its machines cannot be set up as.
+    pub unsupported: BTreeMap<String, BTreeSet<String>>,
+    pub spare_hosts: SpareHosts,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GuestKind {
+    Container,
+    VirtualMachine,
+}
+
+impl GuestKind {
+    /// Returns `None` for a driver whose machines do not run inside a member.
+    pub fn of_driver(driver: &str) -> Option<Self> {
+        match driver {
+            "docker" => Some(Self::Container),
+            "vagrant" => Some(Self::VirtualMachine),
+            _ => None,
+        }
+    }
+
+    /// An estimate for an idle guest. A container runs an agent, sshd and perhaps a Docker engine.
+    fn memory_bytes(self) -> u64 {
+        match self {
+            Self::Container => 200_000_000,
+            Self::VirtualMachine => 1_100_000_000,
+        }
+    }
+}
+
+/// What a member publishes about the machines that it could create, besides its compute types.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Capacity {
+    /// The memory that the member's guests may use together.
+    pub guest_memory_bytes: u64,
+    /// Whether some of the member's drivers have not responded yet.
+    pub is_checking_drivers: bool,
+    /// The state of each spare host that no machine uses.
+    pub spare_hosts: BTreeMap<String, SpareState>,
+}
+
+/// A compute type that a rule can use now.
+#[derive(Debug, Clone)]
+pub(super) struct Source<'v> {
+    pub(super) compute_type: &'v str,
+    pub(super) server_type: &'v str,
+    pub(super) is_stand_in: bool,
+    /// Whether the rule prefers this source to all stand-ins.
+    pub(super) replaces_stand_ins: bool,
+    pub(super) providers: Vec<Provider<'v>>,
+}
+
+/// One cloud account, Docker engine, hypervisor or spare host.
+#[derive(Debug, Clone)]
+pub(super) struct Provider<'v> {
+    pub(super) scope: &'v str,
+    pub(super) spare_host: Option<&'v str>,
+    /// The members that can create a machine there. This is never empty.
+    pub(super) creators: Vec<NodeId>,
+    /// How many more machines fit.
+    pub(super) free_slots: usize,
+}
+
+/// Where one machine is created, and by which member.
+pub(super) struct Slot<'v> {
+    pub(super) creator: NodeId,
+    pub(super) scope: &'v str,
+    pub(super) spare_host: Option<&'v str>,
+}
+
+impl<'v> Source<'v> {
+    pub(super) fn free_slots(&self) -> usize {
+        self.providers.iter().map(|provider| provider.free_slots).fold(0, usize::saturating_add)
+    }
+
+    /// Takes one slot. Its creator is chosen by `subject`, preferably among the members that stay.
+    pub(super) fn take_slot(
+        &mut self,
+        subject: &str,
+        stays: impl Fn(&NodeId) -> bool,
+    ) -> Option<Slot<'v>> {
+        self.providers.retain(|provider| provider.free_slots > 0);
+
+        // Spare hosts are sorted, and the best one is first.
+        let candidates = if self.compute_type == POOL { 1 } else { self.providers.len() };
+        let providers = self.providers.iter().take(candidates);
+        let creators: Vec<NodeId> =
+            providers.flat_map(|provider| &provider.creators).copied().collect();
+        let creator = choose_staying(subject, &creators, None, stays)?;
+
+        let provider =
+            self.providers.iter_mut().find(|provider| provider.creators.contains(&creator))?;
+        provider.free_slots -= 1;
+        Some(Slot { creator, scope: provider.scope, spare_host: provider.spare_host })
+    }
+}
+
+/// Why a compute type that a member can use provides no machine now.
+pub(super) enum Obstacle<'v> {
+    BackOff {
+        compute_type: &'v str,
+        left: Duration,
+    },
+    /// Too many machines whose creation failed still exist. These are their names.
+    FailedMachines(Vec<String>),
+}
+
+/// The sources of one rule, best first.
+pub(super) struct Supply<'v> {
+    pub(super) sources: Vec<Source<'v>>,
+    pub(super) obstacle: Option<Obstacle<'v>>,
+}
+
+impl<'v> Supply<'v> {
+    /// Leaves out the slots that the plan of `builder` has already taken.
+    pub(super) fn of(builder: &PlanBuilder<'v>, name: &str, rule: &'v ScalingRule) -> Self {
+        let view = builder.view;
+        let mut supply = Self { sources: Vec::new(), obstacle: None };
+        let mut replaces_stand_ins = true;
+
+        for (rank, compute_type) in rule.sources(&view.default_compute_type).into_iter().enumerate()
+        {
+            let is_stand_in = rank > 0 && view.sources.guest_kinds.contains_key(compute_type);
+            replaces_stand_ins &= !is_stand_in;
+
+            let Some(server_type) = server_type(view, rule, is_stand_in) else { continue };
+            let unsupported = view.sources.unsupported.get(compute_type);
+            if unsupported.is_some_and(|types| types.contains(server_type))
+                || !rule.counts(&NewMachine { rule, compute_type, server_type })
+            {
+                continue;
+            }
+
+            let providers = if compute_type == POOL {
+                spare_hosts(builder, rule)
+            } else {
+                driver_scopes(builder, rule, compute_type, is_stand_in)
+            };
+            if providers.is_empty() {
+                continue;
+            }
+
+            // Each spare host has a backoff of its own, and costs nothing after a failure.
+            if compute_type != POOL {
+                // A machine that may have data is kept. Without this limit, a failing rule would rent more
+                // and more.
+                let failed = failed_machines(view, name, compute_type);
+                if failed.len() >= FAILURES_MAX {
+                    supply.obstacle = Some(Obstacle::FailedMachines(failed));
+                    continue;
+                }
+
+                let failures = Failures::of(view, compute_type, |_, tombstone| {
+                    tombstone.rule.as_deref() == Some(name)
+                });
+                if !failures.retry_in.is_zero() {
+                    supply.obstacle =
+                        Some(Obstacle::BackOff { compute_type, left: failures.retry_in });
+                    if failures.count < FAILURES_MAX {
+                        break;
+                    }
+                    continue;
+                }
+            }
+
+            supply.sources.push(Source {
+                compute_type,
+                server_type,
+                is_stand_in,
+                replaces_stand_ins,
+                providers,
+            });
+        }
+        supply
+    }
+}
+
+/// A machine that a rule could request. A selector such as `compute_type!=docker` may exclude it.
+struct NewMachine<'a> {
+    rule: &'a ScalingRule,
+    compute_type: &'a str,
+    server_type: &'a str,
+}
+
+impl Selectable for NewMachine<'_> {
+    fn attribute(&self, key: &str) -> Option<String> {
+        match key {
+            "compute_type" => Some(self.compute_type.to_owned()),
+            "server_type" => Some(self.server_type.to_owned()),
+            label => self.rule.labels().remove(label),
+        }
+    }
+
+    fn role(&self) -> Role {
+        self.rule.role
+    }
+}
+
+/// Returns `None` if a stand-in cannot have the server type that the rule selects.
+///
+/// Vagrant may choose its Docker provider, so every stand-in is treated as a container.
+fn server_type<'v>(
+    view: &'v FleetView,
+    rule: &'v ScalingRule,
+    is_stand_in: bool,
+) -> Option<&'v str> {
+    let wanted = rule.server_type().unwrap_or(&view.default_server_type);
+    if !is_stand_in {
+        return Some(wanted);
+    }
+
+    let needs = view.sources.server_needs.get(wanted)?;
+    let runs_containers = needs.contains(&Need::Nesting);
+    let fits = !needs.contains(&Need::Init)
+        && !needs.contains(&Need::Kernel)
+        && (!runs_containers || rule.allows_privileged());
+
+    if rule.server_type().is_some() {
+        fits.then_some(wanted)
+    } else if rule.allows_privileged() && !(fits && runs_containers) {
+        Some(DOCKER_SERVER_TYPE)
+    } else if fits {
+        Some(wanted)
+    } else {
+        Some(PLAIN_SERVER_TYPE)
+    }
+}
+
+fn driver_scopes<'v>(
+    builder: &PlanBuilder<'v>,
+    rule: &ScalingRule,
+    compute_type: &'v str,
+    is_stand_in: bool,
+) -> Vec<Provider<'v>> {
+    let view = builder.view;
+    let guest_kind = view.sources.guest_kinds.get(compute_type);
+    let uses_local = rule.compute_types.is_empty() && view.default_compute_type == LOCAL;
+    let zone = rule.select.equal_to(ZONE_LABEL);
+
+    let mut providers = BTreeMap::new();
+    for node in view.drivers(compute_type, None) {
+        let member = &view.members[&node];
+        let Some(scope) = member.scope(compute_type) else { continue };
+        // A guest would keep the stand-in around it from being removed.
+        if guest_kind.is_some() && view.is_stand_in(member) {
+            continue;
+        }
+
+        let mut free_slots = usize::MAX;
+        if is_stand_in && let Some(kind) = guest_kind {
+            let is_in_zone =
+                zone.is_none() || member.labels.get(ZONE_LABEL).map(String::as_str) == zone;
+            // Another process replaces a `local` member. A stand-in would only burden the same computer.
+            let has_local = uses_local && member.scope(LOCAL).is_some();
+            if has_local || !is_in_zone || !builder.stays(&node) {
+                continue;
+            }
+            let slots = free_guest_memory(builder, node) / kind.memory_bytes();
+            free_slots = usize::try_from(slots).unwrap_or(usize::MAX);
+        }
+
+        let provider = Provider { scope, spare_host: None, creators: Vec::new(), free_slots };
+        providers.entry(scope).or_insert(provider).creators.push(node);
+    }
+    providers.into_values().collect()
+}
+
+fn free_guest_memory(builder: &PlanBuilder<'_>, host: NodeId) -> u64 {
+    let view = builder.view;
+    let member = &view.members[&host];
+    let memory_of = |compute_type: &str, scope: &str| {
+        let kind = view.sources.guest_kinds.get(compute_type)?;
+        (member.scope(compute_type) == Some(scope)).then(|| kind.memory_bytes())
+    };
+
+    let existing = builder
+        .units
+        .iter()
+        .filter(|unit| unit.state != MachinePhase::Dead)
+        .filter_map(|unit| unit.record)
+        .filter_map(|record| {
+            memory_of(&record.compute_type, record.lifecycle.driver_scope.as_ref()?)
+        });
+    let planned = builder
+        .plan()
+        .requests()
+        .filter_map(|request| memory_of(&request.compute_type, &request.scope));
+    member.capacity.guest_memory_bytes.saturating_sub(existing.chain(planned).sum())
+}
+
+/// Hosts that have not failed come first, and running hosts come before those that must be woken.
+fn spare_hosts<'v>(builder: &PlanBuilder<'v>, rule: &ScalingRule) -> Vec<Provider<'v>> {
+    let view = builder.view;
+    if rule.role.is_worker() {
+        return Vec::new();
+    }
+
+    let mut ranked = BTreeMap::new();
+    for (name, host) in view.unused_spare_hosts() {
+        let is_planned =
+            builder.plan().requests().any(|request| request.spare_host.as_ref() == Some(name));
+        let failures = Failures::of(view, POOL, |request_id, _| request_id.is_bound_to(name));
+        if is_planned || !failures.retry_in.is_zero() {
+            continue;
+        }
+
+        let state_at = |node: &NodeId| view.members[node].capacity.spare_hosts.get(name).copied();
+        let mut creators: Vec<NodeId> = view.drivers(POOL, None).collect();
+        let Some(state) = creators.iter().filter_map(state_at).min() else { continue };
+        if state.allows_claim(host) {
+            creators.retain(|node| state_at(node) == Some(state));
+            let provider =
+                Provider { scope: POOL, spare_host: Some(name), creators, free_slots: 1 };
+            ranked.insert((failures.count, state, name), provider);
+        }
+    }
+    ranked.into_values().collect()
+}
+
+/// Names the machines that `rule` has failed to create with `source`, and that are not destroyed yet.
+fn failed_machines(view: &FleetView, rule: &str, source: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    for record in view.machines.values().filter(|record| record.compute_type == source) {
+        let lifecycle = &record.lifecycle;
+        let has_failed = lifecycle.ending().is_some_and(|mark| mark.failed);
+        // The machines on a dead host must not keep the survivors from replacing them.
+        let is_driven = || view.drivers(source, lifecycle.driver_scope.as_deref()).next().is_some();
+        if has_failed && lifecycle.rule.as_deref() == Some(rule) && is_driven() {
+            names.push(record.name.to_string());
+        }
+    }
+    names
+}
+
+/// The recent attempts to create a machine that have failed.
+struct Failures {
+    count: usize,
+    retry_in: Duration,
+}
+
+impl Failures {
+    fn of(
+        view: &FleetView,
+        compute_type: &str,
+        counts: impl Fn(RequestId, &Tombstone) -> bool,
+    ) -> Self {
+        let ages: Vec<Duration> = view
+            .tombstones
+            .iter()
+            .filter(|(_, tombstone)| tombstone.failed && tombstone.compute_type == compute_type)
+            .filter(|(request_id, tombstone)| counts(**request_id, tombstone))
+            .map(|(_, tombstone)| view.since(tombstone.at))
+            .filter(|age| *age < FAILURES_COUNT_FOR)
+            .collect();
+        let Some(latest) = ages.iter().min() else {
+            return Self { count: 0, retry_in: Duration::ZERO };
+        };
+
+        let retries = u32::try_from(ages.len() - 1).unwrap_or(u32::MAX);
+        let wait = backoff(BACK_OFF_MIN, BACK_OFF_MAX, retries);
+        Self { count: ages.len(), retry_in: wait.saturating_sub(*latest) }
+    }
+}

@@ -1,0 +1,229 @@
+//! Predicts what would happen to the services and their data if members died.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_model::snapshot::{CopyStatus, StoreReport};
+use raptor_model::{AppRecord, AppRecords, Name, NodeId, Role, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::services::copies::{latest_copy, volume_groups};
+use crate::services::plan::dry_run::{ROUNDS_MAX, assume_success};
+use crate::services::plan::{AppView, MemberViews, ServicePlan, plan_all};
+use crate::services::volumes::{app_data, data_name};
+
+/// The cluster as the coordinator sees it, and the members that are assumed to die.
+pub struct Outage<'a> {
+    pub dead: &'a BTreeSet<NodeId>,
+    pub members: &'a MemberViews,
+    pub views: &'a BTreeMap<String, AppView>,
+    /// All apps, including removed apps that have left data.
+    pub records: &'a AppRecords,
+    /// The current state of the copied volumes of each app.
+    pub copies: BTreeMap<&'a str, &'a [CopyStatus]>,
+    /// The snapshots on the surviving members.
+    pub stores: &'a [StoreReport],
+}
+
+/// The services and volumes that an [`Outage`] affects.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppForecast {
+    pub services: Vec<ServiceForecast>,
+    pub volumes: Vec<VolumeForecast>,
+}
+
+/// Where a service runs once the survivors have taken over, before any new machine has joined.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceForecast {
+    pub app: String,
+    pub service: String,
+    /// The member of each task now.
+    pub before: Vec<Name>,
+    /// The member of each task afterwards.
+    pub after: Vec<Name>,
+    /// Why tasks would be missing.
+    pub waits: Option<String>,
+}
+
+/// A volume or a written path on a member that dies.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeForecast {
+    pub app: String,
+    pub volume: String,
+    pub owner: Name,
+    /// The newest copy that survives.
+    pub copy: Option<SurvivingCopy>,
+    /// The member that takes over by itself. Without one, the volume waits for `raptor volume recover`.
+    pub fails_over_to: Option<Name>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SurvivingCopy {
+    /// The name of a member or of a backup target.
+    pub holder: String,
+    pub is_backup: bool,
+    /// Writes after this time would be lost.
+    pub copied_at: Timestamp,
+}
+
+impl Outage<'_> {
+    /// Runs the service planner without the dead members, until it has nothing left to do.
+    pub fn forecast(&self) -> AppForecast {
+        let mut views = self.views.clone();
+        for view in views.values_mut() {
+            view.tasks.retain(|task| !self.dead.contains(&task.node));
+            view.is_member_missing = true;
+            view.is_quiet = false;
+        }
+
+        let mut forecast = AppForecast::default();
+        for (app, record) in self.records {
+            forecast.volumes.extend(self.volumes(app, record, views.get_mut(app)));
+        }
+
+        let plans = self.settle(&mut views);
+        for (app, view) in self.views {
+            for (service, _) in view.services() {
+                let before = self.task_members(view, service);
+                let after = self.task_members(&views[app], service);
+                if before == after {
+                    continue;
+                }
+
+                let waits = match plans.get(app) {
+                    Some(plan) => {
+                        let waiting =
+                            plan.waiting.iter().find(|waiting| waiting.service == *service);
+                        waiting.map(|waiting| waiting.reason.clone())
+                    }
+                    None => Some("no full member is left to schedule it".to_owned()),
+                };
+                forecast.services.push(ServiceForecast {
+                    app: app.clone(),
+                    service: service.clone(),
+                    before,
+                    after,
+                    waits,
+                });
+            }
+        }
+        forecast
+    }
+
+    /// Returns the last plan of each app, or no plans if no member could be the coordinator.
+    fn settle(&self, views: &mut BTreeMap<String, AppView>) -> BTreeMap<String, ServicePlan> {
+        let mut members = self.members.clone();
+        for (node, member) in &mut members {
+            member.is_alive &= !self.dead.contains(node);
+        }
+
+        let mut plans = BTreeMap::new();
+        if !members.values().any(|member| member.is_alive && member.role == Role::Full) {
+            return plans;
+        }
+
+        for _ in 0..ROUNDS_MAX {
+            plans = plan_all(views, &members);
+            let mut has_changed = false;
+            for (app, view) in views.iter_mut() {
+                has_changed |= assume_success(view, &plans[app]);
+            }
+            if !has_changed {
+                break;
+            }
+        }
+        plans
+    }
+
+    fn task_members(&self, view: &AppView, service: &str) -> Vec<Name> {
+        let mut names: Vec<Name> = view
+            .tasks
+            .iter()
+            .filter(|task| task.service == service && task.is_alive() && !task.is_ending())
+            .filter_map(|task| self.name_of(task.node))
+            .collect();
+        names.sort();
+        names
+    }
+
+    /// Also gives the volumes that fail over their new owner in `view`.
+    fn volumes(
+        &self,
+        app: &str,
+        record: &AppRecord,
+        mut view: Option<&mut AppView>,
+    ) -> Vec<VolumeForecast> {
+        let mut uncopied = app_data(app, record);
+        let mut volumes = Vec::new();
+
+        for group in
+            volume_groups(app, record).iter().filter(|group| self.dead.contains(&group.owner))
+        {
+            let Some(owner) = self.name_of(group.owner) else { continue };
+            for volume in &group.volumes {
+                let mut statuses = self.copies.get(app).copied().into_iter().flatten();
+                let status = statuses.find(|status| {
+                    status.volume == volume.name && status.owner.as_ref() == Some(&owner)
+                });
+                let successor =
+                    status.and_then(|status| self.successor(record, group.owner, status));
+
+                for key in &volume.placed_by {
+                    uncopied.remove(&(group.owner, data_name(app, key)));
+                    if let (Some(view), Some(successor)) = (&mut view, successor) {
+                        view.volumes.insert(key.clone(), successor);
+                    }
+                }
+
+                let on_member = latest_copy(record, volume, self.stores)
+                    .filter(|(_, snapshot)| !snapshot.is_damaged)
+                    .and_then(|(store, snapshot)| {
+                        let holder = self.name_of(store.holder)?.to_string();
+                        Some(SurvivingCopy {
+                            holder,
+                            is_backup: false,
+                            copied_at: snapshot.current_at,
+                        })
+                    });
+                let backups = status.into_iter().flat_map(|status| &status.backups);
+                let in_backups = backups.filter_map(|(target, copied_at)| {
+                    Some(SurvivingCopy {
+                        holder: target.clone(),
+                        is_backup: true,
+                        copied_at: (*copied_at)?,
+                    })
+                });
+
+                volumes.push(VolumeForecast {
+                    app: app.to_owned(),
+                    volume: volume.name.clone(),
+                    owner: owner.clone(),
+                    copy: in_backups.chain(on_member).max_by_key(|copy| copy.copied_at),
+                    fails_over_to: successor.and_then(|node| self.name_of(node)),
+                });
+            }
+        }
+
+        for (node, volume) in uncopied.into_iter().filter(|(node, _)| self.dead.contains(node)) {
+            let Some(owner) = self.name_of(node) else { continue };
+            volumes.push(VolumeForecast {
+                app: app.to_owned(),
+                volume,
+                owner,
+                copy: None,
+                fails_over_to: None,
+            });
+        }
+        volumes
+    }
+
+    /// The standby that would take over automatically. That needs both the standby and the witness.
+    fn successor(&self, record: &AppRecord, owner: NodeId, status: &CopyStatus) -> Option<NodeId> {
+        let grantors = record.grantors.get(&owner)?;
+        let both_survive = grantors.all().all(|node| !self.dead.contains(&node));
+        (both_survive && status.failover.as_ref()?.is_ready).then_some(grantors.standby)
+    }
+
+    fn name_of(&self, node: NodeId) -> Option<Name> {
+        self.members.get(&node).map(|member| member.name.clone())
+    }
+}

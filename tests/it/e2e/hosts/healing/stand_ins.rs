@@ -1,0 +1,63 @@
+//! A survivor with Docker replaces dead servers with containers inside itself.
+
+use serde_json::json;
+
+use crate::e2e::hosts::healing::{idle_service, wait_for_members, wait_for_tasks};
+use crate::e2e::hosts::{WORK_LIMIT, images, members_seen_by, names, text};
+use crate::support::wait::wait_until;
+
+/// Makes an image with sshd and Docker from the host's own files, because test hosts reach no registry.
+const IMPORT_IMAGE: &str = "cd / && { tar -c --exclude='usr/local/*/raptor*' --exclude=etc/docker \
+    --exclude='etc/cron.d/*' --exclude=usr/share/doc bin sbin lib* usr etc var/lib/dpkg \
+    --no-recursion tmp run var/run var/log root | docker import - stand-in; }";
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn survivor_runs_stand_ins_until_the_dead_servers_return() {
+    let site = images::site();
+    let hosts = ["a", "b", "c"].map(|name| images::host(&site, name));
+    let [survivor, others @ ..] = &hosts;
+    images::add(&site, &hosts.each_ref());
+    survivor.sh(IMPORT_IMAGE);
+    site.raptor("config set compute_types.docker.image stand-in").success();
+    site.deploy(&json!({"services": {"web": idle_service(3)}}));
+
+    site.raptor("scale 3").success().stderr_contains("they stay unprivileged");
+    site.raptor("scale 3 --yes").success().stderr_contains("can use docker stand-ins inside");
+    site.raptor("plan --without b c")
+        .success()
+        .stdout_contains("a creates a docker stand-in inside itself");
+
+    for host in others {
+        host.kill();
+    }
+    let members = wait_for_members(survivor, &["adopted", "docker", "docker"]);
+    for stand_in in members.iter().filter(|member| member["compute_type"] == "docker") {
+        assert_eq!(stand_in["stand_in"], true);
+        survivor.sh(&format!("raptor exec --on {} -- docker version", text(&stand_in["name"])));
+    }
+    wait_for_tasks(survivor, "web", |tasks| {
+        tasks.iter().any(|member| member.starts_with("docker-"))
+    });
+    site.raptor("members").success().stdout_contains("a (stand-in)");
+
+    for host in others {
+        host.boot();
+    }
+    wait_until(WORK_LIMIT, "the removal of the stand-ins", || {
+        let members = names(&members_seen_by(survivor)?);
+        let containers = survivor.sh("docker ps --all --quiet");
+        if members == ["a", "b", "c"] && containers.is_empty() {
+            Ok(())
+        } else {
+            Err(survivor.sh("raptor plan"))
+        }
+    });
+    wait_for_tasks(survivor, "web", |tasks| tasks == ["a", "b", "c"]);
+
+    // The operator's computer cannot reach the engine that runs a stand-in.
+    site.raptor("destroy b c --yes").success();
+    wait_for_members(survivor, &["adopted", "docker", "docker"]);
+    site.raptor("destroy --all --yes").success();
+    assert_eq!(survivor.sh("docker ps --all --quiet"), "");
+}
