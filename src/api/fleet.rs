@@ -16,7 +16,7 @@ pub struct PlanWithout {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forecast {
-    /// The requested members, and the members that run inside them.
+    /// The requested members, the members that run inside them, and those that are already down.
     pub without: BTreeSet<Name>,
     pub machines: MachineForecast,
     #[serde(flatten)]

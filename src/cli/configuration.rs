@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::ValueEnum;
+use raptor_machines::compute::pool::spare_hosts;
 use raptor_machines::compute::{self, Driver, SecretLookup};
 use raptor_machines::config::load::{self, merge};
 use raptor_machines::config::trust::without;
@@ -23,6 +24,8 @@ pub const DOCUMENT_KEY: &str = CONFIG;
 
 /// Paths in a layer that only a machine's own file may set.
 const OWN_KEYS: [&str; 3] = ["/accept", "/mesh/link_mode", "/mesh/parent"];
+
+const POOL_HOSTS: &str = "/compute_types/pool/hosts";
 
 /// One layer, or all of them merged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -149,7 +152,15 @@ pub fn check_document(
             return Err(CliError::user(why).with_hint(hint));
         }
     }
-    let found = as_written(globals, Some(after))?.warnings;
+    let loaded = as_written(globals, Some(after))?;
+    if new.pointer(POOL_HOSTS) != old.pointer(POOL_HOSTS)
+        && spare_hosts(&loaded.config) != spare_hosts(&as_written(globals, Some(before))?.config)
+    {
+        let why = "this would change the list of spare hosts without changing the SSH keys on them";
+        return Err(CliError::user(why).with_hint("use `raptor pool add` and `raptor pool rm`"));
+    }
+
+    let found = loaded.warnings;
     let mistakes = added((&old, known), (&new, found));
     let Some(first) = mistakes.first() else { return Ok(()) };
     let own = first.path.clone();

@@ -108,7 +108,7 @@ const SYNONYMS: [(&str, &str); 43] = [
     ("images", "image"),
     ("info", "status"),
     ("init", "spawn"),
-    ("inspect", "members"),
+    ("inspect", "service inspect"),
     ("launch", "spawn"),
     ("list", "members"),
     ("login", "ssh"),
@@ -284,9 +284,6 @@ fn habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Option<Stri
         "run" if is_extra_word => "write the command after `--`: `raptor run IMAGE -- COMMAND`",
         "secret" if is_extra_word && has("set") => {
             "`raptor secret set NAME` reads the value from standard input, which keeps it out of your shell's history"
-        }
-        "exec" if error.kind() == ErrorKind::UnknownArgument => {
-            "`raptor exec --on NODE -- COMMAND` runs on members, and `raptor service exec APP/SERVICE -- COMMAND` runs in a container"
         }
         _ => return None,
     };

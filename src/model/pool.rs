@@ -19,7 +19,8 @@ pub const POOL: &str = "pool";
 pub const SPARE_HOSTS_MAX: usize = 100;
 
 /// Explains why no spare host becomes a worker.
-pub const NO_WORKERS: &str = "a spare host cannot become a worker, because it could be a full member the next time it is used";
+pub const NO_WORKERS: &str = "a spare host cannot become a worker, because it could be a \
+    full member the next time it is used";
 
 /// The spare hosts by [`spare_host_name`].
 pub type SpareHosts = BTreeMap<String, SpareHost>;

@@ -289,7 +289,9 @@ impl StepRunner {
             Err(error)
                 if matches!(
                     *error.cause,
-                    ComputeCause::Pool(PoolError::Ssh(_) | PoolError::Quarantined)
+                    ComputeCause::Pool(
+                        PoolError::Ssh(_) | PoolError::Quarantined | PoolError::Unassigned
+                    )
                 ) =>
             {
                 Ok(DestroyResult::NotFound)

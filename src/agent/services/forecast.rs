@@ -28,7 +28,11 @@ pub(crate) async fn forecast(
         return Err(AgentError::Unavailable(why.clone()));
     }
 
-    let dead = view.computers.with_guests(request.members.iter().copied());
+    // A member that is already down may have left its last copy on one of the named members.
+    let mut dead = view.computers.with_guests(request.members.iter().copied());
+    let down = view.members.iter().filter(|(_, member)| view.is_missing(member));
+    dead.extend(down.map(|(node, _)| *node));
+
     let without =
         dead.iter().filter_map(|node| Some(view.members.get(node)?.name.clone())).collect();
     let apps = apps_without(agent, &dead).await?;

@@ -83,6 +83,10 @@ fn starts_with_member(
         let hint = format!("{remedy}; `raptor exec -- {first} ...` runs a program of this name");
         Err(CliError::usage(format!("{first:?} {what}, so nothing was run")).with_hint(hint))
     };
+    if first.starts_with('-') {
+        let remedy = "`raptor service exec APP/SERVICE CMD` is `docker exec`, and `raptor ssh NODE` opens a terminal";
+        return unclear("is not an option of this command", remedy.to_owned());
+    }
     if let Some(name) = meant {
         return unclear(
             "begins like the name of a member",

@@ -15,7 +15,7 @@ use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::machines::{MachineResult, RunReport};
-use crate::cli::operations::pool::{Pool, host_path};
+use crate::cli::operations::pool::{Pool, REMOVE_KEY_BY_HAND, host_path};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
 
@@ -166,8 +166,10 @@ async fn remove<'g>(
         let name = listed_name(globals, &pool, destination).await?;
         if let Some(machine) = pool.machine_on(&name) {
             let error = CliError::user(format!("{name} is in use as {}", machine.name));
-            return Err(error
-                .with_hint(format!("`raptor destroy {}` returns it to the pool", machine.name)));
+            return Err(error.with_hint(format!(
+                "lower the rule that needs it; then `raptor destroy {}` returns it to the pool",
+                machine.name
+            )));
         }
         names.insert(name);
     }
@@ -201,7 +203,7 @@ async fn remove<'g>(
                 "removed from the pool".clone_into(&mut result.step);
                 globals.note_for_people(&format!("{name}: {}", result.step));
                 result.details.extend(failure.map(|why| {
-                    format!("it may still accept the pool's key ({why}); delete the line with `raptor-pool` from its authorized_keys")
+                    format!("it may still accept the pool's key ({why}); {REMOVE_KEY_BY_HAND}")
                 }));
             }
             results.push(result);
@@ -241,6 +243,7 @@ impl Report for Rotated {
         if self.pending.is_empty() {
             text.note("all spare hosts have the new key, and the old key is removed");
         }
+        text.note("earlier backups do not have the new key; `raptor backup` makes a new one");
         for host in &self.pending {
             text.message(format!(
                 "warning: {host} keeps the old key until a member can log in to it"

@@ -47,6 +47,8 @@ use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::cluster_snapshot::{self, ClusterSnapshot};
 use crate::cli::operations::expiry::{self, Expiry};
 use crate::cli::operations::machines::{self, MachineResult, RunReport};
+use crate::cli::operations::pending_edits::in_force;
+use crate::cli::operations::pool::reject_as_workers;
 use crate::cli::operations::{check_known, first_remote, initial_settings, needs, throwaway, user};
 use crate::cli::trust;
 
@@ -73,7 +75,17 @@ impl Addition {
             globals.note(&format!("expired machines are left: {}", error.on_one_line()));
         }
         let founding = founding_lock(globals).await?;
-        Self::read(globals, agent::open_if_known(globals).await?, founding).await
+        let mut addition =
+            Self::read(globals, agent::open_if_known(globals).await?, founding).await?;
+
+        // An edit that the operator has not applied must not rent a machine.
+        if let Some(document) = &addition.known.document
+            && addition.known.connection.is_some()
+            && let Some(name) = in_force(globals, document)?["default_compute_type"].as_str()
+        {
+            name.clone_into(&mut addition.known.config.default_compute_type);
+        }
+        Ok(addition)
     }
 
     /// If no member answers, it starts the agents of those `targets` that are members.
@@ -164,6 +176,7 @@ impl Addition {
         globals: &GlobalOptions,
         request: &SlaveRequest,
     ) -> Result<Plan, CliError> {
+        reject_as_workers(globals, &self.known.config, &request.targets).await?;
         let identity_file = self.settings.identity_file.as_deref();
         let world =
             with_current_addresses(globals, &self.known, &request.targets, identity_file).await;

@@ -19,13 +19,14 @@ use crate::cli::trust;
 const NOT_COPIED: [&str; 3] = ["version", "cluster", "artefacts"];
 
 /// Settings about this computer: its logins, commands and paths. `*` matches any name.
-const OWN: [&str; 11] = [
+const OWN: [&str; 12] = [
     "accept",
     "hooks",
     "ssh",
     "release",
     "mesh.link_mode",
     "mesh.parent",
+    "compute_types.pool",
     "compute_types.*.token_file",
     "compute_types.*.secrets",
     "compute_types.*.folder",

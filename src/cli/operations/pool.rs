@@ -1,26 +1,37 @@
 //! Reads and changes the list of spare hosts, and rotates their SSH key (decision 54).
 //!
-//! Only `pool add` logs in to a spare host from this computer. The members make all other visits.
+//! Only `pool add` and `destroy` log in to a spare host from this computer. The members make all other visits.
 
 pub mod spawn;
 
 use std::collections::BTreeSet;
 
+use futures_util::future::join_all;
 use raptor_api::fleet::{ChangePoolKey, SpareReports, VisitPurpose, VisitSpareHosts};
 use raptor_api::{ApiClient, DocumentChange, WriteRequest};
 use raptor_machines::compute::pool::keyring::public_key;
-use raptor_machines::compute::pool::spare_hosts;
+use raptor_machines::compute::pool::{PoolDriver, spare_hosts};
+use raptor_machines::config::Config;
 use raptor_machines::executor::machine_records::machines;
-use raptor_model::pool::{POOL, SpareHosts, machine_on};
-use raptor_model::{EventKind, FieldChange, FieldPath, MachineRecord, MachineRecords};
-use raptor_store::document::{CONFIG, MEMBERS};
+use raptor_machines::ssh::resolved_destination;
+use raptor_model::pool::{NO_WORKERS, POOL, SpareHosts, SpareState, machine_on, spare_host_name};
+use raptor_model::secret::POOL_KEY;
+use raptor_model::{
+    ClusterId, EventKind, FieldChange, FieldPath, MachineAccess, MachineRecord, MachineRecords,
+    NodeId, RequestId, Role,
+};
+use raptor_planner::machines::spawn::SlaveTarget;
+use raptor_store::document::{CONFIG, MEMBERS, SECRETS};
 use raptor_sys::wait::announced;
 use serde_json::{Value, json};
 
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::journal::{self, AuditEvent};
+use crate::cli::output::print_message;
 use crate::cli::{configuration, trust};
+
+pub const REMOVE_KEY_BY_HAND: &str = "delete the line with `raptor-pool` from its authorized_keys";
 
 /// The pool as one member's document shows it.
 pub struct Pool<'g> {
@@ -133,19 +144,25 @@ impl<'g> Pool<'g> {
         is_suspect: impl Fn(&str) -> bool,
     ) -> Result<BTreeSet<String>, CliError> {
         // All hosts are quarantined first, so that an interruption leaves none usable with the stolen key on it.
-        let flag = |name: &String| host_path(name).join("quarantined");
-        let flags = self.hosts.keys().map(|name| (flag(name), Some(json!(true))));
+        let flags = self.hosts.keys().map(|name| (quarantine_path(name), Some(json!(true))));
         self.write("quarantined the spare hosts", flags.collect()).await?;
         self.change_key(&ChangePoolKey::Rotate { after_theft: true }).await?;
 
-        let not_stolen = self.hosts.keys().filter(|name| !self.is_stolen(name));
-        let reports = self.visit(not_stolen.cloned().collect(), VisitPurpose::ReplaceKey).await?;
+        let reports =
+            self.visit(self.hosts.keys().cloned().collect(), VisitPurpose::ReplaceKey).await?;
 
         let mut quarantined = BTreeSet::new();
         let mut cleared = Vec::new();
         for (name, host) in &self.hosts {
-            if was_inspected(&reports, name) && !host.quarantined && !is_suspect(name) {
-                cleared.push((flag(name), None));
+            // An installation that the pool has not made may be the stolen member itself.
+            let is_occupied =
+                reports.get(name).is_some_and(|report| report.state == SpareState::Occupied);
+            if was_inspected(&reports, name)
+                && !is_occupied
+                && !host.quarantined
+                && !is_suspect(name)
+            {
+                cleared.push((quarantine_path(name), None));
             } else {
                 quarantined.insert(name.clone());
             }
@@ -154,10 +171,103 @@ impl<'g> Pool<'g> {
         Ok(quarantined)
     }
 
-    fn is_stolen(&self, host: &str) -> bool {
-        let node = self.machine_on(host).and_then(|machine| machine.node);
-        node.is_some_and(|node| self.document[MEMBERS][node.to_string()]["stolen"] == true)
+    /// Quarantines the hosts on which the `stolen` members run or have run, and returns their names. They are
+    /// removed from [`Self::hosts`], so that they get no new key.
+    pub async fn quarantine_hosts_of(
+        &mut self,
+        stolen: &BTreeSet<NodeId>,
+    ) -> Result<BTreeSet<String>, CliError> {
+        let mut names: BTreeSet<String> = self.hosts.keys().cloned().collect();
+        names.retain(|name| stolen.iter().any(|node| self.has_run_on(*node, name)));
+
+        let flags = names.iter().map(|name| (quarantine_path(name), Some(json!(true))));
+        self.write("quarantined the hosts of stolen members", flags.collect()).await?;
+        self.hosts.retain(|name, _| !names.contains(name));
+        Ok(names)
     }
+
+    fn has_run_on(&self, node: NodeId, name: &str) -> bool {
+        // The member's own record outlasts that of its machine.
+        let request_id = self.document[MEMBERS][node.to_string()]["request_id"].as_str();
+        if let Some(request_id) = request_id.and_then(|text| text.parse::<RequestId>().ok()) {
+            return request_id.is_bound_to(name)
+                || self.machine_on(name).is_some_and(|machine| machine.node == Some(node));
+        }
+
+        self.machines.values().filter(|machine| machine.node == Some(node)).any(|machine| {
+            let Some(MachineAccess::Ssh { destination, host_keys, .. }) = &machine.access else {
+                return false;
+            };
+            spare_host_name(destination) == name
+                || host_keys.iter().any(|key| self.hosts[name].host_keys.contains(key))
+        })
+    }
+}
+
+fn quarantine_path(name: &str) -> FieldPath {
+    host_path(name).join("quarantined")
+}
+
+/// Rejects a listed spare host as a worker. The worker could uninstall itself, and be taken over as a full member.
+pub(super) async fn reject_as_workers(
+    globals: &GlobalOptions,
+    config: &Config,
+    targets: &[SlaveTarget],
+) -> Result<(), CliError> {
+    let hosts = spare_hosts(config);
+    if hosts.is_empty() {
+        return Ok(());
+    }
+
+    for target in targets.iter().filter(|target| target.role == Some(Role::Worker)) {
+        let login = config.ssh.target(target.destination.clone(), globals.known_hosts());
+        let name = spare_host_name(&resolved_destination(&login).await);
+        if hosts.contains_key(&name) {
+            return Err(
+                CliError::user(NO_WORKERS).with_hint(format!("run `raptor pool rm {name}` first"))
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Takes the key of a cluster that has ended away from its spare hosts. No member is left to do that.
+pub(super) async fn remove_all_keys(
+    globals: &GlobalOptions,
+    driver: &PoolDriver,
+    cluster: ClusterId,
+    document: &Value,
+) {
+    let listed = document[CONFIG]["compute_types"][POOL]["hosts"].as_object();
+    let removals = listed.into_iter().flatten().map(|(name, _)| async move {
+        let finding = driver.visit(name, cluster, VisitPurpose::RemoveKey).await;
+        if finding.is_some_and(|finding| finding.state.was_inspected()) {
+            globals.note_for_people(&format!("{name}: the pool's SSH key is removed"));
+        } else {
+            print_message(&format!(
+                "warning: {name} may still accept the pool's SSH key; {REMOVE_KEY_BY_HAND}"
+            ));
+        }
+    });
+    join_all(removals).await;
+}
+
+/// Returns `backup` with the pool of the `running` cluster. An older list would lift quarantines, and the hosts
+/// no longer accept an older key.
+pub fn with_current_pool(backup: &Value, running: &Value) -> Value {
+    let path = FieldPath::root().join(CONFIG).join("compute_types").join(POOL);
+    let hosts = match path.find(running) {
+        Some(value) => FieldChange::Set { value: value.clone(), path },
+        None => FieldChange::Unset { path },
+    };
+    let key = FieldChange::Unset { path: FieldPath::root().join(SECRETS).join(POOL_KEY) };
+
+    let mut document = backup.clone();
+    for change in [hosts, key] {
+        // This fails only for a section that is no object, and so has no pool.
+        let _ = change.apply(&mut document);
+    }
+    document
 }
 
 fn was_inspected(reports: &SpareReports, host: &str) -> bool {

@@ -35,6 +35,7 @@ use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::disk_checks::DiskChecks;
 use crate::cli::operations::evacuation::Evacuation;
 use crate::cli::operations::machines::{self, MachineResult, RunReport};
+use crate::cli::operations::pool::remove_all_keys;
 use crate::cli::operations::volumes::with_lost_data;
 use crate::cli::operations::{DESTROY_CONCURRENT, expiry, user};
 use crate::cli::outcome::{CommandResult, Outcome};
@@ -230,6 +231,12 @@ impl Removal {
         let recorder = client.clone().filter(|_| !context.ends_cluster);
         machines::record_start(recorder.as_ref(), command, plan).await;
         let outcomes = executor.destroy_all(&context, client).await;
+        if context.ends_cluster
+            && outcomes.iter().all(|outcome| outcome.failure.is_none())
+            && let Some(document) = &known.document
+        {
+            remove_all_keys(globals, &executor.pool(), cluster, document).await;
+        }
         let unreached = known.forget(globals, plan, &outcomes);
         let verbs = if self.uninstalls { ["destroyed", "evicted"] } else { ["pruned"; 2] };
         machines::record_outcomes(recorder.as_ref(), verbs, &outcomes).await;

@@ -41,6 +41,9 @@ pub async fn ask_for_privileges(
         print_message("they stay unprivileged unless you agree on a terminal, or add --yes");
         return Ok(None);
     }
+    if globals.yes {
+        print_message("--yes or RAPTOR_YES allows that");
+    }
     agrees(globals, "allow privileged containers").await.map(Some)
 }
 

@@ -74,6 +74,7 @@ fn service_line(forecast: &ServiceForecast) -> String {
 fn volume_line(forecast: &VolumeForecast) -> String {
     let VolumeForecast { app, volume, owner, .. } = forecast;
     let Some(copy) = &forecast.copy else {
+        let owner = owner.as_ref().map_or("its former member", Name::as_str);
         return format!("{volume} of {app} is lost with {owner}: no copy survives");
     };
 

@@ -42,6 +42,9 @@ const WAKE_INTERVAL: Duration = Duration::from_secs(2);
 /// The discard port, to which Wake-on-LAN packets are sent by convention.
 const WAKE_PORT: u16 = 9;
 
+/// sshd blocks a client after a few rejected connections, and is often set to allow three keys in each.
+const KEYS_PER_LOGIN: usize = 3;
+
 const VOLUMES_SHOWN: usize = 5;
 const DETAIL_LENGTH_MAX: usize = 400;
 
@@ -108,7 +111,9 @@ impl PoolError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Empty => "`raptor pool add USER@HOST` adds one",
-            Self::Unassigned => "only the members of a running cluster take spare hosts over",
+            Self::Unassigned => {
+                "`raptor pool add` lists a host; only a running cluster takes one over"
+            }
             Self::NoKey(_) => {
                 "run the command on a full member, or on the computer with the recovery key"
             }
@@ -257,11 +262,8 @@ impl PoolDriver {
     }
 
     fn target(&self, name: &str, host: &SpareHost, key: &SshKey) -> Result<SshTarget, PoolError> {
-        let file = SecretFile::new(&key.secret_file)
-            .map_err(|error| PoolError::NoKey(error.to_string()))?;
-
         let mut target = SshTarget::new(host.destination.clone(), self.known_hosts.clone());
-        target.secret_key = Some(Arc::new(file));
+        target.secret_key = Some(Arc::new(key_file(key)?));
         // The document names the host, so this computer's own keys must not open it.
         target.config_file = Some("/dev/null".into());
         target.options = vec!["IdentitiesOnly=yes".to_owned(), "IdentityAgent=none".to_owned()];
@@ -284,11 +286,11 @@ impl PoolDriver {
         let older: Vec<SshKey> = keyring.keys().skip(1).collect();
 
         let mut result = SpareSession::open(current.clone()).await;
-        for key in &older {
+        for keys in older.chunks(KEYS_PER_LOGIN) {
             if !result.as_ref().is_err_and(PoolError::is_login_refused) {
                 break;
             }
-            result = SpareSession::open(self.target(name, host, key)?).await;
+            result = open_with_any(current.clone(), keys).await;
             if let Ok(session) = &result {
                 // The old key stays until a login with the current key has succeeded.
                 session.update_keys(Some(&keyring.public_key()), &[]).await?;
@@ -340,6 +342,20 @@ impl PoolDriver {
     }
 }
 
+fn key_file(key: &SshKey) -> Result<SecretFile, PoolError> {
+    SecretFile::new(&key.secret_file).map_err(|error| PoolError::NoKey(error.to_string()))
+}
+
+/// Offers `keys` in one connection, instead of the key of `target`.
+async fn open_with_any(mut target: SshTarget, keys: &[SshKey]) -> Result<SpareSession, PoolError> {
+    let mut files = keys.iter().map(key_file).collect::<Result<Vec<_>, _>>()?;
+    target.secret_key = files.pop().map(Arc::new);
+    target
+        .options
+        .extend(files.iter().map(|file| format!("IdentityFile={}", file.path().display())));
+    SpareSession::open(target).await
+}
+
 fn machine(name: &str, host: &SpareHost, claim: Claim) -> Machine {
     Machine {
         id: name.to_owned(),
@@ -383,9 +399,10 @@ impl Driver for PoolDriver {
             .map_err(|error| self.error(Some(&spec.name), "claim its spare host", error.into()))
     }
 
-    /// Fails for an unreachable host, because it may have the claim.
+    /// Fails for a host that is unreachable or no longer listed, because it may have the claim.
     async fn find(&self, request_id: RequestId) -> Result<Option<Machine>, ComputeError> {
-        let Some((name, host)) = self.host_of(request_id) else { return Ok(None) };
+        let unassigned = || self.error(None, "find a machine", PoolError::Unassigned.into());
+        let (name, host) = self.host_of(request_id).ok_or_else(unassigned)?;
         let claim = self.inspect(name, host).await?.claim;
         Ok(claim
             .filter(|claim| claim.request_id == request_id)

@@ -24,6 +24,7 @@ use raptor_model::{
     ClusterId, MachineAccess, MachineRecord, MachineRecords, Name, NodeId, Plan, PlanAction,
     RequestId, Role, SshDestination, Status, Timestamp, Tombstone,
 };
+use raptor_planner::machines::GuestKind;
 use raptor_planner::services::evacuation::{DiskCheck, Originals};
 use raptor_store::document::MEMBERS;
 use raptor_sys::clock::wall_clock;
@@ -210,6 +211,9 @@ impl DestroyJob {
     fn remains(&self, error: &anyhow::Error) -> String {
         let cause = executor::error_text(error);
         match &self.destroy {
+            Some((_, compute_type)) if compute_type == POOL => format!(
+                "forgotten, but raptor is still installed there ({cause}); a member removes it when the host returns"
+            ),
             Some((request_id, compute_type)) => format!(
                 "forgotten, but not destroyed ({cause}). It may still exist and cost money: look at \
                  {compute_type} for a machine with this name or the label {request_id}, and delete it"
@@ -256,10 +260,10 @@ impl MachineExecutor {
         let jobs = destroy_jobs(retirement.plan, retirement.known);
         let (last, first): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_executor);
 
-        // Only its host can destroy a stand-in, so the hosts must still be members then.
-        let (stand_ins, others) = first.into_iter().partition(DestroyJob::is_stand_in);
+        // Only its host can destroy a guest, so the hosts must still be members then.
+        let (guests, others) = first.into_iter().partition(|job| self.is_guest_of_member(job));
         let mut outcomes = Vec::new();
-        for jobs in [stand_ins, others] {
+        for jobs in [guests, others] {
             outcomes.extend(self.destroy_together(jobs, retirement, false, client.as_ref()).await);
         }
 
@@ -476,7 +480,15 @@ impl MachineExecutor {
         forget_machine(client, job.name.as_str(), changes).await
     }
 
-    /// Members have created the stand-ins and claimed the spare hosts, and this computer may not reach those.
+    /// Whether a member has created the machine with its own Docker or Vagrant.
+    fn is_guest_of_member(&self, job: &DestroyJob) -> bool {
+        let Some(record) = &job.record else { return false };
+        let compute_type = self.config().compute_types.get(&record.compute_type);
+        record.lifecycle.rule.is_some()
+            && compute_type.is_some_and(|entry| GuestKind::of_driver(&entry.driver).is_some())
+    }
+
+    /// This computer may reach neither the guests of members nor the spare hosts, so a member tries first.
     async fn destroy_where_reachable(
         &self,
         job: &DestroyJob,
@@ -487,13 +499,17 @@ impl MachineExecutor {
     ) -> Result<DestroyResult> {
         const STEP: &str = "destroy it";
 
-        if (job.is_stand_in() || compute_type == POOL)
+        if (self.is_guest_of_member(job) || compute_type == POOL)
             && let Some(client) = client
         {
             match client.call(&DestroyMachine { request_id, is_forwarded: false }).await {
                 Ok(()) => return Ok(DestroyResult::Destroyed),
                 Err(error) if job.is_stand_in() => return Err(anyhow!(error).context(STEP)),
-                Err(error) => tracing::info!(%error, "no member could release the spare host"),
+                Err(error) if compute_type == POOL => {
+                    let from_here = destroy_instance(&self.pool(), request_id, Some(cluster)).await;
+                    return from_here.map_err(|_| anyhow!(error).context(STEP));
+                }
+                Err(error) => tracing::info!(%error, "no member could destroy the machine"),
             }
         }
 

@@ -309,7 +309,10 @@ pub(super) struct ConfigSource {
 
 impl ConfigSource {
     pub(super) async fn open(globals: &GlobalOptions) -> Result<Self, CliError> {
-        let connection = agent::open_if_any(globals).await?;
+        // A login needs the SSH settings, so a broken file looks like an unreachable cluster.
+        let connection = agent::open_if_any(globals)
+            .await
+            .map_err(|error| configuration::load(globals, None).err().unwrap_or(error))?;
         let document = match &connection {
             Some(connection) => Some(connection.client.document().await?),
             None => None,

@@ -77,7 +77,8 @@ pub(super) async fn apply(
         let conflicts =
             pending.edits.iter().filter(|edit| edit.is_conflict).map(ToString::to_string);
         return Err(conflicts.fold(error, CliError::with_detail).with_hint(
-            "write the cluster's values into the file to keep them, or overwrite them with `raptor config apply --force`",
+            "write the cluster's values into the file to keep them, or overwrite them \
+             with `raptor config apply --force`",
         ));
     }
     pending.apply(globals, note).await.map(Outcome::Ended)

@@ -27,7 +27,8 @@ use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{print_message, printable};
 use crate::cli::{configuration, trust};
 
-const GRANTS_ROOT: &str = "warning: the pool's SSH key gives every full member root on these hosts, until `raptor pool rm` removes it";
+const GRANTS_ROOT: &str = "warning: the pool's SSH key gives every full member root on these hosts, \
+    until `raptor pool rm` removes it";
 
 /// Add spare hosts
 ///
@@ -197,7 +198,11 @@ async fn candidates(
             wake: arguments.wake.or(listed.and_then(|listed| listed.wake)),
             identity_file: identity_file.clone(),
             added_at: wall_clock(),
-            quarantined: false,
+            // Only a new installation, or a login that removes the stolen key, lifts a quarantine.
+            quarantined: listed.is_some_and(|listed| {
+                listed.quarantined
+                    && login.host_keys.iter().any(|key| listed.host_keys.contains(key))
+            }),
         };
         candidates
             .insert(name, Candidate { login, host, may_be_absent: arguments.host_key.is_some() });
@@ -239,6 +244,12 @@ async fn add(
         let inspection = session.inspect().await.map_err(|error| {
             explain(&error).with_hint("the login must be root, or have sudo without a password")
         })?;
+        if inspection.is_installed {
+            let error = CliError::user("raptor is installed there, so it is no spare host");
+            return Err(error.with_hint(
+                "remove it with `raptor destroy NODE`, or with `raptor clean` on that host",
+            ));
+        }
         let volumes = inspection.leftover_volumes;
         if !volumes.is_empty() && accepts_volumes(globals, name, &volumes).await? {
             session.accept_volumes(&volumes).await.map_err(|error| explain(&error))?;
@@ -247,6 +258,7 @@ async fn add(
         // A thief may know the pool's earlier keys.
         let earlier_keys = Vec::from_iter(comment_of(key).map(str::to_owned));
         session.update_keys(Some(key), &earlier_keys).await.map_err(|error| explain(&error))?;
+        host.quarantined = false;
     }
 
     trust::remember(globals, host.identity_file.as_deref().map(trust::ssh_key).as_slice());

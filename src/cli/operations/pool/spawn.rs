@@ -38,9 +38,9 @@ pub fn check<'k>(
 ) -> Result<&'k ApiClient, CliError> {
     check_known("server type", &request.server_type, known.config.server_types.keys())?;
     if request.role.is_worker() {
-        return Err(
-            CliError::usage(NO_WORKERS).with_hint("add the host with `raptor slave --role worker`")
-        );
+        return Err(CliError::usage(NO_WORKERS).with_hint(
+            "remove the host with `raptor pool rm`, and add it with `raptor slave --role worker`",
+        ));
     }
     if !request.join || !request.provision {
         return Err(CliError::usage("--no-join and --no-provision do not work with spare hosts"));

@@ -403,8 +403,11 @@ impl<'g> Lockout<'g> {
             let key = key.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
             self.write("replace the cluster's SSH key", vec![removal, key]).await?;
         }
+
+        let mut pool = Pool::read(self.globals, &self.connection.client).await?;
+        done.quarantined = pool.quarantine_hosts_of(&self.stolen).await?;
         if is_taken(&[SECRETS, POOL_KEY]) || is_stolen(&secrets, POOL_KEY) {
-            done.quarantined = self.replace_pool_key(&written).await?;
+            done.quarantined.extend(self.replace_pool_key(pool, &written).await?);
         }
         Ok(())
     }
@@ -412,9 +415,9 @@ impl<'g> Lockout<'g> {
     /// Returns the spare hosts that stay quarantined. `written` are the paths that stolen members have changed.
     async fn replace_pool_key(
         &self,
+        mut pool: Pool<'_>,
         written: &[Vec<String>],
     ) -> Result<BTreeSet<String>, CliError> {
-        let mut pool = Pool::read(self.globals, &self.connection.client).await?;
         if pool.hosts.is_empty() && self.document[SECRETS].get(POOL_KEY).is_none() {
             return Ok(BTreeSet::new());
         }

@@ -60,17 +60,24 @@ fn replacements<'v>(builder: &PlanBuilder<'v>, name: &str, rule: &'v ScalingRule
     let supply = Supply::of(builder, name, rule);
 
     let counted = builder.counted(rule).into_iter().map(|index| &builder.units[index]);
+    let coming = counted.clone().filter(|unit| unit.state == MachinePhase::Creating).count();
     let running: Vec<&MachineState<'_>> = counted
         .filter(|unit| matches!(unit.state, MachinePhase::Alive | MachinePhase::Suspect))
         .collect();
     let nodes: BTreeSet<NodeId> = running.iter().filter_map(|unit| unit.node).collect();
-    let surplus = running.len().saturating_sub(rule.min as usize);
+    let expected = running.len() + coming;
+    let is_growing = running.len() < rule.min as usize;
 
     let mut irreplaceable = Vec::new();
     for unit in running {
         let dead = view.computers.with_guests(unit.node);
-        let needed = dead.intersection(&nodes).count().saturating_sub(surplus);
-        if slots_without(&supply, unit, &dead) < needed {
+        let needed =
+            (rule.min as usize).saturating_sub(expected - dead.intersection(&nodes).count());
+        // The machines that are about to join can use the same accounts and spare hosts.
+        let outlives_creators = |source: &Source<'_>| {
+            is_growing && !view.sources.guest_kinds.contains_key(source.compute_type)
+        };
+        if slots_without(&supply, unit, &dead, outlives_creators) < needed {
             irreplaceable.push(unit.name.clone());
         }
     }
@@ -85,13 +92,22 @@ fn replacements<'v>(builder: &PlanBuilder<'v>, name: &str, rule: &'v ScalingRule
 }
 
 /// How many machines the other members could create after `unit` has died, together with the rest of `dead`.
-fn slots_without(supply: &Supply<'_>, unit: &MachineState<'_>, dead: &BTreeSet<NodeId>) -> usize {
+fn slots_without(
+    supply: &Supply<'_>,
+    unit: &MachineState<'_>,
+    dead: &BTreeSet<NodeId>,
+    outlives_creators: impl Fn(&Source<'_>) -> bool,
+) -> usize {
     let scope = unit.record.and_then(|record| record.lifecycle.driver_scope.as_deref());
     let mut slots = 0_usize;
-    for provider in supply.sources.iter().flat_map(|source| &source.providers) {
-        if provider.creators.iter().any(|creator| !dead.contains(creator)) {
-            let frees_slot = unit.is_stand_in() && scope == Some(provider.scope);
-            slots = slots.saturating_add(provider.free_slots).saturating_add(frees_slot.into());
+    for source in &supply.sources {
+        for provider in &source.providers {
+            if outlives_creators(source)
+                || provider.creators.iter().any(|creator| !dead.contains(creator))
+            {
+                let frees_slot = unit.is_stand_in() && scope == Some(provider.scope);
+                slots = slots.saturating_add(provider.free_slots).saturating_add(frees_slot.into());
+            }
         }
     }
     slots

@@ -239,8 +239,7 @@ fn explain_shortage(
         None => {
             let sources = rule.sources(&view.default_compute_type);
             let has_pool = sources.contains(&POOL) && !view.sources.spare_hosts.is_empty();
-            let hint =
-                if has_pool { "; `raptor pool ls` shows why no spare host is free" } else { "" };
+            let hint = if has_pool { "; `raptor pool ls` shows the spare hosts" } else { "" };
             format!(
                 "{missing} more needed, and no running member can create {} machines{hint}",
                 sources.join(", ")

@@ -25,6 +25,10 @@ const FAILURES_COUNT_FOR: Duration = Duration::from_secs(1_800);
 const BACK_OFF_MIN: Duration = Duration::from_secs(2);
 const BACK_OFF_MAX: Duration = Duration::from_secs(300);
 
+/// Waking a host takes minutes to fail. Without this pause, two dead hosts would take turns for ever, and the
+/// rule would never get to its next compute type.
+const WAKE_PAUSE: Duration = Duration::from_secs(120);
+
 const LOCAL: &str = "local";
 
 /// The built-in server types for stand-ins that cannot use the default server type.
@@ -336,6 +340,9 @@ fn spare_hosts<'v>(builder: &PlanBuilder<'v>, rule: &ScalingRule) -> Vec<Provide
         return Vec::new();
     }
 
+    let of_all_hosts = Failures::of(view, POOL, |_, _| true);
+    let has_just_failed = of_all_hosts.latest.is_some_and(|age| age < WAKE_PAUSE);
+
     let mut ranked = BTreeMap::new();
     for (name, host) in view.unused_spare_hosts() {
         let is_planned =
@@ -348,7 +355,10 @@ fn spare_hosts<'v>(builder: &PlanBuilder<'v>, rule: &ScalingRule) -> Vec<Provide
         let state_at = |node: &NodeId| view.members[node].capacity.spare_hosts.get(name).copied();
         let mut creators: Vec<NodeId> = view.drivers(POOL, None).collect();
         let Some(state) = creators.iter().filter_map(state_at).min() else { continue };
-        if state.allows_claim(host) {
+        let is_hopeless = state == SpareState::Unreachable
+            && has_just_failed
+            && (failures.count > 0 || of_all_hosts.count >= FAILURES_MAX);
+        if state.allows_claim(host) && !is_hopeless {
             creators.retain(|node| state_at(node) == Some(state));
             let provider =
                 Provider { scope: POOL, spare_host: Some(name), creators, free_slots: 1 };
@@ -376,6 +386,8 @@ fn failed_machines(view: &FleetView, rule: &str, source: &str) -> Vec<String> {
 /// The recent attempts to create a machine that have failed.
 struct Failures {
     count: usize,
+    /// The time since the last failure.
+    latest: Option<Duration>,
     retry_in: Duration,
 }
 
@@ -394,11 +406,11 @@ impl Failures {
             .filter(|age| *age < FAILURES_COUNT_FOR)
             .collect();
         let Some(latest) = ages.iter().min() else {
-            return Self { count: 0, retry_in: Duration::ZERO };
+            return Self { count: 0, latest: None, retry_in: Duration::ZERO };
         };
 
         let retries = u32::try_from(ages.len() - 1).unwrap_or(u32::MAX);
         let wait = backoff(BACK_OFF_MIN, BACK_OFF_MAX, retries);
-        Self { count: ages.len(), retry_in: wait.saturating_sub(*latest) }
+        Self { count: ages.len(), latest: Some(*latest), retry_in: wait.saturating_sub(*latest) }
     }
 }

@@ -85,7 +85,7 @@ impl fmt::Display for Loss {
                 write!(
                     formatter,
                     "{member} is unreachable; bring it back first (`raptor agent start` starts local machines and \
-                     containers)"
+                     containers), or continue from a copy with `raptor volume recover`"
                 )
             }
             LossReason::StaleDocument => write!(

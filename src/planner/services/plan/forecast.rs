@@ -49,7 +49,8 @@ pub struct ServiceForecast {
 pub struct VolumeForecast {
     pub app: String,
     pub volume: String,
-    pub owner: Name,
+    /// `None` if the owner has been evicted.
+    pub owner: Option<Name>,
     /// The newest copy that survives.
     pub copy: Option<SurvivingCopy>,
     /// The member that takes over by itself. Without one, the volume waits for `raptor volume recover`.
@@ -85,10 +86,6 @@ impl Outage<'_> {
             for (service, _) in view.services() {
                 let before = self.task_members(view, service);
                 let after = self.task_members(&views[app], service);
-                if before == after {
-                    continue;
-                }
-
                 let waits = match plans.get(app) {
                     Some(plan) => {
                         let waiting =
@@ -97,6 +94,11 @@ impl Outage<'_> {
                     }
                     None => Some("no full member is left to schedule it".to_owned()),
                 };
+                let stays_down = after.is_empty() && waits.is_some();
+                if before == after && !stays_down {
+                    continue;
+                }
+
                 forecast.services.push(ServiceForecast {
                     app: app.clone(),
                     service: service.clone(),
@@ -155,15 +157,14 @@ impl Outage<'_> {
         let mut uncopied = app_data(app, record);
         let mut volumes = Vec::new();
 
-        for group in
-            volume_groups(app, record).iter().filter(|group| self.dead.contains(&group.owner))
-        {
-            let Some(owner) = self.name_of(group.owner) else { continue };
+        for group in volume_groups(app, record).iter().filter(|group| {
+            self.dead.contains(&group.owner) || !self.members.contains_key(&group.owner)
+        }) {
+            let owner = self.name_of(group.owner);
             for volume in &group.volumes {
                 let mut statuses = self.copies.get(app).copied().into_iter().flatten();
-                let status = statuses.find(|status| {
-                    status.volume == volume.name && status.owner.as_ref() == Some(&owner)
-                });
+                let status =
+                    statuses.find(|status| status.volume == volume.name && status.owner == owner);
                 let successor =
                     status.and_then(|status| self.successor(record, group.owner, status));
 
@@ -204,7 +205,7 @@ impl Outage<'_> {
         }
 
         for (node, volume) in uncopied.into_iter().filter(|(node, _)| self.dead.contains(node)) {
-            let Some(owner) = self.name_of(node) else { continue };
+            let owner = self.name_of(node);
             volumes.push(VolumeForecast {
                 app: app.to_owned(),
                 volume,

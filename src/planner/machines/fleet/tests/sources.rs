@@ -7,7 +7,7 @@ use raptor_model::{Need, Role, ScalingRule, Status};
 use serde_json::json;
 
 use crate::machines::fleet::forecast::{machines_without, plan_with_replacements};
-use crate::machines::fleet::testing::{FleetScenario, NOW, node, request_id};
+use crate::machines::fleet::testing::{FleetScenario, NOW, ago, node, request_id};
 use crate::machines::fleet::tests::unasked;
 use crate::machines::{ADOPTED, GuestKind, SeenMember};
 
@@ -203,4 +203,31 @@ fn check_names_exactly_the_machines_that_the_planner_would_not_replace() {
         }
         fleet.install(number, "docker");
     }
+}
+
+#[test]
+fn hosts_that_do_not_wake_up_give_way_to_the_next_compute_type() {
+    let mut fleet = survivor();
+    for (name, seconds) in [("attic", 200), ("cellar", 10)] {
+        fleet.add_spare(name, SpareState::Unreachable);
+        fleet.0.sources.spare_hosts.get_mut(name).unwrap().wake = "00:11:22:aa:bb:cc".parse().ok();
+
+        let mut failure = fleet.record(1).tombstone(ago(seconds), "unreachable", true);
+        failure.compute_type = POOL.to_owned();
+        fleet.0.tombstones.insert(request_id(9).bound_to(name), failure);
+    }
+    assert_eq!(fleet.origins(), ["docker", "docker"]);
+}
+
+#[test]
+fn spare_host_that_a_rule_is_about_to_use_replaces_nobody() {
+    let irreplaceable = |fleet: &FleetScenario| {
+        plan_with_replacements(&fleet.0).rules.remove(0).replacements.unwrap().irreplaceable.len()
+    };
+    let mut fleet = servers().rule("default", 4, Some(4));
+    fleet.add_spare("attic", SpareState::Free);
+    assert_eq!(irreplaceable(&fleet), 3);
+
+    fleet.add_spare("cellar", SpareState::Free);
+    assert_eq!(irreplaceable(&fleet), 0);
 }

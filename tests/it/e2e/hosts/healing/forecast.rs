@@ -70,6 +70,10 @@ fn compare(seed: u64) {
     check_machines(&site, &forecast["machines"], survivors, &spares);
 
     for volume in forecast["volumes"].as_array().unwrap() {
+        if let Some(holder) = volume["copy"]["holder"].as_str() {
+            site.raptor("plan --without").arg(holder).success().stdout_contains("no copy survives");
+        }
+
         let recovery = observer
             .try_input(&["raptor", "volume", "recover", "--yes", &text(&volume["volume"])], b"");
         assert_eq!(recovery.status.success(), volume["copy"].is_object(), "{recovery:?}");

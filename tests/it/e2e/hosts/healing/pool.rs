@@ -113,6 +113,11 @@ fn two_clusters_cannot_claim_the_same_host() {
     statuses.sort_unstable();
     assert_eq!(statuses, [0, 1]);
     wait_for_members(&spare[0], &["adopted", "pool"]);
+
+    for cluster in clusters {
+        site.raptor("destroy --all --yes -c").arg(cluster).success();
+    }
+    assert_eq!(traces(&spare[0]) + &pool_keys_on(&spare[0]), "");
 }
 
 #[test]
@@ -159,9 +164,11 @@ fn host_that_is_off_gets_a_rotated_key_later_but_is_quarantined_after_a_theft() 
     let address = spares[1].address(&site.network);
 
     spares[1].disconnect(&site.network);
-    site.raptor("secret rotate pool-ssh")
-        .success()
-        .stderr_contains(&format!("{address} keeps the old key"));
+    for _ in 0..2 {
+        site.raptor("secret rotate pool-ssh")
+            .success()
+            .stderr_contains(&format!("{address} keeps the old key"));
+    }
     let second = public_key(&site);
     assert_ne!(first, second);
     assert_eq!(pool_keys_on(&spares[0]), second);
@@ -186,4 +193,35 @@ fn host_that_is_off_gets_a_rotated_key_later_but_is_quarantined_after_a_theft() 
     site.pool_add(&spares[1..]).success();
     assert_eq!(states(&site), ["free", "free"]);
     assert_eq!(pool_keys_on(&spares[1]), third);
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn stolen_machine_does_not_return_through_the_pool() {
+    let site = Site::new();
+    let members = [site.numbered_host(1)];
+    let spares = [2, 3, 4].map(|number| site.numbered_host(number));
+    site.add_members(&members);
+    site.pool_add(&members).run().status(1).stderr_contains("raptor is installed there");
+    site.pool_add(&spares).success();
+    site.slave(&["--role", "worker", &site.destination(&spares[1])])
+        .run()
+        .status(1)
+        .stderr_contains("pool rm");
+    site.raptor("config unset compute_types.pool").run().status(1).stderr_contains("pool rm");
+
+    let backups = site.sandbox.path().join("backups");
+    std::fs::create_dir(&backups).unwrap();
+    site.raptor("backup").arg(&backups).success();
+
+    site.raptor("spawn --compute-type pool").success();
+    site.raptor("destroy pool-1 --yes").success();
+    site.raptor("evict --stolen pool-1 --yes").success();
+    site.add_members(&spares[1..2]);
+    site.raptor("evict --stolen h3 --yes").success();
+    spares[1].sh("raptor clean --yes");
+    assert_eq!(states(&site), ["quarantined", "quarantined", "free"]);
+
+    site.raptor("restore --force --yes").arg(&backups).success();
+    assert_eq!(states(&site), ["quarantined", "quarantined", "free"]);
 }

@@ -43,6 +43,8 @@ fn survivor_runs_stand_ins_until_the_dead_servers_return() {
 
     for host in others {
         host.boot();
+        images::allow_containers(host);
+        host.sh("rm -rf /run/docker /run/containerd; /usr/local/lib/raptor/boot >/dev/null 2>&1 &");
     }
     wait_until(WORK_LIMIT, "the removal of the stand-ins", || {
         let members = names(&members_seen_by(survivor)?);
