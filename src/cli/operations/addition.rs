@@ -37,6 +37,7 @@ use raptor_sys::task::spawn_blocking;
 use raptor_sys::wait::announced;
 use serde_json::json;
 
+use crate::cli::configuration::DOCUMENT_KEY;
 use crate::cli::connect::reconnect_members::avoid_evicted;
 use crate::cli::connect::{
     Connection, Contexts, Endpoint, SshEndpoint, agent, endpoint, endpoint_cache,
@@ -81,6 +82,7 @@ impl Addition {
         // An edit that the operator has not applied must not rent a machine.
         if let Some(document) = &addition.known.document
             && addition.known.connection.is_some()
+            && document[DOCUMENT_KEY].get("default_compute_type").is_none()
             && let Some(name) = in_force(globals, document)?["default_compute_type"].as_str()
         {
             name.clone_into(&mut addition.known.config.default_compute_type);

@@ -111,8 +111,8 @@ fn config_file_can_be_checked_applied_edited_and_exported() {
     sandbox.raptor(["config", "apply", site]).success();
     assert_eq!(
         sandbox.raptor(["config", "get", "mesh.rings"]).success().stdout,
-        "4\n",
-        "null deletes"
+        "3\n",
+        "null deletes, and the value in the file is not in force"
     );
 
     let edit = |editor: &str| sandbox.raptor(["config", "edit"]).env("EDITOR", editor);
