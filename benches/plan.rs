@@ -133,6 +133,7 @@ fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
             is_suspect: false,
             is_drained: false,
             has_docker: true,
+            plugins: [].into(),
             is_full: false,
             architecture: "amd64".to_owned(),
             memory_bytes: 0,

@@ -71,7 +71,8 @@ run() {
 CONFIG
     chown consul "$data/config.json"
     if setpriv --reuid consul --clear-groups true 2>/dev/null; then
-        launch setpriv --reuid consul --clear-groups consul agent -config-file "$data/config.json"
+        launch env HOME="$data/state" setpriv --reuid consul --clear-groups \
+            consul agent -config-file "$data/config.json"
     else
         launch su -s /bin/sh consul -c "exec consul agent -config-file $data/config.json"
     fi
@@ -181,6 +182,10 @@ tend() {
     if [ -z "$servers" ]; then
         note problem "it does not answer; see $data/errors and $data/state/consul.log there"
         return
+    fi
+    # Consul would still vote, but it would not handle events such as `consul exec`.
+    if grep -qsx 1 /proc/sys/net/ipv6/conf/lo/disable_ipv6; then
+        note problem "it cannot reach its own address; set the sysctl net.ipv6.conf.lo.disable_ipv6 to 0 there"
     fi
     join
     peers=$(consul operator raft list-peers -stale=true 2>/dev/null | awk 'NR > 1 { print $2, $3, $4 }')

@@ -322,11 +322,12 @@ impl AgentContext {
         let (sender, mut process_events) = mpsc::channel(process::EVENT_QUEUE);
         let limit = Duration::from_millis(request.timeout_ms);
         let (me, client, node) = (self.me, self.client.clone(), member.id);
+        let home = self.home.clone();
         let running = async move {
             if node == me {
                 // A separate task, so that the program is stopped cleanly when the caller is gone.
                 let run = spawn(async move {
-                    process::run(&request.argv, &input, limit, sender).await;
+                    process::run(&home, &request.argv, &input, limit, sender).await;
                 });
                 let _ = run.await;
                 return;

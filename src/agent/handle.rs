@@ -35,6 +35,11 @@ pub enum Fact {
         scopes: BTreeMap<String, String>,
         is_complete: bool,
     },
+    /// Whether a compute type would need consent to create a machine that runs containers.
+    LacksConsent {
+        compute_type: String,
+        lacks: bool,
+    },
     /// What this member has found on a spare host. `None` withdraws an earlier finding.
     SpareHost {
         name: String,

@@ -1,6 +1,6 @@
 //! Passes the token on, serves its watchers and runs the hook `tick`. [`raptor_mesh::token_ring`] decides.
 //!
-//! Nothing runs here by itself: a lap starts only while a watcher's request waits for it.
+//! A lap starts only while a watcher's request waits for it. While a `tick` hook exists, one agent is a watcher.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -34,7 +34,7 @@ use crate::handle::Command;
 /// monitor that waits differs from one that hangs.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
-/// How soon a hook in this machine's own file is noticed. One in the document counts at once.
+/// How soon a new hook starts the token, and how soon a change in this machine's own file is noticed.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 pub struct RingState {
@@ -132,6 +132,46 @@ pub async fn watch(
         }
     });
     Ok(laps.take(request.laps.unwrap_or(usize::MAX)))
+}
+
+/// Watches the token for as long as this member is responsible for a `tick` hook.
+pub(crate) async fn circle_for_hooks(agent: AgentContext) {
+    let mut last = None;
+    loop {
+        // An error means that the agent is stopping, or that its own file is invalid, which `status` reports.
+        if let Ok(Some(ring)) = ring_to_watch(&agent).await {
+            ask_monitor(&agent, &ring, EVERY_MS_DEFAULT, &mut last).await;
+        } else {
+            sleep(RELOAD_INTERVAL).await;
+        }
+    }
+}
+
+/// The monitor watches for the hooks in the document, and each member watches for those in its own file.
+async fn ring_to_watch(agent: &AgentContext) -> anyhow::Result<Option<Ring>> {
+    let layer = agent.handle().ask(Command::Fleet).await?.config;
+    let mut shared_hooks = layer["hooks"].as_object().into_iter().flatten();
+    let is_shared = shared_hooks.any(|(_, hook)| hook["event"] == json!(HookEvent::Tick));
+    if !is_shared && !has_own_tick_hook(agent).await? {
+        return Ok(None);
+    }
+
+    let ring = view(agent).await?;
+    let is_responsible = if is_shared {
+        ring.living().next() == Some(agent.me())
+    } else {
+        ring.member(agent.me()).is_some()
+    };
+    Ok(is_responsible.then_some(ring))
+}
+
+async fn has_own_tick_hook(agent: &AgentContext) -> anyhow::Result<bool> {
+    // This spares an idle agent from loading the whole configuration every few seconds.
+    let file = tokio::fs::read_to_string(sibling_home(&agent.ring().home).config_file()).await;
+    if !file.is_ok_and(|text| text.contains("\"tick\"")) {
+        return Ok(false);
+    }
+    Ok(tick_hooks(agent).await?.values().any(|hook| hook.event == HookEvent::Tick))
 }
 
 /// `last` is the monitor that answered last, with its [`NextLapAnswer::seen`].

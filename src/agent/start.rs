@@ -45,7 +45,7 @@ use crate::secrets::Vault;
 use crate::services::AppController;
 use crate::services::retirement::{RetirementError, retire_tasks};
 use crate::state::{self, Storage};
-use crate::{AgentContext, bans, disks, module_reports, upgrade};
+use crate::{AgentContext, bans, disks, module_reports, ring, upgrade};
 
 const CHANNEL_CAPACITY: usize = 1024;
 
@@ -330,6 +330,7 @@ impl StartedAgent {
         background.spawn(disks::run(self.context.clone(), home.root().to_owned()).boxed());
         background.spawn(module_reports::run(self.context.clone(), home.health_folder()).boxed());
         background.spawn(self.context.journal().clone().run_hooks(home.clone()).boxed());
+        background.spawn(ring::circle_for_hooks(self.context.clone()).boxed());
         background.spawn(upgrade::run(self.context.clone(), home.clone()).boxed());
         let certificates =
             CertificateController::new(&home, &genesis, me, handle.clone(), &self.controller);

@@ -342,6 +342,9 @@ pub struct MemberReport {
     pub version: u64,
     /// Whether it has a Docker engine that answers.
     pub has_docker: bool,
+    /// Its runtime plug-ins.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub plugins: BTreeSet<Name>,
     /// Why its engine does not list its containers, with the remedy. Plans go by their last known state.
     pub docker_problem: Option<DockerProblem>,
     /// Why its gateway has not answered, or not taken its listeners, for a long time.

@@ -47,12 +47,17 @@ impl fmt::Debug for ApiClient {
 impl ApiClient {
     /// A client for the agent at a unix socket. It does not connect yet.
     pub fn new(socket: &Path) -> Result<Self, ClientError> {
-        Self::through(socket, ())
+        Self::through(socket, (), Duration::ZERO)
     }
 
     /// The same for the socket of a `tunnel`, which is kept as long as the client and its copies.
-    pub fn through(socket: &Path, tunnel: impl Any + Send + Sync) -> Result<Self, ClientError> {
-        Ok(Self::over(Arc::new(SocketTransport::new(socket, Box::new(tunnel))?)))
+    /// `tunnel_delay` is added to the timeout of each request.
+    pub fn through(
+        socket: &Path,
+        tunnel: impl Any + Send + Sync,
+        tunnel_delay: Duration,
+    ) -> Result<Self, ClientError> {
+        Ok(Self::over(Arc::new(SocketTransport::new(socket, Box::new(tunnel), tunnel_delay)?)))
     }
 
     pub fn over(transport: Arc<dyn Transport>) -> Self {

@@ -176,6 +176,7 @@ pub fn json_response(answer: &impl Serialize) -> Result<RawResponse, ClientError
 pub(crate) struct SocketTransport {
     http: reqwest::Client,
     socket: PathBuf,
+    tunnel_delay: Duration,
     /// What the socket needs: its shortened path, and perhaps an SSH tunnel.
     _held: (SocketPath, Box<dyn Any + Send + Sync>),
 }
@@ -184,6 +185,7 @@ impl SocketTransport {
     pub(crate) fn new(
         socket: &Path,
         tunnel: Box<dyn Any + Send + Sync>,
+        tunnel_delay: Duration,
     ) -> Result<Self, ClientError> {
         let unreachable = |why: String| ClientError::Unreachable { socket: socket.to_owned(), why };
         let path = SocketPath::new(socket).map_err(|error| unreachable(error.to_string()))?;
@@ -196,7 +198,7 @@ impl SocketTransport {
             .pool_idle_timeout(IDLE_TIMEOUT)
             .build()
             .map_err(|error| unreachable(innermost(&error)))?;
-        Ok(Self { http, socket: socket.to_owned(), _held: (path, tunnel) })
+        Ok(Self { http, socket: socket.to_owned(), tunnel_delay, _held: (path, tunnel) })
     }
 }
 
@@ -207,7 +209,7 @@ impl Transport for SocketTransport {
         // The host name is never looked up.
         let request = reqwest::Request::try_from(request.into_http_at("http://agent")?);
         let mut request = request.map_err(|error| bug(&error))?;
-        *request.timeout_mut() = timeout;
+        *request.timeout_mut() = timeout.map(|timeout| timeout + self.tunnel_delay);
         match self.http.execute(request).await {
             Ok(response) => Ok(response.into()),
             Err(error) if error.is_connect() => Err(ClientError::Unreachable {

@@ -73,7 +73,7 @@ pub struct GlobalArguments {
     #[arg(short, long, global = true, conflicts_with = "verbose")]
     pub quiet: bool,
 
-    /// Ask for the sudo password on machines that need one
+    /// Read one sudo password for all machines first, even without a terminal
     #[arg(long, global = true)]
     pub ask_sudo_pass: bool,
 

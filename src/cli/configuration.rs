@@ -224,7 +224,7 @@ pub fn open_driver(
     compute_type: &str,
     secrets: SecretLookup,
 ) -> anyhow::Result<Arc<dyn Driver>> {
-    let folder = Home::new(&globals.home).machines_folder();
+    let folder = Home::new(&globals.home).new_machines_folder();
     let settings = driver_settings(config, compute_type)?;
     Ok(compute::open_with(compute_type, &settings, &folder, secrets)?.into())
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raptor_machines::config::Home;
-use raptor_machines::ssh::SudoPassword;
+use raptor_machines::ssh::SudoAuth;
 use raptor_machines::ssh::shell::quote;
 use raptor_model::Name;
 use serde_json::Value;
@@ -13,7 +13,6 @@ use crate::cli::arguments::GlobalArguments;
 use crate::cli::connect::Endpoint;
 use crate::cli::error::CliError;
 use crate::cli::output::{OutputFormat, Style, print_message};
-use crate::cli::terminal;
 
 #[derive(Debug, Clone)]
 pub struct GlobalOptions {
@@ -29,7 +28,7 @@ pub struct GlobalOptions {
     pub quiet: bool,
     pub yes: bool,
     pub dry_run: bool,
-    pub sudo_password: Option<SudoPassword>,
+    pub sudo: SudoAuth,
     /// The document of a cluster that is being restored.
     pub assumed_document: Option<Arc<Value>>,
 }
@@ -59,15 +58,15 @@ impl GlobalOptions {
             quiet: global.quiet,
             yes: global.yes,
             dry_run: global.dry_run,
-            sudo_password: None,
+            sudo: SudoAuth::default(),
             assumed_document: None,
         })
     }
 
-    pub fn ask_sudo_password(&mut self) -> Result<(), CliError> {
-        let password = SudoPassword::new(terminal::ask("sudo password: ")?);
-        self.sudo_password = Some(password.map_err(CliError::usage)?);
-        Ok(())
+    /// These options for a login that the command can do without.
+    #[must_use]
+    pub fn without_sudo_prompt(&self) -> Self {
+        Self { sudo: self.sudo.without_prompt(), ..self.clone() }
     }
 
     /// How a command line for the same cluster begins, in the environment of this one.

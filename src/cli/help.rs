@@ -142,11 +142,15 @@ const SYNONYMS: [(&str, &str); 43] = [
 ];
 
 /// Words for which the name of one command is no answer. They are not meant to be copied as they are.
-const TIPS: [(&str, &str); 12] = [
+const TIPS: [(&str, &str); 15] = [
     ("build", "`raptor deploy` builds the images of a Compose file, and sends them to the members"),
     ("compose", "`raptor deploy` is `compose up`; `raptor service --help` has the other commands"),
     ("config", "what `docker compose config` does is `raptor service config`"),
     ("delete", REMOVAL_TIP),
+    (
+        "docker",
+        "leave out `docker`: `raptor ps`, `raptor logs` and `raptor run` work on the whole cluster",
+    ),
     ("down", "`raptor service rm APP` is `compose down`: it removes the app, and its volumes stay"),
     ("kill", "`raptor service stop APP/SERVICE` stops a service"),
     (
@@ -160,6 +164,11 @@ const TIPS: [(&str, &str); 12] = [
         "`raptor service restart APP/SERVICE` restarts a service; for agents, see `raptor agent`",
     ),
     ("rm", REMOVAL_TIP),
+    ("stack", "`raptor deploy` is `stack deploy`; `raptor service --help` has the other commands"),
+    (
+        "system",
+        "`raptor status` describes the cluster; the members delete unused images by themselves",
+    ),
     ("stop", "`raptor service stop APP/SERVICE` stops a service; for agents, see `raptor agent`"),
 ];
 
@@ -274,6 +283,7 @@ fn replace_tips(error: &mut clap::Error, tip: &str) {
 /// A tip for a command line that would be right for `docker`, and whose error does not point at the cause.
 fn habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Option<String> {
     let has = |wanted: &str| words.iter().any(|word| word == wanted);
+    let lacks = |subcommand: &str| error.kind() == ErrorKind::InvalidSubcommand && has(subcommand);
     let is_extra_word = error.kind() == ErrorKind::UnknownArgument
         && matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(word)) if !word.starts_with('-'));
 
@@ -284,6 +294,22 @@ fn habit_tip(name: &str, error: &clap::Error, words: &[OsString]) -> Option<Stri
         "run" if is_extra_word => "write the command after `--`: `raptor run IMAGE -- COMMAND`",
         "secret" if is_extra_word && has("set") => {
             "`raptor secret set NAME` reads the value from standard input, which keeps it out of your shell's history"
+        }
+        "volume" if lacks("inspect") => {
+            "`raptor volume ls -o json` and `raptor volume history VOLUME` describe a volume"
+        }
+        "volume" if lacks("prune") => {
+            "`raptor volume ls` shows which volumes no app uses; `raptor volume rm VOLUME` deletes one"
+        }
+        "image" if lacks("prune") || lacks("rm") => {
+            "the members delete an image a day after no app needs it"
+        }
+        "image" if lacks("pull") || lacks("build") => {
+            "`raptor deploy` builds and fetches the images of a Compose file"
+        }
+        "secret" if lacks("create") => "`raptor secret set NAME` stores standard input as a secret",
+        "service" if lacks("create") || lacks("update") => {
+            "`raptor deploy` or `raptor run IMAGE` creates and updates services"
         }
         _ => return None,
     };

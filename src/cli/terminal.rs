@@ -34,10 +34,15 @@ const DELETE: u8 = 0x7f;
 
 /// Reads one line: hidden from the terminal, or from standard input if there is no terminal.
 pub fn ask(prompt: &str) -> Result<Zeroizing<String>, CliError> {
-    let mut stdin = std::io::stdin().lock();
-    if !stdin.is_terminal() {
-        return read(&mut stdin);
+    if !std::io::stdin().is_terminal() {
+        return read(&mut std::io::stdin().lock());
     }
+    checked(ask_hidden(prompt)?)
+}
+
+/// Reads one line from the terminal without showing it. The line may be empty.
+pub fn ask_hidden(prompt: &str) -> Result<Zeroizing<String>, CliError> {
+    let mut stdin = std::io::stdin().lock();
     let mut stderr = std::io::stderr();
     // Hide the input before the prompt appears, because the user may type at once.
     let hidden = TerminalModeGuard::hidden()?;
@@ -97,7 +102,7 @@ fn read_keys(input: &mut impl Read) -> Result<Zeroizing<String>, CliError> {
     }
     let text =
         std::str::from_utf8(&typed).map_err(|_| CliError::user("the input is not valid UTF-8"))?;
-    checked(Zeroizing::new(text.to_owned()))
+    Ok(Zeroizing::new(text.to_owned()))
 }
 
 fn read(input: &mut impl BufRead) -> Result<Zeroizing<String>, CliError> {
@@ -442,7 +447,7 @@ mod tests {
         }
         let interrupted = read_keys(&mut "ope\u{3}n\r".as_bytes()).unwrap_err();
         assert_eq!(interrupted.exit_status(), ExitStatus::INTERRUPTED);
-        assert!(read_keys(&mut "\r".as_bytes()).is_err());
+        assert!(read_keys(&mut "\r".as_bytes()).and_then(checked).is_err());
         assert!(read_keys(&mut vec![b'x'; TYPED_LENGTH_MAX + 1].as_slice()).is_err());
     }
 

@@ -284,7 +284,7 @@ mod tests {
         hook["command"] = json!("w");
         assert!(is_trusted(&hook));
         let defaults =
-            json!({"default_server_type": "headless", "ssh": {"connect_timeout_ms": 10_000}});
+            json!({"default_server_type": "headless", "ssh": {"connect_timeout_ms": 60_000}});
         assert_eq!(untrusted(&globals, &defaults).unwrap(), []);
     }
 

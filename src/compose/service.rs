@@ -169,18 +169,33 @@ fn pull_policy(node: &Node, notes: &mut Notes) -> Option<PullPolicy> {
     }
 }
 
-/// `provider: {type: process, options: {command, env, files}}`.
+/// The options of a `provider` that raptor itself reads.
+const PROCESS_OPTIONS: [&str; 3] = ["command", "env", "files"];
+
+/// `provider: {type: process, options: {command, env, files}}`. Any other type names a runtime plug-in.
 fn process(reader: &mut Reader<'_>, node: &Node, spec: &mut ServiceSpec) {
     (spec.runtime, spec.drops_root) = (Runtime::Process, true);
     let kind = node.get("type").and_then(Node::text).unwrap_or_default();
     if kind != "process" {
-        let advice = "The only provider is `type: process`; containers need `image`";
-        reader.notes.refuse(node.place, format!("unknown provider {kind:?}"), advice);
-        return;
+        if kind != "docker" {
+            spec.plugin = kind.parse().ok();
+        }
+        if spec.plugin.is_none() {
+            let advice =
+                "Write `type: process` or the name of a runtime plug-in; containers need `image`";
+            reader.notes.refuse(node.place, format!("unknown provider {kind:?}"), advice);
+            return;
+        }
     }
+
     let Some(map) = reader.notes.section(node, &["type", "options"]) else { return };
-    let known = ["command", "env", "files"];
-    let options = map.get("options").and_then(|node| reader.notes.section(node, &known));
+    let options = match map.get("options").and_then(Node::map) {
+        Some(options) if spec.plugin.is_some() => {
+            spec.environment.extend(plugin_options(options, &mut reader.notes));
+            Some(options)
+        }
+        _ => map.get("options").and_then(|node| reader.notes.section(node, &PROCESS_OPTIONS)),
+    };
     let option = |key: &str| options.and_then(|options| options.get(key));
     if let Some(node) = option("command") {
         spec.command = reader.notes.command(node);
@@ -191,10 +206,40 @@ fn process(reader: &mut Reader<'_>, node: &Node, spec: &mut ServiceSpec) {
     if let Some(node) = option("files") {
         spec.mounts.extend(mounts::process_files(reader, node));
     }
-    if spec.command.as_ref().is_none_or(Vec::is_empty) {
+    if spec.plugin.is_none() && spec.command.as_ref().is_none_or(Vec::is_empty) {
         let advice = "Add `options: {command: ...}` to `provider`";
         reader.notes.refuse(node.place, "the process has no command", advice);
     }
+}
+
+/// A plug-in gets its options as environment variables, so they are sealed and may refer to secrets.
+fn plugin_options(options: &Map, notes: &mut Notes) -> BTreeMap<String, String> {
+    let mut variables = BTreeMap::new();
+    for (key, node) in options {
+        if PROCESS_OPTIONS.contains(&key.as_str()) || key.starts_with("x-") {
+            continue;
+        }
+
+        let suffix = key.to_ascii_uppercase().replace('-', "_");
+        if suffix.is_empty()
+            || !suffix.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        {
+            notes.refuse(
+                node.place,
+                format!("invalid option {key:?}"),
+                "Use letters, digits, - and _",
+            );
+        } else if let Some(value) = notes.text(node)
+            && variables.insert(format!("RAPTOR_OPTION_{suffix}"), value).is_some()
+        {
+            notes.refuse(
+                node.place,
+                format!("two options would both be RAPTOR_OPTION_{suffix}"),
+                "Rename one",
+            );
+        }
+    }
+    variables
 }
 
 /// `env_file`, and over it `environment`.

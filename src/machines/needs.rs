@@ -1,6 +1,8 @@
 //! Whether the machines of a compute type can be set up as a server type, and which rights they need for it
 //! (`docs/decisions/0027-modules-declare-their-needs.md`).
 
+use std::path::PathBuf;
+
 use anyhow::{Context as _, Result, anyhow};
 use raptor_model::shell::hint_argument;
 use raptor_model::{ClusterId, MachineRecord, Need, Needs, ScalingRule};
@@ -136,6 +138,19 @@ impl MachineExecutor {
         self.grant(driver, &record.server_type, cluster).await
     }
 
+    /// Whether this member may create privileged containers for a rule that has no consent of its own.
+    pub fn allows_nesting(&self, cluster: ClusterId) -> bool {
+        if self.consents_directory().join(cluster.to_string()).exists() {
+            return true;
+        }
+        let own = initialise::load(self.home()).map(|(_, file)| file.description);
+        own.is_ok_and(|own| !is_existing_host(&own.compute_type) && !own.is_local())
+    }
+
+    fn consents_directory(&self) -> PathBuf {
+        self.home().root().join("nesting")
+    }
+
     /// The rights for a new machine. A command has asked its user for nesting, and records that
     /// here. A member needs such a record, unless raptor has created its machine for the cluster.
     async fn grant(
@@ -146,7 +161,7 @@ impl MachineExecutor {
     ) -> Result<Needs> {
         const STEP: &str = "give it the rights to run containers";
         let rights = rights_for(driver, self.config(), self.modules(), server_type).await?;
-        let folder = self.home().root().join("nesting");
+        let folder = self.consents_directory();
         let consent = folder.join(cluster.to_string());
         if !rights.contains(&Need::Nesting) || consent.exists() {
             return Ok(rights);
@@ -156,8 +171,7 @@ impl MachineExecutor {
             open_or_create(&consent).context(STEP)?;
             return Ok(rights);
         }
-        let own = initialise::load(self.home()).map(|(_, file)| file.description);
-        if own.is_ok_and(|own| !is_existing_host(&own.compute_type) && !own.is_local()) {
+        if self.allows_nesting(cluster) {
             return Ok(rights);
         }
         Err(anyhow!(

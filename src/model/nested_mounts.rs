@@ -60,6 +60,23 @@ pub fn mark_nested_mounts(app: &mut AppSpec) -> Result<(), NestedVolume> {
     Ok(())
 }
 
+/// The name of a service with a runtime plug-in, and its mount that a task could replace with a link. The agent
+/// pins such mounts only for containers.
+pub fn replaceable_plugin_mount(app: &AppSpec) -> Option<(&str, &Mount)> {
+    let writable: Vec<String> =
+        app.services.values().flat_map(|service| writable_paths(app, service)).collect();
+    let is_replaceable = |mount: &&Mount| {
+        matches!(mount.source, MountSource::Volume { subpath: Some(_), .. })
+            || source_path(app, mount)
+                .is_some_and(|inner| writable.iter().any(|outer| is_below(inner, outer)))
+    };
+
+    let mut services = app.services.iter().filter(|(_, service)| service.plugin.is_some());
+    services.find_map(|(name, service)| {
+        Some((name.as_str(), service.mounts.iter().find(is_replaceable)?))
+    })
+}
+
 /// The path of a mount that other mounts may share. Copies of project files are private to their mount.
 pub fn source_path<'a>(app: &'a AppSpec, mount: &'a Mount) -> Option<&'a str> {
     match &mount.source {
@@ -110,6 +127,20 @@ mod tests {
         }))
         .unwrap();
         mark_nested_mounts(&mut app).map(|()| app)
+    }
+
+    #[test]
+    fn nested_mount_or_subpath_of_a_plugin_is_replaceable() {
+        let is_replaceable = |inner: Value| {
+            let service = json!({"plugin": "jail", "mounts": [mount("/srv/a"), inner]});
+            let app = serde_json::from_value(json!({"services": {"web": service}})).unwrap();
+            replaceable_plugin_mount(&app).is_some()
+        };
+        let mut with_subpath = mount("data");
+        with_subpath["source"]["subpath"] = json!("inner");
+
+        assert!(is_replaceable(mount("/srv/a/b:ro")) && is_replaceable(with_subpath));
+        assert!(!is_replaceable(mount("/srv/b")) && !is_replaceable(mount("data")));
     }
 
     #[test]

@@ -22,6 +22,10 @@ pub const SPARE_HOSTS_MAX: usize = 100;
 pub const NO_WORKERS: &str = "a spare host cannot become a worker, because it could be a \
     full member the next time it is used";
 
+/// The hint for a host that is rejected because it has the key of a pool.
+pub const LEAVE_POOL: &str = "run `raptor pool rm HOST` first; if that pool is gone, delete the line with \
+    `raptor-pool` from the host's authorized_keys";
+
 /// The spare hosts by [`spare_host_name`].
 pub type SpareHosts = BTreeMap<String, SpareHost>;
 

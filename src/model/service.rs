@@ -18,6 +18,7 @@ use crate::hash_key::HashKey;
 use crate::json::Json;
 use crate::label::Selector;
 use crate::member::MemberAttributes;
+use crate::name::Name;
 use crate::route_options::RouteOptions;
 use crate::schedule::Schedule;
 use crate::snapshot::CopyPolicy;
@@ -38,6 +39,9 @@ const DEFAULT_NETWORK: &str = "default";
 #[serde(default, deny_unknown_fields)]
 pub struct ServiceSpec {
     pub runtime: Runtime,
+    /// For a process: the runtime plug-in through which all its commands run (`docs/runtimes.md`).
+    #[serde(skip_serializing_if = "is_default")]
+    pub plugin: Option<Name>,
     /// Replaces the image's command. For a process: the program and its arguments.
     #[serde(skip_serializing_if = "is_default")]
     pub command: Option<Vec<String>>,

@@ -30,6 +30,7 @@ declare -A NEEDED_BY=(
     [advisories]="dependencies::no_dependency_has_a_security_advisory"
 
     [age]="e2e::secrets::age_itself"
+    [bwrap]="e2e::services::runtime_plugins::"
     [chromedriver]="e2e::browser::"
     [chromium]="e2e::browser::"
     [cloud-init]="compute::cloud::user_data::"
@@ -64,7 +65,7 @@ declare -A PACKAGE_OF=(
     [dpkg]=dpkg [git]=git [ip]=iproute2 [jq]=jq [miniupnpd]=miniupnpd-nftables [nft]=nftables
     [nginx]=nginx-light [npm]=npm [pebble]=pebble [perl]=perl-base [ping]=iputils-ping [pkill]=procps
     [restic]=restic [script]=bsdutils [ssh]=openssh-client [sshd]=openssh-server [tcpdump]=tcpdump
-    [vagrant]=vagrant [wget]=wget [yggdrasil]=yggdrasil
+    [bwrap]=bubblewrap [vagrant]=vagrant [wget]=wget [yggdrasil]=yggdrasil
 )
 
 # The requirements that `set_up` provides, in the order in which they depend on each other.

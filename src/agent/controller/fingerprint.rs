@@ -96,7 +96,7 @@ async fn ask(
         .map(|(name, _)| name)
         .collect();
     available.retain(|name, _| candidates.contains(&name));
-    let asks = candidates.iter().map(|name| async { (*name, scope(&runner, name).await) });
+    let asks = candidates.iter().map(|name| async { (*name, check(&handle, &runner, name).await) });
     let mut answers: FuturesUnordered<_> = asks.collect();
     let mut is_published = true;
     while let Some((name, scope)) = answers.next().await {
@@ -115,14 +115,19 @@ async fn ask(
     FingerprintResult { available, is_published }
 }
 
-/// The scope of a driver's machines. `None` if the driver does not work here.
-async fn scope(runner: &StepRunner, name: &str) -> Option<String> {
-    let compute = runner.executor().compute(name).ok()?;
-    match compute.check().await {
-        Ok(_) => Some(compute.scope().await.unwrap_or_default()),
-        Err(error) => {
-            tracing::debug!(%error, "a driver does not work here");
-            None
-        }
+/// Returns the scope of a driver's machines, or `None` if the driver does not work here.
+async fn check(handle: &AgentHandle, runner: &StepRunner, name: &str) -> Option<String> {
+    let executor = runner.executor();
+    let driver = executor.compute(name).ok()?;
+    if let Err(error) = driver.check().await {
+        tracing::debug!(%error, "a driver does not work here");
+        return None;
     }
+
+    // The planner must know this before it may use the driver.
+    let lacks =
+        driver.makes_containers().await && !executor.allows_nesting(runner.genesis.cluster_id());
+    let _ = handle.set_fact(Fact::LacksConsent { compute_type: name.to_owned(), lacks }).await;
+
+    Some(driver.scope().await.unwrap_or_default())
 }

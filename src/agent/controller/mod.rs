@@ -212,7 +212,7 @@ impl ControllerState {
     fn open_runner(&mut self, shared: &ControllerContext, me: NodeId) -> Option<StepRunner> {
         let shared_home = sibling_home(&shared.home);
         let loaded = load::load(&shared_home, None, Some(self.observer.config_layer()));
-        let LoadedConfig { modules, config, warnings, .. } = match loaded {
+        let LoadedConfig { modules, mut config, warnings, .. } = match loaded {
             Ok(loaded) => loaded,
             Err(error) => {
                 // Only a local file can be the reason. Report it and read it again later.
@@ -232,6 +232,14 @@ impl ControllerState {
                 tracing::warn!("{fault}");
             }
             shared.faults.send_replace(faults);
+        }
+
+        // A `local` member reads the operator's file, and a pending edit there must not rent a machine.
+        if shared_home != shared.home
+            && let Ok(applied) =
+                load::load_without_file(&shared_home, Some(self.observer.config_layer()))
+        {
+            config.default_compute_type = applied.config.default_compute_type;
         }
         self.observer.set_defaults(&config, &modules);
         let (genesis, client) = (shared.genesis.clone(), shared.client.clone());

@@ -21,6 +21,7 @@ use raptor_machines::executor::{
     self, AgentLocation, DestroyResult, ExecutorContext, ExecutorSettings, MachineExecutor,
     MachineSource, MachineToAdd, create, destroy_instance, may_have_data, open_agent,
 };
+use raptor_machines::ssh::SudoAuth;
 use raptor_machines::ssh::{Host, InstallPaths, OpenSshHost, SshTarget};
 use raptor_model::pool::POOL;
 use raptor_model::{
@@ -77,7 +78,7 @@ impl StepRunner {
         let settings = ExecutorSettings {
             concurrent: usize::from(config.spawn.concurrent),
             identity_file: None,
-            sudo_password: None,
+            sudo: SudoAuth::default(),
             force: false,
             confirm: None,
             member: Some(me),

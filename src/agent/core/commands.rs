@@ -73,6 +73,9 @@ impl Core {
             Command::SetFact(fact, reply) => {
                 match fact {
                     Fact::Drives { scopes, is_complete } => self.set_drives(scopes, is_complete),
+                    Fact::LacksConsent { compute_type, lacks } => {
+                        self.set_lacks_consent(compute_type, lacks);
+                    }
                     Fact::SpareHost { name, state } => self.set_spare_state(name, state),
                     Fact::Problem(subsystem, problem) => self.set_problem(subsystem, problem),
                     Fact::ModuleReports(reports) => self.set_module_reports(reports),

@@ -331,6 +331,15 @@ impl Core {
         }
     }
 
+    pub(super) fn set_lacks_consent(&mut self, compute_type: String, lacks: bool) {
+        let types = &mut self.capacity.unprivileged_types;
+        let has_changed =
+            if lacks { types.insert(compute_type) } else { types.remove(&compute_type) };
+        if has_changed {
+            self.refresh_soon();
+        }
+    }
+
     pub(super) fn set_spare_state(&mut self, name: String, state: Option<SpareState>) {
         let previous = match state {
             Some(state) => self.capacity.spare_hosts.insert(name, state),

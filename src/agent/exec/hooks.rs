@@ -104,8 +104,9 @@ async fn shell(
 ) -> Result<(i32, String), String> {
     let input = process::readable(format!("{payload}\n").as_bytes())
         .map_err(|error| format!("cannot write its standard input: {error}"))?;
-    let home = format!("RAPTOR_HOME={}", home.root().display());
-    let argv = ["env", home.as_str(), "sh", "-c", text].map(str::to_owned);
+    let mut argv = vec!["env".to_owned(), format!("RAPTOR_HOME={}", home.root().display())];
+    argv.extend(process::path_with_raptor().map(|path| format!("PATH={}", path.display())));
+    argv.extend(["sh", "-c", text].map(str::to_owned));
     process::output(&argv, input, limit, OUTPUT_LENGTH_MAX).await
 }
 

@@ -4,6 +4,7 @@
 
 use std::ffi::OsString;
 use std::io::{Seek as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
@@ -12,6 +13,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use raptor_api::ExecStream;
+use raptor_machines::config::Home;
+use raptor_machines::ssh::InstallPaths;
 use raptor_sys::clock;
 use raptor_sys::files::{OWN_PROGRAM, installed_program};
 use raptor_sys::process::ProcessGroup;
@@ -49,14 +52,17 @@ pub(crate) const LINGER: Duration = Duration::from_millis(500);
 
 /// Runs `argv` in its own process group with `input` on standard input, and sends its events to `events`. The
 /// whole group is killed after `limit`, when nobody receives the events, and when this future is dropped.
+///
+/// A `raptor` command in the program finds the member in `home`.
 pub async fn run(
+    home: &Home,
     argv: &[String],
     input: &[u8],
     limit: Duration,
     events: mpsc::Sender<ProcessEvent>,
 ) {
     match readable(input) {
-        Ok(input) => run_with(argv, input, limit, events).await,
+        Ok(input) => run_with(argv, input, member_variables(home), limit, events).await,
         Err(error) => {
             let reason = format!("cannot write its standard input: {error}");
             let _ = events.send(ProcessEvent::Failed(reason)).await;
@@ -77,14 +83,15 @@ pub fn readable(bytes: &[u8]) -> std::io::Result<Stdio> {
 }
 
 /// Like [`run`], with an open file or pipe as input.
-pub async fn run_with(
+async fn run_with(
     argv: &[String],
     input: Stdio,
+    variables: Variables,
     limit: Duration,
     events: mpsc::Sender<ProcessEvent>,
 ) {
     let _ = events.send(ProcessEvent::Started).await;
-    let mut group = match spawn(argv, input) {
+    let mut group = match spawn(argv, input, variables) {
         Ok(group) => group,
         Err(reason) => {
             let _ = events.send(ProcessEvent::Failed(reason)).await;
@@ -134,14 +141,14 @@ pub(crate) async fn output(
             }
         }
     };
-    tokio::join!(run_with(argv, input, limit, sender), listen);
+    tokio::join!(run_with(argv, input, Variables::new(), limit, sender), listen);
     ended.map(|status| (status, String::from_utf8_lossy(&output).into_owned()))
 }
 
-fn spawn(argv: &[String], input: Stdio) -> Result<RunningProgram, String> {
+fn spawn(argv: &[String], input: Stdio, variables: Variables) -> Result<RunningProgram, String> {
     let program = argv.first().ok_or("no program was given")?;
     RunningProgram::spawn(argv, |command| {
-        command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.envs(variables).stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
     })
     .map_err(|error| format!("{program}: {error}"))
 }
@@ -222,10 +229,10 @@ impl RunningProgram {
             outside.argv.split_first().ok_or(std::io::ErrorKind::InvalidInput)?;
         let mut command = Command::new(program);
         command.args(arguments);
-        connect(&mut command);
         for name in own_settings() {
             command.env_remove(name);
         }
+        connect(&mut command);
         let child = command.process_group(0).kill_on_drop(true).spawn()?;
         Ok(Self::of(child, outside.unit))
     }
@@ -273,6 +280,32 @@ impl Drop for RunningProgram {
 pub(crate) fn own_settings() -> impl Iterator<Item = OsString> {
     let names = std::env::vars_os().map(|(name, _)| name);
     names.filter(|name| name.to_str().is_some_and(|name| name.starts_with("RAPTOR_")))
+}
+
+type Variables = Vec<(&'static str, OsString)>;
+
+/// The environment variables with which a `raptor` command finds the member in `home`. An installed member needs
+/// none, and they would mislead the commands of other users there.
+pub(crate) fn member_variables(home: &Home) -> Variables {
+    if home.root() == Path::new(&InstallPaths::default().home()) {
+        return Variables::new();
+    }
+
+    let mut variables = vec![("RAPTOR_HOME", home.root().into())];
+    variables.extend(path_with_raptor().map(|path| ("PATH", path)));
+    variables
+}
+
+/// After `cargo run`, raptor is not in `PATH`. Returns `None` if it is, or if anybody could plant programs beside it.
+pub(crate) fn path_with_raptor() -> Option<OsString> {
+    let binary = installed_program(Path::new(OWN_PROGRAM)).ok()?;
+    let directory = binary.parent()?;
+    if is_installed("raptor") || directory.metadata().ok()?.mode() & 0o002 != 0 {
+        return None;
+    }
+
+    let path = std::env::var_os("PATH")?;
+    std::env::join_paths(std::env::split_paths(&path).chain([directory.to_owned()])).ok()
 }
 
 /// The exit status as shells report it.
@@ -389,7 +422,8 @@ mod tests {
     async fn collect(argv: &[&str], limit: Duration) -> Vec<ProcessEvent> {
         let argv: Vec<String> = argv.iter().map(|&word| word.to_owned()).collect();
         let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE);
-        let running = tokio::spawn(async move { run(&argv, b"", limit, sender).await });
+        let running =
+            tokio::spawn(async move { run(&Home::new("/h"), &argv, b"", limit, sender).await });
         let mut events = Vec::new();
         while let Some(event) = receiver.recv().await {
             events.push(event);
@@ -413,7 +447,7 @@ mod tests {
     async fn program_receives_all_of_its_input() {
         let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE);
         let argv = ["cat".to_owned()];
-        tokio::spawn(async move { run(&argv, b"hello", LONG, sender).await });
+        tokio::spawn(async move { run(&Home::new("/h"), &argv, b"hello", LONG, sender).await });
         assert_eq!(receiver.recv().await, Some(ProcessEvent::Started));
         let read = ProcessEvent::Output(ExecStream::Stdout, "hello".into());
         assert_eq!(receiver.recv().await, Some(read));
@@ -438,7 +472,7 @@ mod tests {
     #[tokio::test]
     async fn program_that_exceeds_its_time_limit_is_killed_with_its_children() {
         let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE);
-        tokio::spawn(async move { run(&sleeper(), b"", LONG, sender).await });
+        tokio::spawn(async move { run(&Home::new("/h"), &sleeper(), b"", LONG, sender).await });
         // The time is over as soon as it has its child, however slowly it starts.
         let child = printed(&mut receiver).await;
         tokio::time::pause();
@@ -479,7 +513,8 @@ mod tests {
     #[tokio::test]
     async fn program_is_killed_with_its_children_when_nobody_reads_its_output() {
         let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE);
-        let running = tokio::spawn(async move { run(&sleeper(), b"", LONG, sender).await });
+        let running =
+            tokio::spawn(async move { run(&Home::new("/h"), &sleeper(), b"", LONG, sender).await });
         let child = printed(&mut receiver).await;
         drop(receiver);
         wait_until_gone(child).await;
@@ -489,7 +524,8 @@ mod tests {
     #[tokio::test]
     async fn program_is_killed_with_its_children_when_its_run_is_cancelled() {
         let (sender, mut receiver) = mpsc::channel(EVENT_QUEUE);
-        let running = tokio::spawn(async move { run(&sleeper(), b"", LONG, sender).await });
+        let running =
+            tokio::spawn(async move { run(&Home::new("/h"), &sleeper(), b"", LONG, sender).await });
         let child = printed(&mut receiver).await;
         running.abort();
         wait_until_gone(child).await;
@@ -510,7 +546,8 @@ mod tests {
         let script = "head -c 3000000 /dev/zero";
         let argv = ["sh", "-c", script].map(str::to_owned).to_vec();
         let (sender, mut receiver) = mpsc::channel(1);
-        let running = tokio::spawn(async move { run(&argv, b"", LONG, sender).await });
+        let running =
+            tokio::spawn(async move { run(&Home::new("/h"), &argv, b"", LONG, sender).await });
         let mut bytes = 0;
         while let Some(event) = receiver.recv().await {
             if let ProcessEvent::Output(_, chunk) = event {

@@ -36,7 +36,7 @@ pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalReques
     let request = with_home(request, home.root());
     let (mut reader, mut writer) = split(stream);
     let cleans_up = request.argv.iter().any(|word| word == OWN_PROGRAM);
-    match open(&request) {
+    match open(&request, &home) {
         Ok(session) => {
             if let Some(status) = relay(&mut reader, &mut writer, session, cleans_up).await {
                 end(reader, writer, status).await;
@@ -91,12 +91,13 @@ enum ProgramInput {
     Pipe(Option<ChildStdin>),
 }
 
-fn open(request: &TerminalRequest) -> Result<TerminalSession, pty_process::Error> {
+fn open(request: &TerminalRequest, home: &Home) -> Result<TerminalSession, pty_process::Error> {
     let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
     let login = [shell, "-l".to_owned()];
     let argv = if request.argv.is_empty() { &login[..] } else { &request.argv[..] };
     if request.rows == 0 {
         let mut group = RunningProgram::spawn(argv, |command| {
+            command.envs(process::member_variables(home));
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         })?;
         let input = ProgramInput::Pipe(group.child.stdin.take());
@@ -115,6 +116,7 @@ fn open(request: &TerminalRequest) -> Result<TerminalSession, pty_process::Error
     }
     // With a terminal, the program leads a new session and thereby a new process group.
     let child = command
+        .envs(process::member_variables(home))
         .env("TERM", &request.term)
         // Otherwise systemd-run would colour the caller's terminal.
         .env("SYSTEMD_TINT_BACKGROUND", "0")

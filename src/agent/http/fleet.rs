@@ -26,8 +26,10 @@ use crate::http::server::Routes;
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long another member may take to visit the hosts, and to destroy a machine.
+/// How long another member may take to visit the spare hosts.
 const VISIT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long another member may take to destroy a machine.
 const DESTROY_TIMEOUT: Duration = Duration::from_secs(660);
 
 pub(super) fn routes(routes: Routes) -> Routes {

@@ -51,7 +51,7 @@ use crate::services::known_task::Serials;
 use crate::services::member_link::{ClusterMember, MemberLink, Membership};
 use crate::services::member_trouble::{
     firewall_warning, gateway_problem, name_member, note_full_members, note_unreachable_members,
-    privilege_warnings, protection_warnings,
+    plugin_warnings, privilege_warnings, protection_warnings,
 };
 use crate::services::spare_images::SpareImages;
 use crate::services::worker_reports::{self, WorkerTasks};
@@ -493,6 +493,7 @@ impl Coordinator {
             if let Some(app) = term.known[name].target_spec() {
                 report.problems.extend(members.values().flat_map(|it| privilege_warnings(app, it)));
                 report.problems.extend(members.values().filter_map(|it| firewall_warning(app, it)));
+                report.problems.extend(plugin_warnings(app, &term.known[name].record, members));
             }
             note_full_members(&mut report, plan, seen);
             note_unreachable_members(&mut report, &term.known[name].record, seen, members);

@@ -1,7 +1,7 @@
 //! What this member knows about its tasks: since when each is ready, how far its runner is, and what follows
 //! from that for the planner.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,8 +14,8 @@ use raptor_model::gateway::ListenerReport;
 use raptor_model::service::{HealthTest, RestartCondition};
 use raptor_model::snapshot::CopyReport;
 use raptor_model::{
-    AppSpec, Fingerprint, Health, Moment, RecordVersion, Revision, ServiceSpec, Severity, TaskExit,
-    TaskId, TaskPhase, TaskStatus,
+    AppSpec, Fingerprint, Health, Moment, Name, RecordVersion, Revision, ServiceSpec, Severity,
+    TaskExit, TaskId, TaskPhase, TaskStatus,
 };
 use raptor_planner::services::desired::watch_time;
 use raptor_planner::services::plan::{EXIT_UNKNOWN, ProgramState};
@@ -479,6 +479,7 @@ pub(super) struct OwnTasks {
     /// Grows with each change, also over restarts of the agent.
     pub(super) version: u64,
     pub(super) has_docker: bool,
+    pub(super) plugins: BTreeSet<Name>,
     pub(super) docker_problem: Option<DockerProblem>,
     pub(super) gateway_problem: Option<String>,
     pub(super) is_unprivileged: bool,
@@ -516,6 +517,7 @@ impl OwnTasks {
         MemberReport {
             version: self.version,
             has_docker: self.has_docker,
+            plugins: self.plugins.clone(),
             docker_problem: self.docker_problem.clone(),
             gateway_problem: self.gateway_problem.clone(),
             is_unprivileged: self.is_unprivileged,

@@ -15,11 +15,12 @@ use raptor_api::{FetchOrder, TaskAction};
 use raptor_model::gateway::ContainerNames;
 use raptor_model::service::Mount;
 use raptor_model::{
-    AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, NodeId, Revision, ServiceSpec,
-    TaskId, TaskPhase, TaskStatus, Timestamp,
+    AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, Name, NodeId, Revision,
+    ServiceSpec, TaskId, TaskPhase, TaskStatus, Timestamp,
 };
 use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::RuntimeKind;
+use raptor_runtime::process::enabled_plugins;
 use raptor_sys::clock::wall_clock;
 use serde_json::json;
 use tokio::sync::{Notify, mpsc, watch};
@@ -46,7 +47,9 @@ use crate::services::publish::{
 };
 use crate::services::published_ports::PublishedPorts;
 use crate::services::runner::{RunnerContext, TaskRunner};
-use crate::services::runtime_watch::{IDLE_POLL_INTERVAL, Listing, RuntimeWatch, listing_file};
+use crate::services::runtime_watch::{
+    IDLE_POLL_INTERVAL, Listing, RuntimeWatch, listing_file, watch_plugins,
+};
 use crate::services::service_names::ServiceNames;
 use crate::services::takeover::Takeovers;
 use crate::services::task_spec::TaskPreparer;
@@ -81,6 +84,7 @@ pub(super) struct TaskManager {
     names: ServiceNames,
     context: Arc<RunnerContext>,
     runtimes: BTreeMap<RuntimeKind, RuntimeState>,
+    plugins: watch::Sender<BTreeSet<Name>>,
     known: KnownApps,
     tasks: BTreeMap<TaskId, ManagedTask>,
     serials: Serials,
@@ -174,6 +178,7 @@ impl TaskManager {
             names,
             context: Arc::new(context),
             runtimes,
+            plugins: watch::Sender::default(),
             known: KnownApps::new(),
             tasks: BTreeMap::new(),
             serials: Serials::default(),
@@ -245,6 +250,11 @@ impl TaskManager {
         watchers.spawn(gateway.clone().run(Arc::clone(wake)).boxed());
         watchers.spawn(gateway.clone().ping(Arc::clone(wake)).boxed());
         watchers.spawn(self.firewall.clone().follow(Arc::clone(wake)).boxed());
+
+        // The first report must have them, or the planner would move their tasks away after each restart.
+        let home = preparer.home.root().to_owned();
+        self.plugins.send_replace(enabled_plugins(&home));
+        watchers.spawn(watch_plugins(home, self.plugins.clone(), Arc::clone(wake)).boxed());
         watchers
     }
 
@@ -782,6 +792,7 @@ impl TaskManager {
             own.replace(OwnTasks {
                 version: 0,
                 has_docker: docker_problem.is_none(),
+                plugins: self.plugins.borrow().clone(),
                 docker_problem,
                 blocked_ports: self.firewall.blocked(published.outcomes()),
                 gateway_problem: self.context.gateway.problem(),

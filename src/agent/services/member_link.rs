@@ -77,6 +77,7 @@ impl ClusterMember {
             is_suspect: self.is_suspect,
             is_drained: self.is_drained,
             has_docker: report.is_some_and(|report| report.has_docker),
+            plugins: report.map(|report| report.plugins.clone()).unwrap_or_default(),
             is_full: self.is_full,
             architecture: report.map(|report| report.architecture.clone()).unwrap_or_default(),
             memory_bytes: report.map_or(0, |report| report.memory_bytes),

@@ -73,6 +73,42 @@ pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Pr
     ))
 }
 
+/// Warns of members that lack the runtime plug-in of a service, although they run it or are its standby.
+pub(super) fn plugin_warnings(
+    app: &AppSpec,
+    record: &AppRecord,
+    members: &KnownReports,
+) -> Vec<Problem> {
+    let mut warnings = Vec::new();
+    for (name, service) in &app.services {
+        let Some(plugin) = &service.plugin else { continue };
+        let Some(hosts) = record.nodes.get(name) else { continue };
+
+        for (node, member) in
+            members.iter().filter(|(_, member)| !member.report.plugins.contains(plugin))
+        {
+            let is_standby = hosts
+                .iter()
+                .filter_map(|host| record.standbys.get(host))
+                .any(|standbys| standbys.contains(node));
+            let action = if hosts.contains(node) {
+                "restart"
+            } else if is_standby && service.has_local_data() {
+                "be recovered"
+            } else {
+                continue;
+            };
+            let message = format!(
+                "{}/{name} could not {action} on {}, which lacks its runtime plug-in",
+                app.name, member.name
+            );
+            let remedy = format!("install raptor-runtime-{plugin} there");
+            warnings.push(Problem::new(ProblemKind::Service, message, remedy).warning());
+        }
+    }
+    warnings
+}
+
 /// The protections that `member` could not set up. Its services work without them.
 pub(super) fn protection_warnings(member: &KnownReport) -> Vec<Problem> {
     let KnownReport { name, report, .. } = member;

@@ -1,5 +1,6 @@
 //! Lists the tasks of one runtime, in a future of its own: a runtime that hangs holds up nobody else.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -8,7 +9,8 @@ use std::time::Duration;
 
 use raptor_api::DockerProblem;
 use raptor_api::error::chain;
-use raptor_model::{Health, TaskId, TaskStatus};
+use raptor_model::{Health, Name, TaskId, TaskStatus};
+use raptor_runtime::process::enabled_plugins;
 use raptor_runtime::{RuntimeKind, TaskError, TaskRuntime};
 use raptor_sys::process::boot_id;
 use tokio::sync::{Notify, watch};
@@ -216,6 +218,24 @@ impl RuntimeWatch {
 /// The file in the `services` directory that keeps a runtime's last listing.
 pub(super) fn listing_file(services: &Path, kind: RuntimeKind) -> PathBuf {
     services.join(format!("listing-{kind:?}.json").to_lowercase())
+}
+
+/// Keeps `plugins` equal to the runtime plug-ins in `home`, and wakes the manager after a change.
+pub(super) async fn watch_plugins(
+    home: PathBuf,
+    plugins: watch::Sender<BTreeSet<Name>>,
+    wake: Arc<Notify>,
+) {
+    const INTERVAL: Duration = Duration::from_secs(2);
+
+    loop {
+        sleep(INTERVAL).await;
+        let found = enabled_plugins(&home);
+        if found != *plugins.borrow() {
+            plugins.send_replace(found);
+            wake.notify_one();
+        }
+    }
 }
 
 /// Returns whether the listing in `file` has any task.

@@ -56,8 +56,8 @@ const VAGRANT_HOME: &str = ".vagrant-home";
 
 /// Remove raptor from this machine
 ///
-/// Stops the agent of this home and its `local` machines, and deletes their files. On a machine added
-/// with `slave`, or with `join` as root, it also removes the program, its service and its log.
+/// Stops the agent of this home and its `local` machines, and deletes their files and `mutable_config.json`.
+/// On a machine added with `slave`, or with `join` as root, it also removes the program, its service and its log.
 ///
 /// What modules installed stays, and so do files that are not raptor's. Recovery keys stay, too: without
 /// its key, nobody can open a cluster's backups. Other members keep running, and see that
@@ -165,6 +165,13 @@ fn run_below(
         globals.note(&format!(
             "this computer will forget cluster {cluster}, but its machines elsewhere keep running; to \
              destroy them first: `raptor -c {cluster} destroy --all`"
+        ));
+    }
+    let settings = Home::new(home).config_file();
+    if work.remove.contains(&settings) {
+        globals.note(&format!(
+            "your settings in {} are deleted too; copy that file to keep them",
+            settings.display()
         ));
     }
     let data = local_volumes(home);

@@ -21,7 +21,7 @@ use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::file_ownership::HomeOwner;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::{Interrupt, InterruptSender, interrupt};
-use crate::cli::operations::expiry;
+use crate::cli::operations::{expiry, sudo};
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::progress::{announce_waits, silence_waits};
 use crate::cli::output::{CleanStderr, Style, print_message, print_report};
@@ -148,6 +148,7 @@ fn entry(command: Command) -> Entry {
 /// What `command` does about pending edits of `mutable_config.json`.
 fn reminder(command: &Command) -> Reminder {
     use config::ConfigCommand as Config;
+    use secret::SecretCommand as Secret;
 
     match command {
         Command::Spawn(_)
@@ -158,11 +159,14 @@ fn reminder(command: &Command) -> Reminder {
         | Command::Deploy(_)
         | Command::Run(_)
         | Command::Upgrade(_)
+        | Command::Secret(Secret::Set(_) | Secret::Rm { .. } | Secret::Rotate { .. })
         | Command::Rule(rule::RuleCommand::Add(_) | rule::RuleCommand::Rm { .. })
         | Command::Pool(pool::PoolCommand::Add(_) | pool::PoolCommand::Rm { .. })
         | Command::Config(Config::Set { .. } | Config::Unset { .. } | Config::Edit(_)) => {
             Reminder::Offer
         }
+        Command::Destroy(arguments) if !arguments.all => Reminder::Offer,
+        Command::Evict(arguments) if !arguments.stolen => Reminder::Offer,
         Command::Service(command) if command.waits() => Reminder::Offer,
         Command::Volume(command) if command.waits() => Reminder::Offer,
 
@@ -325,7 +329,9 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CliEr
         configuration::load(&globals, None)?;
     }
     if asks_sudo_password {
-        globals.ask_sudo_password()?;
+        globals.sudo = sudo::ask_for_all()?;
+    } else if !entry.is_daemon {
+        globals.sudo = sudo::ask_when_needed();
     }
     if std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
         keys::ask_at_terminal(|file| {
@@ -358,6 +364,9 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CliEr
     }
     if let Some(ownership) = ownership {
         ownership.restore();
+    }
+    if sudo::was_interrupted() {
+        return Err(CliError::interrupted());
     }
     result
 }

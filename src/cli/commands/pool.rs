@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::machines::{MachineResult, RunReport};
+use crate::cli::operations::machines::{MachineResult, RunReport, Steps};
 use crate::cli::operations::pool::{Pool, REMOVE_KEY_BY_HAND, host_path};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
@@ -61,7 +61,7 @@ pub async fn run(globals: &GlobalOptions, command: PoolCommand) -> CommandResult
     match command {
         PoolCommand::Add(arguments) => add::run(globals, pool, *arguments).await,
         PoolCommand::Ls => {
-            let reports = pool.visit(pool.unused_hosts(), VisitPurpose::Check).await?;
+            let reports = pool.visit(pool.hosts_without_member(), VisitPurpose::Check).await?;
             Ok(rows(&pool, reports).into())
         }
         PoolCommand::Rm { hosts, force } => remove(globals, pool, hosts, force).await,
@@ -73,20 +73,6 @@ pub async fn run(globals: &GlobalOptions, command: PoolCommand) -> CommandResult
             Ok(Outcome::change(plan, async move {
                 Ok(PublicKey { public_key: pool.change_key(&ChangePoolKey::Create).await? }.into())
             }))
-        }
-    }
-}
-
-/// What `--dry-run` prints.
-#[derive(Debug, Serialize)]
-struct Steps {
-    steps: Vec<String>,
-}
-
-impl Report for Steps {
-    fn text(&self, text: &mut Text) {
-        for step in &self.steps {
-            text.line(step);
         }
     }
 }
@@ -119,7 +105,7 @@ fn rows(pool: &Pool<'_>, mut reports: SpareReports) -> Vec<SpareRow> {
         let (state, detail) = match reports.remove(name) {
             Some(report) => (report.state, report.detail),
             None if host.quarantined => (SpareState::Quarantined, String::new()),
-            None if machine.is_some() => (SpareState::Claimed, String::new()),
+            None if pool.has_member(name) => (SpareState::Claimed, String::new()),
             None => (SpareState::Unknown, NOT_VISITED.to_owned()),
         };
         rows.push(SpareRow {

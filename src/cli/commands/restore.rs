@@ -36,7 +36,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::addition::{Addition, lock_folder};
 use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::pool::with_current_pool;
+use crate::cli::operations::pool::{with_current_pool, with_quarantined_pool};
 use crate::cli::operations::survivors;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
@@ -406,11 +406,11 @@ async fn write(
     let place = backups::RestoreTarget { writer, members, ancestors };
     let saved = &backup.archive.content.document;
     let document = if is_founded {
-        saved
+        with_quarantined_pool(saved)
     } else {
-        &with_current_pool(saved, &connection.client.document().await?)
+        with_current_pool(saved, &connection.client.document().await?)
     };
-    let mut restored = backups::restored(document, &backup.key, &place, now)
+    let mut restored = backups::restored(&document, &backup.key, &place, now)
         .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
     if is_founded && let Some(last) = restored.batches.last_mut() {
         last.push(

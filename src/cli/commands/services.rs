@@ -87,6 +87,16 @@ impl Report for Services {
     const SORTS_KEYS: bool = true;
 
     fn text(&self, text: &mut Text) {
+        // Like `docker ps -q`, this prints only what other commands take as arguments.
+        if text.is_quiet() {
+            for app in &self.0 {
+                for service in &app.services {
+                    text.line(format!("{}/{}", app.app, service.service));
+                }
+            }
+            return;
+        }
+
         text.push(table(&self.0));
         let mut gap = "\n";
         for AppStatus { app, services, .. } in &self.0 {
@@ -206,6 +216,7 @@ fn table(apps: &[AppStatus]) -> String {
   raptor logs -f shop
   raptor logs shop/web --previous
   raptor logs shop/web --since 10m -n 100")]
+#[allow(clippy::struct_excessive_bools)] // They are independent flags.
 pub struct LogsArguments {
     /// App or service, such as shop or shop/web [default: the app of this folder]
     #[arg(value_name = "APP/SERVICE", default_value = CURRENT_APP, hide_default_value = true)]
@@ -222,6 +233,10 @@ pub struct LogsArguments {
     /// Show the HTTP requests that the gateways of all members got
     #[arg(long, conflicts_with = "previous")]
     pub access: bool,
+
+    /// Show the time of each line
+    #[arg(short, long)]
+    pub timestamps: bool,
 
     /// Only the last lines of each task; with --access, of each member
     #[arg(short = 'n', long, value_name = "N")]
@@ -252,6 +267,9 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
     while let Some(line) = lines.next().await? {
         if arguments.access {
             print_line(&AccessLine(line), globals.style())?;
+        } else if arguments.timestamps && !globals.format.is_json() {
+            let text = format!("{} {}", line.at, line.text);
+            print_line(&LogRecord { text, ..line }, globals.style())?;
         } else {
             print_line(&line, globals.style())?;
         }

@@ -18,6 +18,9 @@ const HOP_ROWS_MAX: usize = 12;
 /// rings. In a ring each links to the K nearest on both sides. A small world (Watts-Newman) is a ring in
 /// which each has, with probability P, one more link to a random other, drawn anew after each change.
 ///
+/// Without --rule, the other two rules get as many links as raptor has. With --p, the small world sets that
+/// number, and raptor gets the number of rings that comes closest.
+///
 /// The spectral gap is the second-smallest eigenvalue of the normalised Laplacian: 0 for a network in pieces,
 /// and the larger, the harder the network is to cut.
 #[derive(Debug, Args)]
@@ -79,15 +82,29 @@ enum Simulated {
 
 fn compare(arguments: SimulateArguments) -> Result<Simulated, CliError> {
     let SimulateArguments { hosts, hubs, rule, k, p, remove, kill, seed } = arguments;
-    let one = |rule, p| {
-        let scenario = Scenario { hosts, hubs, rule, k, p, seed, remove: remove.clone(), kill };
-        simulate(&scenario).map_err(|error| CliError::usage(error.to_string()))
+    let run = |scenario: &Scenario| {
+        simulate(scenario).map_err(|error| CliError::usage(error.to_string()))
     };
-    if let Some(rule) = rule {
-        return Ok(Simulated::One(Box::new(one(rule, p)?)));
+
+    // Only the small world has a p.
+    let leading_rule = rule.unwrap_or(if p.is_some() { Rule::SmallWorld } else { Rule::Raptor });
+    let scenario =
+        Scenario { hosts, hubs, rule: leading_rule, k, p, links: None, seed, remove, kill };
+    let leader = run(&scenario)?;
+    if rule.is_some() {
+        return Ok(Simulated::One(Box::new(leader)));
     }
-    let all = Rule::ALL.into_iter().map(|rule| one(rule, p.filter(|_| rule == Rule::SmallWorld)));
-    Ok(Simulated::All(all.collect::<Result<_, _>>()?))
+
+    let links = Some(leader.links.len());
+    let mut all = Vec::new();
+    for rule in Rule::ALL {
+        if rule == leading_rule {
+            all.push(leader.clone());
+        } else {
+            all.push(run(&Scenario { rule, k: None, p: None, links, ..scenario.clone() })?);
+        }
+    }
+    Ok(Simulated::All(all))
 }
 
 impl Report for Simulated {
@@ -194,13 +211,29 @@ mod tests {
     }
 
     #[test]
+    fn compared_rules_have_equal_numbers_of_links() {
+        for hosts in
+            ["0", "1", "2", "5", "100", "30 --k 10", "20 --hubs 1", "20 --hubs 3 --remove h3"]
+        {
+            let Ok(Simulated::All(all)) = compared(&format!("--hosts {hosts}")) else {
+                panic!("{hosts}")
+            };
+            let edges: Vec<usize> =
+                all.iter().map(|simulation| simulation.statistics.edges).collect();
+            assert_eq!(edges, [edges[0]; 3], "{hosts}");
+        }
+    }
+
+    #[test]
     fn without_a_rule_all_three_are_compared_and_p_goes_to_the_small_world() {
         let Ok(Simulated::All(all)) = compared("--hosts 30 --p 0.5") else { panic!("one or none") };
         let words = |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ");
         let text = words(figures(&all));
-        assert!(text.starts_with("Rule raptor ring small-world k 3 1 1 p - - 0.5 "), "{text}");
+        assert!(text.contains(" p - - 0.5 "), "{text}");
+
+        let Ok(Simulated::All(all)) = compared("--hosts 30 --k 1") else { panic!("one or none") };
         let text = words(distribution(&all, HOP_ROWS_MAX));
-        assert!(text.ends_with(" 11 - 30 (6.9 %) - 12-15 - 105 (24.1 %) -"), "{text}");
+        assert!(text.ends_with(&format!(" 12-15{}", " 105 (24.1 %)".repeat(3))), "{text}");
         let refused = compared("--hosts 30 --rule ring --p 0.5").unwrap_err();
         assert_eq!(refused, CliError::usage("only the rule small-world has a p"));
     }

@@ -23,6 +23,9 @@ use crate::cli::outcome::CommandResult;
 /// Running it again on the same machine repairs it. raptor uses your normal SSH settings, keys and jump
 /// hosts. For a machine with another processor, such as a Raspberry Pi, it offers to download its own
 /// version from the signed release; without a terminal it does so without asking.
+///
+/// If sudo needs a password, raptor asks for it, and offers that login lasting access to the agent. Such access
+/// equals root on every member. --yes accepts the offer.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor slave root@10.0.0.7
@@ -31,7 +34,7 @@ use crate::cli::outcome::CommandResult;
   raptor slave --via jump.example.org root@10.0.0.7
   raptor slave --inventory hosts.toml --concurrent 32")]
 pub struct SlaveArguments {
-    /// Machines to add: [USER@]HOST[:PORT]
+    /// Machines to add: [USER@]HOST[:PORT], or the name of a full member to repair
     #[arg(value_name = "HOST", required_unless_present = "inventory")]
     pub hosts: Vec<SshDestination>,
 
@@ -73,12 +76,17 @@ pub async fn run(
     arguments: SlaveArguments,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
-    let targets = targets(&arguments)?;
+    let mut targets = targets(&arguments)?;
     let identity_file = arguments.identity_file.as_deref().map(absolute_key_file).transpose()?;
     if let Some(first) = targets.first().filter(|_| !globals.dry_run) {
         unlock_key(globals, &first.destination, identity_file.clone()).await?;
     }
     let mut addition = Addition::for_slave(globals, &targets, identity_file).await?;
+    for target in &mut targets {
+        addition.use_recorded_login(globals, target);
+    }
+    remove_duplicates(&mut targets);
+
     addition.settings.concurrent = arguments.concurrent.into();
     addition.settings.force = arguments.force;
     let request = SlaveRequest {
@@ -146,9 +154,13 @@ fn targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CliError> {
             target.labels.entry(key.clone()).or_insert_with(|| value.clone());
         }
     }
+    remove_duplicates(&mut targets);
+    Ok(targets)
+}
+
+fn remove_duplicates(targets: &mut Vec<SlaveTarget>) {
     let mut seen = std::collections::BTreeSet::new();
     targets.retain(|target| seen.insert(target.destination.clone()));
-    Ok(targets)
 }
 
 #[derive(Debug, Deserialize)]

@@ -26,7 +26,7 @@ use crate::cli::output;
   raptor spawn --count 3
   raptor spawn --compute-type docker --count 2 --label zone=home
   raptor spawn --compute-type docker --server-type docker --count 3    for `raptor deploy`
-  raptor spawn --compute-type vagrant --server-type docker --keep 3    two are inside the first
+  raptor spawn --compute-type vagrant --server-type consul --keep 3    two are inside the first
   raptor spawn --name web-1
   raptor spawn --compute-type pool                              takes a spare host over
   raptor spawn --compute-type hetzner --role worker             it commands nobody
@@ -46,8 +46,8 @@ pub struct SpawnArguments {
     )]
     pub count: u32,
 
-    /// Also add a rule that keeps N machines running, and wait for them. With `--server-type docker`,
-    /// the others are containers inside the first
+    /// Also add a rule that keeps N machines running, and wait for them. With Vagrant or Docker,
+    /// and with `--server-type docker`, the others are containers inside the first
     #[arg(
         long,
         value_name = "N",
@@ -121,8 +121,22 @@ pub async fn run(
     let plan = addition.plan_spawn(globals, &request)?;
     addition.check_dry_run(globals, &plan, &interrupt).await?;
     Ok(machines::change(globals, plan, async move |plan| {
-        Ok(addition.perform(globals, &plan, request.join, interrupt).await?.into())
+        let mut report = addition.perform(globals, &plan, request.join, interrupt).await?;
+        if report.is_new_cluster && request.count == 1 {
+            report.advice = Some(how_to_get_three(&request, arguments.ttl));
+        }
+        Ok(report.into())
     }))
+}
+
+fn how_to_get_three(request: &SpawnRequest, ttl: Option<Duration>) -> String {
+    let ttl = ttl.map(|ttl| format!(" --ttl {}s", ttl.as_secs())).unwrap_or_default();
+    format!(
+        "this cluster has one machine. To get three, run:\n  \
+         raptor spawn --compute-type {} --server-type {} --count 2{ttl}\n\
+         `spawn --keep 3` starts a cluster with three machines, and replaces those that die",
+        request.compute_type, request.server_type
+    )
 }
 
 /// How to set up machines.

@@ -43,9 +43,6 @@ const SPARED_TRIES_MAX: usize = 16;
 /// Time limit for a unix socket to answer before the next endpoint is tried.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time limit for an endpoint over SSH: a login over a slow line, and the agent's answer.
-const SSH_TIMEOUT: Duration = Duration::from_secs(20);
-
 /// How often a command that waits asks whether the agent still answers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -182,6 +179,8 @@ pub async fn open_if_any(globals: &GlobalOptions) -> Result<Option<Connection>, 
 /// A connection in place of `lost`: to the same agent, or to any member of its cluster that this home knows,
 /// also if the user named one with `--connect`. Tells the user which one, unless `globals` is quiet.
 pub async fn reopen(globals: &GlobalOptions, lost: &Connection) -> Result<Connection, CliError> {
+    // The running command may be reading the terminal.
+    let globals = &globals.without_sudo_prompt();
     let AgentStatus { name, cluster, cluster_id, genesis, .. } = &lost.status;
     let everywhere = GlobalOptions { connect: None, ..globals.clone() };
     let mut contexts = read_contexts(globals)?;
@@ -220,10 +219,44 @@ pub async fn reopen(globals: &GlobalOptions, lost: &Connection) -> Result<Connec
     Ok(connection)
 }
 
+/// Like [`race`], but asks for a sudo password only if no member is reachable without one.
+async fn first_of(
+    globals: &GlobalOptions,
+    endpoints: &[Endpoint],
+    head_start: Duration,
+    members: Option<&Context>,
+    is_meant: impl Fn(&Connection) -> Result<(), String>,
+    attempts: &mut Vec<FailedAttempt>,
+) -> Option<Connection> {
+    let mut failed = Vec::new();
+    let mut found = race(
+        &globals.without_sudo_prompt(),
+        endpoints,
+        head_start,
+        members,
+        &is_meant,
+        &mut failed,
+    )
+    .await;
+
+    // The operator should always be asked for the same login, and not for the one that happened to fail first.
+    failed
+        .sort_by_key(|attempt| endpoints.iter().position(|endpoint| *endpoint == attempt.endpoint));
+    for attempt in failed {
+        if found.is_none() && attempt.cause.needs_sudo_password && globals.sudo.has_prompt() {
+            found =
+                race(globals, &[attempt.endpoint], head_start, members, &is_meant, attempts).await;
+        } else {
+            attempts.push(attempt);
+        }
+    }
+    found
+}
+
 /// The first endpoint that answers for the right cluster. The attempts start one after the other and then
 /// race, as in RFC 8305. A worker, or a member without the cluster's document, can answer few commands, so it
 /// is only used if no other one answers.
-async fn first_of(
+async fn race(
     globals: &GlobalOptions,
     endpoints: &[Endpoint],
     head_start: Duration,
@@ -428,14 +461,16 @@ pub async fn reach(
     endpoint: &Endpoint,
     members: Option<&Context>,
 ) -> Result<Connection, FailureCause> {
-    let timeout = match endpoint {
-        Endpoint::Unix(_) => LOCAL_TIMEOUT,
-        Endpoint::Ssh(_) | Endpoint::Spawned { .. } => SSH_TIMEOUT,
-    };
     let what = format!("{endpoint} to answer");
-    tokio::time::timeout(timeout, announced(&what, dial(globals, endpoint, members)))
+    let dialing = announced(&what, dial(globals, endpoint, members));
+    // An SSH login has a timeout of its own.
+    if !matches!(endpoint, Endpoint::Unix(_)) {
+        return dialing.await;
+    }
+
+    tokio::time::timeout(LOCAL_TIMEOUT, dialing)
         .await
-        .unwrap_or_else(|_| Err(format!("no answer within {} s", timeout.as_secs()).into()))
+        .unwrap_or_else(|_| Err(format!("no answer within {} s", LOCAL_TIMEOUT.as_secs()).into()))
 }
 
 async fn dial(
@@ -463,7 +498,10 @@ async fn dial(
         Err(ClientError::Unreachable { why, .. }) if tunnel.is_none() => Err(why.into()),
         Err(error) => Err(match tunnel.and_then(|tunnel| tunnel.failure()) {
             Some(failure) if failure.is_program_missing => FailureCause::not_installed(endpoint),
-            Some(failure) => failure.why.into(),
+            Some(failure) => FailureCause {
+                needs_sudo_password: failure.needs_sudo_password,
+                ..failure.why.into()
+            },
             None => error.to_string().into(),
         }),
     }
@@ -586,6 +624,7 @@ pub struct FailedAttempt {
 pub struct FailureCause {
     pub why: String,
     pub hint: Option<String>,
+    pub needs_sudo_password: bool,
 }
 
 impl fmt::Display for FailureCause {
@@ -596,20 +635,24 @@ impl fmt::Display for FailureCause {
 
 impl From<String> for FailureCause {
     fn from(why: String) -> Self {
-        Self { why, hint: None }
+        Self { why, hint: None, needs_sudo_password: false }
     }
 }
 
 impl From<HostError> for FailureCause {
     fn from(error: HostError) -> Self {
         let hint = Some(error.hint()).filter(|hint| !hint.is_empty());
-        Self { why: chain(&error.cause), hint }
+        Self {
+            why: chain(&error.cause),
+            hint,
+            needs_sudo_password: error.cause.needs_sudo_password(),
+        }
     }
 }
 
 impl From<TunnelError> for FailureCause {
     fn from(error: TunnelError) -> Self {
-        Self { why: error.to_string(), hint: Some(TunnelError::HINT.to_owned()) }
+        Self { hint: Some(TunnelError::HINT.to_owned()), ..error.to_string().into() }
     }
 }
 
@@ -627,7 +670,7 @@ impl FailureCause {
             Endpoint::Ssh(ssh) => format!("`raptor slave {ssh}` installs it"),
             _ => "`raptor plan` shows what the cluster will do about the machine".to_owned(),
         };
-        Self { why: NOT_INSTALLED.to_owned(), hint: Some(hint) }
+        Self { hint: Some(hint), ..NOT_INSTALLED.to_owned().into() }
     }
 }
 
@@ -679,13 +722,21 @@ fn all_unreachable(attempts: &[FailedAttempt]) -> CliError {
     let text =
         if attempts.len() > 1 { "no member of the cluster answers" } else { "no agent answers" };
     let error = CliError::remote(text);
-    if let [FailedAttempt { endpoint, cause: FailureCause { why, hint: Some(hint) } }] = attempts {
+    if let [FailedAttempt { endpoint, cause: FailureCause { why, hint: Some(hint), .. } }] =
+        attempts
+    {
         return error.with_detail(format!("{endpoint}: {why}")).with_hint(hint);
     }
     let detail = |FailedAttempt { endpoint, cause }: &FailedAttempt| {
         format!("{endpoint}: {}", cause.on_one_line())
     };
-    attempts.iter().map(detail).fold(error, CliError::with_detail).with_local_hint(ELSEWHERE)
+    let error = attempts.iter().map(detail).fold(error, CliError::with_detail);
+    if attempts.iter().any(|attempt| attempt.cause.needs_sudo_password) {
+        return error.with_hint(
+            "on a terminal raptor asks for the password, and `raptor slave MEMBER` offers access without one",
+        );
+    }
+    error.with_local_hint(ELSEWHERE)
 }
 
 #[cfg(test)]

@@ -275,7 +275,7 @@ pub fn find_local_clusters(home: &Path) -> Contexts {
 
 /// The number of `local` machines in `home` that belong to a cluster.
 pub fn count_local_machines(home: &Path, cluster: &Genesis) -> usize {
-    let folder = Home::new(home).machines_folder().join(cluster.cluster_id().to_string());
+    let folder = Home::new(home).new_machines_folder().join(cluster.cluster_id().to_string());
     let is_member = |machine: &PathBuf| genesis(&Home::new(machine)).as_ref() == Some(cluster);
     folders(&folder).into_iter().filter(is_member).count()
 }

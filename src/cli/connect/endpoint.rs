@@ -171,18 +171,9 @@ fn target(globals: &GlobalOptions, ssh: &SshEndpoint) -> SshTarget {
     target
 }
 
-fn with_settings(globals: &GlobalOptions, mut target: SshTarget) -> Result<SshTarget, String> {
-    let config = configuration::loaded(globals, None).map_err(|error| error.render(false))?;
-    let ssh = config.config.ssh;
-    target.connect_timeout = ssh.connect_timeout();
-    if target.identity_file.is_none() {
-        target.identity_file = ssh.identity_file;
-    }
-    target.config_file = ssh.config_file;
-    target.options =
-        ssh.options.iter().map(|(option, value)| format!("{option}={value}")).collect();
-    target.sudo_password.clone_from(&globals.sudo_password);
-    Ok(target)
+fn with_settings(globals: &GlobalOptions, target: SshTarget) -> Result<SshTarget, String> {
+    let loaded = configuration::loaded(globals, None).map_err(|error| error.render(false))?;
+    Ok(SshTarget { sudo: globals.sudo.clone(), ..loaded.config.ssh.apply_to(target) })
 }
 
 async fn log_in(
@@ -216,7 +207,7 @@ pub(super) async fn open_tunnel(
     members: Option<&Context>,
 ) -> Result<Arc<SshTunnel>, FailureCause> {
     let (host, sudo) = log_in(globals, target(globals, ssh), members).await?;
-    Ok(SshTunnel::open(host, sudo)?)
+    Ok(SshTunnel::open(host, sudo).await?)
 }
 
 /// Like [`open_tunnel`], for a machine that a driver created for the machine request `request_id`.
@@ -228,7 +219,7 @@ pub(super) async fn open_spawned(
 ) -> Result<Arc<SshTunnel>, FailureCause> {
     let target = spawned_target(globals, request_id, destination);
     let (host, sudo) = log_in(globals, target, members).await?;
-    Ok(SshTunnel::open(host, sudo)?)
+    Ok(SshTunnel::open(host, sudo).await?)
 }
 
 fn spawned_target(

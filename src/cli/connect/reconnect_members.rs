@@ -246,7 +246,8 @@ async fn answering(
 ) -> Vec<Connection> {
     places.retain(|place| *place != connection.endpoint);
     let tries = places.into_iter().take(ENDPOINTS_MAX).map(|place| async move {
-        let reached = agent::reach(globals, &place, context);
+        let globals = globals.without_sudo_prompt();
+        let reached = agent::reach(&globals, &place, context);
         tokio::time::timeout(limit, reached).await.ok()?.ok()
     });
     let reached: Vec<_> = stream::iter(tries).buffer_unordered(ENDPOINTS_MAX).collect().await;

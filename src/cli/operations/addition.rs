@@ -6,6 +6,7 @@
 //!
 //! If no member runs and the user adds their machines again, their agents are started again.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -27,10 +28,10 @@ use raptor_model::{
     Genesis, HookEvent, Hooks, Labels, MachineAccess, MachineRecord, MachineRecords, Member, Name,
     NodeId, Plan, Platform, RequestId, Role, SshDestination, Status,
 };
-use raptor_planner::machines::ClusterState;
 use raptor_planner::machines::spawn::{
     self, SlaveRequest, SlaveTarget, SpawnRequest, taken_over_at,
 };
+use raptor_planner::machines::{ClusterState, is_existing_host};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::file_lock::{self, FileLock};
 use raptor_sys::task::spawn_blocking;
@@ -50,7 +51,10 @@ use crate::cli::operations::expiry::{self, Expiry};
 use crate::cli::operations::machines::{self, MachineResult, RunReport};
 use crate::cli::operations::pending_edits::in_force;
 use crate::cli::operations::pool::reject_as_workers;
-use crate::cli::operations::{check_known, first_remote, initial_settings, needs, throwaway, user};
+use crate::cli::operations::{
+    check_known, first_remote, initial_settings, needs, sudo, throwaway, user,
+};
+use crate::cli::output::print_message;
 use crate::cli::trust;
 
 const SPAWN_COUNT_MAX: usize = 1000;
@@ -173,6 +177,39 @@ impl Addition {
         Ok(plan)
     }
 
+    /// If `target` is only the name of a full member that `slave` has added, this gives it the recorded login.
+    pub fn use_recorded_login(&self, globals: &GlobalOptions, target: &mut SlaveTarget) {
+        if target.destination.user.is_some() || target.destination.port.is_some() {
+            return;
+        }
+
+        let mut records = self.known.world.machines.values();
+        if let Some(record) = records.find(|record| record.name.as_str() == target.destination.host)
+            && is_existing_host(&record.compute_type)
+            && let Some(MachineAccess::Ssh { destination, via, .. }) = &record.access
+            && *destination != target.destination
+        {
+            // An untrusted machine may have named itself after another host, to get that host's sudo password.
+            let is_member =
+                record.node.is_some_and(|node| self.known.world.members.contains_key(&node));
+            if record.role.is_worker() || !is_member {
+                globals.note_for_people(&format!(
+                    "{} is no full member, so this is taken as a host name; \
+                     for that machine, run `raptor slave {destination}`",
+                    record.name
+                ));
+                return;
+            }
+
+            globals.note_for_people(&format!(
+                "{} is a member; logging in as {destination}",
+                record.name
+            ));
+            target.destination = destination.clone();
+            target.via = target.via.take().or_else(|| via.clone());
+        }
+    }
+
     pub async fn plan_slave(
         &self,
         globals: &GlobalOptions,
@@ -287,10 +324,44 @@ impl Addition {
         let (hooks, members) = (&known.config.hooks, built.members);
         run_hooks(globals, hooks, &records, &built.outcomes, members.as_deref()).await;
         drop(founding);
+
+        // The progress display must be gone before the question.
+        drop(executor);
+        warn_of_shared_host_keys(&known.world.machines, &built.outcomes);
+        sudo::offer_agent_access(globals, &built.outcomes).await?;
+
         let outcomes: Vec<MachineResult> = built.outcomes.into_iter().map(Into::into).collect();
         let report =
             RunReport { is_new_cluster: known.connection.is_none(), ..RunReport::from(outcomes) };
         Ok(if shows_members { report.with_members(globals, members).await } else { report })
+    }
+}
+
+/// Machines that were cloned from one disk image often have the same SSH host key.
+fn warn_of_shared_host_keys(earlier: &MachineRecords, outcomes: &[MachineOutcome]) {
+    let mut keys_by_machine = BTreeMap::new();
+    for record in earlier.values() {
+        if let Some(MachineAccess::Ssh { host_keys, .. }) = &record.access {
+            keys_by_machine.insert(record.name.as_str(), host_keys);
+        }
+    }
+
+    for outcome in outcomes.iter().filter(|outcome| outcome.failure.is_none()) {
+        let Some(MachineAccess::Ssh { host_keys, .. }) = &outcome.access else { continue };
+        let name = outcome.machine.as_str();
+        let former_name =
+            outcome.request_id.and_then(|id| earlier.get(&id)).map(|record| record.name.as_str());
+        keys_by_machine.remove(former_name.unwrap_or(name));
+
+        let twin =
+            keys_by_machine.iter().find(|(_, keys)| keys.iter().any(|key| host_keys.contains(key)));
+        if let Some((twin, _)) = twin {
+            print_message(&format!(
+                "warning: {name} has the same SSH host key as {twin}, so one can pose as the other; \
+                 `raptor doctor` shows how to replace the key"
+            ));
+        }
+        keys_by_machine.insert(name, host_keys);
     }
 }
 

@@ -218,7 +218,7 @@ impl ClusterSnapshot {
             for request_id in &gone {
                 let Some(record) = self.world.machines.get(request_id) else { continue };
                 let Some(access) = &record.access else { continue };
-                let made = Some(*request_id).filter(|_| !is_existing_host(&record.compute_type));
+                let made = (!is_existing_host(&record.compute_type)).then_some(*request_id);
                 contexts.forget(&self.cluster, &endpoint_for(access, made));
                 if let MachineAccess::Ssh { destination, .. } = access {
                     forget_keys(globals, *request_id, destination);
@@ -334,7 +334,7 @@ fn record(machine: &Machine, compute_type: &str) -> MachineRecord {
 /// The endpoint of a machine that has just joined.
 pub fn endpoint(outcome: &batch::MachineOutcome) -> Option<Endpoint> {
     outcome.node?;
-    let request_id = outcome.request_id.filter(|_| !outcome.is_adopted);
+    let request_id = if outcome.is_adopted { None } else { outcome.request_id };
     Some(endpoint_for(outcome.access.as_ref()?, request_id))
 }
 

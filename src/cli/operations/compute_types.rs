@@ -8,6 +8,7 @@ use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
 use raptor_machines::executor::{
     ExecutorContext, ExecutorSettings, MachineExecutor, driver_settings,
 };
+use raptor_machines::ssh::SudoAuth;
 use raptor_model::Progress;
 use raptor_planner::machines::ClusterState;
 use serde::Serialize;
@@ -73,7 +74,7 @@ async fn open(
     let (LoadedConfig { config, .. }, secrets) =
         config_and_secrets(globals, trust::is_for_drivers).await?;
     let name = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
-    let folder = Home::new(&globals.home).machines_folder();
+    let folder = Home::new(&globals.home).new_machines_folder();
     let settings = driver_settings(&config, &name)?;
     compute::open_with(&name, &settings, &folder, secrets).map_err(|error| to_error(&error))
 }
@@ -186,7 +187,7 @@ fn executor(
         settings: ExecutorSettings {
             concurrent: 1,
             identity_file: None,
-            sudo_password: None,
+            sudo: SudoAuth::default(),
             force: false,
             confirm: on_terminal(globals),
             member: None,

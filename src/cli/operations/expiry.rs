@@ -155,7 +155,7 @@ impl Expiry {
             }
         }
         if let Some(settings) = &self.settings {
-            let folder = Home::new(&globals.home).machines_folder();
+            let folder = Home::new(&globals.home).new_machines_folder();
             let driver =
                 compute::open_with(&self.compute_type, settings, &folder, compute::no_secrets());
             let driver = driver.map_err(|error| user(&error))?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use raptor_agent::join::{self, InvalidTicket, JoinError, Ticket};
 use raptor_api::error::chain;
 use raptor_api::{ApiClient, BootstrapInfo, IssuedTicket, member_overview};
+use raptor_machines::compute::pool::has_pool_key;
 use raptor_machines::config::Home;
 use raptor_machines::executor::{
     AgentLocation, MachineExecutor, create, open_agent, wait_until_alive,
@@ -20,6 +21,7 @@ use raptor_machines::provision::{
 };
 use raptor_machines::ssh::{Command, HostError, InstallPaths, LocalHost};
 use raptor_mesh::MeshSocket;
+use raptor_model::pool::LEAVE_POOL;
 use raptor_model::{
     ClusterId, Genesis, Labels, Name, Plan, PlanAction, Progress, RequestId, Role, SshDestination,
 };
@@ -32,6 +34,7 @@ use crate::cli::connect::endpoint;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::machines::MachineResult;
+use crate::cli::operations::user;
 
 const TICKET_ANSWER_MAX: usize = 64 * 1024;
 
@@ -289,6 +292,12 @@ pub async fn take_over(
     join::check_ticket(&ticket, newcomer).await.map_err(|error| refused(&error))?;
     let spec = provision_spec(executor, &ticket, name)?;
     let host = LocalHost::new(name.to_string(), "/");
+    // The ticket may be that of a worker, which could uninstall itself and be taken over as a full member.
+    if has_pool_key(&host, false).await.map_err(|error| user(&error))? {
+        return Err(CliError::user("this machine is a spare host, so it cannot join by itself")
+            .with_hint(LEAVE_POOL));
+    }
+
     let home = executor.home();
     let mut run = ProvisionRun::begin(&host, &spec, progress).await?;
     if let Err(error) = install_and_join(&mut run, home, ticket).await {

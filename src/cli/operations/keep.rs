@@ -1,64 +1,88 @@
 //! `spawn --keep`: creates the first machines, adds a rule for all, and waits until it holds.
 
+mod guest_image;
+
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use raptor_api::request::GetFleetPlan;
-use raptor_api::{ApiClient, DocumentChange, PinImage, WriteRequest};
-use raptor_machines::compute::docker::DockerSettings;
+use raptor_api::{ApiClient, DocumentChange, WriteRequest};
 use raptor_machines::config::Config;
 use raptor_machines::executor::machine_records::tombstones;
 use raptor_machines::needs::modules_of;
 use raptor_model::pool::POOL;
-use raptor_model::{Plan, PlanAction, Progress};
-use raptor_planner::machines::keep::{INNER_COMPUTE_TYPE, KeepPlan, plan_keep};
+use raptor_model::{NodeId, Plan, PlanAction, ProblemKind};
+use raptor_planner::machines::GuestKind;
+use raptor_planner::machines::keep::{INNER_COMPUTE_TYPE, KeepPlan, Layout, plan_keep};
 use raptor_planner::machines::spawn::SpawnRequest;
-use raptor_runtime::DockerImages;
 use raptor_sys::clock::wall_clock;
 use serde_json::{Value, json};
 
-use crate::cli::connect::agent::{self, Connection};
+use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::addition::Addition;
-use crate::cli::operations::apps::{LocalImage, push_image};
 use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
+use crate::cli::operations::keep::guest_image::GuestImage;
 use crate::cli::operations::machines::{self, MachineResult, RunReport};
 use crate::cli::operations::{needs, pool, replacements, user};
 use crate::cli::outcome::CommandResult;
-use crate::cli::output::Report;
 use crate::cli::output::progress::progress;
+use crate::cli::output::{Report, print_message};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long no machine may be on its way. A new member first has to find out what it can create.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
+/// How long the modules may take to report that they are healthy.
+const MODULE_TIMEOUT: Duration = Duration::from_secs(90);
+
+const DOCKER_MODULE: &str = "docker";
+
 pub async fn spawn_and_keep(
     globals: &GlobalOptions,
-    addition: Addition,
+    mut addition: Addition,
     mut request: SpawnRequest,
     min: u32,
     mut interrupt: Interrupt,
 ) -> CommandResult<'_> {
     let known = &addition.known;
-    let is_nested = if request.compute_type == POOL {
+    let layout = if request.compute_type == POOL {
         pool::spawn::check(known, &request)?;
         if request.name.is_some() {
             return Err(CliError::usage(
                 "with --keep, the rule names the spare hosts; leave out --name",
             ));
         }
-        false
+        Layout::SideBySide
     } else {
-        check(globals, known, &request, min).await?
+        choose_layout(globals, known, &request, min).await?
     };
-    let keep = plan_keep(&request, (min, is_nested), &known.world, &known.config.rules);
+    let keep = plan_keep(&request, min, layout, &known.world, &known.config.rules);
     let mut keep = keep.map_err(|error| user(&error))?;
     if request.compute_type == POOL {
         // Only members take spare hosts over, so the rule creates all machines.
         keep.count = 0;
     }
+    if layout == Layout::InsideFirst {
+        if keep.count == 0 && !has_docker_host(known).await {
+            keep.count = 1;
+        }
+        // Only this command sees the change, so the containers get no engine of their own.
+        if let Some(server_type) = addition.known.config.server_types.get_mut(&request.server_type)
+        {
+            server_type.modules.push(DOCKER_MODULE.to_owned());
+        }
+    }
+
+    let known = &addition.known;
+    let image = if layout.is_nested() {
+        Some(GuestImage::choose(globals, known, &request).await?)
+    } else {
+        None
+    };
     request.count = keep.count;
     let mut plan =
         if keep.count == 0 { Plan::default() } else { addition.plan_spawn(globals, &request)? };
@@ -81,11 +105,13 @@ pub async fn spawn_and_keep(
         let (title, progress) = (format!("rule {}", keep.name), progress(globals));
         let work = async {
             let connection = agent::open(globals).await?;
-            if is_nested {
-                send_image(globals, &connection, &config, progress.as_ref()).await?;
+            if let Some(image) = &image {
+                let new_host = report.outcomes.first().map(|outcome| outcome.machine.as_str());
+                image.provide(globals, &connection, new_host, progress.as_ref()).await?;
             }
             add_rule(&connection.client, &config, &keep, |stage| progress.stage(&title, stage))
                 .await?;
+            wait_for_modules(&connection.client, |stage| progress.stage(&title, stage)).await?;
             replacements::report(globals, &connection.client, &keep.name).await;
             Ok::<(), CliError>(())
         };
@@ -109,62 +135,83 @@ pub async fn spawn_and_keep(
     }))
 }
 
-/// Refuses a rule that no member could follow. True if its machines are containers inside the first one.
-async fn check(
+/// Members replace machines, but they cannot reach this computer's Docker or Vagrant from inside its guests. The
+/// first machine then hosts the others.
+async fn choose_layout(
     globals: &GlobalOptions,
     ClusterSnapshot { config, modules, world, .. }: &ClusterSnapshot,
     SpawnRequest { compute_type, server_type, count, .. }: &SpawnRequest,
     min: u32,
-) -> Result<bool, CliError> {
+) -> Result<Layout, CliError> {
+    let is_guest = |node: &NodeId| {
+        let mut records = world.machines.values();
+        records
+            .any(|record| record.node == Some(*node) && makes_guests(config, &record.compute_type))
+    };
     let installed = modules_of(config, modules, server_type);
-    let is_nested = installed.iter().any(|module| module.manifest.name == "docker");
-    let most = if is_nested { 1 } else { min };
-    if *count > most as usize {
-        let error = CliError::usage(format!("with --keep {min}, --count can be at most {most}"));
+    let layout = if installed.iter().any(|module| module.manifest.name == DOCKER_MODULE) {
+        Layout::InsideDockerHost
+    } else if makes_guests(config, compute_type) && world.members.keys().all(is_guest) {
+        Layout::InsideFirst
+    } else {
+        Layout::SideBySide
+    };
+
+    let count_max = if layout.is_nested() { 1 } else { min };
+    if *count > count_max as usize {
+        let error =
+            CliError::usage(format!("with --keep {min}, --count can be at most {count_max}"));
         return Err(error.with_hint("leave out --count: the rule creates what is missing"));
     }
-    match config.compute_types.get(compute_type).map(|entry| entry.driver.as_str()) {
-        _ if is_nested => {
-            let inner = (INNER_COMPUTE_TYPE, config.default_server_type.as_str());
-            needs::check_pair(globals, (config, modules), inner).await?;
-        }
-        Some("docker" | "vagrant") if !world.is_founded => {
-            let why = format!(
-                "members replace machines, and {compute_type} machines of the type {server_type} cannot \
-                 create any"
-            );
-            return Err(CliError::user(why).with_hint(format!(
-                "`--server-type docker` keeps containers inside the first machine; `--count {min}` instead \
-                 of --keep creates the machines without a rule"
-            )));
-        }
-        _ => {}
-    }
-    Ok(is_nested)
+
+    let inner_type = match layout {
+        Layout::SideBySide => return Ok(layout),
+        Layout::InsideDockerHost => &config.default_server_type,
+        Layout::InsideFirst => server_type,
+    };
+    needs::check_pair(globals, (config, modules), (INNER_COMPUTE_TYPE, inner_type)).await?;
+    Ok(layout)
 }
 
-/// Sends the image of the inner machines, if this computer has it and no registry gives it to the member.
-async fn send_image(
-    globals: &GlobalOptions,
-    connection: &Connection,
-    config: &Config,
-    progress: &dyn Progress,
-) -> Result<(), CliError> {
-    let Some(entry) = config.compute_types.get(INNER_COMPUTE_TYPE) else { return Ok(()) };
-    let settings = serde_json::from_value(Value::Object(entry.parameters.clone()));
-    let settings: DockerSettings = settings.map_err(|error| user(&error))?;
-    let (used, pulled) = settings.images();
-    let request = PinImage { image: pulled.clone(), last: None, local: None, is_forwarded: false };
-    if connection.client.call(&request).await.is_ok_and(|pinned| pinned.problem.is_none()) {
-        return Ok(());
-    }
-    for reference in [used, pulled] {
-        if let Ok(Some(image)) = DockerImages::new("docker").inspect(&reference).await {
-            let local = LocalImage { reference, image };
-            return push_image(globals, connection, &local, progress).await.map(drop);
+fn makes_guests(config: &Config, compute_type: &str) -> bool {
+    config
+        .compute_types
+        .get(compute_type)
+        .is_some_and(|entry| GuestKind::of_driver(&entry.driver).is_some())
+}
+
+/// A machine that was created without `--keep` has the same types as a host, but no Docker engine.
+async fn has_docker_host(known: &ClusterSnapshot) -> bool {
+    let Some(connection) = &known.connection else { return false };
+    let probes =
+        known.world.members.keys().map(|node| {
+            connection.client.run(*node, vec!["docker".to_owned(), "version".to_owned()])
+        });
+    join_all(probes).await.iter().any(|status| matches!(status, Ok(Some(0))))
+}
+
+/// Consul, Nomad and Swarm elect a leader only after their machines have joined. The operator's next command
+/// needs that leader.
+async fn wait_for_modules(client: &ApiClient, show: impl Fn(&str)) -> Result<(), CliError> {
+    let deadline = Instant::now() + MODULE_TIMEOUT;
+    let mut is_shown = false;
+    loop {
+        let problems = client.status().await?.details;
+        let unhealthy = problems
+            .iter()
+            .find(|problem| problem.kind == ProblemKind::Module && !problem.is_warning());
+        let Some(problem) = unhealthy else { return Ok(()) };
+
+        if Instant::now() >= deadline {
+            print_message(&format!("warning: {problem}"));
+            return Ok(());
         }
+        if !is_shown {
+            show("waiting until the modules are healthy");
+            is_shown = true;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Ok(())
 }
 
 /// Writes the rule, and waits until it holds or one of its machines fails.

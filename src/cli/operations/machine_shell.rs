@@ -9,7 +9,7 @@ use raptor_api::ApiClient;
 use raptor_api::error::chain;
 use raptor_machines::config::Home;
 use raptor_machines::ssh::shell::quote;
-use raptor_machines::ssh::{Host, HostError, InstallPaths, LocalHost};
+use raptor_machines::ssh::{Command, Host, HostError, InstallPaths, LocalHost};
 use raptor_model::{MachineAccess, Member, RequestId, Status};
 use raptor_planner::machines::is_existing_host;
 use serde_json::Value;
@@ -22,12 +22,10 @@ use crate::cli::connect::{Connection, Endpoint, endpoint};
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::login::find_member;
-use crate::cli::{terminal, trust};
+use crate::cli::{configuration, terminal, trust};
 
-/// Time limit to find an agent, with the questions to the drivers.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(45);
-
-const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long an agent may take to run `true`.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sets `home` and `program` unless the caller knows them. An agent that has started the script holds the
 /// lock of its home open, wherever that is.
@@ -85,8 +83,7 @@ impl Targets {
             let members = connection.client.members().await?;
             Ok((connection.client.document().await.ok(), members, connection))
         };
-        let found = timeout(SEARCH_TIMEOUT, search).await;
-        match found.unwrap_or_else(|_| Err(CliError::remote("no member answers in time"))) {
+        match search.await {
             Ok((document, members, connection)) => {
                 let known = document.as_ref().unwrap_or(&Value::Null);
                 let context = contexts.contexts.get(&connection.status.cluster);
@@ -208,10 +205,18 @@ impl Target {
                 let way = Way::Host(Arc::new(LocalHost::new(&self.name, "/")), false);
                 return Ok(Shell { way, variables: format!("home={home} program={program}") });
             }
+            // A running agent can do the same without a password.
+            let globals = if self.is_alive() { &globals.without_sudo_prompt() } else { globals };
             let (host, sudo) = endpoint::open_machine(globals, endpoint, self.recorded()).await?;
+
+            // sudo may reject the login only when something is run.
+            let loaded =
+                configuration::loaded(globals, None).map_err(|error| error.on_one_line())?;
+            let timeout = loaded.config.ssh.connect_timeout();
+            host.run(Command { sudo, timeout, ..Command::new(["sh"]) }).await?;
             Ok(Shell { way: Way::Host(host, sudo), variables: "home=".to_owned() })
         };
-        Some(tried(opening).await)
+        Some(Box::pin(opening).await)
     }
 
     pub async fn through_agent(&self, client: Option<&ApiClient>) -> Result<Shell, FailureCause> {
@@ -220,23 +225,19 @@ impl Target {
             return Err("its agent does not answer".to_owned().into());
         };
         let way = Way::Agent(client.clone(), member.name.to_string());
-        tried(async { Ok(Shell { way, variables: "home=".to_owned() }) }).await
-    }
-}
+        let shell = Shell { way, variables: "home=".to_owned() };
 
-/// sudo, or the member's own file, may refuse only when something is run.
-async fn tried(
-    opening: impl Future<Output = Result<Shell, FailureCause>>,
-) -> Result<Shell, FailureCause> {
-    let trying = async {
-        let (shell, mut output) = (opening.await?, Vec::new());
-        // An agent says on standard output why it refuses.
-        let ended = shell.run("true", &mut output).await;
-        let said = String::from_utf8_lossy(&output).trim().to_owned();
-        ended.map(|()| shell).map_err(|cause| if said.is_empty() { cause } else { said.into() })
-    };
-    let late = |_| Err(format!("no answer within {} s", OPEN_TIMEOUT.as_secs()).into());
-    timeout(OPEN_TIMEOUT, Box::pin(trying)).await.unwrap_or_else(late)
+        // The member's own file may reject commands. The agent then says so on standard output.
+        let mut output = Vec::new();
+        let result = timeout(AGENT_TIMEOUT, Box::pin(shell.run("true", &mut output))).await;
+        let message = String::from_utf8_lossy(&output).trim().to_owned();
+        match result {
+            Ok(Ok(())) => Ok(shell),
+            Ok(Err(cause)) if message.is_empty() => Err(cause),
+            Ok(Err(_)) => Err(message.into()),
+            Err(_) => Err(format!("no answer within {} s", AGENT_TIMEOUT.as_secs()).into()),
+        }
+    }
 }
 
 pub struct Shell {

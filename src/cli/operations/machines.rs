@@ -68,12 +68,26 @@ impl Report for Plan {
     }
 }
 
+/// A plan that is only a list of sentences.
+#[derive(Debug, Serialize)]
+pub struct Steps {
+    pub steps: Vec<String>,
+}
+
+impl Report for Steps {
+    fn text(&self, text: &mut Text) {
+        for step in &self.steps {
+            text.line(step);
+        }
+    }
+}
+
 /// The settings of a command that has no options for them.
 pub fn settings(globals: &GlobalOptions, known: &ClusterSnapshot) -> ExecutorSettings {
     ExecutorSettings {
         concurrent: usize::from(known.config.spawn.concurrent),
         identity_file: None,
-        sudo_password: globals.sudo_password.clone(),
+        sudo: globals.sudo.clone(),
         force: false,
         confirm: confirm::on_terminal(globals),
         member: None,
@@ -157,11 +171,14 @@ pub struct RunReport {
     /// Nobody is invited to destroy a cluster that existed before.
     #[serde(skip)]
     pub is_new_cluster: bool,
+    /// A note that follows the members.
+    #[serde(skip)]
+    pub advice: Option<String>,
 }
 
 impl From<Vec<MachineResult>> for RunReport {
     fn from(outcomes: Vec<MachineResult>) -> Self {
-        Self { outcomes, members: None, is_new_cluster: false }
+        Self { outcomes, members: None, is_new_cluster: false, advice: None }
     }
 }
 
@@ -207,6 +224,9 @@ impl Report for RunReport {
                 let example =
                     members.first().map(|member| member.name.to_string()).unwrap_or_default();
                 Members::new(members).text(text);
+                if let Some(advice) = &self.advice {
+                    text.note(format!("\n{advice}"));
+                }
                 let end = if self.is_new_cluster { "\n  raptor destroy --all" } else { "" };
                 text.note(format!(
                     "\ntry next:\n  raptor exec -- uname -a\n  raptor ssh {example}\n  raptor status{end}"

@@ -31,6 +31,7 @@ pub mod removal;
 pub mod replacements;
 pub mod secrets;
 pub mod status;
+pub mod sudo;
 pub mod survivors;
 pub mod theft;
 pub mod throwaway;

@@ -74,6 +74,15 @@ impl<'g> Pool<'g> {
         self.hosts.keys().filter(|name| self.machine_on(name).is_none()).cloned().collect()
     }
 
+    /// A machine that has only been requested is no member yet. Its host may still be off.
+    pub fn has_member(&self, host: &str) -> bool {
+        self.machine_on(host).is_some_and(|machine| machine.node.is_some())
+    }
+
+    pub fn hosts_without_member(&self) -> BTreeSet<String> {
+        self.hosts.keys().filter(|name| !self.has_member(name)).cloned().collect()
+    }
+
     /// Returns the public key that is current after the change.
     pub async fn change_key(&mut self, change: &ChangePoolKey) -> Result<String, CliError> {
         let key = self.client.call(change).await?;
@@ -189,9 +198,11 @@ impl<'g> Pool<'g> {
     fn has_run_on(&self, node: NodeId, name: &str) -> bool {
         // The member's own record outlasts that of its machine.
         let request_id = self.document[MEMBERS][node.to_string()]["request_id"].as_str();
-        if let Some(request_id) = request_id.and_then(|text| text.parse::<RequestId>().ok()) {
-            return request_id.is_bound_to(name)
-                || self.machine_on(name).is_some_and(|machine| machine.node == Some(node));
+        let request_id = request_id.and_then(|text| text.parse::<RequestId>().ok());
+        if request_id.is_some_and(|request_id| request_id.is_bound_to(name))
+            || self.machine_on(name).is_some_and(|machine| machine.node == Some(node))
+        {
+            return true;
         }
 
         self.machines.values().filter(|machine| machine.node == Some(node)).any(|machine| {
@@ -266,6 +277,22 @@ pub fn with_current_pool(backup: &Value, running: &Value) -> Value {
     for change in [hosts, key] {
         // This fails only for a section that is no object, and so has no pool.
         let _ = change.apply(&mut document);
+    }
+    document
+}
+
+/// Returns `backup` with all its spare hosts quarantined. One of them may have been stolen since the backup was
+/// made, and it would still accept the backup's key.
+pub fn with_quarantined_pool(backup: &Value) -> Value {
+    let mut document = backup.clone();
+    let hosts = document.pointer_mut(&format!("/{CONFIG}/compute_types/{POOL}/hosts"));
+    for (name, host) in hosts.and_then(Value::as_object_mut).into_iter().flatten() {
+        if let Some(fields) = host.as_object_mut() {
+            fields.insert("quarantined".to_owned(), json!(true));
+            print_message(&format!(
+                "the spare host {name} is not used until you confirm it with `raptor pool add`"
+            ));
+        }
     }
     document
 }

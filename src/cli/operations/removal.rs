@@ -536,7 +536,7 @@ pub async fn uninstall_remains(
 
     let found = without_repeated_hosts(found);
     let text = uninstall_steps(&found, &name);
-    let plan = UninstallPlan { steps: text.lines().map(str::to_owned).collect() };
+    let plan = machines::Steps { steps: text.lines().map(str::to_owned).collect() };
     Ok(Outcome::change(plan, async move {
         globals.note(&format!("no member answers\n{}", text.trim_end()));
         confirm(globals, &format!("run these {} steps", text.lines().count())).await?;
@@ -578,19 +578,6 @@ pub async fn is_nothing_left(globals: &GlobalOptions) -> Result<bool, CliError> 
         }
     }
     Ok(!agent::read_contexts(globals)?.contexts.contains_key(&name))
-}
-
-#[derive(Debug, Serialize)]
-struct UninstallPlan {
-    steps: Vec<String>,
-}
-
-impl Report for UninstallPlan {
-    fn text(&self, text: &mut Text) {
-        for step in &self.steps {
-            text.line(step);
-        }
-    }
 }
 
 /// The cluster, and the SSH endpoints of its members.

@@ -246,8 +246,6 @@ fn is_gone(asked: &[DriverAnswer], record: &MachineRecord) -> bool {
     })
 }
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
-
 /// Logs in like the cluster's members, with the keys in its backup.
 struct BackupLogin {
     executor: MachineExecutor,
@@ -270,7 +268,7 @@ impl BackupLogin {
         let settings = ExecutorSettings {
             concurrent: 1,
             identity_file: None,
-            sudo_password: globals.sudo_password.clone(),
+            sudo: globals.sudo.clone(),
             force: false,
             confirm: None,
             member: None,
@@ -308,7 +306,6 @@ impl BackupLogin {
             self.executor.spawned_login(title, request_id, destination, own, host_keys)
         };
         target.identity_file = identity_file.or(target.identity_file);
-        target.connect_timeout = CONNECT_TIMEOUT;
         self.ask_at(target).await
     }
 
@@ -320,7 +317,7 @@ impl BackupLogin {
         };
         let sudo = !destination.is_root();
         let status = async {
-            let tunnel = SshTunnel::open(Arc::clone(&host), sudo).ok()?;
+            let tunnel = SshTunnel::open(Arc::clone(&host), sudo).await.ok()?;
             tunnel.client().ok()?.status().await.ok()
         };
         match status.await {
@@ -421,7 +418,7 @@ mod tests {
         let refused = SshCause::LoginRefused { methods: "publickey".to_owned() };
         assert!(matches!(judged(refused), SurvivorCheck::Found(_)));
         assert!(matches!(judged(SshCause::HostKeyNotRecorded), SurvivorCheck::Gone));
-        let silent = SshCause::ConnectTimeout { after: CONNECT_TIMEOUT };
+        let silent = SshCause::ConnectTimeout { after: Duration::from_secs(10) };
         assert!(matches!(judged(silent), SurvivorCheck::Unchecked(_)));
     }
 

@@ -33,6 +33,19 @@ const PLAIN_WAIT_DELAY: Duration = Duration::from_secs(5);
 /// True while a stage or a question shows what the command waits for.
 static IS_EXPLAINED: AtomicBool = AtomicBool::new(false);
 
+/// The live display, while there is one.
+static SCREEN: Mutex<Option<MultiProgress>> = Mutex::new(None);
+
+/// Runs `ask` while nothing else draws on the terminal.
+pub fn suspend<T>(ask: impl FnOnce() -> T) -> T {
+    silence_waits();
+    let screen = lock(&SCREEN).clone();
+    match screen {
+        Some(screen) => screen.suspend(ask),
+        None => ask(),
+    }
+}
+
 /// Lets long waits say what they wait for, each once.
 pub fn announce_waits(globals: &GlobalOptions) {
     static ANNOUNCED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -60,6 +73,7 @@ struct ResumeWaits;
 impl Drop for ResumeWaits {
     fn drop(&mut self) {
         IS_EXPLAINED.store(false, Ordering::Relaxed);
+        lock(&SCREEN).take();
     }
 }
 
@@ -90,6 +104,7 @@ impl LiveProgress {
         silence_waits();
         let mut lines = lock(&self.lines);
         let line = lines.entry(machine.to_owned()).or_insert_with(|| {
+            *lock(&SCREEN) = Some(self.screen.clone());
             let line = self.screen.add(ProgressBar::new_spinner());
             line.set_style(style(STAGE));
             line.set_prefix(printable(machine));

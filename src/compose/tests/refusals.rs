@@ -106,7 +106,9 @@ fn files_that_are_no_compose_files_are_refused() {
         ("services: {a: {extends: a}}", "extends itself"),
         ("include: [compose.yaml]", "includes itself"),
         ("services: {a: {image: x, network_mode: 'container:b'}}", "network_mode"),
-        ("services: {a: {provider: {type: cloud}}}", "unknown provider"),
+        ("services: {a: {provider: {type: ../sh}}}", "unknown provider"),
+        ("services: {a: {provider: {type: jail, options: {a=b: c}}}}", "invalid option"),
+        ("services: {a: {provider: {type: jail, options: {a-b: c, a_b: d}}}}", "two options"),
     ] {
         let found = refusals(text);
         assert!(found.iter().any(|found| found.contains(reason)), "{text:?}: {found:?}");

@@ -6,9 +6,11 @@ use raptor_model::{Need, Needs};
 const DROP_SYS_RESOURCE: &str = "--cap-drop=SYS_RESOURCE";
 const TUN_DEVICE: &str = "--device=/dev/net/tun";
 
-/// They concern only the container's own network. The mesh's addresses are IPv6.
-const NETWORK: [&str; 3] =
-    ["--cap-add=NET_ADMIN", TUN_DEVICE, "--sysctl=net.ipv6.conf.all.disable_ipv6=0"];
+/// The mesh's addresses are IPv6. A program reaches its own member's address only if loopback has IPv6 too.
+const ENABLE_IPV6: &str = "--sysctl=net.ipv6.conf.all.disable_ipv6=0";
+
+/// They concern only the container's own network.
+const NETWORK: [&str; 3] = ["--cap-add=NET_ADMIN", TUN_DEVICE, ENABLE_IPV6];
 
 /// An engine that is itself in a container often lacks `SYS_RESOURCE`, and so cannot grant `--privileged`.
 const NESTING: [&str; 11] = [
@@ -27,13 +29,12 @@ const NESTING: [&str; 11] = [
     "--tmpfs=/run/containerd",
 ];
 
-pub fn run_arguments(needs: &Needs) -> &'static [&'static str] {
-    if needs.contains(&Need::Nesting) {
-        &NESTING
-    } else if needs.contains(&Need::Network) {
-        &NETWORK
-    } else {
-        &[]
+pub fn run_arguments(needs: &Needs) -> Vec<&'static str> {
+    match (needs.contains(&Need::Nesting), needs.contains(&Need::Network)) {
+        (true, true) => [NESTING.as_slice(), &[ENABLE_IPV6]].concat(),
+        (true, false) => NESTING.to_vec(),
+        (false, true) => NETWORK.to_vec(),
+        (false, false) => Vec::new(),
     }
 }
 
@@ -45,6 +46,9 @@ pub fn dispensable_argument(needs: &Needs, refusal: &str) -> Option<&'static str
         Some(DROP_SYS_RESOURCE)
     } else if refusal.contains("/dev/net/tun") && !needs.contains(&Need::Network) {
         Some(TUN_DEVICE)
+    } else if refusal.contains("disable_ipv6") && needs.contains(&Need::Nesting) {
+        // Swarm and Nomad use the IPv4 addresses.
+        Some(ENABLE_IPV6)
     } else {
         None
     }

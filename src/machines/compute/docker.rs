@@ -142,7 +142,7 @@ impl DockerDriver {
         image: &str,
         keys: &str,
     ) -> Result<String, ComputeCause> {
-        let mut rights = container_rights::run_arguments(&spec.needs).to_vec();
+        let mut rights = container_rights::run_arguments(&spec.needs);
         loop {
             let result = self.run_with(spec, &rights, image, keys).await;
             let Err(ComputeCause::Docker(error)) = &result else { return result };

@@ -31,9 +31,10 @@ use crate::compute::{
     Availability, ComputeCause, ComputeError, Driver, SecretLookup, host_key_parser,
 };
 use crate::config::Config;
+use crate::ssh::target::LOGIN_TIMEOUT_DEFAULT;
 use crate::ssh::{HostError, SecretFile, SshCause, SshTarget};
 
-pub use session::{Claim, Inspection, SpareSession};
+pub use session::{Claim, Inspection, SpareSession, has_pool_key};
 
 /// How long a host may take to boot after Wake-on-LAN, and the pause between two attempts to log in.
 const WAKE_TIMEOUT: Duration = Duration::from_secs(180);
@@ -134,6 +135,7 @@ impl PoolError {
                 | SshCause::UnknownHost { .. }
                 | SshCause::Unreachable { .. }
                 | SshCause::ConnectTimeout { .. }
+                | SshCause::LoginTimeout { .. }
                 | SshCause::Disconnected { .. } => SpareState::Unreachable,
                 SshCause::Client { .. }
                 | SshCause::ControlFolder { .. }
@@ -188,11 +190,17 @@ pub struct PoolDriver {
     hosts: SpareHosts,
     known_hosts: PathBuf,
     secrets: SecretLookup,
+    login_timeout: Duration,
 }
 
 impl PoolDriver {
     pub fn new(hosts: SpareHosts, known_hosts: PathBuf, secrets: SecretLookup) -> Self {
-        Self { hosts, known_hosts, secrets }
+        Self { hosts, known_hosts, secrets, login_timeout: LOGIN_TIMEOUT_DEFAULT }
+    }
+
+    #[must_use]
+    pub fn with_login_timeout(self, login_timeout: Duration) -> Self {
+        Self { login_timeout, ..self }
     }
 
     /// # Errors
@@ -263,6 +271,7 @@ impl PoolDriver {
 
     fn target(&self, name: &str, host: &SpareHost, key: &SshKey) -> Result<SshTarget, PoolError> {
         let mut target = SshTarget::new(host.destination.clone(), self.known_hosts.clone());
+        target.login_timeout = self.login_timeout;
         target.secret_key = Some(Arc::new(key_file(key)?));
         // The document names the host, so this computer's own keys must not open it.
         target.config_file = Some("/dev/null".into());

@@ -101,6 +101,12 @@ impl Home {
         self.root.join("machines")
     }
 
+    /// Where drivers put new machines. In the home of a `local` member this is the directory around that member,
+    /// because a machine inside its home would be deleted with it.
+    pub fn new_machines_folder(&self) -> PathBuf {
+        Self::new(outermost_home(&self.root)).machines_folder()
+    }
+
     /// Returns this home, and then the homes of the `local` machines inside it.
     ///
     /// # Errors

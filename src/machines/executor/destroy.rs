@@ -425,6 +425,10 @@ impl MachineExecutor {
                 notes.extend(report.notes());
                 Ok("evicted, raptor uninstalled".to_owned())
             }
+            // The operator may have pressed Ctrl-C at the prompt for the sudo password.
+            (Err(_), _, _) if *self.is_interrupted().borrow() => {
+                return Err(anyhow!(Interrupted).context(INTERRUPTED));
+            }
             (Err(_), Some(node), Some(client))
                 if uninstall_through_agent(client, node, redundant).await =>
             {
@@ -469,6 +473,9 @@ impl MachineExecutor {
             Ok(()) => Ok(()),
             // If the cluster is gone, there is no key to remove.
             Err(error) if may_be_gone && error.is_agent_gone() => Ok(()),
+            Err(error) if error.is_agent_gone() => Err(anyhow!(error).context("evict it").with_hint(
+                "run the command again, so that another member finishes it; that member may need its sudo password",
+            )),
             Err(error) => Err(anyhow!(error).context("evict it")),
         }
     }

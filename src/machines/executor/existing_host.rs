@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, anyhow};
 use data_encoding::HEXLOWER;
 use raptor_api::request::OpenRelay;
 use raptor_api::{ApiClient, BootstrapInfo, DocumentChange, member_overview};
+use raptor_model::pool::{LEAVE_POOL, NO_WORKERS};
 use raptor_model::{
     Challenge, Genesis, MachineAccess, MachineRecords, Member, Name, NodeId, RequestId, Status,
 };
@@ -19,13 +20,14 @@ use raptor_sys::clock::{self, wall_clock};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
+use crate::compute::pool::has_pool_key;
 use crate::executor::batch::{BatchContext, JoinMode, MachineSource, MachineToAdd, write};
 use crate::executor::create::{RollbackState, admission, admit};
 use crate::executor::failed_requests::log_end_on;
 use crate::executor::machine_records::{check_member, check_proof, copied, machines};
 use crate::executor::ssh_ready::{log_in, settled};
 use crate::executor::wait_until_alive::{open_agent, out_of_reach, wait_until_alive};
-use crate::executor::{self, AgentLocation, evict_member};
+use crate::executor::{self, AgentLocation, WithHint as _, evict_member};
 use crate::program::own_architecture;
 use crate::provision::{
     AgentSpec, InitResponse, ProvisionError, ProvisionRun, ProvisionSpec, RaptorBinary,
@@ -63,6 +65,13 @@ impl BatchContext {
             *host_keys = host.host_keys().await;
         }
         let host: Arc<dyn Host> = Arc::new(host);
+        if job.record.role.is_worker()
+            && job.origin != MachineSource::Created
+            && has_pool_key(host.as_ref(), needs_sudo).await.context("checking")?
+        {
+            return Err(anyhow!(NO_WORKERS).context("checking").with_hint(LEAVE_POOL));
+        }
+
         reached.has_begun = true;
         if retry.waits_for_boot() {
             progress.stage(&title, "waiting for cloud-init");
@@ -143,7 +152,7 @@ impl BatchContext {
             now: wall_clock(),
             clock_skew_max: Duration::from_millis(provision.clock_skew_ms),
             cluster: job.join.then_some(self.cluster_id),
-            has_sudo_password: target.sudo_password.is_some(),
+            has_sudo_password: target.sudo.has_password(&target.destination.to_string()),
             force: self.executor.settings().force,
         };
         let modules = if job.provision {

@@ -53,7 +53,7 @@ use crate::config::schema::SshConfig;
 use crate::config::{Config, Home, Modules};
 use crate::provision::{ProvisionCause, ProvisionError};
 use crate::recovery_key;
-use crate::ssh::{HostError, SecretFile, SshTarget, SudoPassword};
+use crate::ssh::{HostError, SecretFile, SshTarget, SudoAuth};
 
 pub use batch::{BatchReport, MachineFailure, MachineOutcome, MachineSource, MachineToAdd};
 pub use destroy::{
@@ -68,7 +68,7 @@ pub use wait_until_alive::{AgentLocation, OpenAgentError, open_agent};
 pub struct ExecutorSettings {
     pub concurrent: usize,
     pub identity_file: Option<PathBuf>,
-    pub sudo_password: Option<SudoPassword>,
+    pub sudo: SudoAuth,
     /// True to accept machines that belong to another cluster, and to forget those that cannot be destroyed.
     pub force: bool,
     /// Asked before raptor's program is downloaded. `None` agrees.
@@ -154,8 +154,13 @@ impl MachineExecutor {
             return Ok(Arc::clone(driver));
         }
         let settings = driver_settings(&self.inner.parts.config, name)?;
-        let (folder, secrets) = (self.home().machines_folder(), &self.inner.parts.secrets);
-        let opened = compute::open_with(name, &settings, &folder, Arc::clone(secrets));
+        if name == POOL {
+            return Ok(Arc::new(self.pool()));
+        }
+
+        let secrets = Arc::clone(&self.inner.parts.secrets);
+        let opened =
+            compute::open_with(name, &settings, &self.home().new_machines_folder(), secrets);
         let driver: Arc<dyn Driver> = Arc::from(opened.context(OPEN_STEP)?);
         if self.settings().member.is_none() {
             lock(&self.inner.drivers).insert(name.to_owned(), Arc::clone(&driver));
@@ -166,6 +171,7 @@ impl MachineExecutor {
     pub fn pool(&self) -> PoolDriver {
         let secrets = Arc::clone(&self.inner.parts.secrets);
         PoolDriver::new(spare_hosts(self.config()), self.home().known_hosts_file(), secrets)
+            .with_login_timeout(self.config().ssh.connect_timeout())
     }
 
     /// The UDP address on which machines of a compute type listen, if it is configured.
@@ -248,7 +254,7 @@ impl MachineExecutor {
     pub fn target(&self, destination: SshDestination) -> SshTarget {
         let mut target = self.config().ssh.target(destination, self.home().known_hosts_file());
         target.identity_file = self.settings().identity_file.clone().or(target.identity_file);
-        target.sudo_password.clone_from(&self.settings().sudo_password);
+        target.sudo = self.settings().sudo.clone();
         target
     }
 
@@ -272,16 +278,21 @@ impl MachineExecutor {
 impl SshConfig {
     /// The login to `destination` with these settings.
     pub fn target(&self, destination: SshDestination, known_hosts: PathBuf) -> SshTarget {
+        self.apply_to(SshTarget::new(destination, known_hosts))
+    }
+
+    /// Returns `target` with these settings. A key that `target` already names stays.
+    pub fn apply_to(&self, target: SshTarget) -> SshTarget {
         SshTarget {
-            identity_file: self.identity_file.clone(),
+            identity_file: target.identity_file.or_else(|| self.identity_file.clone()),
             config_file: self.config_file.clone(),
             options: self
                 .options
                 .iter()
                 .map(|(option, value)| format!("{option}={value}"))
                 .collect(),
-            connect_timeout: Duration::from_millis(self.connect_timeout_ms),
-            ..SshTarget::new(destination, known_hosts)
+            login_timeout: self.connect_timeout(),
+            ..target
         }
     }
 }

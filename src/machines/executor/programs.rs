@@ -240,7 +240,7 @@ mod tests {
             settings: ExecutorSettings {
                 concurrent: 1,
                 identity_file: None,
-                sudo_password: None,
+                sudo: crate::ssh::SudoAuth::default(),
                 force: false,
                 confirm,
                 member: None,

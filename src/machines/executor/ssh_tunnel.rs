@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use raptor_api::error::chain;
@@ -19,7 +20,8 @@ use tempfile::TempDir;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 
-use crate::ssh::{Host, InstallPaths, SshCause};
+use crate::ssh::host::BoxedStream;
+use crate::ssh::{Host, SshCause};
 
 /// Parallel sessions on one SSH connection: `sshd` refuses the 11th (`MaxSessions`).
 const SESSIONS_MAX: usize = 8;
@@ -30,6 +32,8 @@ pub struct SshTunnel {
     socket: PathBuf,
     failure: Arc<Mutex<Option<SessionError>>>,
     task: tokio::task::JoinHandle<()>,
+    /// How long the first session took to start.
+    session_delay: Duration,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -50,6 +54,7 @@ pub struct SessionError {
     pub why: String,
     /// The machine's shell did not find raptor.
     pub is_program_missing: bool,
+    pub needs_sudo_password: bool,
     /// Another session would fail, too.
     is_permanent: bool,
 }
@@ -61,6 +66,7 @@ impl SessionError {
             why: if hint.is_empty() { why } else { format!("{why}; {hint}") },
             // POSIX shells end with this status for a program that does not exist.
             is_program_missing: matches!(cause, SshCause::Ended { status: 127, .. }),
+            needs_sudo_password: cause.needs_sudo_password(),
             is_permanent: cause.is_permanent(),
         }
     }
@@ -68,10 +74,19 @@ impl SessionError {
 
 impl SshTunnel {
     /// Opens the socket for an existing login. `sudo`: the agent runs as root, and the login is not root's.
-    pub fn open(host: Arc<dyn Host>, sudo: bool) -> Result<Arc<Self>, TunnelError> {
+    ///
+    /// # Errors
+    /// Fails if the socket cannot be created. A failed session is reported by [`Self::failure`] instead.
+    pub async fn open(host: Arc<dyn Host>, sudo: bool) -> Result<Arc<Self>, TunnelError> {
+        // The first session starts here, where no request's timeout limits a slow shell or a password prompt.
+        let started_at = Instant::now();
+        let first = Mutex::new(Some(host.connect_to_agent(sudo).await));
+
         let parent = runtime_folder();
-        let tunnel = Self::listen(&parent, Box::new(Login { host, sudo }));
-        tunnel.map(Arc::new).map_err(|cause| TunnelError { parent, cause })
+        let tunnel = Self::listen(&parent, Box::new(Login { host, sudo, first }));
+        let mut tunnel = tunnel.map_err(|cause| TunnelError { parent, cause })?;
+        tunnel.session_delay = started_at.elapsed();
+        Ok(Arc::new(tunnel))
     }
 
     fn listen(parent: &Path, opener: Box<dyn SessionOpener>) -> io::Result<Self> {
@@ -84,11 +99,12 @@ impl SshTunnel {
             SocketPath::new(&socket).and_then(|path| UnixListener::bind(path.as_path()))?;
         let failure = Arc::new(Mutex::new(None));
         let task = spawn(serve(listener, Arc::from(opener), failure.clone()));
-        Ok(Self { _folder: folder, socket, failure, task })
+        Ok(Self { _folder: folder, socket, failure, task, session_delay: Duration::ZERO })
     }
 
     pub fn client(self: &Arc<Self>) -> Result<ApiClient, ClientError> {
-        ApiClient::through(&self.socket, Arc::clone(self))
+        // Any request may need a new session, and the time for that varies.
+        ApiClient::through(&self.socket, Arc::clone(self), self.session_delay * 2)
     }
 
     /// Why the last session failed; the socket's own error does not say it. It is known before the client's
@@ -124,6 +140,8 @@ trait SessionOpener: Send + Sync {
 struct Login {
     host: Arc<dyn Host>,
     sudo: bool,
+    /// The session for the first connection.
+    first: Mutex<Option<Result<BoxedStream, SshCause>>>,
 }
 
 #[async_trait]
@@ -133,11 +151,12 @@ impl SessionOpener for Login {
     }
 
     async fn open(&self) -> Result<Box<dyn Duplex>, SshCause> {
-        let argv = InstallPaths::default().agent_command("connect", self.sudo).argv;
-        match self.host.bridge(argv, self.sudo).await {
-            Ok(stream) => Ok(Box::new(stream)),
-            Err(error) => Err(error.cause),
-        }
+        let first = lock(&self.first).take();
+        let stream = match first {
+            Some(first) => first?,
+            None => self.host.connect_to_agent(self.sudo).await?,
+        };
+        Ok(Box::new(stream))
     }
 }
 
@@ -180,8 +199,6 @@ async fn join(near: &mut UnixStream, opener: &dyn SessionOpener) -> Result<(), S
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;

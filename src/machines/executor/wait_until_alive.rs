@@ -187,7 +187,7 @@ pub async fn open_agent(location: AgentLocation) -> Result<ApiClient, OpenAgentE
             Ok(client)
         }
         AgentLocation::Host { host, sudo } => {
-            let tunnel = SshTunnel::open(host, sudo).map_err(OpenAgentError::Tunnel)?;
+            let tunnel = SshTunnel::open(host, sudo).await.map_err(OpenAgentError::Tunnel)?;
             let client = tunnel.client()?;
             wait_until_ready(&client, None, || tunnel.permanent_failure()).await?;
             Ok(client)

@@ -29,7 +29,7 @@ fn open(home: &Home, member: Option<NodeId>) -> MachineExecutor {
         settings: ExecutorSettings {
             concurrent: 1,
             identity_file: None,
-            sudo_password: None,
+            sudo: crate::ssh::SudoAuth::default(),
             force: false,
             confirm: None,
             member,

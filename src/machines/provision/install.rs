@@ -309,7 +309,7 @@ pub fn traces(layout: &InstallPaths) -> Vec<String> {
     let library = format!("{}/", layout.library());
     traces.retain(|path| !path.starts_with(&library));
     traces.extend([layout.library(), log_folder(layout), layout.path(JOURNAL_LIMIT)]);
-    traces.push(layout.path("/run/raptor"));
+    traces.extend([layout.path("/run/raptor"), layout.agent_access_rules()]);
     traces.extend(OF_THE_HOME.map(|name| format!("{}/{name}", layout.home())));
     traces
 }

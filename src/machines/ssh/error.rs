@@ -7,6 +7,8 @@ use std::time::Duration;
 use raptor_model::SshDestination;
 use raptor_model::shell::hint_argument;
 
+const RAISE_TIMEOUT: &str = "to wait longer, run `raptor config set ssh.connect_timeout_ms 3m`";
+
 #[derive(Debug, thiserror::Error)]
 #[error("{machine}: {step} failed")]
 pub struct HostError {
@@ -39,6 +41,9 @@ pub enum SshCause {
     Unreachable { detail: String },
     #[error("no answer within {} s", after.as_secs())]
     ConnectTimeout { after: Duration },
+    /// The host accepts the connection, and then stalls.
+    #[error("the login did not finish within {} s", after.as_secs())]
+    LoginTimeout { after: Duration },
     /// No answer in time, from the jump host or the host behind it.
     #[error("no answer within {} s through the jump host {jump}", after.as_secs())]
     SilentBehind { jump: String, after: Duration },
@@ -170,6 +175,19 @@ impl SshCause {
         }
     }
 
+    pub(crate) fn may_be_slow_login(&self) -> bool {
+        match self {
+            Self::LoginTimeout { .. } | Self::SilentBehind { .. } => true,
+            Self::JumpHost { cause, .. } => cause.may_be_slow_login(),
+            _ => false,
+        }
+    }
+
+    /// Whether the right sudo password would help.
+    pub fn needs_sudo_password(&self) -> bool {
+        matches!(self, Self::SudoNeedsPassword { .. } | Self::SudoRefused)
+    }
+
     pub(crate) fn is_unknown_jump(&self) -> bool {
         matches!(self, Self::JumpHost { cause, .. } if matches!(**cause, Self::HostKeyUnknown))
     }
@@ -216,6 +234,9 @@ impl SshCause {
             Self::Unreachable { .. } | Self::ConnectTimeout { .. } => format!(
                 "check that {machine} is running and its firewall allows SSH; `raptor slave --via HOST` \
                  connects through another machine"
+            ),
+            Self::LoginTimeout { .. } => format!(
+                "on {machine}, check the load, the name servers, and `UseDNS` in sshd_config; {RAISE_TIMEOUT}"
             ),
             Self::SilentBehind { jump, .. } => {
                 format!("check that both are running, and that `ssh {} true` works", login(jump))
@@ -281,11 +302,11 @@ impl SshCause {
             Self::PasswordExpired => {
                 format!("log in once and set a new one: `ssh -t {}`", login(machine))
             }
-            Self::NoShell { .. } | Self::ShellStuck { .. } => format!(
-                "`ssh {} true` must work: on the host, check ~/.bashrc (zsh: ~/.zshenv), the login's \
-                 shell, and ForceCommand in sshd_config",
-                login(machine)
-            ),
+            Self::NoShell { message, .. } => {
+                suggest_user(machine, message).unwrap_or_else(|| check_shell(machine))
+            }
+            Self::ShellStuck { message, .. } => suggest_user(machine, message)
+                .unwrap_or_else(|| format!("{}; {RAISE_TIMEOUT}", check_shell(machine))),
             Self::SessionRefused => {
                 format!("set `MaxSessions 10` in sshd_config of {machine}")
             }
@@ -313,6 +334,33 @@ impl SshCause {
             _ => return None,
         })
     }
+}
+
+fn check_shell(machine: &str) -> String {
+    format!(
+        "`ssh {} true` must work: on the host, check ~/.bashrc (zsh: ~/.zshenv), the login's \
+         shell, and ForceCommand in sshd_config",
+        login(machine)
+    )
+}
+
+/// Cloud images greet root with `Please login as the user "admin" rather than the user "root".`
+fn suggest_user(machine: &str, message: &str) -> Option<String> {
+    let lowercase = message.to_ascii_lowercase();
+    let start = lowercase.find("login as ").or_else(|| lowercase.find("log in as "))?;
+    let word = message[start..]
+        .split(' ')
+        .skip_while(|word| *word != "as")
+        .find(|word| !["as", "the", "user"].contains(word))?;
+    let user = word.trim_matches(|character: char| character.is_ascii_punctuation());
+
+    // The host has chosen this text, and the operator will paste it into a shell.
+    let is_plain = |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
+    if user.is_empty() || !user.chars().all(is_plain) {
+        return None;
+    }
+    let destination = SshDestination { user: Some(user.to_owned()), ..machine.parse().ok()? };
+    Some(format!("this host wants another login: `raptor slave {destination}`"))
 }
 
 /// The machine as an argument of `ssh`, which accepts a port only in a URL.

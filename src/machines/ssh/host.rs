@@ -18,6 +18,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::Notify;
 use zeroize::Zeroizing;
 
+use crate::ssh::InstallPaths;
 use crate::ssh::error::{HostError, SshCause};
 use crate::ssh::stderr_parser::last_lines;
 
@@ -51,6 +52,13 @@ pub trait Host: Send + Sync {
     /// Runs one program and connects its standard input and output to the returned stream. If the program
     /// fails, reading ends with its [`SshCause`]; what is written after its end is dropped.
     async fn bridge(&self, argv: Vec<String>, sudo: bool) -> Result<BoxedStream, HostError>;
+
+    /// Connects to the socket of the host's agent. It returns only once the login shell and sudo have done
+    /// their part, so the caller's own timeouts need not allow for them.
+    async fn connect_to_agent(&self, sudo: bool) -> Result<BoxedStream, SshCause> {
+        let argv = InstallPaths::default().agent_command("connect", sudo).argv;
+        self.bridge(argv, sudo).await.map_err(|error| error.cause)
+    }
 }
 
 pub type BoxedStream = Box<dyn Stream>;

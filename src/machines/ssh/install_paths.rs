@@ -53,6 +53,17 @@ impl InstallPaths {
         self.path("/var/lib/raptor")
     }
 
+    /// The sudoers file that lets logins reach the agent without a password. sudo follows the last matching rule,
+    /// hence the name.
+    pub fn agent_access_rules(&self) -> String {
+        self.path("/etc/sudoers.d/zz-raptor")
+    }
+
+    /// Exists together with [`Self::agent_access_rules`], whose directory only root may be able to search.
+    pub fn agent_access_marker(&self) -> String {
+        format!("{}/agent-access", self.library())
+    }
+
     pub fn log(&self) -> String {
         self.path("/var/log/raptor/provision.log")
     }

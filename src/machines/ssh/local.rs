@@ -7,16 +7,18 @@ use async_trait::async_trait;
 use tokio::process;
 
 use crate::ssh::error::SshCause;
-use crate::ssh::host::{Channel, Input, SudoPassword, Transport};
+use crate::ssh::host::{Channel, Input, Transport};
 use crate::ssh::session::lost;
 use crate::ssh::session_runner::{SessionHost, SessionRunner};
+use crate::ssh::sudo::SudoAuth;
+use crate::ssh::target::LOGIN_TIMEOUT_DEFAULT;
 
 #[derive(Debug, Clone)]
 pub struct LocalHost {
     name: String,
     folder: PathBuf,
     environment: Vec<(String, String)>,
-    sudo_password: Option<SudoPassword>,
+    sudo: SudoAuth,
 }
 
 impl LocalHost {
@@ -26,7 +28,7 @@ impl LocalHost {
             name: name.into(),
             folder: folder.into(),
             environment: Vec::new(),
-            sudo_password: None,
+            sudo: SudoAuth::default(),
         }
     }
 
@@ -41,8 +43,8 @@ impl LocalHost {
     }
 
     #[cfg(test)]
-    pub(crate) fn with_sudo_password(mut self, password: SudoPassword) -> Self {
-        self.sudo_password = Some(password);
+    pub(crate) fn with_sudo(mut self, sudo: SudoAuth) -> Self {
+        self.sudo = sudo;
         self
     }
 }
@@ -52,7 +54,9 @@ impl SessionHost for LocalHost {
         SessionRunner {
             machine: &self.name,
             transport: self,
-            sudo_password: self.sudo_password.as_ref(),
+            login: &self.name,
+            sudo: &self.sudo,
+            login_timeout: LOGIN_TIMEOUT_DEFAULT,
         }
     }
 }

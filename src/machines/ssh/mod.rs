@@ -20,6 +20,7 @@ pub mod upload;
 mod parent_death;
 mod session;
 pub mod shell;
+mod sudo;
 
 pub use error::{HostError, SshCause};
 pub use host::{Command, CommandOutput, FileContent, Host, Script, SudoPassword, Upload, Uploaded};
@@ -30,6 +31,7 @@ pub use local::LocalHost;
 #[cfg(test)]
 pub use mock_host::{HostAnswer, HostCall, MockHost};
 pub use openssh::OpenSshHost;
+pub use sudo::{SudoAuth, SudoQuestion};
 pub use target::SshTarget;
 
 #[cfg(test)]

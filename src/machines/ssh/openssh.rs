@@ -39,9 +39,6 @@ const PAUSE: Duration = Duration::from_millis(800);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
 
-/// Time for the login, in addition to ssh's own limit for connecting.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// How long to wait for the last output of a process that has ended.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -50,6 +47,8 @@ const STDERR_BYTES_MAX: usize = 16 * 1024;
 /// A connected host. Dropping it (and its streams) closes the connection and ends its commands.
 pub struct OpenSshHost {
     target: SshTarget,
+    /// The target's destination as text.
+    login: String,
     connection: Connection,
 }
 
@@ -61,7 +60,9 @@ impl OpenSshHost {
         }
         loop {
             let cause = match Connection::open(&target).await {
-                Ok(connection) => return Ok(Self { target, connection }),
+                Ok(connection) => {
+                    return Ok(Self { login: target.destination.to_string(), target, connection });
+                }
                 Err(cause) => cause,
             };
             match &cause {
@@ -96,7 +97,9 @@ impl SessionHost for OpenSshHost {
         SessionRunner {
             machine: &self.target.name,
             transport: &self.connection,
-            sudo_password: self.target.sudo_password.as_ref(),
+            login: &self.login,
+            sudo: &self.target.sudo,
+            login_timeout: self.target.login_timeout,
         }
     }
 
@@ -172,6 +175,13 @@ async fn connected(target: &SshTarget) -> Result<Master, SshCause> {
     loop {
         let permit = handshake(&target.via).await;
         match Master::start(&target).await {
+            // ssh has one timeout for a host that is off and for a slow one, so only its error tells them apart.
+            Err(cause)
+                if cause.may_be_slow_login() && target.stall_timeout() < target.login_timeout =>
+            {
+                target.is_slow = true;
+                continue;
+            }
             Err(cause) if cause.is_temporary() && tries < TRIES_MAX => tries += 1,
             started => return started,
         }
@@ -291,12 +301,12 @@ struct Master {
 impl Master {
     /// Connects and waits until sessions can be opened.
     async fn start(target: &SshTarget) -> Result<Self, SshCause> {
-        let limit = target.connect_timeout + LOGIN_TIMEOUT;
         let started = Self::launch(target).await?;
-        match timeout(limit, started.wait_for_socket()).await {
+        // ssh gets a moment more, because its own error says which host has stalled.
+        match timeout(target.login_timeout + EXIT_TIMEOUT, started.wait_for_socket()).await {
             Ok(true) => Ok(started),
             Ok(false) => Err(connect_failure(target, &started.collected_stderr().await).await),
-            Err(_) => Err(SshCause::ConnectTimeout { after: limit }),
+            Err(_) => Err(SshCause::LoginTimeout { after: target.login_timeout }),
         }
     }
 
@@ -370,7 +380,7 @@ async fn connect_failure(target: &SshTarget, stderr: &str) -> SshCause {
     if jumps.is_empty() && names_the_pipe(stderr) {
         jumps = configured_jumps(target).await;
     }
-    let attempt = SshAttempt { jumps, connect_timeout: target.connect_timeout };
+    let attempt = SshAttempt { jumps, connect_timeout: target.stall_timeout() };
     match classify(stderr, &attempt) {
         // A key that was not offered is the more likely cause.
         cause if cause.is_refusal() && target.secret_key.is_none() => {

@@ -1,6 +1,7 @@
 //! A program on a host, with only its own output: before it starts, the login, its shell files and sudo write
 //! to the same two streams.
 
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -22,12 +23,6 @@ const OUTPUT_BYTES_MAX: usize = 8 * 1024 * 1024;
 const BEFORE_BYTES_MAX: usize = 64 * 1024;
 
 const BEGINNING_BYTES: usize = 4 * 1024;
-
-/// Time limit for a login until the program starts.
-pub(crate) const BEGIN_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The same with sudo, which may be slow if a DNS server does not answer.
-pub(crate) const SUDO_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Bytes to read at once until the mark is found.
 const READ_BYTES: usize = 8 * 1024;
@@ -68,6 +63,15 @@ impl Session {
         stdout.deadline = Some((Box::pin(tokio::time::sleep(begin_timeout)), begin_timeout));
         let (stdin, status) = (channel.stdin, channel.status);
         Self { stdin, stdout, errors, stderr: None, status, elevation }
+    }
+
+    /// Waits until the login shell, and sudo if it is used, have started the program.
+    pub(crate) async fn started(&mut self) -> Result<(), SshCause> {
+        poll_fn(|context| self.stdout.poll_mark(context)).await.map_err(lost)?;
+        if !self.stdout.has_begun {
+            poll_fn(|context| self.poll_end(context)).await?;
+        }
+        Ok(())
     }
 
     /// Reads both outputs to their end, then the status.
@@ -185,8 +189,30 @@ impl MarkedOutput {
         }
     }
 
-    fn is_late(&mut self, context: &mut Context<'_>) -> bool {
-        self.deadline.as_mut().is_some_and(|(end, _)| end.as_mut().poll(context).is_ready())
+    /// Reads until the mark has arrived, or until the output is closed.
+    fn poll_mark(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.has_begun {
+            let mut buffer = [0u8; READ_BYTES];
+            let mut chunk = ReadBuf::new(&mut buffer);
+            let read = Pin::new(&mut self.source).poll_read(context, &mut chunk);
+            if read.is_pending()
+                && let Some((deadline, after)) = &mut self.deadline
+                && deadline.as_mut().poll(context).is_ready()
+            {
+                let message = first_line(&String::from_utf8_lossy(&self.before));
+                return Poll::Ready(Err(io::Error::other(SshCause::ShellStuck {
+                    after: *after,
+                    message,
+                })));
+            }
+
+            std::task::ready!(read)?;
+            if chunk.filled().is_empty() {
+                break;
+            }
+            self.find_mark(chunk.filled());
+        }
+        Poll::Ready(Ok(()))
     }
 
     /// Searches the mark in new bytes, and keeps some of the text before it.
@@ -211,21 +237,11 @@ impl AsyncRead for MarkedOutput {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        while !self.has_begun {
-            let mut room = [0u8; READ_BYTES];
-            let mut chunk = ReadBuf::new(&mut room);
-            let read = Pin::new(&mut self.source).poll_read(context, &mut chunk);
-            if read.is_pending() && self.is_late(context) {
-                let after = self.deadline.as_ref().map_or(BEGIN_TIMEOUT, |(_, after)| *after);
-                let message = first_line(&String::from_utf8_lossy(&self.before));
-                return Poll::Ready(Err(io::Error::other(SshCause::ShellStuck { after, message })));
-            }
-            std::task::ready!(read)?;
-            if chunk.filled().is_empty() {
-                return Poll::Ready(Ok(()));
-            }
-            self.find_mark(chunk.filled());
+        std::task::ready!(self.poll_mark(context))?;
+        if !self.has_begun {
+            return Poll::Ready(Ok(()));
         }
+
         let rest = &self.first[self.handed_on..];
         if rest.is_empty() {
             return Pin::new(&mut self.source).poll_read(context, buffer);

@@ -18,17 +18,16 @@ use zeroize::Zeroizing;
 
 use crate::ssh::error::{HostError, SshCause};
 use crate::ssh::host::{
-    BoxedStream, Command, CommandOutput, Host, Input, LineObserver, Script, SudoPassword,
-    Transport, Upload, Uploaded,
+    BoxedStream, Command, CommandOutput, Host, Input, LineObserver, Script, Transport, Upload,
+    Uploaded,
 };
-use crate::ssh::session::{BEGIN_TIMEOUT, SUDO_TIMEOUT, Session};
+use crate::ssh::session::Session;
 use crate::ssh::shell::{
-    Elevation, MarkedProgram, OutputMark, bridged, guarded, program_of_command, program_of_script,
+    Elevation, MarkedProgram, OutputMark, agent_bridge, bridged, guarded, program_of_command,
+    program_of_script,
 };
+use crate::ssh::sudo::{SudoAttempt, SudoAuth};
 use crate::ssh::upload::upload;
-
-/// Time limit for starting a stream's program. Callers give up after ten seconds, and would not know why.
-const BRIDGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Simultaneous handshakes. Each takes about 65 ms of processor time (OpenSSH 9.2's default key exchange),
 /// and more at once only slow each other down.
@@ -51,7 +50,10 @@ static JUMPS: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::new
 pub(crate) struct SessionRunner<'a> {
     pub(crate) machine: &'a str,
     pub(crate) transport: &'a dyn Transport,
-    pub(crate) sudo_password: Option<&'a SudoPassword>,
+    /// The name under which [`Self::sudo`] keeps this login's password.
+    pub(crate) login: &'a str,
+    pub(crate) sudo: &'a SudoAuth,
+    pub(crate) login_timeout: Duration,
 }
 
 /// Everything with a runner is a [`Host`].
@@ -94,6 +96,21 @@ impl<T: SessionHost> Host for T {
     async fn bridge(&self, argv: Vec<String>, sudo: bool) -> Result<BoxedStream, HostError> {
         self.runner().bridge(argv, sudo).await
     }
+
+    async fn connect_to_agent(&self, sudo: bool) -> Result<BoxedStream, SshCause> {
+        let runner = self.runner();
+
+        // The password of `--ask-sudo-pass` may be meant for other hosts, while this login has agent access.
+        if runner.sudo.has_password_for_all() {
+            let passwordless = SudoAuth::default();
+            let result =
+                SessionRunner { sudo: &passwordless, ..runner }.connect_to_agent(sudo).await;
+            if !result.as_ref().is_err_and(SshCause::needs_sudo_password) {
+                return result;
+            }
+        }
+        runner.connect_to_agent(sudo).await
+    }
 }
 
 impl SessionRunner<'_> {
@@ -122,27 +139,70 @@ impl SessionRunner<'_> {
     ) -> Result<BoxedStream, HostError> {
         let step = format!("running {}", argv.first().map_or("nothing", String::as_str));
         let work = async {
-            let begin_timeout = if sudo { SUDO_TIMEOUT } else { BRIDGE_TIMEOUT };
-            let session = self.open(&bridged(&argv)?, sudo, begin_timeout).await?;
+            let session = self.open(&bridged(&argv)?, sudo).await?;
             Ok(Box::new(SessionStream { session, has_ended: false }) as BoxedStream)
         };
         work.await.map_err(|cause| HostError::new(self.machine, step, cause))
     }
 
-    /// Starts a command, with the password's lines before its input: one to test it, one for sudo.
+    async fn connect_to_agent(self, sudo: bool) -> Result<BoxedStream, SshCause> {
+        let mut session = self.open(&agent_bridge(), sudo).await?;
+        session.started().await?;
+        Ok(Box::new(SessionStream { session, has_ended: false }))
+    }
+
+    /// Starts a command. On a terminal, this asks for the sudo password if the host needs one.
     pub(crate) async fn open(
         self,
-        text: &MarkedProgram,
+        program: &MarkedProgram,
         sudo: bool,
-        begin_timeout: Duration,
     ) -> Result<Session, SshCause> {
+        if !sudo {
+            return self.start(program, None).await;
+        }
+
+        loop {
+            let attempt = self.sudo.attempt(self.login);
+            let mut session = self.start(program, Some(&attempt)).await?;
+            // Waiting costs a round trip, and the caller gets the same error when it reads.
+            if !self.sudo.has_prompt() {
+                return Ok(session);
+            }
+
+            let Err(cause) = session.started().await else { return Ok(session) };
+            if !cause.needs_sudo_password() || !self.sudo.ask(self.login, &attempt) {
+                return Err(cause);
+            }
+        }
+    }
+
+    /// Starts a command, with the password's lines before its input: one to test it, one for sudo.
+    async fn start(
+        self,
+        program: &MarkedProgram,
+        sudo: Option<&SudoAttempt>,
+    ) -> Result<Session, SshCause> {
+        let password = sudo.and_then(|attempt| attempt.password.as_ref());
+        let elevation = match (sudo, password) {
+            (None, _) => Elevation::None,
+            (Some(_), None) => Elevation::Sudo,
+            (Some(_), Some(_)) => Elevation::SudoWithPassword,
+        };
+
         let mut random = [0u8; 8];
         getrandom::fill(&mut random)
             .map_err(|error| SshCause::Other { detail: error.to_string() })?;
-        let (mark, elevation) = (OutputMark::new(random), self.elevation(sudo));
-        let channel = self.transport.open(text.command_line(&mark, elevation)).await?;
-        let mut session = Session::new(channel, &mark, elevation, begin_timeout);
-        if let (true, Some(password)) = (sudo, self.sudo_password) {
+        let mark = OutputMark::new(random);
+
+        // A host that allows no further session needs a new login, which may take two attempts.
+        let limit = self.login_timeout * 2;
+        let opening = self.transport.open(program.command_line(&mark, elevation));
+        let channel = timeout(limit, opening)
+            .await
+            .map_err(|_| SshCause::LoginTimeout { after: limit })??;
+        let mut session = Session::new(channel, &mark, elevation, self.login_timeout);
+
+        if let Some(password) = password {
             let mut lines = Zeroizing::new(Vec::with_capacity(2 * password.line().len() + 64));
             lines.extend_from_slice(&password.line());
             lines.extend_from_slice(&password.line());
@@ -154,14 +214,6 @@ impl SessionRunner<'_> {
         Ok(session)
     }
 
-    pub(crate) fn elevation(self, sudo: bool) -> Elevation {
-        match (sudo, self.sudo_password) {
-            (false, _) => Elevation::None,
-            (true, None) => Elevation::Sudo,
-            (true, Some(_)) => Elevation::SudoWithPassword,
-        }
-    }
-
     async fn execute(
         self,
         program: Zeroizing<String>,
@@ -169,9 +221,10 @@ impl SessionRunner<'_> {
         limit: Duration,
         observer: Option<&LineObserver>,
     ) -> Result<CommandOutput, SshCause> {
+        // The limit starts afterwards, because the operator may be typing a password.
+        let mut session = self.open(&guarded(program.len()), sudo).await?;
+
         let work = async {
-            let begin_timeout = if sudo { SUDO_TIMEOUT } else { BEGIN_TIMEOUT };
-            let mut session = self.open(&guarded(program.len()), sudo, begin_timeout).await?;
             // The host may end before it has read everything; its status says more than the broken pipe.
             // Standard input stays open: closing it would end the program.
             let _refused = session.stdin.write_all(program.as_bytes()).await;

@@ -12,6 +12,7 @@
 
 pub use raptor_model::shell::quote;
 
+use crate::ssh::InstallPaths;
 use crate::ssh::error::SshCause;
 
 /// The end of every program: an incomplete one is not started.
@@ -181,26 +182,52 @@ impl OutputMark {
 pub(crate) struct MarkedProgram {
     text: &'static str,
     arguments: Vec<String>,
+    /// Whether a login with agent access may run these arguments through sudo without a password.
+    uses_agent_access: bool,
 }
 
 /// Runs a program of `length` bytes.
 pub(crate) fn guarded(length: usize) -> MarkedProgram {
-    MarkedProgram { text: GUARD, arguments: vec![length.to_string()] }
+    MarkedProgram { text: GUARD, arguments: vec![length.to_string()], uses_agent_access: false }
 }
 
 pub(crate) fn receiving(destination: &str, mode: u32, length: u64, sha256: &str) -> MarkedProgram {
     let mode = format!("{:o}", mode & 0o7777);
     let arguments = [destination, &mode, &length.to_string(), sha256].map(str::to_owned).to_vec();
-    MarkedProgram { text: RECEIVE, arguments }
+    MarkedProgram { text: RECEIVE, arguments, uses_agent_access: false }
 }
 
 /// Runs `argv` on the session's own streams.
 pub(crate) fn bridged(argv: &[String]) -> Result<MarkedProgram, SshCause> {
     program_of_command(argv, b"")?;
-    Ok(MarkedProgram { text: BRIDGE, arguments: argv.to_vec() })
+    Ok(MarkedProgram { text: BRIDGE, arguments: argv.to_vec(), uses_agent_access: false })
+}
+
+/// Connects the session's streams to the socket of the host's agent.
+pub(crate) fn agent_bridge() -> MarkedProgram {
+    let arguments = InstallPaths::default().agent_command("connect", true).argv;
+    MarkedProgram { text: BRIDGE, arguments, uses_agent_access: true }
 }
 
 impl MarkedProgram {
+    /// The sudoers rule names the exact command, so that command must not be wrapped in a shell. The marker
+    /// file spares other logins a call of sudo, and `--version` notices a rule that the owner has deleted.
+    fn agent_access_shortcut(&self, mark: &OutputMark) -> String {
+        if !self.uses_agent_access {
+            return String::new();
+        }
+
+        let paths = InstallPaths::default();
+        format!(
+            "if test -e {marker} && sudo -n {binary} --version >/dev/null 2>&1 </dev/null; then \
+             exec sh -c {bridge} sudo -n {arguments}; fi; ",
+            marker = paths.agent_access_marker(),
+            binary = paths.program(),
+            bridge = quote_all(&[self.text, &mark.0]),
+            arguments = quote_all(&self.arguments),
+        )
+    }
+
     pub(crate) fn command_line(&self, mark: &OutputMark, elevation: Elevation) -> String {
         let text = match elevation {
             Elevation::SudoWithPassword => format!("{PASS_OVER}{}", self.text),
@@ -212,7 +239,8 @@ impl MarkedProgram {
         match elevation {
             Elevation::None => format!("exec sh -c {words}"),
             Elevation::Sudo => {
-                let words = [ELEVATE, "raptor", &words, IN_TERMINAL];
+                let elevate = self.agent_access_shortcut(mark) + ELEVATE;
+                let words = [elevate.as_str(), "raptor", &words, IN_TERMINAL];
                 format!("exec sh -c {}", quote_all(&words))
             }
             Elevation::SudoWithPassword => {

@@ -97,6 +97,9 @@ fn direct(stderr: &str, connect_timeout: Duration) -> SshCause {
     if has("Name or service not known") {
         return SshCause::UnknownHost { host: "(according to the jump host)".to_owned() };
     }
+    if has("timed out") && (has("during banner exchange") || has("Connection to ")) {
+        return SshCause::LoginTimeout { after: connect_timeout };
+    }
     if has("timed out") {
         return SshCause::ConnectTimeout { after: connect_timeout };
     }
@@ -223,7 +226,12 @@ fn sudo_refusal(stderr: &str, elevation: Elevation) -> Option<SshCause> {
     {
         return Some(SshCause::SudoRefused);
     }
-    if has("a password is required") || has("a terminal is required") || has("no tty present") {
+    // The second message is that of sudo-rs.
+    if has("a password is required")
+        || has("interactive authentication is required")
+        || has("a terminal is required")
+        || has("no tty present")
+    {
         return Some(SshCause::SudoNeedsPassword { detail: last_lines(stderr) });
     }
     // If a terminal was provided, sudo's later messages say what else is wrong.

@@ -7,11 +7,18 @@ use std::time::Duration;
 
 use raptor_model::SshDestination;
 
-use crate::ssh::host::SudoPassword;
 use crate::ssh::keys::SecretFile;
 use crate::ssh::shell::quote_all;
+use crate::ssh::sudo::SudoAuth;
 
-const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
+/// The default of `ssh.connect_timeout_ms`. A name server that does not respond delays a login by about 20 s.
+pub(crate) const LOGIN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
+
+/// A host that does not even accept a TCP connection is probably off, so it gets only a sixth of the login
+/// timeout, but no less than this.
+const TCP_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+
+const KEEPALIVE_INTERVAL_S: u64 = 5;
 
 /// A host to connect to. The user's `ssh_config`, agent and keys apply, too.
 #[derive(Debug, Clone)]
@@ -35,8 +42,11 @@ pub struct SshTarget {
     pub host_key_alias: Option<String>,
     /// Keys (`TYPE BASE64`) known beforehand: if there are any, no other is accepted.
     pub host_keys: Vec<String>,
-    pub connect_timeout: Duration,
-    pub sudo_password: Option<SudoPassword>,
+    /// How long authentication may take, and how long the login shell and sudo may take to start a command.
+    pub login_timeout: Duration,
+    /// Whether the host has accepted a connection and then stalled, so that ssh must wait longer.
+    pub is_slow: bool,
+    pub sudo: SudoAuth,
     /// Whether ssh prints the messages of a host that refuses the login.
     pub is_verbose: bool,
 }
@@ -54,10 +64,19 @@ impl SshTarget {
             known_hosts,
             host_key_alias: None,
             host_keys: Vec::new(),
-            connect_timeout: CONNECT_TIMEOUT_DEFAULT,
-            sudo_password: None,
+            login_timeout: LOGIN_TIMEOUT_DEFAULT,
+            is_slow: false,
+            sudo: SudoAuth::default(),
             is_verbose: false,
         }
+    }
+
+    /// How long ssh waits for a host that sends nothing.
+    pub(crate) fn stall_timeout(&self) -> Duration {
+        if self.is_slow {
+            return self.login_timeout;
+        }
+        (self.login_timeout / 6).max(TCP_TIMEOUT_MIN).min(self.login_timeout)
     }
 
     pub fn key_name(&self) -> String {
@@ -143,10 +162,14 @@ impl SshTarget {
             "HashKnownHosts=no".to_owned(),
             "UpdateHostKeys=no".to_owned(),
             "CheckHostIP=no".to_owned(),
-            format!("ConnectTimeout={}", self.connect_timeout.as_secs().max(1)),
+            format!("ConnectTimeout={}", self.stall_timeout().as_secs().max(1)),
         ];
         options.extend(self.options.iter().cloned());
-        options.extend(["ServerAliveInterval=5", "ServerAliveCountMax=3"].map(str::to_owned));
+
+        // ssh also applies the keepalive limit to each step of the authentication.
+        let keepalives = self.stall_timeout().as_secs() / KEEPALIVE_INTERVAL_S + 1;
+        options.push(format!("ServerAliveInterval={KEEPALIVE_INTERVAL_S}"));
+        options.push(format!("ServerAliveCountMax={keepalives}"));
         options
     }
 

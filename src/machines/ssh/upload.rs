@@ -58,7 +58,8 @@ async fn send(runner: SessionRunner<'_>, upload: &Upload) -> Result<Uploaded, Ss
     }
     let (bytes, length, sha256) = open(&upload.source, upload.sha256.clone()).await?;
     let receiver = receiving(path, upload.mode, length, &sha256);
-    let mut session = within(runner.open(&receiver, upload.sudo, STALL)).await??;
+    let mut session = runner.open(&receiver, upload.sudo).await?;
+    session.started().await?;
     let answer = within(first_line(&mut session.stdout)).await??;
     if answer == "send" {
         if let Some(permission) = &upload.permission {

@@ -63,6 +63,9 @@ pub struct Scenario {
     pub rule: Rule,
     pub k: Option<u8>,
     pub p: Option<f64>,
+    /// For a fair comparison: the number of links that the network should have. This replaces `k` and `p`.
+    /// [`Rule::Raptor`] gets the number of rings that comes closest.
+    pub links: Option<usize>,
     pub seed: Option<u64>,
     /// These leave one after the other, and the links are made anew.
     #[serde(default)]
@@ -201,10 +204,47 @@ struct Network {
     k: u8,
     p: Option<f64>,
     seed: u64,
+    budget: Option<LinkBudget>,
     has_routers: bool,
     /// In the order of ring 0, with the removed ones.
     hosts: Vec<Host>,
     indices: BTreeMap<Ipv6Addr, usize>,
+}
+
+/// So many links for so many nodes.
+#[derive(Debug, Clone, Copy)]
+struct LinkBudget {
+    links: usize,
+    nodes: usize,
+}
+
+impl LinkBudget {
+    fn of(scenario: &Scenario) -> Option<Self> {
+        let nodes = (scenario.hosts + scenario.hubs).saturating_sub(scenario.remove.len()).max(1);
+        let links_max = nodes * (usize::from(K_MAX) + 1);
+        Some(Self { links: scenario.links?.min(links_max), nodes })
+    }
+
+    fn k(self, rule: Rule) -> u8 {
+        let k = match rule {
+            Rule::Raptor => (self.links + self.nodes / 2) / self.nodes,
+            Rule::Ring => self.links.div_ceil(self.nodes),
+            // Random links take the place of the outermost neighbours.
+            Rule::SmallWorld => self.links.div_ceil(self.nodes).saturating_sub(1),
+        };
+        u8::try_from(k).unwrap_or(K_MAX).clamp(1, K_MAX)
+    }
+
+    /// The random links of a node in the small world, rounded up to a hundredth.
+    fn p(self) -> f64 {
+        let random = self.links.saturating_sub(self.nodes * usize::from(self.k(Rule::SmallWorld)));
+        mean((100 * random).div_ceil(self.nodes), 100)
+    }
+
+    fn links_for(self, nodes: usize) -> usize {
+        let all_pairs = nodes * nodes.saturating_sub(1) / 2;
+        (self.links * nodes / self.nodes).min(all_pairs)
+    }
 }
 
 impl Network {
@@ -214,7 +254,8 @@ impl Network {
         }
         let (rule, seed) = (scenario.rule, scenario.seed.unwrap_or(SEED_DEFAULT));
         let k_default = if rule == Rule::Raptor { MeshSettings::default().rings } else { 1 };
-        let k = scenario.k.unwrap_or(k_default);
+        let budget = LinkBudget::of(scenario);
+        let k = budget.map(|budget| budget.k(rule)).or(scenario.k).unwrap_or(k_default);
         if !(1..=K_MAX).contains(&k) {
             return Err(ScenarioError::InvalidK);
         }
@@ -222,7 +263,7 @@ impl Network {
             (Rule::SmallWorld, Some(p)) if !(0.0..=1.0).contains(&p) => {
                 return Err(ScenarioError::InvalidP);
             }
-            (Rule::SmallWorld, p) => Some(p.unwrap_or(P_DEFAULT)),
+            (Rule::SmallWorld, p) => Some(budget.map(LinkBudget::p).or(p).unwrap_or(P_DEFAULT)),
             (_, Some(_)) => return Err(ScenarioError::UnusedP),
             (_, None) => None,
         };
@@ -240,7 +281,7 @@ impl Network {
         }
         hosts.sort_by_key(|host| (host.position, host.address));
         let indices = hosts.iter().map(|host| host.address).zip(0..).collect();
-        Ok(Self { rule, k, p, seed, has_routers: scenario.hubs > 0, hosts, indices })
+        Ok(Self { rule, k, p, seed, budget, has_routers: scenario.hubs > 0, hosts, indices })
     }
 
     fn accepts_links(&self, host: usize) -> bool {
@@ -268,7 +309,12 @@ impl Network {
         }
         // The dice depend on who is there, so each change throws all of them anew.
         let there = present.iter().map(|host| self.hosts[*host].position);
-        let (mut dice, mut links) = (Dice(there.fold(self.seed, u64::wrapping_add)), Vec::new());
+        let mut dice = Dice(there.fold(self.seed, u64::wrapping_add));
+        if let Some(budget) = self.budget {
+            return self.exact_links(present, budget.links_for(present.len()), &mut dice);
+        }
+
+        let mut links = Vec::new();
         for (place, host) in present.iter().enumerate() {
             for step in 1..=usize::from(self.k) {
                 links.push(link(*host, present[(place + step) % present.len()]));
@@ -278,6 +324,30 @@ impl Network {
             }
         }
         links.into_iter().filter(|[a, b]| a != b).collect()
+    }
+
+    /// `count` links of a ring or a small world: those to the nearest neighbours first, and then random ones.
+    fn exact_links(&self, present: &[usize], count: usize, dice: &mut Dice) -> Links {
+        let mut links = Links::new();
+        let mut round = 1;
+        while links.len() < count {
+            for (place, host) in present.iter().enumerate() {
+                let other = match self.p {
+                    Some(p) if p > 0.0 && round > usize::from(self.k) => {
+                        if dice.fraction() >= p {
+                            continue;
+                        }
+                        dice.below(present.len())
+                    }
+                    _ => (place + round) % present.len(),
+                };
+                if other != place && links.len() < count {
+                    links.insert(link(*host, present[other]));
+                }
+            }
+            round += 1;
+        }
+        links
     }
 
     fn removal(&self, host: usize, present: &[usize], after: &Links) -> Removal {

@@ -20,11 +20,32 @@ pub struct KeepPlan {
     pub count: usize,
 }
 
-/// With `is_nested`, the rule's machines are containers inside the first one, and all members count.
-/// Otherwise they are like those of `request`.
+/// Where the machines of the rule run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Layout {
+    /// All machines are like those of the request.
+    SideBySide,
+    /// The requested server type has Docker. Containers of the default server type run inside the first machine,
+    /// and all members count.
+    InsideDockerHost,
+    /// The first machine gets Docker in addition, and runs containers of its own server type.
+    InsideFirst,
+}
+
+impl Layout {
+    pub fn is_nested(self) -> bool {
+        self != Self::SideBySide
+    }
+}
+
+/// Plans a rule for at least `min` machines.
+///
+/// # Errors
+/// Fails if the labels or types of `request` cannot be written as a selector.
 pub fn plan_keep(
     request: &SpawnRequest,
-    (min, is_nested): (u32, bool),
+    min: u32,
+    layout: Layout,
     cluster: &ClusterState,
     rules: &ScalingRules,
 ) -> Result<KeepPlan, SelectorError> {
@@ -33,10 +54,13 @@ pub fn plan_keep(
         labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mut rule =
         ScalingRule { min, role: *role, note: NOTE.to_owned(), ..ScalingRule::default() };
-    if is_nested {
+    if layout.is_nested() {
         rule.compute_types.push(INNER_COMPUTE_TYPE.to_owned());
     } else {
-        terms.push(format!("compute_type={compute_type},server_type={server_type}"));
+        terms.push(format!("compute_type={compute_type}"));
+    }
+    if layout != Layout::InsideDockerHost {
+        terms.push(format!("server_type={server_type}"));
     }
     if !terms.is_empty() {
         rule.select = terms.join(",").parse()?;
@@ -48,7 +72,7 @@ pub fn plan_keep(
             && record.role == *role
             && labels.iter().all(|(key, value)| record.labels.get(key) == Some(value))
     };
-    let is_counted = is_nested || request.count > 1;
+    let is_counted = layout.is_nested() || request.count > 1;
     let own = if is_counted { request.count } else { usize::try_from(min).unwrap_or(usize::MAX) };
     let mut alike = cluster.machines.values().filter(is_alike);
     let count = match &request.name {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use raptor_model::service::{Replicas, Runtime, UpdateOrder};
-use raptor_model::{AppRecord, AppSpec, ImageReference, ServiceSpec};
+use raptor_model::{AppRecord, AppSpec, ImageReference, Name, ServiceSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -110,7 +110,8 @@ fn what_runs(service: &ServiceSpec) -> String {
         }
         Runtime::Process => {
             let words = service.command.iter().flatten().filter(|_| service.sealed.is_none());
-            words.fold("process".to_owned(), |text, word| format!("{text} {word}"))
+            let provider = service.plugin.as_ref().map_or("process", Name::as_str);
+            words.fold(provider.to_owned(), |text, word| format!("{text} {word}"))
         }
     }
 }

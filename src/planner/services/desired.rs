@@ -140,6 +140,7 @@ pub fn targets(
             replicas: replicas(app, name, service),
             is_global: service.replicas == Replicas::Global,
             needs_docker: matches!(service.runtime, Runtime::Docker { .. }),
+            plugin: service.plugin.clone(),
             has_ports: has_ports(service) || has_listened(app, name, service),
             placement: service.placement.clone(),
             reserved_memory_bytes: service.reserved_memory_bytes,

@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 
 use crate::health::{HealthSchedule, accepts, answers_http, monitor, monitor_ports, until_ready};
 use crate::process::folder::TaskFolder;
+use crate::process::plugin::Verb;
 use crate::process::program;
 use crate::process::user::{User, run_as, sees};
 
@@ -107,7 +108,14 @@ impl Checks {
     async fn succeeds(&self, argv: &[String]) -> bool {
         // Not `self.user`: a check must never run as root because its user has gone.
         let Ok(user) = User::of(&self.spec.service) else { return false };
-        let command = program::command(&self.folder, &self.spec, &self.ports, user.as_ref(), argv);
+        let command = program::command(
+            &self.folder,
+            &self.spec,
+            &self.ports,
+            user.as_ref(),
+            Verb::Exec,
+            argv,
+        );
         let Ok(command) = command else { return false };
         let mut command = Command::from(command);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());

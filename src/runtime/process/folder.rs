@@ -213,9 +213,9 @@ impl TaskFolder {
         for mount in &spec.service.mounts {
             let place = self.work().join(&mount.target);
             if let Some(source) = spec.carried.get(&mount.target)
-                && !matches!(mount.source, MountSource::Project { is_written: true, .. })
+                && is_copied(spec, mount)
                 && fs::read_link(&place).is_ok_and(|found| found == *source)
-                && let Some(found) = source.symlink_metadata().ok().filter(fs::Metadata::is_file)
+                && let Ok(found) = source.symlink_metadata()
             {
                 let staging = self.path.join("copy.new");
                 let _ = fs::remove_file(&staging);
@@ -227,6 +227,11 @@ impl TaskFolder {
             }
         }
         Ok(())
+    }
+
+    /// The home of the task's member. This directory is `HOME/services/tasks/ID`.
+    pub(super) fn home(&self) -> &Path {
+        self.path.ancestors().nth(3).unwrap_or(&self.path)
     }
 
     /// Fails if the folder of a volume has gone since the task was created.
@@ -421,7 +426,12 @@ pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<()
     }
     for mount in &spec.service.mounts {
         let target = Path::new(&mount.target);
-        let source = source(volumes, spec, mount)?;
+        if let MountSource::Volume { name, .. } = &mount.source
+            && !name.is_empty()
+        {
+            create_folder(&volumes.join(volume_name(spec, name)))?;
+        }
+        let source = mount_source(volumes, spec, mount)?;
         if source.as_deref() == Some(target) {
             continue;
         }
@@ -438,13 +448,23 @@ pub(super) fn prepare(work: &Path, volumes: &Path, spec: &TaskSpec) -> Result<()
     Ok(())
 }
 
+/// Whether [`TaskFolder::copy_files`] gives the task its own copy of this mount.
+pub(super) fn is_copied(spec: &TaskSpec, mount: &Mount) -> bool {
+    let source = spec.carried.get(&mount.target);
+    !matches!(mount.source, MountSource::Project { is_written: true, .. })
+        && source.is_some_and(|source| source.symlink_metadata().is_ok_and(|found| found.is_file()))
+}
+
 /// The path of what is mounted; none for a new folder.
-fn source(volumes: &Path, spec: &TaskSpec, mount: &Mount) -> Result<Option<PathBuf>, TaskCause> {
+pub(super) fn mount_source(
+    volumes: &Path,
+    spec: &TaskSpec,
+    mount: &Mount,
+) -> Result<Option<PathBuf>, TaskCause> {
     Ok(match &mount.source {
         MountSource::Volume { name, .. } if name.is_empty() => None,
         MountSource::Volume { name, subpath } => {
             let folder = volumes.join(volume_name(spec, name));
-            create_folder(&folder)?;
             Some(subpath.as_ref().map_or(folder.clone(), |subpath| folder.join(subpath)))
         }
         MountSource::HostPath { path } => Some(PathBuf::from(path)),

@@ -6,6 +6,7 @@
 mod checks;
 mod folder;
 mod logs;
+mod plugin;
 mod program;
 mod supervisor;
 mod user;
@@ -34,6 +35,7 @@ use tokio::time::{Instant, sleep};
 use crate::error::TaskError;
 use crate::process::folder::listen_for_changes;
 use crate::process::logs::send_lines;
+use crate::process::plugin::Verb;
 use crate::process::user::{User, run_as};
 use crate::{LOG_QUEUE, TaskCause, TaskRuntime};
 
@@ -42,6 +44,7 @@ pub use logs::read_log;
 pub(crate) use checks::targets;
 pub use folder::TaskFolder;
 pub(crate) use folder::missing;
+pub use plugin::enabled_plugins;
 pub use supervisor::supervise;
 
 /// First pause before a supervisor that failed is started again. It doubles each time.
@@ -251,8 +254,13 @@ pub fn exec(folder: &Path, argv: &[String]) -> io::Error {
         // The supervisor of a one-off task may not have come that far.
         folder.copy_files(&spec)?;
         user.iter().try_for_each(|user| user.admit(&folder, &spec))?;
+
+        let mut argv = argv.to_vec();
+        let _binary =
+            if spec.service.plugin.is_some() { plugin::pass_own_binary(&mut argv)? } else { None };
         let ports = folder.state().ports;
-        let mut command = program::command(&folder, &spec, &ports, user.as_ref(), argv)?;
+        let mut command =
+            program::command(&folder, &spec, &ports, user.as_ref(), Verb::Exec, &argv)?;
         command.envs(std::env::var_os("TERM").map(|term| ("TERM", term)));
         run_as(user.as_ref(), || Err(command.exec()))
     };

@@ -17,6 +17,7 @@ use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
 use crate::process::folder::{ProgramRecord, TaskFolder, secret_variables};
+use crate::process::plugin::{self, Verb};
 use crate::process::user::{User, run_as, sees};
 
 /// Names the task's folder in the environment of its program, so that a new supervisor finds the program.
@@ -89,9 +90,15 @@ pub(super) fn command(
     spec: &TaskSpec,
     ports: &BTreeMap<u16, u16>,
     user: Option<&User>,
+    verb: Verb,
     argv: &[String],
 ) -> io::Result<std::process::Command> {
-    let argv: Vec<String> = argv.iter().map(|word| with_ports(word, spec, ports)).collect();
+    let mut argv: Vec<String> = argv.iter().map(|word| with_ports(word, spec, ports)).collect();
+    let mut environment = environment(folder, spec, ports)?;
+    if let Some(name) = &spec.service.plugin {
+        argv = plugin::wrap(folder, spec, name, verb, argv, &mut environment)?;
+    }
+
     let (program, arguments) = argv.split_first().ok_or_else(|| {
         io::Error::new(io::ErrorKind::InvalidInput, "the service names no command")
     })?;
@@ -102,7 +109,7 @@ pub(super) fn command(
         let home = if home.is_dir() { home.clone() } else { folder.work() };
         command.env("HOME", home).env("USER", name).env("LOGNAME", name).env_remove("TMPDIR");
     }
-    command.envs(environment(folder, spec, ports)?).current_dir(folder.work());
+    command.envs(environment).current_dir(folder.work());
     Ok(command)
 }
 
@@ -118,7 +125,8 @@ impl Program {
         user.iter().try_for_each(|user| user.admit(folder, spec))?;
         let words = spec.service.entrypoint.iter().chain(&spec.service.command);
         let argv: Vec<String> = words.flatten().cloned().collect();
-        let mut command = Command::from(command(folder, spec, ports, user.as_ref(), &argv)?);
+        let mut command =
+            Command::from(command(folder, spec, ports, user.as_ref(), Verb::Run, &argv)?);
         command.stdin(Stdio::null());
         command.stdout(output(folder, "stdout")?).stderr(output(folder, "stderr")?);
         let child = run_as(user.as_ref(), || command.process_group(0).spawn())?;
@@ -168,6 +176,15 @@ impl Program {
     pub(super) fn signal(&self, signal: Signal) {
         if let Some(pid) = Pid::from_raw(self.record.pid).filter(|_| !self.is_id_reused()) {
             let _ = kill_process(pid, signal);
+        }
+    }
+
+    /// Sandboxes such as bubblewrap do not pass signals on to their command.
+    pub(super) fn signal_group(&self, signal: Signal) {
+        if !self.is_id_reused()
+            && let Some(group) = ProcessGroup::led_by(self.record.pid)
+        {
+            group.signal(signal);
         }
     }
 
@@ -277,7 +294,7 @@ mod tests {
         let ports = BTreeMap::from([(80, 40_001), (8080, 40_002)]);
         let folder = TaskFolder::new("/tasks/x");
         let argv = spec.service.command.clone().unwrap();
-        let command = command(&folder, &spec, &ports, None, &argv).unwrap();
+        let command = command(&folder, &spec, &ports, None, Verb::Run, &argv).unwrap();
         let arguments: Vec<_> = command.get_args().collect();
         assert_eq!(arguments, ["--listen=:40002,:40002,:40001"]);
         let variables = environment(&folder, &spec, &ports).unwrap();

@@ -201,7 +201,10 @@ impl Supervisor {
         self.save();
         let program = self.start().map_err(|error| {
             let words = self.spec.service.entrypoint.iter().chain(&self.spec.service.command);
-            let name = words.flatten().next().map_or("its program", String::as_str);
+            let name = match &self.spec.service.plugin {
+                Some(plugin) => &format!("the runtime plug-in {plugin}"),
+                None => words.flatten().next().map_or("its program", String::as_str),
+            };
             // It may be installed later.
             Ended::ByItself(exit(Some(format!("cannot start {name}: {error}"))))
         })?;
@@ -280,7 +283,13 @@ impl Supervisor {
         };
         let mut deadline = Instant::now() + grace();
         let name = self.spec.service.stop_signal.as_deref();
-        program.signal(name.and_then(parse_signal).unwrap_or(Signal::TERM));
+        let stop_signal = name.and_then(parse_signal).unwrap_or(Signal::TERM);
+        if self.spec.service.plugin.is_some() {
+            program.signal_group(stop_signal);
+        } else {
+            program.signal(stop_signal);
+        }
+
         let code = loop {
             tokio::select! {
                 code = program.ended() => break code,

@@ -15,6 +15,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::process::{Gid, Uid, getegid, geteuid};
 
 use crate::process::folder::TaskFolder;
+use crate::process::plugin;
 use crate::volume_name;
 
 /// The default user, for a machine that does not list it.
@@ -96,10 +97,12 @@ impl User {
         if self.uid == 0 || alone.metadata()?.uid() != 0 {
             return Ok(());
         }
-        // The folder is `HOME/services/tasks/ID`.
-        let home = folder.path().ancestors().nth(3).unwrap_or(folder.path());
+        let home = folder.home();
         let volumes = home.join("volumes");
         let mut ways = vec![folder.path().to_owned()];
+        if spec.service.plugin.is_some() {
+            ways.push(plugin::directory(home));
+        }
         for path in spec.carried.values() {
             // Further down, a project folder has the person's modes, and tasks may change it.
             let volume = path.ancestors().find(|it| it.parent() == Some(volumes.as_path()));

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::e2e::text;
 use crate::support::run::Running;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
-use crate::support::wait::{pass, try_wait_until, wait_until};
+use crate::support::wait::{pass, wait_until};
 
 const MEMBERS: usize = 11;
 
@@ -52,22 +52,52 @@ fn hook_laps(sandbox: &Sandbox, name: &str) -> Vec<u64> {
     ticks.map(|tick| tick["lap"].as_u64().unwrap()).collect()
 }
 
-/// Asks for one more lap, until no other follows it and the hooks have caught up. Returns that lap.
-fn last_lap(sandbox: &Sandbox, name: &str) -> Value {
-    wait_until(CONVERGENCE_LIMIT, "a token that stops", || {
+/// Waits for a lap that visits all members, and until their hooks have run for it.
+fn complete_lap(sandbox: &Sandbox, name: &str) -> Value {
+    let lap = wait_until(CONVERGENCE_LIMIT, "a complete lap", || {
         let lap = sandbox.raptor_at(name, WATCH).args(["--laps", "1"]).success().stdout_json();
-        let is_last = |hop: &Value| {
-            let laps = hook_laps(sandbox, &text(&hop["member"]));
-            hop["ticks"] == laps.len() && lap["lap"].as_u64() == laps.last().copied()
-        };
-        let is_over = || {
-            let is_over = hops(&lap).len() == MEMBERS && hops(&lap).iter().all(is_last);
-            if is_over { Ok(()) } else { Err(lap.clone()) }
-        };
-        try_wait_until(CONVERGENCE_LIMIT / 4, is_over)?;
-        pass(Duration::from_millis(1_500));
-        is_over().map(|()| lap.clone())
-    })
+        if hops(&lap).len() == MEMBERS { Ok(lap) } else { Err(lap) }
+    });
+    for member in visited(&lap) {
+        wait_until(CONVERGENCE_LIMIT, "the hook", || {
+            let has_run = hook_laps(sandbox, &member).contains(&lap["lap"].as_u64().unwrap());
+            if has_run { Ok(()) } else { Err(&member) }
+        });
+    }
+    lap
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn token_circles_without_a_watcher_while_a_tick_hook_exists() {
+    let sandbox = Sandbox::new();
+    sandbox.spawn(3);
+    let lap =
+        |name: &str| sandbox.raptor_at(name, WATCH).args(["--laps", "1"]).success().stdout_json();
+    let [_, survivor, monitor] = &visited(&lap("local-1"))[..] else {
+        panic!("the ring is incomplete")
+    };
+    let wait_for_ticks = || {
+        let wanted = hook_laps(&sandbox, survivor).len() + 3;
+        wait_until(CONVERGENCE_LIMIT * 2, "three more ticks", || {
+            let count = hook_laps(&sandbox, survivor).len();
+            if count >= wanted { Ok(()) } else { Err(count) }
+        });
+    };
+
+    let hook = json!({"event": "tick", "command": "cat >>\"$RAPTOR_HOME/ticks\""});
+    sandbox.raptor(["config", "set", "hooks.count", &hook.to_string()]).success();
+    wait_for_ticks();
+    sandbox.kill_machine(monitor);
+    wait_for_ticks();
+
+    sandbox.raptor(["config", "unset", "hooks.count"]).success();
+    wait_until(CONVERGENCE_LIMIT, "a token that has stopped", || {
+        let before = lap(survivor)["lap"].as_u64().unwrap();
+        pass(Duration::from_secs(3));
+        let laps = lap(survivor)["lap"].as_u64().unwrap() - before;
+        if laps == 1 { Ok(()) } else { Err(laps) }
+    });
 }
 
 #[test]
@@ -81,7 +111,7 @@ fn one_token_goes_round_eleven_members_while_they_hang_die_and_are_replaced() {
         sandbox.wait_for_value(&text(&member["name"]), "hooks.count", &hook);
     }
     sandbox.raptor(["net", "ring", "--dry-run"]).success();
-    let order = visited(&last_lap(&sandbox, "local-1"));
+    let order = visited(&complete_lap(&sandbox, "local-1"));
     let (monitor, successor, bystander) = (&order[MEMBERS - 1], &order[0], &order[5]);
 
     // The monitor dies, and with it the member that one of the watchers talks to.
@@ -112,7 +142,7 @@ fn one_token_goes_round_eleven_members_while_they_hang_die_and_are_replaced() {
     });
     // Two tokens would never take the same time for each hop.
     assert!(laps.iter().any(|lap| moved.contains(lap)), "{laps:?} and {moved:?}");
-    let last = last_lap(&sandbox, bystander);
+    let last = complete_lap(&sandbox, bystander);
     // Nine have had every lap, unless this computer was so slow that the token passed one of them over.
     let in_step = hops(&last).iter().filter(|hop| hop["ticks"] == last["lap"]);
     assert!(in_step.count() > MEMBERS / 2, "{last}");
@@ -130,7 +160,7 @@ fn one_token_goes_round_eleven_members_while_they_hang_die_and_are_replaced() {
 fn simulator_needs_no_cluster_and_writes_nothing() {
     let sandbox = Sandbox::new();
     let simulate = |words: &str| sandbox.raptor(["net", "simulate"]).args(words.split(' ')).run();
-    simulate("--hosts 20").success().stdout_contains("5.26");
+    simulate("--hosts 20 --k 1").success().stdout_contains("5.26");
     let ring = simulate("--hosts 20 --rule ring --remove h3 -o json").success().stdout_json();
     assert_eq!(
         (&ring["statistics"]["edges"], &ring["last_removal"]["name"]),

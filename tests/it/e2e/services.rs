@@ -9,6 +9,7 @@ mod logs;
 mod other_member;
 mod readiness;
 mod routes;
+mod runtime_plugins;
 mod sealing;
 mod stopping;
 mod theft;

@@ -120,3 +120,21 @@ fn long_wait_says_once_what_it_waits_for_unless_quiet() {
     let quiet = on_a_terminal(&sandbox, &format!("-q {words}")).run().status(1);
     assert!(!quiet.stdout.contains("waiting for "), "{quiet:?}");
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn raptor_inside_exec_and_ssh_finds_that_local_member() {
+    let sandbox = Sandbox::new();
+    sandbox.raptor(["spawn"]).success().stderr_contains("To get three");
+    sandbox.raptor(["spawn", "--count", "2"]).success();
+
+    for outer in ["exec --on local-2 --", "ssh local-2 --", "ssh -t local-2 --"] {
+        let command = sandbox.raptor(outer.split(' '));
+        command.args(["raptor", "agent", "status"]).success().stdout_contains("local-2");
+    }
+
+    // A machine that is created from there does not die with that member.
+    sandbox.raptor(["exec", "--on", "local-2", "--", "raptor", "spawn"]).success();
+    sandbox.raptor(["destroy", "local-2", "--yes"]).success();
+    sandbox.raptor(["ssh", "local-4", "--", "true"]).success();
+}

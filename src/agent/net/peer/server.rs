@@ -204,7 +204,7 @@ impl PeerServer {
                     Bytes::new()
                 };
                 let limit = Duration::from_millis(timeout_ms);
-                exec(argv, input, limit, &mut send, &mut receive).await
+                exec(self.agent.home().clone(), argv, input, limit, &mut send, &mut receive).await
             }
             PeerRequest::Terminal(request) => {
                 terminal::serve(join(receive, send), request, self.agent.home().clone()).await;
@@ -444,6 +444,7 @@ async fn within<T>(
 }
 
 async fn exec(
+    home: Home,
     argv: Vec<String>,
     input: Bytes,
     limit: Duration,
@@ -452,7 +453,7 @@ async fn exec(
 ) -> Result<(), AgentError> {
     let (sender, mut events) = mpsc::channel(process::EVENT_QUEUE);
     // A separate task, so that the program is stopped cleanly when the caller is gone.
-    spawn(async move { process::run(&argv, &input, limit, sender).await });
+    spawn(async move { process::run(&home, &argv, &input, limit, sender).await });
     let forwarding = async {
         while let Some(event) = events.recv().await {
             write(send, &encode_event(&event)).await?;

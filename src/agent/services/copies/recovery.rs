@@ -16,7 +16,7 @@ use raptor_api::{AgentError, DocumentChange, VolumeDriver, VolumeRequest, WriteR
 use raptor_model::lease::Tenure;
 use raptor_model::snapshot::{Snapshot, StoreReport};
 use raptor_model::volume_history::DataOrigin;
-use raptor_model::{AppRecord, AppRecords, EventKind, MemberAttributes, Status};
+use raptor_model::{AppRecord, AppRecords, EventKind, MemberAttributes, Name, Status};
 use raptor_planner::services::copies::{
     RecoveryPlan, accept_later_owners, plan_recovery, plan_resumption, tenure,
 };
@@ -159,8 +159,52 @@ async fn plan(
         affected.retain(|app, _| is_missing_by_app.get(app) != Some(&false));
     }
 
-    let recovery = || plan_recovery((&affected, name), (members, *target), stores, is_missing);
-    resumption.filter(|_| !is_missing).map_or_else(recovery, Ok).map_err(AgentError::Conflict)
+    if !is_missing && let Some(resumption) = resumption {
+        return Ok(resumption);
+    }
+
+    let plan_for = |target| plan_recovery((&affected, name), (members, target), stores, is_missing);
+    let preferred = plan_for(*target).map_err(AgentError::Conflict)?;
+    if preferred.owner == preferred.previous_owner {
+        return Ok(preferred);
+    }
+    let Some(plugin) = missing_plugin(agent, apps, &preferred).await else { return Ok(preferred) };
+
+    if target.is_none() {
+        for member in members {
+            if let Ok(plan) = plan_for(Some(member.id))
+                && (plan.fits_placement || !preferred.fits_placement)
+                && missing_plugin(agent, apps, &plan).await.is_none()
+            {
+                return Ok(plan);
+            }
+        }
+    }
+    Err(AgentError::Conflict(format!(
+        "{} could not run the services of {name}; install raptor-runtime-{plugin} there first",
+        preferred.owner_name
+    )))
+}
+
+/// A runtime plug-in that the services of `plan` need, and that their new member does not report.
+async fn missing_plugin(
+    agent: &AgentContext,
+    apps: &AppRecords,
+    plan: &RecoveryPlan,
+) -> Option<Name> {
+    let record = &apps[&plan.app];
+    let mut needed = BTreeSet::new();
+    for name in &plan.services {
+        let service = record.current_specs().find_map(|spec| spec.services.get(name));
+        needed.extend(service.and_then(|service| service.plugin.clone()));
+    }
+
+    if !needed.is_empty()
+        && let Ok(Ok(report)) = timeout(LIST_TIMEOUT, agent.next_report(plan.owner, 0)).await
+    {
+        needed.retain(|plugin| !report.plugins.contains(plugin));
+    }
+    needed.pop_first()
 }
 
 pub(super) async fn unpack(

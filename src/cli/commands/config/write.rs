@@ -71,6 +71,19 @@ pub async fn run(
     if changes.is_empty() {
         return Ok(unchanged());
     }
+
+    // This computer needs the login timeout before it can read the document.
+    if let [FieldChange::Set { path, .. } | FieldChange::SetExact { path, .. }] = changes.as_slice()
+        && path.keys() == ["ssh", "connect_timeout_ms"]
+    {
+        return write_file(
+            globals,
+            &configuration::file_text(globals)?,
+            describe(&changes),
+            &changes,
+            note,
+        );
+    }
     with(globals, ConfigSource::open(globals).await?, changes, note)
 }
 

@@ -15,7 +15,7 @@ use raptor_api::{
 use raptor_compose::{ProjectFiles, Reading};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::exposure::{MemberNetwork, OpenPorts};
-use raptor_model::nested_mounts::mark_nested_mounts;
+use raptor_model::nested_mounts::{mark_nested_mounts, replaceable_plugin_mount};
 use raptor_model::{
     AppRecord, AppSpec, Attempt, Deploy, EventKind, Member, Name, NodeId, Progress, Revision,
     Status, Timestamp,
@@ -189,9 +189,7 @@ impl Deployment {
         )
         .await?;
         warnings.extend(files.warnings.iter().cloned());
-        mark_nested_mounts(&mut spec).map_err(|error| {
-            user(&error).with_hint("mount that directory by its path instead of a volume")
-        })?;
+        protect_nested_mounts(&mut spec)?;
         let images = pin_images(globals, client, &mut spec, old, &mut warnings).await?;
         let added = changes(None, &spec);
         secrets.seal(&mut spec, only)?;
@@ -623,4 +621,19 @@ impl ProjectFiles for Project {
         }
         Ok(Some(text))
     }
+}
+
+/// Marks the mounts that the agents must pin, and rejects those that they cannot pin.
+fn protect_nested_mounts(spec: &mut AppSpec) -> Result<(), CliError> {
+    if let Some((service, mount)) = replaceable_plugin_mount(spec) {
+        let why = format!(
+            "{service}: a task could replace the source of the mount at {:?} with a link",
+            mount.target
+        );
+        return Err(CliError::user(why)
+            .with_hint("with a runtime plug-in, mount the whole volume or the outer path"));
+    }
+    mark_nested_mounts(spec).map_err(|error| {
+        user(&error).with_hint("mount that directory by its path instead of a volume")
+    })
 }

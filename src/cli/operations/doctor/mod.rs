@@ -120,7 +120,12 @@ async fn machine(
     let is_tried = targets.has_logins || target.is_here() || !target.is_alive();
     let direct = if is_tried { target.direct(globals).await } else { None };
     let login = direct.as_ref().filter(|_| !target.is_here());
-    machine.login = login.map(|opened| opened.as_ref().map(drop).map_err(Clone::clone));
+    machine.login = login.map(|opened| match opened {
+        // The login itself works, and a command that needs the password asks for it.
+        Err(cause) if cause.needs_sudo_password && target.is_alive() => Ok(()),
+        Err(cause) => Err(cause.clone()),
+        Ok(_) => Ok(()),
+    });
     let shell = match direct {
         Some(Ok(shell)) => Ok(shell),
         _ => target.through_agent(targets.client()).await,

@@ -434,7 +434,21 @@ impl<'g> Lockout<'g> {
                     .iter()
                     .any(|path| path.iter().zip(entry).all(|(key, other)| key == other))
         };
-        pool.lock_out(is_suspect).await
+        let may_hide_host = self.has_forged_origin();
+        pool.lock_out(|host| may_hide_host || is_suspect(host)).await
+    }
+
+    /// Whether the thief has written the field that ties a stolen member to its spare host. Any host may then be
+    /// the stolen one. The founder writes its own record, but never comes from the pool.
+    fn has_forged_origin(&self) -> bool {
+        let founder = self.connection.status.genesis.founder;
+        self.stolen.iter().filter(|node| **node != founder).any(|node| {
+            let field = [MEMBERS, &node.to_string(), "request_id"];
+            self.authorship.changes.iter().any(|change| {
+                self.stolen.contains(&change.author)
+                    && change.path.iter().zip(field).all(|(key, other)| key == other)
+            })
+        })
     }
 
     /// A full member had root on those who hold the secrets that it does not. The members replace their own

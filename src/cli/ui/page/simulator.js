@@ -50,13 +50,14 @@ function useSimulations(options) {
   const [state, setState] = useState({ results: {} });
   useEffect(() => {
     const stop = new AbortController();
-    const simulate = (rule) => call("/api/simulate", requestFor(options, rule), stop.signal);
+    const simulate = (rule, links) => call("/api/simulate", { ...requestFor(options, rule), links }, stop.signal);
     async function simulateAll() {
       const shown = await simulate(options.rule);
       let results = { [options.rule]: shown };
       setState({ shown, results });
+      // The other rules get as many links as the chosen one, so that the comparison is fair.
       for (const rule of RULES.keys()) {
-        results = { ...results, [rule]: results[rule] ?? (await simulate(rule)) };
+        results = { ...results, [rule]: results[rule] ?? (await simulate(rule, shown.links.length)) };
         setState({ shown, results });
       }
     }

@@ -16,7 +16,7 @@ use crate::recovery_key;
 /// The description in `raptor secret ls`.
 const NOTE: &str = "logs in to the spare hosts; managed by the members";
 
-const COMMENT_PREFIX: &str = "raptor-pool-";
+pub(super) const COMMENT_PREFIX: &str = "raptor-pool-";
 
 type Seed = Zeroizing<[u8; 32]>;
 

@@ -10,11 +10,12 @@ use raptor_model::{ClusterId, Name, RequestId};
 
 use crate::compute::docker::CLUSTER_LABEL;
 use crate::compute::pool::PoolError;
+use crate::compute::pool::keyring::COMMENT_PREFIX;
 use crate::config::Home;
 use crate::executor::destroy::{UNINSTALL_TIMEOUT, is_of_another};
 use crate::provision::install::uninstall_script;
 use crate::ssh::shell::quote_all;
-use crate::ssh::{Host, InstallPaths, OpenSshHost, Script, SshTarget};
+use crate::ssh::{Host, HostError, InstallPaths, OpenSshHost, Script, SshTarget};
 
 /// A claim may ask a hanging Docker engine twice, for 20 seconds each.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -72,6 +73,23 @@ impl Inspection {
         }
         None
     }
+}
+
+/// Whether any login on `host` accepts the key of a pool. This finds a spare host under any of its addresses.
+///
+/// # Errors
+/// Fails if the login cannot run commands as root.
+pub async fn has_pool_key(host: &dyn Host, sudo: bool) -> Result<bool, HostError> {
+    let text = format!(
+        "for home in $(cut -d: -f6 /etc/passwd) /home/*; do\n\
+         keys=$home/.ssh/authorized_keys\n\
+         if [ -f \"$keys\" ] && grep -q '^[^#]* {COMMENT_PREFIX}' \"$keys\"; then exit 0; fi\n\
+         done\n\
+         exit 1"
+    );
+    let output =
+        host.script(Script { sudo, ..Script::new("looking for a pool's key", text) }).await?;
+    Ok(output.status == 0)
 }
 
 /// A login to a spare host, by a member or by the operator who adds the host.

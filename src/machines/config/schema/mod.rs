@@ -383,7 +383,7 @@ impl Default for MembershipConfig {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct SshConfig {
-    /// Milliseconds for one connection attempt.
+    /// Milliseconds that an SSH login may take, and that its shell and sudo may take to start a command.
     pub connect_timeout_ms: u64,
     /// Most connections to set up at the same time. 1 to 1024.
     pub concurrent_handshakes: u16,
@@ -398,7 +398,7 @@ pub struct SshConfig {
 impl Default for SshConfig {
     fn default() -> Self {
         Self {
-            connect_timeout_ms: 10_000,
+            connect_timeout_ms: 60_000,
             concurrent_handshakes: 32,
             identity_file: None,
             config_file: None,

@@ -152,7 +152,7 @@ async fn remove_with(
         settings: ExecutorSettings {
             concurrent: 3,
             identity_file: None,
-            sudo_password: None,
+            sudo: crate::ssh::SudoAuth::default(),
             force,
             confirm: None,
             member: None,

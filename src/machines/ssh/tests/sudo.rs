@@ -7,6 +7,7 @@ use raptor_sys::testing::write_script;
 use tempfile::TempDir;
 use zeroize::Zeroizing;
 
+use crate::ssh::SudoAuth;
 use crate::ssh::error::SshCause;
 use crate::ssh::host::{Command, FileContent, Host, SudoPassword, Upload};
 use crate::ssh::local::LocalHost;
@@ -45,7 +46,7 @@ fn host(needs: Option<&str>, given: Option<&str>) -> (TempDir, LocalHost) {
         .with_variable("FOLDER", folder.path().display().to_string());
     if let Some(password) = given {
         let password = SudoPassword::new(Zeroizing::new(password.to_owned())).unwrap();
-        host = host.with_sudo_password(password);
+        host = host.with_sudo(SudoAuth::with_password(password));
     }
     (folder, host)
 }
@@ -128,4 +129,24 @@ async fn missing_and_wrong_sudo_passwords_have_separate_errors() {
 #[tokio::test]
 async fn sudo_password_with_a_line_break_is_rejected() {
     assert!(SudoPassword::new(Zeroizing::new("a\nb".to_owned())).is_err());
+}
+
+#[tokio::test]
+async fn prompt_is_repeated_after_a_typo_and_its_password_serves_only_one_login() {
+    let auth = SudoAuth::with_prompt(|question| {
+        let typed = if question.is_retry { "sesame" } else { "typo" };
+        SudoPassword::new(Zeroizing::new(typed.to_owned())).ok()
+    });
+
+    let (_directory, passwordless) = host(None, None);
+    passwordless.with_sudo(auth.clone()).run(who()).await.unwrap();
+    assert!(!auth.has_password("here"));
+
+    let (_directory, protected) = host(Some("sesame"), None);
+    let output = protected.with_sudo(auth.clone()).run(who()).await.unwrap();
+    assert_eq!(output.stdout, b"root=1\ninput\n");
+    assert!(auth.has_password("here") && !auth.has_password("elsewhere"));
+
+    let (_directory, changed) = host(Some("unknown"), None);
+    assert!(changed.with_sudo(auth).run(who()).await.unwrap_err().cause.needs_sudo_password());
 }

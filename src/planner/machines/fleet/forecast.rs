@@ -77,7 +77,13 @@ fn replacements<'v>(builder: &PlanBuilder<'v>, name: &str, rule: &'v ScalingRule
         let outlives_creators = |source: &Source<'_>| {
             is_growing && !view.sources.guest_kinds.contains_key(source.compute_type)
         };
-        if slots_without(&supply, unit, &dead, outlives_creators) < needed {
+        let slots = slots_without(&supply, unit, &dead, outlives_creators);
+        // The same death may leave other rules short. Only the planner knows which rule gets a scarce slot.
+        let is_contested = needed > 0
+            && !is_growing
+            && view.rules.len() > 1
+            && slots < dead.len() * view.rules.len();
+        if slots < needed || (is_contested && runs_out(view, name, &dead)) {
             irreplaceable.push(unit.name.clone());
         }
     }
@@ -91,6 +97,14 @@ fn replacements<'v>(builder: &PlanBuilder<'v>, name: &str, rule: &'v ScalingRule
     }
 }
 
+/// Whether the rule `name` would find no source for a machine after the members in `dead` have died.
+fn runs_out(view: &FleetView, name: &str, dead: &BTreeSet<NodeId>) -> bool {
+    let plan = reconcile(&after_deaths(view.clone(), dead));
+    plan.waits
+        .iter()
+        .any(|wait| wait.rule.as_deref() == Some(name) && wait.why == BlockReason::NoDriver)
+}
+
 /// How many machines the other members could create after `unit` has died, together with the rest of `dead`.
 fn slots_without(
     supply: &Supply<'_>,
@@ -101,12 +115,12 @@ fn slots_without(
     let scope = unit.record.and_then(|record| record.lifecycle.driver_scope.as_deref());
     let mut slots = 0_usize;
     for source in &supply.sources {
-        for provider in &source.providers {
+        for backend in &source.backends {
             if outlives_creators(source)
-                || provider.creators.iter().any(|creator| !dead.contains(creator))
+                || backend.creators.iter().any(|creator| !dead.contains(creator))
             {
-                let frees_slot = unit.is_stand_in() && scope == Some(provider.scope);
-                slots = slots.saturating_add(provider.free_slots).saturating_add(frees_slot.into());
+                let frees_slot = unit.is_stand_in() && scope == Some(backend.scope);
+                slots = slots.saturating_add(backend.free_slots).saturating_add(frees_slot.into());
             }
         }
     }
@@ -114,8 +128,8 @@ fn slots_without(
 }
 
 fn describe(view: &FleetView, source: &Source<'_>) -> ReplacementSource {
-    let providers = source.providers.iter().filter(|provider| provider.free_slots > 0);
-    let creators = providers.flat_map(|provider| &provider.creators);
+    let backends = source.backends.iter().filter(|backend| backend.free_slots > 0);
+    let creators = backends.flat_map(|backend| &backend.creators);
     ReplacementSource {
         compute_type: source.compute_type.to_owned(),
         stand_in: source.is_stand_in,
@@ -142,8 +156,7 @@ pub struct CreatedMachine {
     pub by: String,
 }
 
-/// Runs the fleet planner as if the members in `dead` had failed, and all delays had passed.
-pub fn machines_without(mut view: FleetView, dead: &BTreeSet<NodeId>) -> MachineForecast {
+fn after_deaths(mut view: FleetView, dead: &BTreeSet<NodeId>) -> FleetView {
     for (_, member) in view.members.iter_mut().filter(|(node, _)| dead.contains(node)) {
         member.status = Status::Failed;
         member.status_for = LONG;
@@ -151,6 +164,12 @@ pub fn machines_without(mut view: FleetView, dead: &BTreeSet<NodeId>) -> Machine
     for rule in view.rules.values_mut() {
         rule.cooldown_ms = 0;
     }
+    view
+}
+
+/// Runs the fleet planner as if the members in `dead` had failed, and all delays had passed.
+pub fn machines_without(view: FleetView, dead: &BTreeSet<NodeId>) -> MachineForecast {
+    let view = after_deaths(view, dead);
     let plan = reconcile(&view);
 
     let mut forecast = MachineForecast::default();

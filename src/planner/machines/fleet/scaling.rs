@@ -23,7 +23,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 #[derive(Debug, Clone, Copy)]
 struct Shortage {
     missing: usize,
-    /// The same if the rule's stand-ins were gone.
+    /// How many machines would be missing if the rule's stand-ins were gone.
     without_stand_ins: usize,
 }
 
@@ -234,7 +234,10 @@ fn explain_shortage(
     obstacle: Option<Obstacle<'_>>,
 ) {
     let view = builder.view;
-    let why = if obstacle.is_some() { BlockReason::BackOff } else { BlockReason::NoDriver };
+    let why = match obstacle {
+        None | Some(Obstacle::NoConsent) => BlockReason::NoDriver,
+        Some(_) => BlockReason::BackOff,
+    };
     let message = match obstacle {
         None => {
             let sources = rule.sources(&view.default_compute_type);
@@ -245,6 +248,10 @@ fn explain_shortage(
                 sources.join(", ")
             )
         }
+        Some(Obstacle::NoConsent) => format!(
+            "{missing} more needed, but they would be privileged containers, which are root on their host; \
+             `raptor config set rules.{name}.privileged true` allows that for full members"
+        ),
         Some(Obstacle::FailedMachines(names)) => format!(
             "{missing} more needed, but {} failed to join and must be destroyed first; `raptor destroy` does \
              that, or says why it cannot",

@@ -80,6 +80,9 @@ pub struct Capacity {
     pub guest_memory_bytes: u64,
     /// Whether some of the member's drivers have not responded yet.
     pub is_checking_drivers: bool,
+    /// The compute types that make containers here, while the member's owner has not agreed to privileged ones.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unprivileged_types: BTreeSet<String>,
     /// The state of each spare host that no machine uses.
     pub spare_hosts: BTreeMap<String, SpareState>,
 }
@@ -92,12 +95,12 @@ pub(super) struct Source<'v> {
     pub(super) is_stand_in: bool,
     /// Whether the rule prefers this source to all stand-ins.
     pub(super) replaces_stand_ins: bool,
-    pub(super) providers: Vec<Provider<'v>>,
+    pub(super) backends: Vec<Backend<'v>>,
 }
 
 /// One cloud account, Docker engine, hypervisor or spare host.
 #[derive(Debug, Clone)]
-pub(super) struct Provider<'v> {
+pub(super) struct Backend<'v> {
     pub(super) scope: &'v str,
     pub(super) spare_host: Option<&'v str>,
     /// The members that can create a machine there. This is never empty.
@@ -115,7 +118,7 @@ pub(super) struct Slot<'v> {
 
 impl<'v> Source<'v> {
     pub(super) fn free_slots(&self) -> usize {
-        self.providers.iter().map(|provider| provider.free_slots).fold(0, usize::saturating_add)
+        self.backends.iter().map(|backend| backend.free_slots).fold(0, usize::saturating_add)
     }
 
     /// Takes one slot. Its creator is chosen by `subject`, preferably among the members that stay.
@@ -124,19 +127,19 @@ impl<'v> Source<'v> {
         subject: &str,
         stays: impl Fn(&NodeId) -> bool,
     ) -> Option<Slot<'v>> {
-        self.providers.retain(|provider| provider.free_slots > 0);
+        self.backends.retain(|backend| backend.free_slots > 0);
 
         // Spare hosts are sorted, and the best one is first.
-        let candidates = if self.compute_type == POOL { 1 } else { self.providers.len() };
-        let providers = self.providers.iter().take(candidates);
+        let candidates = if self.compute_type == POOL { 1 } else { self.backends.len() };
+        let backends = self.backends.iter().take(candidates);
         let creators: Vec<NodeId> =
-            providers.flat_map(|provider| &provider.creators).copied().collect();
+            backends.flat_map(|backend| &backend.creators).copied().collect();
         let creator = choose_staying(subject, &creators, None, stays)?;
 
-        let provider =
-            self.providers.iter_mut().find(|provider| provider.creators.contains(&creator))?;
-        provider.free_slots -= 1;
-        Some(Slot { creator, scope: provider.scope, spare_host: provider.spare_host })
+        let backend =
+            self.backends.iter_mut().find(|backend| backend.creators.contains(&creator))?;
+        backend.free_slots -= 1;
+        Some(Slot { creator, scope: backend.scope, spare_host: backend.spare_host })
     }
 }
 
@@ -148,6 +151,8 @@ pub(super) enum Obstacle<'v> {
     },
     /// Too many machines whose creation failed still exist. These are their names.
     FailedMachines(Vec<String>),
+    /// The machines would be privileged containers, and nobody has agreed to that.
+    NoConsent,
 }
 
 /// The sources of one rule, best first.
@@ -176,13 +181,29 @@ impl<'v> Supply<'v> {
                 continue;
             }
 
-            let providers = if compute_type == POOL {
+            let mut backends = if compute_type == POOL {
                 spare_hosts(builder, rule)
             } else {
                 driver_scopes(builder, rule, compute_type, is_stand_in)
             };
-            if providers.is_empty() {
+            if backends.is_empty() {
                 continue;
+            }
+
+            let needs = view.sources.server_needs.get(server_type);
+            if !rule.allows_privileged()
+                && needs.is_some_and(|needs| needs.contains(&Need::Nesting))
+            {
+                backends.retain_mut(|backend| {
+                    backend.creators.retain(|node| {
+                        !view.members[node].capacity.unprivileged_types.contains(compute_type)
+                    });
+                    !backend.creators.is_empty()
+                });
+                if backends.is_empty() {
+                    supply.obstacle = Some(Obstacle::NoConsent);
+                    continue;
+                }
             }
 
             // Each spare host has a backoff of its own, and costs nothing after a failure.
@@ -213,7 +234,7 @@ impl<'v> Supply<'v> {
                 server_type,
                 is_stand_in,
                 replaces_stand_ins,
-                providers,
+                backends,
             });
         }
         supply
@@ -276,13 +297,13 @@ fn driver_scopes<'v>(
     rule: &ScalingRule,
     compute_type: &'v str,
     is_stand_in: bool,
-) -> Vec<Provider<'v>> {
+) -> Vec<Backend<'v>> {
     let view = builder.view;
     let guest_kind = view.sources.guest_kinds.get(compute_type);
     let uses_local = rule.compute_types.is_empty() && view.default_compute_type == LOCAL;
     let zone = rule.select.equal_to(ZONE_LABEL);
 
-    let mut providers = BTreeMap::new();
+    let mut backends = BTreeMap::new();
     for node in view.drivers(compute_type, None) {
         let member = &view.members[&node];
         let Some(scope) = member.scope(compute_type) else { continue };
@@ -304,10 +325,10 @@ fn driver_scopes<'v>(
             free_slots = usize::try_from(slots).unwrap_or(usize::MAX);
         }
 
-        let provider = Provider { scope, spare_host: None, creators: Vec::new(), free_slots };
-        providers.entry(scope).or_insert(provider).creators.push(node);
+        let backend = Backend { scope, spare_host: None, creators: Vec::new(), free_slots };
+        backends.entry(scope).or_insert(backend).creators.push(node);
     }
-    providers.into_values().collect()
+    backends.into_values().collect()
 }
 
 fn free_guest_memory(builder: &PlanBuilder<'_>, host: NodeId) -> u64 {
@@ -334,7 +355,7 @@ fn free_guest_memory(builder: &PlanBuilder<'_>, host: NodeId) -> u64 {
 }
 
 /// Hosts that have not failed come first, and running hosts come before those that must be woken.
-fn spare_hosts<'v>(builder: &PlanBuilder<'v>, rule: &ScalingRule) -> Vec<Provider<'v>> {
+fn spare_hosts<'v>(builder: &PlanBuilder<'v>, rule: &ScalingRule) -> Vec<Backend<'v>> {
     let view = builder.view;
     if rule.role.is_worker() {
         return Vec::new();
@@ -360,9 +381,8 @@ fn spare_hosts<'v>(builder: &PlanBuilder<'v>, rule: &ScalingRule) -> Vec<Provide
             && (failures.count > 0 || of_all_hosts.count >= FAILURES_MAX);
         if state.allows_claim(host) && !is_hopeless {
             creators.retain(|node| state_at(node) == Some(state));
-            let provider =
-                Provider { scope: POOL, spare_host: Some(name), creators, free_slots: 1 };
-            ranked.insert((failures.count, state, name), provider);
+            let backend = Backend { scope: POOL, spare_host: Some(name), creators, free_slots: 1 };
+            ranked.insert((failures.count, state, name), backend);
         }
     }
     ranked.into_values().collect()

@@ -75,6 +75,14 @@ pub fn assess_protection(
             warnings.push(Problem::new(ProblemKind::Volume, message, remedy).warning());
         }
 
+        // A standby on the owner's computer gets the warning below.
+        if let Some(grantors) = record.grantors.get(&group.owner)
+            && computers.is_shared(grantors.witness, group.owner)
+            && !computers.is_shared(grantors.standby, group.owner)
+        {
+            warnings.push(witness_beside_owner(&group));
+        }
+
         // An unreachable owner is a problem of its own, and a new owner gets its standbys in a moment.
         let is_reachable =
             members.get(&group.owner).is_some_and(|owner| owner.silent_since.is_none());
@@ -86,6 +94,14 @@ pub fn assess_protection(
         }
     }
     warnings
+}
+
+fn witness_beside_owner(group: &VolumeGroup) -> Problem {
+    let volumes = abridged_list(group.volumes.iter().map(|volume| &volume.name), NAMES_MAX);
+    let message = format!(
+        "{volumes} cannot fail over if the owner's computer dies, because the witness runs there too"
+    );
+    Problem::new(ProblemKind::Volume, message, "add a full member on a third computer").warning()
 }
 
 fn too_few_standbys(group: &VolumeGroup, count: usize) -> Problem {

@@ -1,5 +1,5 @@
 use raptor_model::identity::testing::key;
-use raptor_model::lease::{Lease, LeaseReport};
+use raptor_model::lease::{Grantors, Lease, LeaseReport};
 use raptor_model::service::Mount;
 use raptor_model::snapshot::{
     CopyReport, LeftOut, OwnerReport, SnapshotKind, SnapshotVolume, StoreId,
@@ -648,4 +648,18 @@ fn former_standby_keeps_its_copy_until_a_present_standby_has_a_whole_newer_copy(
     assert!(is_kept(2, incomplete_snapshot(5)));
     assert!(is_kept(2, Snapshot { is_damaged: true, ..snapshot(5, 0) }));
     assert!(is_kept(2, Snapshot { volumes: BTreeMap::new(), ..snapshot(5, 0) }));
+}
+
+#[test]
+fn witness_on_the_computer_of_the_owner_gets_a_warning() {
+    let mut record = shop();
+    record.grantors.insert(node(1), Grantors { standby: node(2), witness: node(3) });
+    let warnings =
+        |computers: &Computers| assess_protection("shop", &record, &[].into(), computers, &mut []);
+
+    let mut computers = Computers::default();
+    assert_eq!(warnings(&computers), []);
+
+    computers.join(node(1), node(3));
+    assert!(warnings(&computers)[0].to_string().contains("the witness runs there too"));
 }

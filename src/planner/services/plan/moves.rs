@@ -233,6 +233,7 @@ impl<'a> MovePlanner<'a> {
             (member.is_full, "has a full disk"),
             (member.refuses_tasks, "refuses tasks"),
             (target.needs_docker && !member.has_docker, "has no Docker that answers"),
+            (!member.has_plugin_for(target), "lacks the runtime plug-in"),
             (!member.can_execute(target), "has a processor for which the image is not built"),
             (!member.is_allowed(node, target), "is not where the file places it"),
         ];

@@ -30,6 +30,8 @@ pub struct MemberView {
     /// Whether its tasks must go to other members.
     pub is_drained: bool,
     pub has_docker: bool,
+    /// Its runtime plug-ins. Empty until it has reported.
+    pub plugins: BTreeSet<Name>,
     /// Whether its disk is full. Its tasks stay, and it gets only those that no other can take.
     pub is_full: bool,
     /// Its architecture, as Docker names it: `amd64`, `arm64`. Empty until it has reported.
@@ -48,9 +50,14 @@ impl MemberView {
     /// Whether the file allows tasks of the service here, and its runtime is there.
     pub(super) fn may_run(&self, node: NodeId, target: &ServiceTarget) -> bool {
         (self.has_docker || !target.needs_docker)
+            && self.has_plugin_for(target)
             && self.can_execute(target)
             && !target.lacking.contains(&node)
             && self.is_allowed(node, target)
+    }
+
+    pub(super) fn has_plugin_for(&self, target: &ServiceTarget) -> bool {
+        target.plugin.as_ref().is_none_or(|plugin| self.plugins.contains(plugin))
     }
 
     pub(super) fn is_allowed(&self, node: NodeId, target: &ServiceTarget) -> bool {
@@ -172,6 +179,18 @@ pub(super) fn able_members<'a>(
         |_, member| member.has_docker || !target.needs_docker,
         || format!("Docker is missing or does not answer on the members that may run it{advice}"),
     )?;
+    if let Some(plugin) = &target.plugin {
+        keep(
+            &mut able,
+            |_, member| member.plugins.contains(plugin),
+            || {
+                format!(
+                    "no member that may run it has the provider {plugin}; install an executable \
+                 runtimes/raptor-runtime-{plugin} in a member's home, or write `type: process`{advice}"
+                )
+            },
+        )?;
+    }
     keep(
         &mut able,
         |node, _| !target.lacking.contains(&node),
@@ -632,6 +651,7 @@ pub(super) mod testing {
             is_suspect: false,
             is_drained: false,
             has_docker: true,
+            plugins: [].into(),
             is_full: false,
             role: Role::Full,
             refuses_tasks: false,

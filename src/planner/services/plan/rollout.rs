@@ -266,7 +266,9 @@ impl<'a> Rollout<'a> {
         let mut taken: BTreeSet<u32> = known.iter().map(|(slot, _)| *slot).collect();
         for (node, member) in self.members {
             // A task outlasts a pause of its engine.
-            let stays = !member.has_docker && self.tasks.iter().any(|task| task.node == *node);
+            let stays = !member.has_docker
+                && member.has_plugin_for(self.target)
+                && self.tasks.iter().any(|task| task.node == *node);
             let fits = member.may_run(*node, self.target) && member.may_hold_data_of(self.target);
             if !member.is_open() || !(stays || fits) {
                 continue;

@@ -65,7 +65,11 @@ fn targets<'a>(group: &VolumeGroup, view: &'a AppView) -> Vec<&'a ServiceTarget>
 }
 
 fn can_run(targets: &[&ServiceTarget], node: NodeId, member: &MemberView) -> bool {
+    // The plug-ins of an unreachable member are unknown.
+    let has_plugins =
+        !member.is_alive || targets.iter().all(|target| member.has_plugin_for(target));
     !targets.is_empty()
+        && has_plugins
         && targets.iter().all(|it| member.is_allowed(node, it) && member.can_execute(it))
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use raptor_model::service::{FailureAction, Placement, paths_overlap};
-use raptor_model::{Attempt, Fingerprint, JobRun, JobTrigger, NodeId, Revision};
+use raptor_model::{Attempt, Fingerprint, JobRun, JobTrigger, Name, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
 /// A task that ended so often since it last stayed ready is tried on another member.
@@ -174,6 +174,8 @@ pub struct ServiceTarget {
     pub replicas: u32,
     pub is_global: bool,
     pub needs_docker: bool,
+    /// The runtime plug-in that its member must have.
+    pub plugin: Option<Name>,
     /// Whether its tasks answer on a port. One that has ended does not, whatever its exit status.
     pub has_ports: bool,
     pub placement: Placement,

@@ -144,3 +144,86 @@ fn ssh_key_passphrase_is_asked_for_only_once() {
     assert!(!run.stdout.contains("horse"), "{run:?}");
     assert_sound(&[&one, &two]);
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn sudo_password_is_asked_for_until_the_login_has_agent_access() {
+    let site = Site::new();
+    let host = site.host("host");
+    host.add_user("bob", Sudo::Password("open sesame"));
+    let bob = format!("bob@{}", host.address(&site.network));
+    let converse = |arguments: &str, replies: &[(&str, &str)]| {
+        let line = format!("{} {arguments}", env!("CARGO_BIN_EXE_raptor"));
+        let terminal = site.sandbox.program("script").args(["-qec", &line, "/dev/null"]);
+        let (mut running, mut keys) = terminal.start_for_typing();
+        for (question, reply) in replies {
+            wait_until(WORK_LIMIT, question, || {
+                if running.printed(question) { Ok(()) } else { Err("not yet") }
+            });
+            keys.write_all(reply.as_bytes()).unwrap();
+        }
+        let run = running.finish(WORK_LIMIT);
+        assert!(!run.stdout.contains("sesame"), "{run:?}");
+        run
+    };
+    let prompt = format!("sudo password for {bob}: ");
+    let password = (prompt.as_str(), "open sesame\r");
+
+    let slave = format!("slave -i {} {bob}", site.key.secret.display());
+    let replies =
+        [(prompt.as_str(), "typo\r"), ("try again", "open sesame\r"), ("lasting access?", "n\r")];
+    converse(&slave, &replies).success().stdout_contains("equals root");
+    site.sandbox.raptor(["members"]).run().status(1);
+    converse("slave host", &[(&prompt, "\u{3}")]).status(130);
+    converse("members", &[password]).success();
+
+    converse("slave host", &[password, ("lasting access?", "y\r")]).success();
+    site.sandbox.raptor(["members"]).success();
+    site.sandbox.raptor(["members", "--ask-sudo-pass"]).stdin("of another host\n").success();
+    assert!(!site.sandbox.raptor(["doctor"]).run().stdout.contains("cannot log in"));
+    host.sh("! su bob -c 'sudo -n id'");
+
+    converse("destroy --all --yes", &[(&prompt, "\u{3}")]).status(130);
+    site.sandbox.raptor(["members"]).success();
+    converse("destroy --all --yes", &[password]).success();
+    host.sh("test ! -e /etc/sudoers.d/zz-raptor");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn slow_login_and_slow_shell_get_the_whole_login_timeout() {
+    let site = Site::new();
+    let host = site.host("host");
+    site.slave(&[&site.destination(&host)]).success();
+    host.sh("sed -i '1i account optional pam_exec.so /bin/sleep 21' /etc/pam.d/sshd; echo 'sleep 11' >/root/.bashrc");
+
+    site.sandbox.raptor(["members"]).limit(WORK_LIMIT).success();
+
+    site.sandbox.raptor(["config", "set", "ssh.connect_timeout_ms", "3s"]).success();
+    let run = site.sandbox.raptor(["members"]).run().status(1);
+    run.stderr_contains("within 3 s")
+        .stderr_contains("UseDNS")
+        .stderr_contains("ssh.connect_timeout_ms");
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn slave_explains_cloud_logins_and_cloned_host_keys() {
+    let site = Site::new();
+    let [original, clone] = ["original", "clone"].map(|name| site.host(name));
+    let keys = original.try_input(&["sh", "-c", "tar -c /etc/ssh/ssh_host_*"], b"").stdout;
+    clone.input(&["tar", "-x", "-C", "/"], &keys);
+    clone.add_user("admin", Sudo::Free);
+    set_sshd(
+        &clone,
+        "Match User root\\nForceCommand echo Please login as the user \"admin\" rather than root.; exit 142",
+    );
+    site.slave(&[&site.destination(&original)]).success();
+
+    let admin = format!("admin@{}", clone.address(&site.network));
+    site.slave(&[&site.destination(&clone)])
+        .run()
+        .status(1)
+        .stderr_contains(&format!("`raptor slave {admin}`"));
+    site.slave(&[&admin]).success().stderr_contains("clone has the same SSH host key as original");
+}

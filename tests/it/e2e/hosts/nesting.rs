@@ -103,7 +103,7 @@ fn keep_adds_a_rule_and_what_cannot_work_is_refused_at_once() {
     for (words, reason) in [
         ("--server-type firewall", "processes on this computer"),
         ("--compute-type docker --server-type hardening", "changes the kernel"),
-        ("--compute-type docker --keep 2", "cannot create any"),
+        ("--compute-type docker --keep 2 --server-type fail2ban", "needs an init system"),
     ] {
         let spawn = sandbox.raptor(["spawn"]).args(words.split(' '));
         spawn.run().status(1).stderr_contains(reason);

@@ -130,7 +130,7 @@ fn typed_sudo_password_is_not_shown() {
     };
     asked("open sesam\u{3}").status(130).stdout_contains("interrupted");
     assert_eq!(crate::e2e::hosts::traces(&host), "", "something was done");
-    asked("open sesamx\u{7f}e\r").success().stdout_contains("asked ");
+    asked("open sesamx\u{7f}e\rn\n").success().stdout_contains("asked ");
     assert_sound(&[&host]);
 }
 

@@ -168,6 +168,39 @@ fn vagrant_machine_creates_docker_machines_inside_itself() {
     assert_eq!((site.containers(), site.folders()), (String::new(), 0));
 }
 
+/// Runs the lines of `docs/origins.md`. Only the provider and the base image are configured.
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn documented_session_gives_three_consul_servers_in_one_vagrant_machine() {
+    let mut site = Site::new();
+    let file = site.sandbox.home().join("mutable_config.json");
+    let mut config: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    config["compute_types"]["docker"] = json!({"base_image": image()});
+    fs::write(file, json!({"compute_types": config["compute_types"]}).to_string()).unwrap();
+
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/origins.md")).unwrap();
+    let lines: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("$ raptor ")).collect();
+    let [spawn, members, consul_exec, destroy] = lines[..] else { panic!("{lines:?}") };
+
+    site.spawn(&spawn.split(' ').collect::<Vec<_>>());
+    site.image = Some(docker(&["inspect", "--format", "{{.Image}}", &site.containers()]));
+    let run = |line: &str| {
+        let script = format!("{} {line}", env!("CARGO_BIN_EXE_raptor"));
+        site.sandbox.program("sh").args(["-c", &script]).limit(WORK_LIMIT).success()
+    };
+    assert_eq!(run(members).stdout.matches(" alive ").count(), 3);
+    let output = run(consul_exec).stdout_contains("3 / 3 node(s) completed / acknowledged");
+    assert_eq!(output.stdout.matches("PRETTY_NAME=").count(), 3, "{output:?}");
+    run("status");
+
+    // The inner machines have installed no package, and a second run would create nothing.
+    run("exec --on compute_type=docker -- test ! -e /var/log/dpkg.log").stdout_contains("2 / 2");
+    assert_eq!(run(&format!("{spawn} --dry-run")).stdout.lines().count(), 1);
+
+    run(destroy);
+    assert_eq!(site.containers(), "");
+}
+
 /// As in a virtual machine, Vagrant logs in and runs raptor's scripts.
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]

@@ -231,3 +231,45 @@ fn spare_host_that_a_rule_is_about_to_use_replaces_nobody() {
     fleet.add_spare("cellar", SpareState::Free);
     assert_eq!(irreplaceable(&fleet), 0);
 }
+
+#[test]
+fn first_compute_type_needs_consent_for_privileged_containers() {
+    let mut fleet = survivor();
+    fleet.0.default_server_type = "docker".to_owned();
+    fleet.default_rule().compute_types = vec!["docker".to_owned()];
+    assert_eq!(fleet.origins().len(), 2);
+
+    fleet.member(1).capacity.unprivileged_types.insert("docker".to_owned());
+    assert!(fleet.origins().is_empty());
+    assert!(
+        fleet.plan().waits.iter().any(|wait| wait.message.contains("rules.default.privileged"))
+    );
+
+    fleet.default_rule().privileged = Some(true);
+    assert_eq!(fleet.origins().len(), 2);
+}
+
+#[test]
+fn two_rules_do_not_count_on_the_same_spare_host() {
+    let mut fleet = servers();
+    fleet.0.rules.clear();
+    for label in ["db", "web"] {
+        fleet.record(2).labels.insert(label.to_owned(), "yes".to_owned());
+        fleet.member(2).labels.insert(label.to_owned(), "yes".to_owned());
+        let select = format!("{label}=yes").parse().unwrap();
+        fleet
+            .0
+            .rules
+            .insert(label.to_owned(), ScalingRule { select, min: 1, ..ScalingRule::default() });
+    }
+    let warnings = |fleet: &FleetScenario| {
+        let rules = plan_with_replacements(&fleet.0).rules;
+        rules.iter().filter(|rule| rule.replacement_warning().is_some()).count()
+    };
+
+    fleet.add_spare("attic", SpareState::Free);
+    assert_eq!(warnings(&fleet), 1);
+
+    fleet.add_spare("cellar", SpareState::Free);
+    assert_eq!(warnings(&fleet), 0);
+}

@@ -225,3 +225,38 @@ fn stolen_machine_does_not_return_through_the_pool() {
     site.raptor("restore --force --yes").arg(&backups).success();
     assert_eq!(states(&site), ["quarantined", "quarantined", "free"]);
 }
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn spare_host_becomes_no_worker_and_is_quarantined_in_a_restored_cluster() {
+    let site = Site::new();
+    let members = [site.numbered_host(1)];
+    let spares = [site.numbered_host(2)];
+    site.add_members(&members);
+    site.pool_add(&spares).success();
+
+    // Through a jump host, the spare host has a name that the pool does not list.
+    let jump = site.destination(&spares[0]);
+    site.slave(&["--role", "worker", "--via", &jump, "root@127.0.0.1"])
+        .run()
+        .status(1)
+        .stderr_contains("pool rm");
+
+    let ticket = site.raptor("ticket create --role worker -q").success().stdout;
+    spares[0].copy(env!("CARGO_BIN_EXE_raptor").as_ref(), "/root/raptor");
+    let output = spares[0].sh(&format!("! /root/raptor join {} 2>&1", ticket.trim()));
+    assert!(output.contains("pool rm"), "{output}");
+
+    let backups = site.sandbox.path().join("backups");
+    std::fs::create_dir(&backups).unwrap();
+    site.raptor("backup").arg(&backups).success();
+    members[0].sh("raptor clean --yes");
+    site.raptor("restore --force --yes --compute-type local")
+        .arg(&backups)
+        .success()
+        .stderr_contains("raptor pool add");
+    assert_eq!(states(&site), ["quarantined"]);
+
+    site.pool_add(&spares).success();
+    assert_eq!(states(&site), ["free"]);
+}
