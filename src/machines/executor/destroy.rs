@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -537,6 +538,15 @@ impl MachineExecutor {
         client: Option<&ApiClient>,
     ) -> Result<String> {
         let (name, mut summary) = (job.name.as_str(), job.summary().to_owned());
+        // This command may be a process of that machine, and would be killed halfway.
+        if let Some(MachineAccess::Local { home }) =
+            job.record.as_ref().and_then(|record| record.access.as_ref())
+            && job.destroy.is_some()
+            && home == self.home().root()
+        {
+            return Err(of_another_home(home));
+        }
+
         self.evict(job, client, job.destroy.is_some()).await?;
         self.forget(job, client).await?;
         let Some((request_id, compute_type)) = &job.destroy else { return Ok(summary) };
@@ -549,9 +559,7 @@ impl MachineExecutor {
                 {
                     // Without a client, the member has not been evicted either.
                     if client.is_none() && job.evict.is_some() && home.exists() {
-                        let why = format!("its folder {} belongs to another home", home.display());
-                        let hint = "run the command with the home that has created the machine";
-                        return Err(anyhow!(why).context("destroy it").with_hint(hint));
+                        return Err(of_another_home(home));
                     }
 
                     summary = format!(
@@ -571,6 +579,13 @@ impl MachineExecutor {
         }
         Ok(summary)
     }
+}
+
+fn of_another_home(machine_home: &Path) -> anyhow::Error {
+    let error = anyhow!("its folder {} belongs to another home", machine_home.display());
+    error
+        .context("destroy it")
+        .with_hint("run the command with the home that has created the machine")
 }
 
 /// Renews the member's refusal of data, because a job may start long after its plan was made. Returns why the
