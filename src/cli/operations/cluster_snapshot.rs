@@ -280,7 +280,7 @@ fn added_hosts(context: &Context) -> Vec<Endpoint> {
     hosts
 }
 
-fn evicted(plan: &Plan) -> BTreeSet<NodeId> {
+pub(super) fn evicted(plan: &Plan) -> BTreeSet<NodeId> {
     let evicted = plan.steps.iter().filter_map(|step| match &step.action {
         PlanAction::Evict { node, .. } => Some(*node),
         _ => None,

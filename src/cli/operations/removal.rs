@@ -32,6 +32,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::cluster_snapshot::{ClusterSnapshot, forget_names};
 use crate::cli::operations::confirm::confirm;
+use crate::cli::operations::cordon::Cordon;
 use crate::cli::operations::disk_checks::DiskChecks;
 use crate::cli::operations::evacuation::Evacuation;
 use crate::cli::operations::machines::{self, MachineResult, RunReport};
@@ -230,7 +231,11 @@ impl Removal {
         // A journal ends with its cluster.
         let recorder = client.clone().filter(|_| !context.ends_cluster);
         machines::record_start(recorder.as_ref(), command, plan).await;
+        let cordon = Cordon::begin(known, plan, client.as_ref()).await;
         let outcomes = executor.destroy_all(&context, client).await;
+        if let Some(cordon) = cordon {
+            cordon.end().await;
+        }
         if context.ends_cluster
             && outcomes.iter().all(|outcome| outcome.failure.is_none())
             && let Some(document) = &known.document
