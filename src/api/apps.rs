@@ -445,6 +445,9 @@ pub struct FetchOrder {
 pub struct FetchReport {
     pub order: FetchOrder,
     pub state: FetchState,
+    /// Whether the task would get volumes that the Compose file does not name. This is false until the fetch is done.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unnamed_volumes: bool,
 }
 
 /// What the coordinator tells a member to do.

@@ -289,19 +289,15 @@ pub struct FetchAppFiles {
 #[serde(rename_all = "snake_case")]
 pub enum PlanMoves {
     /// The caller checks that the target is not drained: it may have ended that a moment ago.
-    Service {
-        app: String,
-        service: String,
-        target: NodeId,
-    },
+    Service { app: String, service: String, target: NodeId },
     Drain {
         source: NodeId,
+        /// Whether the caller will skip the moves. That matters for the services without data.
+        #[serde(default)]
+        leaves_data: bool,
     },
     /// Like `Drain`, but only `targets` may get the data.
-    Evacuate {
-        source: NodeId,
-        targets: BTreeSet<NodeId>,
-    },
+    Evacuate { source: NodeId, targets: BTreeSet<NodeId> },
 }
 
 /// Carries out a planned move. If the caller hangs up before the services have stopped, the move ends.

@@ -31,8 +31,7 @@ pub struct NestedVolume {
 ///
 /// Fails if a nested mount cannot be pinned.
 pub fn mark_nested_mounts(app: &mut AppSpec) -> Result<(), NestedVolume> {
-    let writable: Vec<String> =
-        app.services.values().flat_map(|service| writable_paths(app, service)).collect();
+    let writable = writable_paths_of_app(app);
 
     let mut services = app.services.clone();
     for (name, service) in &mut services {
@@ -63,8 +62,7 @@ pub fn mark_nested_mounts(app: &mut AppSpec) -> Result<(), NestedVolume> {
 /// The name of a service with a runtime plug-in, and its mount that a task could replace with a link. The agent
 /// pins such mounts only for containers.
 pub fn replaceable_plugin_mount(app: &AppSpec) -> Option<(&str, &Mount)> {
-    let writable: Vec<String> =
-        app.services.values().flat_map(|service| writable_paths(app, service)).collect();
+    let writable = writable_paths_of_app(app);
     let is_replaceable = |mount: &&Mount| {
         matches!(mount.source, MountSource::Volume { subpath: Some(_), .. })
             || source_path(app, mount)
@@ -96,6 +94,11 @@ pub fn writable_paths(app: &AppSpec, service: &ServiceSpec) -> Vec<String> {
     let writable = service.mounts.iter().filter(|mount| !mount.read_only);
     let paths = writable.filter_map(|mount| source_path(app, mount));
     paths.filter(|path| !is_system_directory(path)).map(str::to_owned).collect()
+}
+
+/// The [`writable_paths`] of all services.
+pub fn writable_paths_of_app(app: &AppSpec) -> Vec<String> {
+    app.services.values().flat_map(|service| writable_paths(app, service)).collect()
 }
 
 fn is_below(inner: &str, outer: &str) -> bool {

@@ -104,6 +104,7 @@ async fn shell(
 ) -> Result<(i32, String), String> {
     let input = process::readable(format!("{payload}\n").as_bytes())
         .map_err(|error| format!("cannot write its standard input: {error}"))?;
+    // Unlike the commands of `exec`, hooks get `RAPTOR_HOME` on installed members too.
     let mut argv = vec!["env".to_owned(), format!("RAPTOR_HOME={}", home.root().display())];
     argv.extend(process::path_with_raptor().map(|path| format!("PATH={}", path.display())));
     argv.extend(["sh", "-c", text].map(str::to_owned));

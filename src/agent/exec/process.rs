@@ -296,7 +296,8 @@ pub(crate) fn member_variables(home: &Home) -> Variables {
     variables
 }
 
-/// After `cargo run`, raptor is not in `PATH`. Returns `None` if it is, or if anybody could plant programs beside it.
+/// Returns `PATH` with the directory of this binary appended, which is needed after `cargo run`.
+/// Returns `None` if `PATH` has raptor already, or if everybody may write to that directory.
 pub(crate) fn path_with_raptor() -> Option<OsString> {
     let binary = installed_program(Path::new(OWN_PROGRAM)).ok()?;
     let directory = binary.parent()?;

@@ -356,6 +356,7 @@ fn fetches_of(app: &str, members: &KnownReports) -> Vec<FetchView> {
                 node: *node,
                 fingerprint: fetch.order.fingerprint.clone(),
                 state: fetch.state.clone(),
+                has_unnamed_volumes: fetch.has_unnamed_volumes,
             });
         }
     }

@@ -92,7 +92,11 @@ impl Fetch {
         } else {
             FetchState::Done
         };
-        Some(FetchReport { order: self.order.clone(), state })
+        Some(FetchReport {
+            order: self.order.clone(),
+            state,
+            has_unnamed_volumes: task.has_unnamed_volumes,
+        })
     }
 }
 

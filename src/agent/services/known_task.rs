@@ -77,6 +77,8 @@ pub(super) struct KnownTask {
     unconfirmed_program: ProgramState,
     /// Only known of a task that this agent has started.
     pub(super) needs_lease: bool,
+    /// See [`FetchReport::has_unnamed_volumes`]. Only a fetch sets it.
+    pub(super) has_unnamed_volumes: bool,
     /// What its start does now, such as pulling the image.
     pub(super) stage: String,
     pub(super) start_error: Option<String>,
@@ -128,6 +130,7 @@ impl KnownTask {
             is_starting: true,
             unconfirmed_program: ProgramState::NotBegun,
             needs_lease: false,
+            has_unnamed_volumes: false,
             stage: String::new(),
             start_error: None,
             notices: Vec::new(),

@@ -21,6 +21,7 @@ use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId, TaskId, TaskPhase, Ta
 use raptor_planner::services::Traffic;
 use raptor_planner::services::copies::{is_given_away, needs_lease};
 use raptor_planner::services::desired::{owning_service, stops_first};
+use raptor_planner::services::volumes::name_unnamed_volumes;
 use raptor_runtime::{NO_LEASE, STOP_GRACE, TaskError};
 use raptor_sys::lease_file;
 use raptor_sys::retry::retry_until;
@@ -154,7 +155,7 @@ impl TaskRunner {
 
     /// Performs only the first part of a start, and keeps its outcome in the report for a while.
     pub(super) async fn run_fetch(self, app: Arc<AppSpec>) {
-        let outcome = self.fetch(app).await.map(drop);
+        let outcome = self.fetch_and_inspect(app).await;
         self.context.preparer.forget(&self.id).await;
 
         let report_time = match outcome {
@@ -169,6 +170,16 @@ impl TaskRunner {
             Err(StepAbort::Stopped) => return,
         };
         drop(self.unless_stopped(sleep(report_time)).await);
+    }
+
+    /// Like [`Self::fetch`], but also notes whether the task would have unnamed volumes.
+    async fn fetch_and_inspect(&self, app: Arc<AppSpec>) -> Result<(), StepAbort> {
+        let Fetched { mut spec, .. } = self.fetch(app).await?;
+
+        let of_image = self.unless_stopped(self.watch.runtime.image_volumes(&spec)).await??;
+        name_unnamed_volumes(&mut spec, &self.record(), &of_image);
+        self.update(|task| task.has_unnamed_volumes = !spec.unnamed_volumes.is_empty());
+        Ok(())
     }
 
     /// Gets everything that the task needs from other machines. This touches no data, so the task's predecessor

@@ -1,20 +1,19 @@
 //! `raptor drain`
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use clap::Args;
 use raptor_api::request::GetSshInfo;
 use raptor_api::snapshots::{DrainMember, Moved, PlanMoves};
 use raptor_api::{
-    AgentError, ApiClient, AppStatus, DocumentChange, ReportedState, ServiceKind, TaskReport,
-    WriteRequest,
+    AgentError, ApiClient, AppStatus, ReportedState, ServiceKind, TaskReport, WriteRequest,
 };
-use raptor_model::{FieldPath, Name, Status};
-use raptor_store::document::DRAINED;
-use raptor_sys::clock::wall_clock;
+use raptor_model::{Name, NodeId, Status};
 use raptor_sys::wait::announced;
 use serde::Serialize;
-use serde_json::json;
+use tokio::sync::watch;
+use tokio::time::sleep;
 
 use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ExitStatus};
@@ -22,15 +21,20 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::moves::{DataMoves, SizedMove, list};
 use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, wait_until};
-use crate::cli::operations::journal::operator;
+use crate::cli::operations::cordon::{begin_drain, end_drain};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text};
+use crate::cli::output::{Report, Text, printable};
+
+/// How often a drain asks whether the remaining services can still move.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Move the services of a member to others, such as before a reboot
 ///
 /// A service without data must be ready elsewhere before it stops here. One with volumes takes them along,
 /// stops for some seconds, and loses no write. Those whose data cannot move are listed. New services avoid
 /// the member until `--undo`, which moves nothing back. The drain continues if you interrupt the command.
+///
+/// If no other member can run a service without data, that service keeps running and the command fails.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor drain web-1
@@ -66,6 +70,9 @@ impl Report for DrainPlan {
         text.line(&self.request.note);
         for service in &self.moving {
             text.line(format!("move {service} to another member"));
+        }
+        for (service, why) in &self.data.immovable {
+            text.line(format!("cannot move {service}: {}", printable(why)));
         }
         self.data.text(text);
         for service in &self.staying {
@@ -137,30 +144,44 @@ pub async fn run(
             "warning: the agent of {node} does not answer, so raptor can neither see nor stop what runs there"
         ));
     }
-    let path = FieldPath::root().join(DRAINED).join(member.id.to_string()).to_string();
-    let (verb, change) = if arguments.undo {
-        ("end the drain of", DocumentChange::Unset { path })
+
+    let source = member.id;
+    let request = if arguments.undo {
+        WriteRequest { note: format!("end the drain of {node}"), changes: vec![end_drain(source)] }
     } else {
-        (
-            "drain",
-            DocumentChange::Set { path, value: json!({"by": operator(), "at": wall_clock()}) },
-        )
+        WriteRequest { note: format!("drain {node}"), changes: vec![begin_drain(source)] }
     };
-    let request = WriteRequest { note: format!("{verb} {node}"), changes: vec![change] };
-    let (moved, staying, data) = Default::default();
-    let mut drained = Drained { moved, node, staying, data, is_undone: arguments.undo, is_silent };
-    let (source, mut bound) = (PlanMoves::Drain { source: member.id }, BTreeSet::new());
+    let mut drained = Drained {
+        moved: BTreeSet::new(),
+        node,
+        staying: BTreeSet::new(),
+        data: DataMoves::default(),
+        is_undone: arguments.undo,
+        is_silent,
+    };
+
+    let mut bound = BTreeSet::new();
     if !arguments.undo {
-        let mut data = DataMoves::plan(&client, &source).await?;
+        let leaves_data = arguments.leave_data;
+        let mut data = DataMoves::plan(&client, &PlanMoves::Drain { source, leaves_data }).await?;
         bound.extend(data.moves.iter().flat_map(SizedMove::services));
         bound.extend(data.staying.keys().cloned());
         (drained.moved, drained.staying) =
             services_on(&client.apps().await?, &drained.node, &bound);
-        data.moves.retain(|_| !arguments.leave_data);
-        drained.staying.retain(|it| data.moves.iter().all(|one| !one.services().contains(it)));
+        if leaves_data {
+            data.moves.clear();
+        }
+        drained
+            .staying
+            .retain(|service| data.moves.iter().all(|one| !one.services().contains(service)));
         drained.data = data;
     }
-    let Drained { moved: moving, staying, data, .. } = drained.clone();
+
+    let Drained { moved: mut moving, staying, data, .. } = drained.clone();
+    moving.retain(|service| !data.immovable.contains_key(service));
+    // The command succeeds only if those services move after all.
+    drained.data.immovable.clear();
+
     Ok(Outcome::change(DrainPlan { request: request.clone(), moving, staying, data }, async move {
         if drained.data.moves.is_empty() {
             client.write(&request).await?;
@@ -169,7 +190,7 @@ pub async fn run(
             drained.finish_moves(globals, &client, results, &interrupt).await?;
         }
         if !arguments.undo {
-            drained.wait_for_others(&client, &bound, &interrupt).await?;
+            drained.wait_for_others(&client, source, &bound, &interrupt).await?;
             // The tasks of a member that has failed meanwhile are no longer listed, but have not stopped.
             let members = client.members().await?;
             drained.is_silent |= members.iter().any(|member| {
@@ -183,24 +204,38 @@ pub async fn run(
 }
 
 impl Drained {
-    /// Waits until the coordinator has moved the services that are not `bound` by data.
+    /// Waits until the coordinator has moved the services that are not `bound` by data. Fails as soon as none of
+    /// the remaining services can move.
     async fn wait_for_others(
         &mut self,
         client: &ApiClient,
+        source: NodeId,
         bound: &BTreeSet<String>,
         interrupt: &Interrupt,
     ) -> Result<(), CliError> {
-        let (node, mut left) = (&self.node, BTreeSet::new());
+        let node = &self.node;
+        let remaining = watch::Sender::new(BTreeSet::new());
         let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
-            (left, self.staying) = services_on(apps, node, bound);
-            self.moved.extend(left.iter().cloned());
-            left.is_empty().then_some(())
+            let (movable, staying) = services_on(apps, node, bound);
+            self.staying = staying;
+            self.moved.extend(movable.iter().cloned());
+            remaining.send_replace(movable);
+            remaining.borrow().is_empty().then_some(())
         });
-        match waiting.await? {
+
+        let waited = tokio::select! {
+            waited = waiting => waited?,
+            reasons = wait_until_stuck(client, source, remaining.subscribe()) => {
+                return Err(stuck(node, &reasons));
+            }
+        };
+        match waited {
             Waited::Done(()) => Ok(()),
             Waited::Interrupted => Err(interrupted(node)),
-            Waited::TimedOut => Err(CliError::user(format!("{node} still runs {}", list(&left)))
-                .with_hint("`raptor services` shows what each service waits for")),
+            Waited::TimedOut => {
+                Err(CliError::user(format!("{node} still runs {}", list(&remaining.borrow())))
+                    .with_hint("`raptor services` shows what each service waits for"))
+            }
         }
     }
 
@@ -247,6 +282,35 @@ impl Drained {
         }
         failure.map_or(Ok(()), Err)
     }
+}
+
+/// Returns once none of the `remaining` services can leave `source`, with the reason for each.
+async fn wait_until_stuck(
+    client: &ApiClient,
+    source: NodeId,
+    remaining: watch::Receiver<BTreeSet<String>>,
+) -> BTreeMap<String, String> {
+    loop {
+        sleep(RECHECK_INTERVAL).await;
+        // The coordinator may be changing. The caller notices if the agent itself is gone.
+        let Ok(plan) = client.call(&PlanMoves::Drain { source, leaves_data: true }).await else {
+            continue;
+        };
+
+        if !plan.immovable.is_empty()
+            && remaining.borrow().iter().all(|service| plan.immovable.contains_key(service))
+        {
+            return plan.immovable;
+        }
+    }
+}
+
+fn stuck(node: &Name, reasons: &BTreeMap<String, String>) -> CliError {
+    let services: Vec<String> =
+        reasons.iter().map(|(service, why)| format!("{service} ({})", printable(why))).collect();
+    CliError::user(format!("{node} still runs {}", services.join(", "))).with_hint(format!(
+        "each service moves as soon as another member can run it; `raptor drain {node} --undo` ends the drain"
+    ))
 }
 
 fn interrupted(node: &Name) -> CliError {

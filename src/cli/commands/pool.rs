@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::cli::connect::agent;
 use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::machines::{MachineResult, RunReport, Steps};
+use crate::cli::operations::machines::{MachineResult, RunReport, TextPlan};
 use crate::cli::operations::pool::{Pool, REMOVE_KEY_BY_HAND, host_path};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
@@ -69,7 +69,7 @@ pub async fn run(globals: &GlobalOptions, command: PoolCommand) -> CommandResult
             if let Some(public_key) = pool.public_key.take() {
                 return Ok(PublicKey { public_key }.into());
             }
-            let plan = Steps { steps: vec!["create the pool's SSH key".to_owned()] };
+            let plan = TextPlan { steps: vec!["create the pool's SSH key".to_owned()] };
             Ok(Outcome::change(plan, async move {
                 Ok(PublicKey { public_key: pool.change_key(&ChangePoolKey::Create).await? }.into())
             }))
@@ -163,7 +163,7 @@ async fn remove<'g>(
     let steps = names
         .iter()
         .map(|name| format!("remove the pool's SSH key from {name}, and forget the host"));
-    Ok(Outcome::change(Steps { steps: steps.collect() }, async move {
+    Ok(Outcome::change(TextPlan { steps: steps.collect() }, async move {
         let mut reports = pool.visit(names.clone(), VisitPurpose::RemoveKey).await?;
         let mut results = Vec::new();
         for name in names {
@@ -241,7 +241,7 @@ impl Report for Rotated {
 /// `raptor secret rotate pool-ssh`.
 pub(super) fn rotate_key(mut pool: Pool<'_>) -> Outcome<'_> {
     let steps = pool.hosts.keys().map(|name| format!("replace the pool's SSH key on {name}"));
-    Outcome::change(Steps { steps: steps.collect() }, async move {
+    Outcome::change(TextPlan { steps: steps.collect() }, async move {
         Ok(Rotated { pending: pool.rotate_key().await? }.into())
     })
 }

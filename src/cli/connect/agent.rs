@@ -163,11 +163,11 @@ pub async fn open_if_any(globals: &GlobalOptions) -> Result<Option<Connection>, 
     // An agent on this computer is preferred even when it is busy.
     let is_here = matches!(candidates.first(), Some(Endpoint::Unix(_)));
     let head_start = if is_here { LOCAL_TIMEOUT } else { HEAD_START };
-    let mut found =
-        first_of(globals, &candidates, head_start, members, &is_meant, &mut attempts).await;
+    let wanted = WantedAgent { members, is_meant: &is_meant };
+    let mut found = first_of(globals, &candidates, head_start, wanted, &mut attempts).await;
     if found.is_none() {
         let listed = endpoints_from_drivers(globals, context.as_ref(), &candidates).await;
-        found = first_of(globals, &listed, HEAD_START, members, &is_meant, &mut attempts).await;
+        found = first_of(globals, &listed, HEAD_START, wanted, &mut attempts).await;
     }
     let connection = found.ok_or(ConnectError::AllUnreachable(attempts))?;
     let connection =
@@ -197,14 +197,14 @@ pub async fn reopen(globals: &GlobalOptions, lost: &Connection) -> Result<Connec
         status if status.cluster_id == *cluster_id => Ok(()),
         status => Err(format!("it belongs to another cluster, named {}", status.cluster)),
     };
+    let wanted = WantedAgent { members: context, is_meant: &is_meant };
     let mut attempts = Vec::new();
     // The one that answered last gets no head start: it may hang.
     let began = Instant::now();
-    let mut found =
-        first_of(globals, &known, ATTEMPT_DELAY, context, &is_meant, &mut attempts).await;
+    let mut found = first_of(globals, &known, ATTEMPT_DELAY, wanted, &mut attempts).await;
     if found.is_none() {
         let listed = endpoints_from_drivers(globals, context, &known).await;
-        found = first_of(globals, &listed, HEAD_START, context, &is_meant, &mut attempts).await;
+        found = first_of(globals, &listed, HEAD_START, wanted, &mut attempts).await;
     }
     // The same failures make the same error, whichever came first.
     attempts.sort_by_cached_key(|attempt| attempt.endpoint.to_string());
@@ -219,33 +219,33 @@ pub async fn reopen(globals: &GlobalOptions, lost: &Connection) -> Result<Connec
     Ok(connection)
 }
 
+/// Describes the agent that a search accepts.
+#[derive(Clone, Copy)]
+struct WantedAgent<'a> {
+    /// What this home knows about the members of the cluster.
+    members: Option<&'a Context>,
+    /// Rejects an agent that has responded. The error is for people.
+    is_meant: &'a (dyn Fn(&Connection) -> Result<(), String> + Sync),
+}
+
 /// Like [`race`], but asks for a sudo password only if no member is reachable without one.
 async fn first_of(
     globals: &GlobalOptions,
     endpoints: &[Endpoint],
     head_start: Duration,
-    members: Option<&Context>,
-    is_meant: impl Fn(&Connection) -> Result<(), String>,
+    wanted: WantedAgent<'_>,
     attempts: &mut Vec<FailedAttempt>,
 ) -> Option<Connection> {
     let mut failed = Vec::new();
-    let mut found = race(
-        &globals.without_sudo_prompt(),
-        endpoints,
-        head_start,
-        members,
-        &is_meant,
-        &mut failed,
-    )
-    .await;
+    let mut found =
+        race(&globals.without_sudo_prompt(), endpoints, head_start, wanted, &mut failed).await;
 
     // The operator should always be asked for the same login, and not for the one that happened to fail first.
     failed
         .sort_by_key(|attempt| endpoints.iter().position(|endpoint| *endpoint == attempt.endpoint));
     for attempt in failed {
         if found.is_none() && attempt.cause.needs_sudo_password && globals.sudo.has_prompt() {
-            found =
-                race(globals, &[attempt.endpoint], head_start, members, &is_meant, attempts).await;
+            found = race(globals, &[attempt.endpoint], head_start, wanted, attempts).await;
         } else {
             attempts.push(attempt);
         }
@@ -260,12 +260,14 @@ async fn race(
     globals: &GlobalOptions,
     endpoints: &[Endpoint],
     head_start: Duration,
-    members: Option<&Context>,
-    is_meant: impl Fn(&Connection) -> Result<(), String>,
+    wanted: WantedAgent<'_>,
     attempts: &mut Vec<FailedAttempt>,
 ) -> Option<Connection> {
-    let (mut waiting, mut tries) = (endpoints.iter(), FuturesUnordered::new());
-    let (mut last_resort, mut delay) = (None, head_start);
+    let WantedAgent { members, is_meant } = wanted;
+    let mut waiting = endpoints.iter();
+    let mut tries = FuturesUnordered::new();
+    let mut last_resort = None;
+    let mut delay = head_start;
     loop {
         if tries.len() < TRIED_AT_ONCE
             && let Some(endpoint) = waiting.next()
@@ -334,7 +336,8 @@ pub async fn open_excluding(
             Ok(())
         }
     };
-    first_of(globals, &known, HEAD_START, None, stays, &mut Vec::new()).await
+    let wanted = WantedAgent { members: None, is_meant: &stays };
+    first_of(globals, &known, HEAD_START, wanted, &mut Vec::new()).await
 }
 
 /// Another member than the one of `connection`, if another answers. The next commands try it first.

@@ -1,7 +1,4 @@
-//! Marks members as drained while they are removed together.
-//!
-//! A rule replaces the first of them at once. Without the mark, it could put that stand-in inside the second,
-//! where no member could ever remove it.
+//! Marks members as drained, so that they get neither new tasks nor stand-ins.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +11,21 @@ use serde_json::json;
 use crate::cli::operations::cluster_snapshot::{ClusterSnapshot, evicted};
 use crate::cli::operations::journal::operator;
 
+/// The change that marks `node` as drained.
+pub fn begin_drain(node: NodeId) -> DocumentChange {
+    let value = json!({"by": operator(), "at": wall_clock()});
+    DocumentChange::Set { path: format!("{DRAINED}.{node}"), value }
+}
+
+/// The change that removes the mark of [`begin_drain`].
+pub fn end_drain(node: NodeId) -> DocumentChange {
+    DocumentChange::Unset { path: format!("{DRAINED}.{node}") }
+}
+
+/// Keeps members drained while they are removed together.
+///
+/// A rule replaces the first of them at once. Without the mark, it could put that stand-in inside the second,
+/// where no member could ever remove it.
 pub(super) struct Cordon {
     client: ApiClient,
     /// The members that were not drained before.
@@ -39,25 +51,18 @@ impl Cordon {
         }
 
         let cordon = Self { client: client?.clone(), nodes };
-        let mark = json!({"by": operator(), "at": wall_clock()});
-        cordon
-            .write("drain the members that are being removed", |path| DocumentChange::Set {
-                path,
-                value: mark.clone(),
-            })
-            .await;
+        cordon.write("drain the members that are being removed", begin_drain).await;
         Some(cordon)
     }
 
     /// Removes the marks, so that a member whose removal has failed is used again.
     pub(super) async fn end(self) {
-        self.write("end the drain of the removed members", |path| DocumentChange::Unset { path })
-            .await;
+        self.write("end the drain of the removed members", end_drain).await;
     }
 
     /// A failure is only a warning, because a full disk must not keep the operator from destroying machines.
-    async fn write(&self, note: &str, change: impl Fn(String) -> DocumentChange) {
-        let changes = self.nodes.iter().map(|node| change(format!("{DRAINED}.{node}"))).collect();
+    async fn write(&self, note: &str, change: fn(NodeId) -> DocumentChange) {
+        let changes = self.nodes.iter().copied().map(change).collect();
         if let Err(error) =
             self.client.write(&WriteRequest { note: note.to_owned(), changes }).await
         {

@@ -13,7 +13,7 @@ use raptor_machines::needs::modules_of;
 use raptor_model::pool::POOL;
 use raptor_model::{NodeId, Plan, PlanAction, ProblemKind};
 use raptor_planner::machines::GuestKind;
-use raptor_planner::machines::keep::{INNER_COMPUTE_TYPE, KeepPlan, Layout, plan_keep};
+use raptor_planner::machines::keep::{INNER_COMPUTE_TYPE, KeepPlan, Nesting, plan_keep};
 use raptor_planner::machines::spawn::SpawnRequest;
 use raptor_sys::clock::wall_clock;
 use serde_json::{Value, json};
@@ -49,24 +49,24 @@ pub async fn spawn_and_keep(
     mut interrupt: Interrupt,
 ) -> CommandResult<'_> {
     let known = &addition.known;
-    let layout = if request.compute_type == POOL {
+    let nesting = if request.compute_type == POOL {
         pool::spawn::check(known, &request)?;
         if request.name.is_some() {
             return Err(CliError::usage(
                 "with --keep, the rule names the spare hosts; leave out --name",
             ));
         }
-        Layout::SideBySide
+        Nesting::SideBySide
     } else {
-        choose_layout(globals, known, &request, min).await?
+        choose_nesting(globals, known, &request, min).await?
     };
-    let keep = plan_keep(&request, min, layout, &known.world, &known.config.rules);
+    let keep = plan_keep(&request, min, nesting, &known.world, &known.config.rules);
     let mut keep = keep.map_err(|error| user(&error))?;
     if request.compute_type == POOL {
         // Only members take spare hosts over, so the rule creates all machines.
         keep.count = 0;
     }
-    if layout == Layout::InsideFirst {
+    if nesting == Nesting::InsideFirst {
         if keep.count == 0 && !has_docker_host(known).await {
             keep.count = 1;
         }
@@ -78,7 +78,7 @@ pub async fn spawn_and_keep(
     }
 
     let known = &addition.known;
-    let image = if layout.is_nested() {
+    let image = if nesting.is_nested() {
         Some(GuestImage::choose(globals, known, &request).await?)
     } else {
         None
@@ -137,40 +137,40 @@ pub async fn spawn_and_keep(
 
 /// Members replace machines, but they cannot reach this computer's Docker or Vagrant from inside its guests. The
 /// first machine then hosts the others.
-async fn choose_layout(
+async fn choose_nesting(
     globals: &GlobalOptions,
     ClusterSnapshot { config, modules, world, .. }: &ClusterSnapshot,
     SpawnRequest { compute_type, server_type, count, .. }: &SpawnRequest,
     min: u32,
-) -> Result<Layout, CliError> {
+) -> Result<Nesting, CliError> {
     let is_guest = |node: &NodeId| {
         let mut records = world.machines.values();
         records
             .any(|record| record.node == Some(*node) && makes_guests(config, &record.compute_type))
     };
     let installed = modules_of(config, modules, server_type);
-    let layout = if installed.iter().any(|module| module.manifest.name == DOCKER_MODULE) {
-        Layout::InsideDockerHost
+    let nesting = if installed.iter().any(|module| module.manifest.name == DOCKER_MODULE) {
+        Nesting::InsideDockerHost
     } else if makes_guests(config, compute_type) && world.members.keys().all(is_guest) {
-        Layout::InsideFirst
+        Nesting::InsideFirst
     } else {
-        Layout::SideBySide
+        Nesting::SideBySide
     };
 
-    let count_max = if layout.is_nested() { 1 } else { min };
+    let count_max = if nesting.is_nested() { 1 } else { min };
     if *count > count_max as usize {
         let error =
             CliError::usage(format!("with --keep {min}, --count can be at most {count_max}"));
         return Err(error.with_hint("leave out --count: the rule creates what is missing"));
     }
 
-    let inner_type = match layout {
-        Layout::SideBySide => return Ok(layout),
-        Layout::InsideDockerHost => &config.default_server_type,
-        Layout::InsideFirst => server_type,
+    let inner_type = match nesting {
+        Nesting::SideBySide => return Ok(nesting),
+        Nesting::InsideDockerHost => &config.default_server_type,
+        Nesting::InsideFirst => server_type,
     };
     needs::check_pair(globals, (config, modules), (INNER_COMPUTE_TYPE, inner_type)).await?;
-    Ok(layout)
+    Ok(nesting)
 }
 
 fn makes_guests(config: &Config, compute_type: &str) -> bool {

@@ -70,11 +70,11 @@ impl Report for Plan {
 
 /// A plan that is only a list of sentences.
 #[derive(Debug, Serialize)]
-pub struct Steps {
+pub struct TextPlan {
     pub steps: Vec<String>,
 }
 
-impl Report for Steps {
+impl Report for TextPlan {
     fn text(&self, text: &mut Text) {
         for step in &self.steps {
             text.line(step);

@@ -7,7 +7,7 @@ pub mod cluster_snapshot;
 pub mod compute_types;
 pub mod confirm;
 pub mod copy_archive;
-mod cordon;
+pub mod cordon;
 mod disk_checks;
 pub mod doctor;
 pub mod evacuation;

@@ -541,7 +541,7 @@ pub async fn uninstall_remains(
 
     let found = without_repeated_hosts(found);
     let text = uninstall_steps(&found, &name);
-    let plan = machines::Steps { steps: text.lines().map(str::to_owned).collect() };
+    let plan = machines::TextPlan { steps: text.lines().map(str::to_owned).collect() };
     Ok(Outcome::change(plan, async move {
         globals.note(&format!("no member answers\n{}", text.trim_end()));
         confirm(globals, &format!("run these {} steps", text.lines().count())).await?;

@@ -33,7 +33,7 @@ pub fn ask_for_all() -> Result<SudoAuth, CliError> {
     Ok(SudoAuth::with_password(password))
 }
 
-/// Asks nobody if there is no terminal.
+/// Returns a [`SudoAuth`] that prompts for the password when a host needs one, if there is a terminal.
 pub fn ask_when_needed() -> SudoAuth {
     if std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
         SudoAuth::with_prompt(prompt)

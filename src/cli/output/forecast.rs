@@ -84,5 +84,9 @@ fn volume_line(forecast: &VolumeForecast) -> String {
     };
     let place = if copy.is_backup { "at the backup target" } else { "on" };
     let age = format_duration(wall_clock().since(copy.copied_at));
-    format!("{volume} {outcome}; the copy {place} {} is {age} old", copy.holder)
+    let line = format!("{volume} {outcome}; the copy {place} {} is {age} old", copy.holder);
+    match &forecast.obstacle {
+        Some(obstacle) => format!("{line}, but {obstacle}"),
+        None => line,
+    }
 }

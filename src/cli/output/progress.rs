@@ -33,7 +33,7 @@ const PLAIN_WAIT_DELAY: Duration = Duration::from_secs(5);
 /// True while a stage or a question shows what the command waits for.
 static IS_EXPLAINED: AtomicBool = AtomicBool::new(false);
 
-/// The live display, while there is one.
+/// The progress bars that are on the terminal now. A prompt must hide them.
 static SCREEN: Mutex<Option<MultiProgress>> = Mutex::new(None);
 
 /// Runs `ask` while nothing else draws on the terminal.

@@ -9,7 +9,7 @@ const TUN_DEVICE: &str = "--device=/dev/net/tun";
 /// The mesh's addresses are IPv6. A program reaches its own member's address only if loopback has IPv6 too.
 const ENABLE_IPV6: &str = "--sysctl=net.ipv6.conf.all.disable_ipv6=0";
 
-/// They concern only the container's own network.
+/// The options that the mesh's interface needs. They grant no rights outside the container's network.
 const NETWORK: [&str; 3] = ["--cap-add=NET_ADMIN", TUN_DEVICE, ENABLE_IPV6];
 
 /// An engine that is itself in a container often lacks `SYS_RESOURCE`, and so cannot grant `--privileged`.

@@ -582,7 +582,8 @@ impl MachineExecutor {
 }
 
 fn of_another_home(machine_home: &Path) -> anyhow::Error {
-    let error = anyhow!("its folder {} belongs to another home", machine_home.display());
+    let error =
+        anyhow!("the machine's directory {} belongs to another home", machine_home.display());
     error
         .context("destroy it")
         .with_hint("run the command with the home that has created the machine")

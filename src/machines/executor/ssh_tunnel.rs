@@ -140,7 +140,7 @@ trait SessionOpener: Send + Sync {
 struct Login {
     host: Arc<dyn Host>,
     sudo: bool,
-    /// The session for the first connection.
+    /// The session that was opened during the login. The first connection takes it instead of opening another.
     first: Mutex<Option<Result<BoxedStream, SshCause>>>,
 }
 

@@ -22,7 +22,7 @@ pub struct KeepPlan {
 
 /// Where the machines of the rule run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Layout {
+pub enum Nesting {
     /// All machines are like those of the request.
     SideBySide,
     /// The requested server type has Docker. Containers of the default server type run inside the first machine,
@@ -32,7 +32,7 @@ pub enum Layout {
     InsideFirst,
 }
 
-impl Layout {
+impl Nesting {
     pub fn is_nested(self) -> bool {
         self != Self::SideBySide
     }
@@ -45,7 +45,7 @@ impl Layout {
 pub fn plan_keep(
     request: &SpawnRequest,
     min: u32,
-    layout: Layout,
+    nesting: Nesting,
     cluster: &ClusterState,
     rules: &ScalingRules,
 ) -> Result<KeepPlan, SelectorError> {
@@ -54,12 +54,12 @@ pub fn plan_keep(
         labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mut rule =
         ScalingRule { min, role: *role, note: NOTE.to_owned(), ..ScalingRule::default() };
-    if layout.is_nested() {
+    if nesting.is_nested() {
         rule.compute_types.push(INNER_COMPUTE_TYPE.to_owned());
     } else {
         terms.push(format!("compute_type={compute_type}"));
     }
-    if layout != Layout::InsideDockerHost {
+    if nesting != Nesting::InsideDockerHost {
         terms.push(format!("server_type={server_type}"));
     }
     if !terms.is_empty() {
@@ -72,7 +72,7 @@ pub fn plan_keep(
             && record.role == *role
             && labels.iter().all(|(key, value)| record.labels.get(key) == Some(value))
     };
-    let is_counted = layout.is_nested() || request.count > 1;
+    let is_counted = nesting.is_nested() || request.count > 1;
     let own = if is_counted { request.count } else { usize::try_from(min).unwrap_or(usize::MAX) };
     let mut alike = cluster.machines.values().filter(is_alike);
     let count = match &request.name {

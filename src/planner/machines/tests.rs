@@ -10,7 +10,7 @@ use raptor_model::{
 };
 
 use crate::machines::cluster_state::{ADOPTED, Checked, ClusterState, KnownMember};
-use crate::machines::keep::{Layout, plan_keep};
+use crate::machines::keep::{Nesting, plan_keep};
 use crate::machines::remove::{DestroyRequest, PruneRequest, plan_destroy, plan_evict, plan_prune};
 use crate::machines::spawn::{SlaveRequest, SlaveTarget, SpawnRequest, plan_slave, plan_spawn};
 
@@ -454,20 +454,20 @@ fn destroy_names_data_that_exists_nowhere_else() {
 fn keep_creates_only_what_is_missing_and_spares_the_rules_of_others() {
     let request = SpawnRequest { count: 1, ..spawn_request() };
     let (empty, mut rules) = (ClusterState::default(), ScalingRules::new());
-    let first = plan_keep(&request, 3, Layout::SideBySide, &empty, &rules).unwrap();
+    let first = plan_keep(&request, 3, Nesting::SideBySide, &empty, &rules).unwrap();
     assert_eq!((first.name.as_str(), first.count, first.rule.max), ("default", 3, None));
     assert_eq!(first.rule.select.to_string(), "compute_type=local,server_type=headless");
-    let nested = plan_keep(&request, 3, Layout::InsideDockerHost, &empty, &rules).unwrap();
+    let nested = plan_keep(&request, 3, Nesting::InsideDockerHost, &empty, &rules).unwrap();
     assert_eq!((nested.count, nested.rule.sources("local")), (1, vec!["docker"]));
     assert!(nested.rule.select.is_empty());
 
     let one = Story::founded().member(1, "a", Status::Alive, DAY).machine(1, "a", "local").0;
     rules.insert(first.name, first.rule);
-    let again = plan_keep(&request, 5, Layout::SideBySide, &one, &rules).unwrap();
+    let again = plan_keep(&request, 5, Nesting::SideBySide, &one, &rules).unwrap();
     assert_eq!((again.name.as_str(), again.count, again.rule.min), ("default", 4, 5));
-    assert_eq!(plan_keep(&request, 3, Layout::InsideDockerHost, &one, &rules).unwrap().count, 0);
+    assert_eq!(plan_keep(&request, 3, Nesting::InsideDockerHost, &one, &rules).unwrap().count, 0);
     let brief = SpawnRequest { ttl_ms: Some(1), ..request.clone() };
-    assert_eq!(plan_keep(&brief, 5, Layout::SideBySide, &one, &rules).unwrap().name, "keep-1");
+    assert_eq!(plan_keep(&brief, 5, Nesting::SideBySide, &one, &rules).unwrap().name, "keep-1");
     rules.insert("default".to_owned(), ScalingRule::default());
-    assert_eq!(plan_keep(&request, 3, Layout::SideBySide, &one, &rules).unwrap().name, "keep-1");
+    assert_eq!(plan_keep(&request, 3, Nesting::SideBySide, &one, &rules).unwrap().name, "keep-1");
 }

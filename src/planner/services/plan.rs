@@ -2,6 +2,7 @@
 //!
 //! Nothing of a plan is remembered: after a crash the next plan continues from the tasks that are there.
 
+mod drain;
 mod dry_run;
 mod failure;
 mod fetches;
@@ -13,6 +14,7 @@ mod placement;
 mod relocations;
 mod rollout;
 mod spares;
+mod stand_ins;
 mod standbys;
 mod view;
 
@@ -26,6 +28,7 @@ use crate::services::plan::fetches::FetchGate;
 use crate::services::plan::placement::{Placer, replicas};
 use crate::services::plan::rollout::{Rollout, retire};
 
+pub use drain::immovable_services;
 pub use dry_run::dry_run;
 pub use moves::{DataMove, MovePlan, MovePlanner};
 pub use one_off::place_one_off;
@@ -130,6 +133,7 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     if !changed_runs.is_empty() {
         view.to_mut().job_runs.extend(changed_runs.clone());
     }
+    stand_ins::note_image_volumes(&mut view, members);
     let ended_moves = relocations::ended(&view, members);
     for service in ended_moves.keys() {
         view.to_mut().moves.remove(service);

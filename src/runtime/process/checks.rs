@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 use crate::health::{HealthSchedule, accepts, answers_http, monitor, monitor_ports, until_ready};
 use crate::process::folder::TaskFolder;
-use crate::process::plugin::Verb;
+use crate::process::plugin::PluginAction;
 use crate::process::program;
 use crate::process::user::{User, run_as, sees};
 
@@ -113,7 +113,7 @@ impl Checks {
             &self.spec,
             &self.ports,
             user.as_ref(),
-            Verb::Exec,
+            PluginAction::Exec,
             argv,
         );
         let Ok(command) = command else { return false };

@@ -35,7 +35,7 @@ use tokio::time::{Instant, sleep};
 use crate::error::TaskError;
 use crate::process::folder::listen_for_changes;
 use crate::process::logs::send_lines;
-use crate::process::plugin::Verb;
+use crate::process::plugin::PluginAction;
 use crate::process::user::{User, run_as};
 use crate::{LOG_QUEUE, TaskCause, TaskRuntime};
 
@@ -260,7 +260,7 @@ pub fn exec(folder: &Path, argv: &[String]) -> io::Error {
             if spec.service.plugin.is_some() { plugin::pass_own_binary(&mut argv)? } else { None };
         let ports = folder.state().ports;
         let mut command =
-            program::command(&folder, &spec, &ports, user.as_ref(), Verb::Exec, &argv)?;
+            program::command(&folder, &spec, &ports, user.as_ref(), PluginAction::Exec, &argv)?;
         command.envs(std::env::var_os("TERM").map(|term| ("TERM", term)));
         run_as(user.as_ref(), || Err(command.exec()))
     };

@@ -25,7 +25,7 @@ const PLUGINS_MAX: usize = 32;
 
 /// Why a command is started. This is the plug-in's first argument.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Verb {
+pub(super) enum PluginAction {
     /// The service's own command.
     Run,
     /// A health check, a lifecycle command or `service exec`.
@@ -67,15 +67,15 @@ pub(super) fn wrap(
     folder: &TaskFolder,
     spec: &TaskSpec,
     name: &Name,
-    verb: Verb,
+    action: PluginAction,
     argv: Vec<String>,
     environment: &mut BTreeMap<String, String>,
 ) -> io::Result<Vec<String>> {
-    let verb = match verb {
-        Verb::Run => "run",
-        Verb::Exec => "exec",
+    let action = match action {
+        PluginAction::Run => "run",
+        PluginAction::Exec => "exec",
     };
-    let mut wrapped = vec![find(folder.home(), name)?.display().to_string(), verb.to_owned()];
+    let mut wrapped = vec![find(folder.home(), name)?.display().to_string(), action.to_owned()];
 
     // With `PATH: node_modules/.bin`, the task could plant a program that the plug-in runs outside its sandbox.
     let loader_settings: Vec<String> = environment

@@ -17,7 +17,7 @@ use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
 use crate::process::folder::{ProgramRecord, TaskFolder, secret_variables};
-use crate::process::plugin::{self, Verb};
+use crate::process::plugin::{self, PluginAction};
 use crate::process::user::{User, run_as, sees};
 
 /// Names the task's folder in the environment of its program, so that a new supervisor finds the program.
@@ -90,13 +90,13 @@ pub(super) fn command(
     spec: &TaskSpec,
     ports: &BTreeMap<u16, u16>,
     user: Option<&User>,
-    verb: Verb,
+    action: PluginAction,
     argv: &[String],
 ) -> io::Result<std::process::Command> {
     let mut argv: Vec<String> = argv.iter().map(|word| with_ports(word, spec, ports)).collect();
     let mut environment = environment(folder, spec, ports)?;
     if let Some(name) = &spec.service.plugin {
-        argv = plugin::wrap(folder, spec, name, verb, argv, &mut environment)?;
+        argv = plugin::wrap(folder, spec, name, action, argv, &mut environment)?;
     }
 
     let (program, arguments) = argv.split_first().ok_or_else(|| {
@@ -126,7 +126,7 @@ impl Program {
         let words = spec.service.entrypoint.iter().chain(&spec.service.command);
         let argv: Vec<String> = words.flatten().cloned().collect();
         let mut command =
-            Command::from(command(folder, spec, ports, user.as_ref(), Verb::Run, &argv)?);
+            Command::from(command(folder, spec, ports, user.as_ref(), PluginAction::Run, &argv)?);
         command.stdin(Stdio::null());
         command.stdout(output(folder, "stdout")?).stderr(output(folder, "stderr")?);
         let child = run_as(user.as_ref(), || command.process_group(0).spawn())?;
@@ -179,7 +179,7 @@ impl Program {
         }
     }
 
-    /// Sandboxes such as bubblewrap do not pass signals on to their command.
+    /// Sends `signal` to the whole process group, because sandboxes such as bubblewrap do not forward signals.
     pub(super) fn signal_group(&self, signal: Signal) {
         if !self.is_id_reused()
             && let Some(group) = ProcessGroup::led_by(self.record.pid)
@@ -294,7 +294,7 @@ mod tests {
         let ports = BTreeMap::from([(80, 40_001), (8080, 40_002)]);
         let folder = TaskFolder::new("/tasks/x");
         let argv = spec.service.command.clone().unwrap();
-        let command = command(&folder, &spec, &ports, None, Verb::Run, &argv).unwrap();
+        let command = command(&folder, &spec, &ports, None, PluginAction::Run, &argv).unwrap();
         let arguments: Vec<_> = command.get_args().collect();
         assert_eq!(arguments, ["--listen=:40002,:40002,:40001"]);
         let variables = environment(&folder, &spec, &ports).unwrap();

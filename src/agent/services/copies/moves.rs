@@ -17,7 +17,9 @@ use raptor_model::time::millis;
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecord, AppRecords, EventKind, TaskPhase};
 use raptor_planner::services::copies::volume_groups;
-use raptor_planner::services::plan::{DataMove, MovePlan, MovePlanner, with_load};
+use raptor_planner::services::plan::{
+    DataMove, MovePlan, MovePlanner, immovable_services, with_load,
+};
 use raptor_planner::services::volumes::{AppVolume, data_name, project_volume};
 use raptor_planner::services::{AppView, Traffic};
 use raptor_snapshots::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot};
@@ -65,7 +67,7 @@ impl AppsHandle {
         for (name, record) in apps {
             let is_concerned = match request {
                 PlanMoves::Service { app, .. } => app == name,
-                PlanMoves::Drain { source } | PlanMoves::Evacuate { source, .. } => {
+                PlanMoves::Drain { source, .. } | PlanMoves::Evacuate { source, .. } => {
                     record.volumes.values().any(|owner| owner == source)
                 }
             };
@@ -97,10 +99,15 @@ impl AppsHandle {
                 PlanMoves::Service { service, target, .. } => {
                     planner.move_service(service, *target, &mut plan);
                 }
-                PlanMoves::Drain { source } | PlanMoves::Evacuate { source, .. } => {
+                PlanMoves::Drain { source, .. } | PlanMoves::Evacuate { source, .. } => {
                     planner.drain(*source, &mut plan);
                 }
             }
+        }
+
+        if let PlanMoves::Drain { source, leaves_data } = request {
+            let moves = if *leaves_data { &[] } else { plan.moves.as_slice() };
+            plan.immovable = immovable_services(views.clone(), members.clone(), *source, moves);
         }
         Ok(plan)
     }

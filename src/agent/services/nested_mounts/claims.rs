@@ -39,6 +39,8 @@ pub(super) struct PathDependency {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum PinObstacle {
     AgentIsNotRoot,
+    /// A plug-in resolves the path again for each command that it runs.
+    RuntimePlugin,
     /// The engine mounts the `device` of a volume by itself.
     VolumeDevice,
     /// The source leads through a link, which the next pin could not tell from a planted link.
@@ -143,6 +145,11 @@ impl fmt::Display for MountConflict {
                 formatter,
                 "; only an agent that runs as root can prevent that: mount {directory} itself with `:ro`, or \
                  mount only one of the two"
+            ),
+            Some(PinObstacle::RuntimePlugin) => write!(
+                formatter,
+                "; raptor cannot prevent that for a runtime plug-in: mount {directory} itself in the sandbox, or \
+                 use separate directories"
             ),
             Some(PinObstacle::VolumeDevice) => {
                 write!(formatter, ": mount {source} by its path instead of a volume")

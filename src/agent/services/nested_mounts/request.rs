@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 
 use raptor_machines::config::Home;
 use raptor_model::manifest::location;
-use raptor_model::nested_mounts::{is_system_directory, source_path, writable_paths};
+use raptor_model::nested_mounts::{
+    is_system_directory, source_path, writable_paths, writable_paths_of_app,
+};
 use raptor_model::service::{Mount, MountSource, Runtime};
 use raptor_model::{AppSpec, TaskId};
 use raptor_planner::services::volumes::project_volume;
@@ -37,7 +39,7 @@ pub(crate) struct ClaimRequest {
     pub(crate) may_pin: bool,
     /// See [`raptor_runtime::TaskRuntime::is_read_only_recursive`].
     pub(crate) is_read_only_recursive: bool,
-    /// This is empty for a process, which follows links with its own rights.
+    /// This is empty for a process without a runtime plug-in, which follows links with its own rights.
     mounts: Vec<SharedMount>,
     written: Vec<String>,
     /// The paths that any service of the task's revision writes. Those services may start later.
@@ -57,12 +59,14 @@ impl ClaimRequest {
         let is_container = service.runtime != Runtime::Process;
 
         let mut mounts = Vec::new();
-        if is_container {
-            for mount in &service.mounts {
-                for source in source_path(app, mount).into_iter().chain(overlay_layers(app, mount))
-                {
-                    mounts.push(SharedMount { source: source.to_owned(), spec: mount.clone() });
-                }
+        for mount in &service.mounts {
+            // The volume of a process is a directory in the member's home, whatever its `device` says.
+            let is_mounted_by_plugin = service.plugin.is_some() && mount.volume().is_none();
+            if !is_container && !is_mounted_by_plugin {
+                continue;
+            }
+            for source in source_path(app, mount).into_iter().chain(overlay_layers(app, mount)) {
+                mounts.push(SharedMount { source: source.to_owned(), spec: mount.clone() });
             }
         }
         let written = writable_paths(app, service);
@@ -79,11 +83,7 @@ impl ClaimRequest {
             is_read_only_recursive: false,
             mounts,
             written,
-            written_by_app: app
-                .services
-                .values()
-                .flat_map(|other| writable_paths(app, other))
-                .collect(),
+            written_by_app: writable_paths_of_app(app),
         })
     }
 
@@ -184,7 +184,9 @@ impl ClaimRequest {
     }
 
     fn obstacle(&self, mount: &SharedMount) -> Option<PinObstacle> {
-        if !self.is_root {
+        if !self.is_container {
+            Some(PinObstacle::RuntimePlugin)
+        } else if !self.is_root {
             Some(PinObstacle::AgentIsNotRoot)
         } else if matches!(mount.spec.source, MountSource::Volume { .. }) {
             Some(PinObstacle::VolumeDevice)
@@ -196,7 +198,10 @@ impl ClaimRequest {
     /// Whether `mount` is read-only, but the file systems below its source are not.
     fn leaves_submounts_writable(&self, mount: &Mount) -> bool {
         let mode = mount.options.iter().find_map(|option| option.strip_prefix("bind-recursive="));
-        mount.read_only && mode.map_or(!self.is_read_only_recursive, |mode| mode == "writable")
+        // `docs/runtimes.md` requires the read-only mounts of a plug-in to be recursive.
+        self.is_container
+            && mount.read_only
+            && mode.map_or(!self.is_read_only_recursive, |mode| mode == "writable")
     }
 
     fn resolve(&self, source: &str, known: &TaskDirectories) -> io::Result<ResolvedPath> {

@@ -1,6 +1,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
+use raptor_model::service::Runtime;
 use raptor_runtime::RuntimeKind;
 use raptor_sys::mount_table::MountTable;
 use serde_json::{Value, json};
@@ -43,12 +44,18 @@ impl Host {
     }
 
     /// Claims `mounts` for a task of `APP.SERVICE`. Returns the paths to pin, or why the task must not start.
+    /// A service with the name `sandbox` uses a runtime plug-in.
     fn start(&self, service: &str, mounts: &[&str]) -> Result<Vec<String>, String> {
         let task = task_of(service);
         let mounts: Vec<Value> = mounts.iter().map(|text| self.mount(text)).collect();
         let device = self.root.path().join("data/sub");
+        let mut spec = json!({"mounts": mounts});
+        if task.service() == "sandbox" {
+            spec["runtime"] = json!(Runtime::Process);
+            spec["plugin"] = json!("jail");
+        }
         let app = json!({
-            "services": {task.service(): {"mounts": mounts}},
+            "services": {task.service(): spec},
             "volumes": {
                 "bound": {"driver_options": {"o": "bind", "device": device}},
                 "layered": {"driver_options": {"o": format!("lowerdir=/usr:{}", device.display())}},
@@ -152,6 +159,20 @@ fn mount_that_cannot_be_pinned_never_runs_beside_its_writer() {
         host.stop("files.writer");
         assert_eq!(host.start("shop.reader", &[inner]), Ok(Vec::new()));
         host.assert_rejected("files.writer", &["data"], remedy);
+    }
+}
+
+#[test]
+fn sandbox_never_runs_beside_a_writer_above_its_mount() {
+    for writer in ["files.writer", "files.sandbox"] {
+        let host = Host::new();
+        host.start(writer, &["data"]).unwrap();
+        host.assert_rejected("shop.sandbox", &["data/sub"], "runtime plug-in");
+
+        host.stop(writer);
+        assert_eq!(host.start("shop.sandbox", &["data/sub:ro"]), Ok(Vec::new()));
+        host.assert_rejected(writer, &["alias"], "runtime plug-in");
+        host.start(writer, &["data:ro", "database"]).unwrap();
     }
 }
 

@@ -72,10 +72,7 @@ pub async fn run(
         return Ok(unchanged());
     }
 
-    // This computer needs the login timeout before it can read the document.
-    if let [FieldChange::Set { path, .. } | FieldChange::SetExact { path, .. }] = changes.as_slice()
-        && path.keys() == ["ssh", "connect_timeout_ms"]
-    {
+    if changes.iter().all(is_needed_to_connect) {
         return write_file(
             globals,
             &configuration::file_text(globals)?,
@@ -85,6 +82,16 @@ pub async fn run(
         );
     }
     with(globals, ConfigSource::open(globals).await?, changes, note)
+}
+
+/// Whether `change` sets a value that this computer needs before it can read the cluster's document.
+fn is_needed_to_connect(change: &FieldChange) -> bool {
+    match change {
+        FieldChange::Set { path, .. } | FieldChange::SetExact { path, .. } => {
+            path.keys() == ["ssh", "connect_timeout_ms"]
+        }
+        FieldChange::Unset { .. } => false,
+    }
 }
 
 /// Like [`run`], with `sources` opened by the caller.

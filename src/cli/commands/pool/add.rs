@@ -16,7 +16,7 @@ use raptor_model::pool::{MacAddress, SPARE_HOSTS_MAX, SpareHost, SpareState, spa
 use raptor_sys::clock::wall_clock;
 use serde_json::json;
 
-use crate::cli::commands::pool::{NOT_VISITED, Steps};
+use crate::cli::commands::pool::{NOT_VISITED, TextPlan};
 use crate::cli::commands::slave::{absolute_key_file, read_inventory};
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
@@ -97,7 +97,7 @@ pub(super) async fn run<'g>(
     let steps = candidates.values().map(|candidate| {
         format!("authorise the pool's SSH key for {}", candidate.host.destination)
     });
-    Ok(Outcome::change(Steps { steps: steps.collect() }, async move {
+    Ok(Outcome::change(TextPlan { steps: steps.collect() }, async move {
         let key = pool.change_key(&ChangePoolKey::Create).await?;
         let mut results = Vec::new();
         for (name, candidate) in candidates {

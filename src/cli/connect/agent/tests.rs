@@ -101,7 +101,8 @@ async fn endpoint_that_hangs_does_not_hold_up_the_next() {
     serve(&alive, &genesis("lab"));
     let (globals, known) = (globals(home.path(), &[]), [unix(&hung), unix(&alive)]);
     let mut attempts = Vec::new();
-    let found = first_of(&globals, &known, Duration::ZERO, None, |_| Ok(()), &mut attempts).await;
+    let wanted = WantedAgent { members: None, is_meant: &|_| Ok(()) };
+    let found = first_of(&globals, &known, Duration::ZERO, wanted, &mut attempts).await;
     assert_eq!(found.unwrap().endpoint, unix(&alive));
     assert!(attempts.is_empty(), "it waited for a timeout: {attempts:?}");
 }

@@ -22,6 +22,9 @@ pub struct DataMoves {
     /// By `APP/SERVICE`, why its data cannot move.
     #[serde(skip)]
     pub staying: BTreeMap<String, String>,
+    /// By `APP/SERVICE`, why a service without data cannot leave a drained member.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub immovable: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -47,7 +50,11 @@ impl DataMoves {
             };
             SizedMove { size_bytes: plan.volumes.iter().map(size).sum(), plan, moved: None }
         };
-        Ok(Self { moves: plan.moves.into_iter().map(sized).collect(), staying: plan.staying })
+        Ok(Self {
+            moves: plan.moves.into_iter().map(sized).collect(),
+            staying: plan.staying,
+            immovable: plan.immovable,
+        })
     }
 }
 

@@ -80,7 +80,7 @@ pub struct Capacity {
     pub guest_memory_bytes: u64,
     /// Whether some of the member's drivers have not responded yet.
     pub is_checking_drivers: bool,
-    /// The compute types that make containers here, while the member's owner has not agreed to privileged ones.
+    /// The compute types whose containers must not be privileged on this member, because its owner has not agreed.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unprivileged_types: BTreeSet<String>,
     /// The state of each spare host that no machine uses.

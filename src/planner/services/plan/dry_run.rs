@@ -1,17 +1,18 @@
 //! All steps that lead to the end of an update, if nothing fails: what `--dry-run` shows.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_model::NodeId;
 
 use crate::services::plan::view::{AppView, ProgramState, TaskState, TaskView, Traffic};
-use crate::services::plan::{MemberViews, ServicePlan, Step, plan};
+use crate::services::plan::{MemberViews, ServicePlan, Step, plan, plan_all};
 
 /// Longer than any new task is watched.
 const LONG: Duration = Duration::from_secs(86_400);
 
 /// Most rounds. An app with a thousand tasks takes a few thousand.
-pub(super) const ROUNDS_MAX: usize = 10_000;
+const ROUNDS_MAX: usize = 10_000;
 
 /// The steps in their order. Each new task is ready at once.
 pub fn dry_run(mut view: AppView, members: &MemberViews) -> Vec<Step> {
@@ -27,8 +28,27 @@ pub fn dry_run(mut view: AppView, members: &MemberViews) -> Vec<Step> {
     steps
 }
 
+/// Changes `views` as if the planner had run until it has nothing left to do. Returns the last plan of each app.
+pub(super) fn settle(
+    views: &mut BTreeMap<String, AppView>,
+    members: &MemberViews,
+) -> BTreeMap<String, ServicePlan> {
+    let mut plans = BTreeMap::new();
+    for _ in 0..ROUNDS_MAX {
+        plans = plan_all(views, members);
+        let mut has_changed = false;
+        for (app, view) in views.iter_mut() {
+            has_changed |= assume_success(view, &plans[app]);
+        }
+        if !has_changed {
+            break;
+        }
+    }
+    plans
+}
+
 /// Changes `view` as if all steps of `plan` had succeeded. Returns `false` if there was nothing left to do.
-pub(super) fn assume_success(view: &mut AppView, plan: &ServicePlan) -> bool {
+fn assume_success(view: &mut AppView, plan: &ServicePlan) -> bool {
     view.job_runs.extend(plan.job_runs.clone());
     view.volumes.extend(plan.volumes.clone());
     for step in &plan.steps {

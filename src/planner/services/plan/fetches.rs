@@ -1,7 +1,7 @@
 //! Keeps a task running until the member of its successor has the image and the files (decision 49).
 //!
 //! A successor that starts first fetches them by itself. Every part of a plan that stops something *before* its
-//! successor starts must pass the [`FetchGate`].
+//! successor starts must pass the [`FetchGate`]. So must a start on a stand-in; see [`super::stand_ins`].
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::services::plan::placement::{MemberViews, Placer};
 use crate::services::plan::view::{AppView, FetchState, JobKind, ServiceTarget, TaskView};
 use crate::services::plan::{ServicePlan, Step, Waiting, is_met};
 
-/// A task that starts after others have stopped.
+/// A task that has not been started yet.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Successor<'a> {
     pub(super) service: &'a str,
@@ -55,6 +55,18 @@ impl<'a> FetchGate<'a> {
             }
         }
         is_fetched
+    }
+
+    /// Returns false while a stand-in has not reported whether the image of `task` has volumes.
+    pub(super) fn may_start(&mut self, task: Successor<'a>) -> bool {
+        let has_image = self.view.service(task.service).is_some_and(|target| target.needs_docker);
+        let member = self.members.get(&task.node);
+        if !has_image
+            || member.is_none_or(|member| self.view.allows_data(task.service, task.node, member))
+        {
+            return true;
+        }
+        self.require(task.service, task)
     }
 
     /// Returns false while a takeover must not start its first task, which stops all of Compose's containers.

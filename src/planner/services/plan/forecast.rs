@@ -7,8 +7,9 @@ use raptor_model::{AppRecord, AppRecords, Name, NodeId, Role, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::services::copies::{latest_copy, volume_groups};
-use crate::services::plan::dry_run::{ROUNDS_MAX, assume_success};
-use crate::services::plan::{AppView, MemberViews, ServicePlan, plan_all};
+use crate::services::plan::dry_run::settle;
+use crate::services::plan::placement::able_members;
+use crate::services::plan::{AppView, MemberViews, ServicePlan};
 use crate::services::volumes::{app_data, data_name};
 
 /// The cluster as the coordinator sees it, and the members that are assumed to die.
@@ -55,6 +56,9 @@ pub struct VolumeForecast {
     pub copy: Option<SurvivingCopy>,
     /// The member that takes over by itself. Without one, the volume waits for `raptor volume recover`.
     pub fails_over_to: Option<Name>,
+    /// Why a recovery alone would not bring the volume's services back. This is for people.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,22 +122,22 @@ impl Outage<'_> {
             member.is_alive &= !self.dead.contains(node);
         }
 
-        let mut plans = BTreeMap::new();
         if !members.values().any(|member| member.is_alive && member.role == Role::Full) {
-            return plans;
+            return BTreeMap::new();
         }
+        settle(views, &members)
+    }
 
-        for _ in 0..ROUNDS_MAX {
-            plans = plan_all(views, &members);
-            let mut has_changed = false;
-            for (app, view) in views.iter_mut() {
-                has_changed |= assume_success(view, &plans[app]);
-            }
-            if !has_changed {
-                break;
-            }
-        }
-        plans
+    /// Why no survivor could run one of the `services` of `app`.
+    fn recovery_obstacle(&self, app: &str, services: &[String]) -> Option<String> {
+        let view = self.views.get(app)?;
+        let mut survivors = self.members.clone();
+        survivors.retain(|node, _| !self.dead.contains(node));
+
+        services.iter().find_map(|service| {
+            let why = able_members(&survivors, view.service(service)?).err()?;
+            Some(format!("{service} could not start: {why}"))
+        })
     }
 
     fn task_members(&self, view: &AppView, service: &str) -> Vec<Name> {
@@ -200,6 +204,7 @@ impl Outage<'_> {
                     owner: owner.clone(),
                     copy: in_backups.chain(on_member).max_by_key(|copy| copy.copied_at),
                     fails_over_to: successor.and_then(|node| self.name_of(node)),
+                    obstacle: self.recovery_obstacle(app, &volume.services),
                 });
             }
         }
@@ -212,6 +217,7 @@ impl Outage<'_> {
                 owner,
                 copy: None,
                 fails_over_to: None,
+                obstacle: None,
             });
         }
         volumes

@@ -246,7 +246,7 @@ pub(super) fn plan<'a>(
                 }
             } else if job.can_start
                 && is_clear
-                && job.start(&[place], &[], placer, plan)
+                && job.start(&[place], &[], placer, gate, plan)
                 && let Some(Step::Start { node, .. }) = plan.steps.last()
             {
                 let run = JobRun { trigger, node: *node, state: JobState::Pending };

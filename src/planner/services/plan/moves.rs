@@ -43,6 +43,9 @@ pub struct MovePlan {
     pub moves: Vec<DataMove>,
     /// By `APP/SERVICE`, why its data cannot move. For people.
     pub staying: BTreeMap<String, String>,
+    /// The [`super::immovable_services`] of a drain.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub immovable: BTreeMap<String, String>,
 }
 
 /// Services, and the keys of their data on one member.
@@ -239,7 +242,8 @@ impl<'a> MovePlanner<'a> {
         ];
         let plain = obstacles.into_iter().find(|it| it.0).map(|it| it.1.to_owned());
         plain.or_else(|| {
-            let alone = [(node, member.clone())].into();
+            // A stand-in gets here only if the operator has named it.
+            let alone = [(node, MemberView { is_stand_in: false, ..member.clone() })].into();
             let why = Placer::new(self.view, &alone).best(service, target, &[]).err()?;
             Some(format!("cannot run {service} ({why})"))
         })
@@ -322,6 +326,16 @@ mod tests {
             format!("{} with {} to {}", join(&it.services), join(&it.volumes), it.target_name)
         });
         moves.chain(plan.staying.iter().map(|(name, why)| format!("{name}: {why}"))).collect()
+    }
+
+    #[test]
+    fn data_moves_to_a_stand_in_only_if_the_operator_names_it() {
+        let shop = [app("shop", &[("db", &["a"])])];
+        let mut members = members(2);
+        members.get_mut(&node(2)).unwrap().is_stand_in = true;
+
+        assert_eq!(planned(&shop, &members, None), ["shop/db: no other full member is available"]);
+        assert_eq!(planned(&shop, &members, Some("db")), ["db with a to m2"]);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use raptor_model::shell::hint_argument;
 use raptor_model::{Labels, MemberAttributes, Name, NodeId, Role};
 
 use crate::services::desired::owning_service;
+use crate::services::plan::stand_ins::ONLY_STAND_INS;
 use crate::services::plan::view::{
     AppView, FetchState, HostResource, ServiceTarget, TaskView, Traffic,
 };
@@ -64,14 +65,6 @@ impl MemberView {
         let (name, labels) = (self.name.clone(), self.labels.clone());
         let member = MemberAttributes { id: node, name, role: self.role, labels };
         !self.refuses_tasks && target.placement.allows(&member, &self.architecture)
-    }
-
-    /// Data would keep a stand-in from being removed, so it gets data only if the service's placement names it.
-    pub(super) fn may_hold_data_of(&self, target: &ServiceTarget) -> bool {
-        let has_data = target.has_data || target.is_bound();
-        !self.is_stand_in
-            || !has_data
-            || target.placement.members.iter().any(|name| name == self.name.as_str())
     }
 
     /// Whether the image exists for its architecture.
@@ -303,6 +296,11 @@ impl<'a> Placer<'a> {
     ) -> Result<NodeId, String> {
         let node =
             member_of(self.view, leader).ok_or_else(|| format!("waits until {leader} starts"))?;
+        if let Some(member) = self.members.get(&node)
+            && self.view.would_pin_stand_in(leader, node, member)
+        {
+            return Err(format!("waits until {leader} has left the stand-in {}", member.name));
+        }
 
         for data in target.binds_of(slot) {
             if !matches!(data, HostResource::Exclusive(_))
@@ -487,10 +485,8 @@ impl<'a> Placer<'a> {
         let mut fit = able_members(self.members, target)?;
         keep(
             &mut fit,
-            |_, member| member.may_hold_data_of(target),
-            || {
-                "it has data, and only stand-ins could run it; name one in `x-machines` to allow that".to_owned()
-            },
+            |node, member| !self.view.would_pin_stand_in(service, node, member),
+            || ONLY_STAND_INS.to_owned(),
         )?;
         keep(
             &mut fit,

@@ -96,7 +96,7 @@ impl<'a> Rollout<'a> {
             }
         }
 
-        let is_placed = self.start(&starts, &tasks.outdated, placer, plan);
+        let is_placed = self.start(&starts, &tasks.outdated, placer, gate, plan);
         plan.steps.extend(retired.into_iter().filter_map(retire));
         self.spread(&tasks, placer, gate, plan);
 
@@ -151,7 +151,7 @@ impl<'a> Rollout<'a> {
         let place = Place { slot: task.slot, node: Some(node) };
         if !target.is_stop_first {
             // The next plan finds two tasks in the slot, and keeps the one that has more room.
-            self.start(&[place], &[], placer, plan);
+            self.start(&[place], &[], placer, gate, plan);
         } else if self.may_make_way(task, place, placer, gate) {
             plan.steps.extend(retire(task));
         }
@@ -269,7 +269,8 @@ impl<'a> Rollout<'a> {
             let stays = !member.has_docker
                 && member.has_plugin_for(self.target)
                 && self.tasks.iter().any(|task| task.node == *node);
-            let fits = member.may_run(*node, self.target) && member.may_hold_data_of(self.target);
+            let fits = member.may_run(*node, self.target)
+                && !self.view.would_pin_stand_in(self.name, *node, member);
             if !member.is_open() || !(stays || fits) {
                 continue;
             }
@@ -333,16 +334,36 @@ impl<'a> Rollout<'a> {
             // Its places follow the members.
             return false;
         }
-        let member = self.members.get(&task.node);
-        let may_stay = member
-            .is_some_and(|member| !member.is_drained && member.may_run(task.node, self.target));
+
         // If the same has worked before, the member may be at fault. During an update, the revision is.
         let fails_here = self.is_accepted() && task.is_failing();
         // A task in a bad place is better than none.
-        (fails_here || !may_stay)
-            && self.members.iter().any(|(node, member)| {
-                *node != task.node && member.is_open() && member.may_run(*node, self.target)
+        match self.members.get(&task.node) {
+            Some(member) if member.may_run(task.node, self.target) && !fails_here => {
+                let should_leave =
+                    member.is_drained || self.view.would_pin_stand_in(self.name, task.node, member);
+                should_leave && self.has_room_elsewhere(task)
+            }
+            _ => self.members.keys().any(|node| self.is_alternative(*node, task)),
+        }
+    }
+
+    /// Whether `node` could run the successor of `task`, if it had room.
+    fn is_alternative(&self, node: NodeId, task: &TaskView) -> bool {
+        node != task.node
+            && self.members.get(&node).is_some_and(|member| {
+                member.is_open()
+                    && member.may_run(node, self.target)
+                    && !self.view.would_pin_stand_in(self.name, node, member)
             })
+    }
+
+    /// Whether another member has the memory and the ports for the successor of `task`, or runs it already.
+    fn has_room_elsewhere(&self, task: &TaskView) -> bool {
+        let is_successor =
+            |other: &&TaskView| other.slot == task.slot && self.is_alternative(other.node, task);
+        self.tasks.iter().any(is_successor)
+            || Placer::new(self.view, self.members).best(self.name, self.target, &[]).is_ok()
     }
 
     /// How many of the current tasks can be relied on, so that their predecessors may go.
@@ -478,15 +499,17 @@ impl<'a> Rollout<'a> {
         !matches!(task.state, TaskState::Ready { .. }) && self.good != Some(&task.fingerprint)
     }
 
-    /// Starts tasks in these places. False if one has no member.
+    /// Starts tasks in these places. Returns false if one has no member, or waits for a fetch.
     pub(super) fn start(
         &self,
         missing: &[Place],
         outdated: &[&TaskView],
         placer: &mut Placer<'a>,
+        gate: &mut FetchGate<'a>,
         plan: &mut ServicePlan,
     ) -> bool {
         let mut is_placed = true;
+        let mut awaits_fetch = false;
         for place in missing {
             let (service, replica) = (self.name.to_owned(), (self.name, place.slot));
             let node = if let Some(node) = place.node {
@@ -506,6 +529,11 @@ impl<'a> Rollout<'a> {
                     }
                 }
             };
+            if !gate.may_start(Successor { service: self.name, slot: place.slot, node }) {
+                awaits_fetch = true;
+                continue;
+            }
+
             plan.steps.push(Step::Start {
                 service,
                 slot: place.slot,
@@ -513,7 +541,7 @@ impl<'a> Rollout<'a> {
                 node,
             });
         }
-        is_placed
+        is_placed && !awaits_fetch
     }
 }
 

@@ -113,6 +113,7 @@ impl AppView {
             node,
             fingerprint,
             state: FetchState::Done,
+            has_unnamed_volumes: false,
         });
     }
 
@@ -322,6 +323,8 @@ pub struct FetchView {
     pub node: NodeId,
     pub fingerprint: Fingerprint,
     pub state: FetchState,
+    /// Whether the task would get volumes that the Compose file does not name. This is false until the fetch is done.
+    pub has_unnamed_volumes: bool,
 }
 
 /// How far a fetch is. The texts are for people.

@@ -106,14 +106,14 @@ impl ChangedImage {
 }
 
 /// An app whose image is built on this computer.
-struct BuiltApp<'a> {
+pub(super) struct BuiltApp<'a> {
     site: &'a Site,
-    name: String,
+    pub(super) name: String,
 }
 
 impl<'a> BuiltApp<'a> {
     /// Writes an image whose unchanged layers are far larger than [`SLACK`].
-    fn new(site: &'a Site) -> Self {
+    pub(super) fn new(site: &'a Site) -> Self {
         let app = Self { site, name: format!("travel{}", std::process::id()) };
         fs::create_dir(app.folder()).unwrap();
         app.write_random("large", 8_000_000);
@@ -136,11 +136,11 @@ secrets: {{password: {{file: ./password}}}}
         app
     }
 
-    fn folder(&self) -> PathBuf {
+    pub(super) fn folder(&self) -> PathBuf {
         self.site.sandbox.path().join("app")
     }
 
-    fn write(&self, name: &str, content: &[u8]) {
+    pub(super) fn write(&self, name: &str, content: &[u8]) {
         fs::write(self.folder().join(name), content).unwrap();
     }
 

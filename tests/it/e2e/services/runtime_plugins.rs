@@ -57,6 +57,11 @@ fn tasks_run_only_on_members_that_have_the_plugin() {
     assert_eq!(shop.service("web")["nodes"], json!(["local-2"]));
     assert!(get(shop.port).unwrap().starts_with("sandboxed"));
 
+    let drain = |flags: &[&str]| shop.sandbox.raptor([&["drain", "local-2"], flags].concat());
+    drain(&["--dry-run"]).success().stdout_contains("cannot move shop/web");
+    drain(&[]).run().status(1).stderr_contains(PLUGIN);
+    drain(&["--undo"]).success();
+
     install(&shop, "local-3");
     fs::remove_file(installed).unwrap();
     wait_until(LIMIT, "both tasks on local-3", || {
@@ -117,6 +122,7 @@ fn volume_is_recovered_only_on_a_member_with_the_plugin() {
     let status = wait_for_output("status", "could not be recovered on");
     let bystander = if status.contains("recovered on local-2") { "local-3" } else { "local-2" };
     raptor("volume snapshot shop_data").success();
+    wait_for_output("plan --without local-1", PLUGIN);
     shop.sandbox.kill_machine("local-1");
     wait_for_output("volume recover shop_data --dry-run", PLUGIN);
 

@@ -27,6 +27,7 @@ fn report(view: &mut AppView, service: &str, state: FetchState) {
         node: node(1),
         fingerprint,
         state,
+        has_unnamed_volumes: false,
     });
 }
 

@@ -5,7 +5,8 @@ use raptor_model::{JobTrigger, Timestamp};
 use super::*;
 use crate::services::plan::placement::testing::{members, node};
 use crate::services::plan::{
-    Condition, JobKind, Need, ProgramState, ServicePlan, Step, TaskState, dry_run, plan, plan_all,
+    Condition, JobKind, Need, ProgramState, ServicePlan, Step, TaskState, dry_run,
+    immovable_services, plan, plan_all,
 };
 
 fn target(replicas: u32) -> ServiceTarget {
@@ -449,5 +450,67 @@ fn stand_in_gets_data_only_if_the_service_names_it() {
 
         database.placement.members = ["m1".to_owned()].into();
         assert_eq!(starts(&plan(&view(&[("db", database)]), &members)), [node(1)]);
+    }
+}
+
+/// Returns two members, of which the first is a stand-in.
+fn with_stand_in() -> MemberViews {
+    let mut members = members(2);
+    members.get_mut(&node(1)).unwrap().is_stand_in = true;
+    members
+}
+
+#[test]
+fn stand_in_starts_a_container_only_after_it_has_found_no_volume_in_the_image() {
+    let members = with_stand_in();
+    for is_global in [false, true] {
+        let mut view =
+            view(&[("web", ServiceTarget { needs_docker: true, is_global, ..target(2) })]);
+        view.tasks.push(task("web", 1, node(2)));
+        let fetch =
+            Step::Fetch { service: "web".to_owned(), slot: 2, revision: "a".into(), node: node(1) };
+        assert_eq!(plan(&view, &members).steps, [fetch]);
+
+        view.assume_fetched("web", 2, node(1));
+        assert_eq!(starts(&plan(&view, &members)), [node(1)]);
+
+        view.fetches[0].has_unnamed_volumes = true;
+        let expected = if is_global { Vec::new() } else { vec![node(2)] };
+        assert_eq!(starts(&plan(&view, &members)), expected);
+    }
+}
+
+#[test]
+fn service_leaves_a_stand_in_when_a_service_with_data_joins_its_network() {
+    let database =
+        ServiceTarget { binds: volume("db"), beside: Some("vpn".to_owned()), ..target(1) };
+    let mut view = view(&[("db", database), ("vpn", target(1))]);
+    view.tasks.push(task("vpn", 1, node(1)));
+
+    let steps = dry_run(view, &with_stand_in());
+    assert_eq!(starts(&ServicePlan { steps, ..ServicePlan::default() }), [node(2), node(2)]);
+}
+
+#[test]
+fn drain_names_the_services_that_cannot_move_and_stops_none_of_them() {
+    let mut pinned = target(1);
+    pinned.placement.members = ["m1".to_owned()].into();
+    let large =
+        ServiceTarget { reserved_memory_bytes: 5_000_000_000, is_stop_first: true, ..target(2) };
+    let mut view = view(&[
+        ("free", target(1)),
+        ("large", large),
+        ("pinned", pinned),
+        ("sidecar", ServiceTarget { beside: Some("pinned".to_owned()), ..target(1) }),
+    ]);
+    view.name = "shop".to_owned();
+    view.tasks = ["free", "large", "pinned", "sidecar"].map(|name| task(name, 1, node(1))).into();
+    view.tasks.push(task("large", 2, node(2)));
+
+    let found = immovable_services([("shop".to_owned(), view)].into(), members(2), node(1), &[]);
+
+    assert_eq!(found.keys().collect::<Vec<_>>(), ["shop/large", "shop/pinned", "shop/sidecar"]);
+    for (why, expected) in found.values().zip(["5000 MB", "`placement`", "network of pinned"]) {
+        assert!(why.contains(expected), "{why}");
     }
 }

@@ -3,13 +3,40 @@
 use serde_json::json;
 
 use crate::e2e::hosts::healing::{idle_service, wait_for_members, wait_for_tasks};
-use crate::e2e::hosts::{WORK_LIMIT, images, members_seen_by, names, text};
+use crate::e2e::hosts::images::BuiltApp;
+use crate::e2e::hosts::{Site, WORK_LIMIT, images, members_seen_by, names, text};
+use crate::support::docker::small_image;
 use crate::support::wait::wait_until;
 
 /// Makes an image with sshd and Docker from the host's own files, because test hosts reach no registry.
 const IMPORT_IMAGE: &str = "cd / && { tar -c --exclude='usr/local/*/raptor*' --exclude=etc/docker \
     --exclude='etc/cron.d/*' --exclude=usr/share/doc bin sbin lib* usr etc var/lib/dpkg \
     --no-recursion tmp run var/run var/log root | docker import - stand-in; }";
+
+/// Deploys three replicas, and then updates them to an image with a `VOLUME`.
+fn assert_image_volumes_avoid_stand_ins(site: &Site) {
+    let app = BuiltApp::new(site);
+    let name = &app.name;
+    let web = json!({"build": ".", "command": "sleep 3600", "stop_grace_period": "0s", "scale": 3});
+    app.write(
+        "compose.yaml",
+        json!({"name": name, "services": {"web": web}}).to_string().as_bytes(),
+    );
+
+    let tasks_on_survivor = |instruction: &str| {
+        app.write("Dockerfile", format!("FROM {}\n{instruction}\n", small_image()).as_bytes());
+        site.raptor("deploy").arg(app.folder().join("compose.yaml")).success();
+
+        let tasks =
+            site.raptor(&format!("service tasks {name}/web -o json")).success().stdout_json();
+        let tasks = tasks.as_array().unwrap().iter();
+        tasks.filter(|task| task["node"] == "a" && task["state"] == "ready").count()
+    };
+    assert!(tasks_on_survivor("ENV STATELESS=1") < 3);
+    assert_eq!(tasks_on_survivor("VOLUME /data"), 3);
+
+    site.raptor(&format!("service rm {name} --volumes --yes")).success();
+}
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
@@ -28,6 +55,11 @@ fn survivor_runs_stand_ins_until_the_dead_servers_return() {
         .success()
         .stdout_contains("a creates a docker stand-in inside itself");
 
+    // `destroy` drains its members first, and relies on a drained member getting no stand-in.
+    site.raptor("drain a").success();
+    site.raptor("plan --without b c").success().stdout_contains("not replaced");
+    site.raptor("drain a --undo").success();
+
     for host in others {
         host.kill();
     }
@@ -40,6 +72,7 @@ fn survivor_runs_stand_ins_until_the_dead_servers_return() {
         tasks.iter().any(|member| member.starts_with("docker-"))
     });
     site.raptor("members").success().stdout_contains("a (stand-in)");
+    assert_image_volumes_avoid_stand_ins(&site);
 
     for host in others {
         host.boot();
@@ -59,6 +92,9 @@ fn survivor_runs_stand_ins_until_the_dead_servers_return() {
 
     // The operator's computer cannot reach the engine that runs a stand-in.
     site.raptor("destroy b c --yes").success();
+    site.raptor("config log --limit 200")
+        .success()
+        .stdout_contains("drain the members that are being removed");
     wait_for_members(survivor, &["adopted", "docker", "docker"]);
     site.raptor("destroy --all --yes").success();
     assert_eq!(survivor.sh("docker ps --all --quiet"), "");
