@@ -54,6 +54,7 @@ pub fn member(
     Member {
         inside: None,
         stand_in: false,
+        drained: false,
         id,
         name: admitted.name.clone(),
         address: id.address(),
@@ -149,7 +150,7 @@ pub fn trouble(member: &Member, outlook: RecoveryForecast) -> Option<Problem> {
         (Status::Alive, _) => return None,
         (Status::Failed | Status::Left, RecoveryForecast::Replaced) => {
             let message = format!("{name} failed, and has been replaced");
-            let remedy = "`raptor prune` removes its record and its machine, unless it has data";
+            let remedy = "if it will not return, `raptor prune` removes it, unless it has data";
             Problem::new(kind, message, remedy).warning()
         }
         (_, RecoveryForecast::Restarts) => {

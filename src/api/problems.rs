@@ -14,7 +14,7 @@ pub const CONSENT_REMEDY: &str =
 
 /// For a rule whose machines could not be replaced.
 pub const REPLACEMENT_REMEDY: &str = "add a spare host with `raptor pool add USER@HOST`, install Docker on two \
-    members, or name a cloud with `raptor scale N --compute-type TYPE`";
+    computers, or name a cloud with `raptor scale N --compute-type TYPE`";
 
 /// Problems first, then warnings. `fleet` and `apps` are none if the agent did not tell them in time.
 pub fn cluster_problems(
@@ -134,8 +134,9 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
             problems.push(Problem::new(ProblemKind::Port, message, CONSENT_REMEDY).warning());
         }
         if service.is_uneven {
-            let message =
-                format!("{name}: one computer has several replicas that another could take");
+            let message = format!(
+                "{name}: one member or computer has several replicas that another could take"
+            );
             let remedy = "they are spread again when the cluster is quiet";
             problems.push(Problem::new(ProblemKind::Spread, message, remedy).warning());
         }

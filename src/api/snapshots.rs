@@ -291,9 +291,9 @@ pub enum PlanMoves {
     /// The caller checks that the target is not drained: it may have ended that a moment ago.
     Service { app: String, service: String, target: NodeId },
     Drain {
-        source: NodeId,
+        /// A member, and the members inside its machine.
+        sources: BTreeSet<NodeId>,
         /// Whether the caller will skip the moves. That matters for the services without data.
-        #[serde(default)]
         leaves_data: bool,
     },
     /// Like `Drain`, but only `targets` may get the data.

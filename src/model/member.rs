@@ -135,6 +135,9 @@ pub struct Member {
     /// See [`crate::Lifecycle::stand_in`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stand_in: bool,
+    /// Whether it gets no new tasks, as after `raptor drain`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub drained: bool,
     /// UDP addresses at which others may reach it.
     pub endpoints: Vec<SocketAddr>,
     #[serde(default)]

@@ -283,6 +283,7 @@ impl Core {
                         .host_of(*node)
                         .and_then(|host| Some(admissions.get(&host)?.name.clone())),
                     stand_in: self.fleet_records().stand_ins.contains(node),
+                    drained: self.fleet_records().drained.contains(node),
                     ..member_overview::member(*node, cluster, &admitted, &observed, &names)
                 };
                 match workers.remove(node) {

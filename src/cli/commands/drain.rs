@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use clap::Args;
 use raptor_api::request::GetSshInfo;
-use raptor_api::snapshots::{DrainMember, Moved, PlanMoves};
+use raptor_api::snapshots::{DrainMember, GetComputers, Moved, PlanMoves};
 use raptor_api::{
-    AgentError, ApiClient, AppStatus, ReportedState, ServiceKind, TaskReport, WriteRequest,
+    AgentError, ApiClient, AppStatus, ReportedState, ServiceKind, ServiceReport, TaskReport,
+    WriteRequest,
 };
 use raptor_model::{Name, NodeId, Status};
 use raptor_sys::wait::announced;
@@ -28,13 +29,18 @@ use crate::cli::output::{Report, Text, printable};
 /// How often a drain asks whether the remaining services can still move.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// A moved task that has been restarted more often than this has failed.
+const RESTARTS_MAX: u32 = 2;
+
 /// Move the services of a member to others, such as before a reboot
 ///
-/// A service without data must be ready elsewhere before it stops here. One with volumes takes them along,
-/// stops for some seconds, and loses no write. Those whose data cannot move are listed. New services avoid
-/// the member until `--undo`, which moves nothing back. The drain continues if you interrupt the command.
+/// A service without data moves as in a rolling update. One with volumes takes them along, stops for some
+/// seconds, and loses no write. Those whose data cannot move are listed. Members that run inside the machine
+/// are drained too. New services avoid them until `--undo`, which moves nothing back. The drain continues if
+/// you interrupt the command.
 ///
-/// If no other member can run a service without data, that service keeps running and the command fails.
+/// The command fails if a moved service does not become ready. It also fails if no other member can run a
+/// service without data, and that service then keeps running.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   raptor drain web-1
@@ -71,7 +77,10 @@ impl Report for DrainPlan {
         for service in &self.moving {
             text.line(format!("move {service} to another member"));
         }
-        for (service, why) in &self.data.immovable {
+        for service in &self.data.drain.stopping {
+            text.line(format!("stop the task of the global service {service}"));
+        }
+        for (service, why) in &self.data.drain.immovable {
             text.line(format!("cannot move {service}: {}", printable(why)));
         }
         self.data.text(text);
@@ -115,6 +124,12 @@ impl Report for Drained {
     fn text(&self, text: &mut Text) {
         self.data.text(text);
         text.note(self.summary());
+        if !self.data.drain.stopping.is_empty() {
+            text.note(format!(
+                "these global services stop there: {}",
+                list(&self.data.drain.stopping)
+            ));
+        }
         if !self.staying.is_empty() {
             let staying = list(&self.staying);
             text.note(format!("these stay with their data, and stop with the machine: {staying}"));
@@ -122,6 +137,68 @@ impl Report for Drained {
         for (service, why) in &self.data.staying {
             text.note(format!("{service}: {why}"));
         }
+    }
+}
+
+/// What a drain affects. Services are named `APP/SERVICE`.
+#[derive(Default)]
+struct DrainScope {
+    /// The member that the operator has named, and the members inside its machine.
+    members: BTreeMap<NodeId, Name>,
+    /// The services that have data on those members.
+    bound: BTreeSet<String>,
+}
+
+/// The services that have tasks on the drained members.
+#[derive(Default)]
+struct RemainingServices {
+    /// The coordinator moves these. The value is the service's number of ready tasks on all members.
+    movable: BTreeMap<String, u32>,
+    with_data: BTreeSet<String>,
+}
+
+impl DrainScope {
+    fn request(&self, leaves_data: bool) -> PlanMoves {
+        PlanMoves::Drain { sources: self.members.keys().copied().collect(), leaves_data }
+    }
+
+    /// The write that begins or ends the drain.
+    fn mark(&self, is_undone: bool) -> WriteRequest {
+        let names = list(&self.members.values().map(Name::to_string).collect());
+        let nodes = self.members.keys().copied();
+        if is_undone {
+            WriteRequest {
+                note: format!("end the drain of {names}"),
+                changes: nodes.map(end_drain).collect(),
+            }
+        } else {
+            WriteRequest {
+                note: format!("drain {names}"),
+                changes: nodes.map(begin_drain).collect(),
+            }
+        }
+    }
+
+    fn remaining(&self, apps: &[AppStatus]) -> RemainingServices {
+        let is_here = |task: &TaskReport| {
+            task.state != ReportedState::Ended
+                && self.members.values().any(|name| task.node.as_ref() == Some(name))
+        };
+
+        let mut remaining = RemainingServices::default();
+        for (name, service) in
+            services(apps).filter(|(_, service)| service.tasks.iter().any(is_here))
+        {
+            // A job that runs is waited for, wherever its data is.
+            if (service.kind == ServiceKind::Free && !self.bound.contains(&name))
+                || service.job.is_some()
+            {
+                remaining.movable.insert(name, service.ready);
+            } else {
+                remaining.with_data.insert(name);
+            }
+        }
+        remaining
     }
 }
 
@@ -145,12 +222,12 @@ pub async fn run(
         ));
     }
 
-    let source = member.id;
-    let request = if arguments.undo {
-        WriteRequest { note: format!("end the drain of {node}"), changes: vec![end_drain(source)] }
-    } else {
-        WriteRequest { note: format!("drain {node}"), changes: vec![begin_drain(source)] }
-    };
+    let mut scope = DrainScope::default();
+    let affected = client.call(&GetComputers).await?.with_guests([member.id]);
+    for member in members.iter().filter(|member| affected.contains(&member.id)) {
+        scope.members.insert(member.id, member.name.clone());
+    }
+    let request = scope.mark(arguments.undo);
     let mut drained = Drained {
         moved: BTreeSet::new(),
         node,
@@ -160,27 +237,30 @@ pub async fn run(
         is_silent,
     };
 
-    let mut bound = BTreeSet::new();
+    let mut ready_before = BTreeMap::new();
     if !arguments.undo {
-        let leaves_data = arguments.leave_data;
-        let mut data = DataMoves::plan(&client, &PlanMoves::Drain { source, leaves_data }).await?;
-        bound.extend(data.moves.iter().flat_map(SizedMove::services));
-        bound.extend(data.staying.keys().cloned());
-        (drained.moved, drained.staying) =
-            services_on(&client.apps().await?, &drained.node, &bound);
-        if leaves_data {
+        let mut data = DataMoves::plan(&client, &scope.request(arguments.leave_data)).await?;
+        scope.bound.extend(data.moves.iter().flat_map(SizedMove::services));
+        scope.bound.extend(data.staying.keys().cloned());
+
+        let remaining = scope.remaining(&client.apps().await?);
+        drained.moved = remaining.movable.keys().cloned().collect();
+        drained.staying = remaining.with_data;
+        ready_before = remaining.movable;
+        if arguments.leave_data {
             data.moves.clear();
         }
         drained
             .staying
             .retain(|service| data.moves.iter().all(|one| !one.services().contains(service)));
         drained.data = data;
+        drained.omit_global_services();
     }
 
     let Drained { moved: mut moving, staying, data, .. } = drained.clone();
-    moving.retain(|service| !data.immovable.contains_key(service));
+    moving.retain(|service| !data.drain.immovable.contains_key(service));
     // The command succeeds only if those services move after all.
-    drained.data.immovable.clear();
+    drained.data.drain.immovable.clear();
 
     Ok(Outcome::change(DrainPlan { request: request.clone(), moving, staying, data }, async move {
         if drained.data.moves.is_empty() {
@@ -190,7 +270,8 @@ pub async fn run(
             drained.finish_moves(globals, &client, results, &interrupt).await?;
         }
         if !arguments.undo {
-            drained.wait_for_others(&client, source, &bound, &interrupt).await?;
+            drained.wait_for_others(&client, &scope, &interrupt).await?;
+            wait_until_ready(&client, &drained.node, &ready_before, &interrupt).await?;
             // The tasks of a member that has failed meanwhile are no longer listed, but have not stopped.
             let members = client.members().await?;
             drained.is_silent |= members.iter().any(|member| {
@@ -199,33 +280,41 @@ pub async fn run(
             });
         }
         drained.staying.retain(|service| !drained.moved.contains(service));
+        drained.omit_global_services();
         Ok(drained.into())
     }))
 }
 
 impl Drained {
-    /// Waits until the coordinator has moved the services that are not `bound` by data. Fails as soon as none of
+    /// Global services neither move nor stay, so they have their own list.
+    fn omit_global_services(&mut self) {
+        for service in &self.data.drain.stopping {
+            self.moved.remove(service);
+            self.staying.remove(service);
+        }
+    }
+
+    /// Waits until the coordinator has moved the services without data. Fails as soon as none of
     /// the remaining services can move.
     async fn wait_for_others(
         &mut self,
         client: &ApiClient,
-        source: NodeId,
-        bound: &BTreeSet<String>,
+        scope: &DrainScope,
         interrupt: &Interrupt,
     ) -> Result<(), CliError> {
         let node = &self.node;
         let remaining = watch::Sender::new(BTreeSet::new());
         let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
-            let (movable, staying) = services_on(apps, node, bound);
-            self.staying = staying;
-            self.moved.extend(movable.iter().cloned());
-            remaining.send_replace(movable);
+            let RemainingServices { movable, with_data } = scope.remaining(apps);
+            self.staying = with_data;
+            self.moved.extend(movable.keys().cloned());
+            remaining.send_replace(movable.into_keys().collect());
             remaining.borrow().is_empty().then_some(())
         });
 
         let waited = tokio::select! {
             waited = waiting => waited?,
-            reasons = wait_until_stuck(client, source, remaining.subscribe()) => {
+            reasons = wait_until_stuck(client, scope, remaining.subscribe()) => {
                 return Err(stuck(node, &reasons));
             }
         };
@@ -284,23 +373,23 @@ impl Drained {
     }
 }
 
-/// Returns once none of the `remaining` services can leave `source`, with the reason for each.
+/// Returns once none of the `remaining` services can move, with the reason for each.
 async fn wait_until_stuck(
     client: &ApiClient,
-    source: NodeId,
+    scope: &DrainScope,
     remaining: watch::Receiver<BTreeSet<String>>,
 ) -> BTreeMap<String, String> {
     loop {
         sleep(RECHECK_INTERVAL).await;
         // The coordinator may be changing. The caller notices if the agent itself is gone.
-        let Ok(plan) = client.call(&PlanMoves::Drain { source, leaves_data: true }).await else {
+        let Ok(plan) = client.call(&scope.request(true)).await else {
             continue;
         };
 
-        if !plan.immovable.is_empty()
-            && remaining.borrow().iter().all(|service| plan.immovable.contains_key(service))
+        if !plan.drain.immovable.is_empty()
+            && remaining.borrow().iter().all(|service| plan.drain.immovable.contains_key(service))
         {
-            return plan.immovable;
+            return plan.drain.immovable;
         }
     }
 }
@@ -319,25 +408,49 @@ fn interrupted(node: &Name) -> CliError {
     ))
 }
 
-/// The services with tasks on a member: those that the coordinator moves, and those with data.
-fn services_on(
-    apps: &[AppStatus],
+/// Waits until the moved services have as many ready tasks as before. A task that stops first is gone before its
+/// successor has started.
+async fn wait_until_ready(
+    client: &ApiClient,
     node: &Name,
-    bound: &BTreeSet<String>,
-) -> (BTreeSet<String>, BTreeSet<String>) {
-    let is_here =
-        |task: &TaskReport| task.node.as_ref() == Some(node) && task.state != ReportedState::Ended;
-    let (mut movable, mut staying) = (BTreeSet::new(), BTreeSet::new());
-    for app in apps {
-        for service in app.services.iter().filter(|service| service.tasks.iter().any(is_here)) {
-            let name = format!("{}/{}", app.app, service.service);
-            // A job that runs is waited for, wherever its data is.
-            let is_free = (service.kind == ServiceKind::Free && !bound.contains(&name))
-                || service.job.is_some();
-            if is_free { &mut movable } else { &mut staying }.insert(name);
+    ready_before: &BTreeMap<String, u32>,
+    interrupt: &Interrupt,
+) -> Result<(), CliError> {
+    let mut unready = BTreeSet::new();
+    let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
+        unready.clear();
+        let mut is_settled = true;
+        for (name, service) in services(apps).filter(|(_, service)| service.job.is_none()) {
+            let Some(before) = ready_before.get(&name) else { continue };
+            if service.ready < service.replicas.min(*before) {
+                unready.insert(format!("{name} ({})", printable(&service.note)));
+                is_settled &= service
+                    .tasks
+                    .iter()
+                    .any(|task| task.state != ReportedState::Ready && task.restarts > RESTARTS_MAX);
+            }
         }
+        is_settled.then_some(())
+    });
+
+    if matches!(waiting.await?, Waited::Interrupted) {
+        return Err(interrupted(node));
     }
-    (movable, staying)
+    if unready.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::user(format!(
+        "these services have left {node}, but are not ready: {}",
+        list(&unready)
+    ))
+    .with_hint(format!("`raptor drain {node} --undo` lets them run there again")))
+}
+
+/// All services, each with its name as `APP/SERVICE`.
+fn services(apps: &[AppStatus]) -> impl Iterator<Item = (String, &ServiceReport)> {
+    apps.iter().flat_map(|app| {
+        app.services.iter().map(|service| (format!("{}/{}", app.app, service.service), service))
+    })
 }
 
 #[cfg(test)]

@@ -301,6 +301,7 @@ fn known_member(member: &Member, now: Timestamp) -> (NodeId, KnownMember) {
         },
         restarting_for: member.restarting_for_ms.map(Duration::from_millis),
         checked: Checked::Unknown,
+        stand_in_host: if member.stand_in { member.inside.clone() } else { None },
     };
     (member.id, known)
 }

@@ -66,7 +66,7 @@ impl Cordon {
         if let Err(error) =
             self.client.write(&WriteRequest { note: note.to_owned(), changes }).await
         {
-            tracing::warn!(%error, "cannot {note}");
+            tracing::warn!(%error, "cannot {note}; run `raptor drain NODE --undo` for each that stays");
         }
     }
 }

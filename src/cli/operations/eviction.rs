@@ -35,6 +35,14 @@ impl Eviction {
                 .with_hint("`raptor destroy --all` destroys the cluster"));
         }
 
+        for guest in members.iter().filter(|other| other.inside.as_ref() == Some(&member.name)) {
+            globals.note(&format!(
+                "warning: {0} runs inside {1}, and stays a member with its data; to remove it too, run \
+                 `raptor destroy {0}` first",
+                guest.name, member.name
+            ));
+        }
+
         let leaving = [(member.node, member.name.clone())].into();
         let request = PlanEvacuation { leaving, ..PlanEvacuation::default() };
         // An eviction leaves the machine's disk alone.

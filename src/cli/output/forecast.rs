@@ -22,10 +22,14 @@ impl Report for Forecast {
             self.apps.services.iter().map(service_line),
             "no task is affected",
         );
+
+        let uncopied = self.apps.lose_copies.iter();
+        let uncopied = uncopied
+            .map(|volume| format!("{volume} survives, but loses its copies on other members"));
         section(
             text,
             "Volumes",
-            self.apps.volumes.iter().map(volume_line),
+            self.apps.volumes.iter().map(volume_line).chain(uncopied),
             "no volume is affected",
         );
     }

@@ -53,14 +53,19 @@ fn table(
     let shortened: &[&str] = if wide { &[] } else { &["Address"] };
     let role = members.iter().any(|member| member.role.is_worker()).then_some("Role");
     let inside = members.iter().any(|member| member.inside.is_some()).then_some("Inside");
-    let mut table =
-        Table::new(narrow.into_iter().chain(role).chain(inside).chain(rest.iter().copied()))
-            .shortening(shortened);
+    let drained = members.iter().any(|member| member.drained).then_some("Drained");
+    let mut table = Table::new(
+        narrow.into_iter().chain(role).chain(inside).chain(drained).chain(rest.iter().copied()),
+    )
+    .shortening(shortened);
     for member in members {
         let mut cells = narrow_cells(member);
         cells.extend(role.map(|_| member.role.to_string()));
         if inside.is_some() {
             cells.push(inside_cell(member));
+        }
+        if drained.is_some() {
+            cells.push(if member.drained { "yes" } else { "no" }.to_owned());
         }
         if wide {
             cells.extend(wide_cells(member, now));
@@ -131,6 +136,7 @@ mod tests {
             ipv4: None,
             inside: None,
             stand_in: false,
+            drained: false,
         }
     }
 

@@ -750,7 +750,10 @@ impl DockerImage {
         };
         let Err(error) = got else { return Ok(()) };
         Err(ComputeCause::Docker(match error.refusal() {
-            Some(why) => DockerError::ImageUnavailable { image: name, message: why.to_owned() },
+            Some(why) => DockerError::ImageUnavailable {
+                image: name,
+                message: without_deprecation_notice(why).to_owned(),
+            },
             None => error,
         }))
     }
@@ -764,6 +767,14 @@ impl DockerImage {
             (ImageSource::Built { .. }, false) => "will be built",
         };
         Ok(format!("image {name} {state}"))
+    }
+}
+
+/// Without `buildx`, the output of `docker build` begins with a paragraph that would hide the cause of a failure.
+fn without_deprecation_notice(output: &str) -> &str {
+    match output.split_once("\n\n") {
+        Some((notice, rest)) if notice.starts_with("DEPRECATED:") => rest,
+        _ => output,
     }
 }
 

@@ -265,6 +265,7 @@ mod tests {
             ipv4: None,
             inside: None,
             stand_in: false,
+            drained: false,
         };
         // The second of two hosts that are both called "web".
         for own in ["web-2", "web"] {

@@ -277,6 +277,7 @@ mod tests {
                 ipv4: None,
                 inside: None,
                 stand_in: false,
+                drained: false,
             }
         }
     }

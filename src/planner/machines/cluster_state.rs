@@ -33,6 +33,8 @@ pub struct KnownMember {
     /// Time since it stopped for a restart, if it announced one.
     pub restarting_for: Option<Duration>,
     pub checked: Checked,
+    /// If it is a stand-in, the member inside whose machine it runs.
+    pub stand_in_host: Option<Name>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -99,6 +101,13 @@ impl ClusterState {
             (is_executor, subject.name.clone())
         });
         subjects
+    }
+
+    /// The running member inside which `subject` is a stand-in. An ambiguous name counts as unknown.
+    pub(super) fn stand_in_host(&self, subject: &MachineRef) -> Option<MachineRef> {
+        let name = self.members.get(&subject.node?)?.stand_in_host.as_ref()?;
+        let host = self.resolve(name.as_str()).ok()?;
+        self.members.get(&host.node?)?.is_alive().then_some(host)
     }
 
     pub(super) fn names(&self) -> BTreeSet<Name> {

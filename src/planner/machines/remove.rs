@@ -1,5 +1,5 @@
-//! Takes machines away. `evict` takes members out of the cluster, and their machines stay. `destroy` also
-//! destroys their machines. `prune` does that for members that have been dead for long enough.
+//! Plans the removal of machines. `destroy` evicts members and destroys their machines. `prune` does that for
+//! members that have been dead for long enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,55 +18,23 @@ use crate::machines::cluster_state::{
 const NAMES_MAX: usize = 8;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum EvictError {
-    #[error(transparent)]
-    Resolve(#[from] ResolveError),
-    #[error(
-        "{0} is a machine but not a member, so it cannot be evicted; `raptor destroy` destroys it"
-    )]
-    NotAMember(Name),
-    #[error("that would leave no member; `raptor destroy --all` ends the cluster")]
-    NobodyLeft,
-    #[error(
-        "that would leave only workers, which can change nothing; add a full member first, or end the \
-         cluster with `raptor destroy --all`"
-    )]
-    OnlyWorkersLeft,
-}
+#[error(
+    "that would leave only workers, which can change nothing; add a full member first, or end the \
+     cluster with `raptor destroy --all`"
+)]
+pub struct OnlyWorkersLeft;
 
 /// Refuses a plan that removes the last full member while workers stay.
-pub fn check_full_member_stays(plan: &Plan, cluster: &ClusterState) -> Result<(), EvictError> {
+pub fn check_full_member_stays(plan: &Plan, cluster: &ClusterState) -> Result<(), OnlyWorkersLeft> {
     let goes = |node: &NodeId| {
         let mut actions = plan.steps.iter().map(|step| &step.action);
         actions.any(|action| matches!(action, PlanAction::Evict { node: gone, .. } if gone == node))
     };
     let mut left = cluster.members.iter().filter(|(node, _)| !goes(node)).peekable();
     if left.peek().is_some() && left.all(|(_, member)| member.role.is_worker()) {
-        return Err(EvictError::OnlyWorkersLeft);
+        return Err(OnlyWorkersLeft);
     }
     Ok(())
-}
-
-/// Plans to take the named members out of the cluster. After an error nobody is evicted.
-pub fn plan_evict(names: &[String], cluster: &ClusterState) -> Result<Plan, EvictError> {
-    let mut plan = Plan::default();
-    let mut chosen = Vec::new();
-    for text in names {
-        let subject = cluster.resolve(text)?;
-        let node = subject.node.ok_or_else(|| EvictError::NotAMember(subject.name.clone()))?;
-        if !chosen.contains(&node) {
-            chosen.push(node);
-            plan.push(
-                PlanAction::Evict { node, name: subject.name },
-                "eviction requested; the machine stays",
-            );
-        }
-    }
-    if !chosen.is_empty() && chosen.len() == cluster.members.len() {
-        return Err(EvictError::NobodyLeft);
-    }
-    check_full_member_stays(&plan, cluster)?;
-    Ok(plan)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,21 +49,29 @@ pub fn plan_destroy(
     request: &DestroyRequest,
     cluster: &ClusterState,
 ) -> Result<Plan, ResolveError> {
-    let all = cluster.subjects();
-    let chosen = match request {
-        DestroyRequest::All => all,
+    let named = match request {
+        DestroyRequest::All => cluster.subjects(),
         DestroyRequest::Named(texts) => {
-            let mut named = Vec::new();
-            for text in texts {
-                named.push(cluster.resolve(text)?);
-            }
-            // Keep the order of `all`, so that the executor comes last and no machine comes twice.
-            all.into_iter().filter(|subject| named.contains(subject)).collect()
+            texts.iter().map(|text| cluster.resolve(text)).collect::<Result<_, _>>()?
         }
     };
+
+    // In this order, the executor comes last and no machine comes twice.
     let mut plan = Plan::default();
-    for subject in &chosen {
-        cluster.retire(&mut plan, subject, "destroy requested", true);
+    for subject in &cluster.subjects() {
+        if named.contains(subject) {
+            cluster.retire(&mut plan, subject, "destroy requested", true);
+        } else if let Some(host) = cluster.stand_in_host(subject)
+            && named.contains(&host)
+        {
+            // No other member could remove it later.
+            cluster.retire(
+                &mut plan,
+                subject,
+                &format!("it is a stand-in inside {}", host.name),
+                true,
+            );
+        }
     }
     Ok(plan)
 }
@@ -340,6 +316,7 @@ mod tests {
                 status_for: None,
                 restarting_for: None,
                 checked: Checked::Unknown,
+                stand_in_host: None,
             };
             (key(number).node_id(), member)
         };

@@ -11,7 +11,7 @@ use raptor_model::{
 
 use crate::machines::cluster_state::{ADOPTED, Checked, ClusterState, KnownMember};
 use crate::machines::keep::{Nesting, plan_keep};
-use crate::machines::remove::{DestroyRequest, PruneRequest, plan_destroy, plan_evict, plan_prune};
+use crate::machines::remove::{DestroyRequest, PruneRequest, plan_destroy, plan_prune};
 use crate::machines::spawn::{SlaveRequest, SlaveTarget, SpawnRequest, plan_slave, plan_spawn};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -41,6 +41,7 @@ impl Story {
             status_for: Some(status_for),
             restarting_for: None,
             checked: Checked::Unknown,
+            stand_in_host: None,
         };
         self.0.members.insert(node(number), member);
         self
@@ -254,6 +255,22 @@ fn destroy_evicts_first_and_keeps_machines_raptor_did_not_create() {
 }
 
 #[test]
+fn stand_in_is_destroyed_with_its_host() {
+    let mut story = Story::founded()
+        .member(1, "a", Status::Alive, DAY)
+        .member(2, "b", Status::Alive, DAY)
+        .member(3, "guest", Status::Alive, DAY)
+        .machine(3, "guest", "docker");
+    story.seen(3).stand_in_host = "a".parse().ok();
+    let destroy = |name: &str| {
+        plan_destroy(&DestroyRequest::Named(vec![name.to_owned()]), &story.0).unwrap().to_string()
+    };
+
+    assert!(destroy("a").contains("destroy guest on docker (it is a stand-in inside a)"));
+    assert!(!destroy("b").contains("guest"));
+}
+
+#[test]
 fn unknown_machine_name_suggests_similar_names() {
     let story = Story::founded()
         .member(1, "web-1", Status::Alive, DAY)
@@ -276,27 +293,6 @@ fn ambiguous_machine_name_is_rejected_and_its_id_is_accepted() {
     assert!(error.contains(&node(1).to_string()) && error.contains(&node(2).to_string()));
     let named = DestroyRequest::Named(vec![node(2).to_string()]);
     assert_eq!(plan_destroy(&named, &story.0).unwrap().steps.len(), 1);
-}
-
-#[test]
-fn evict_keeps_the_machine_and_refuses_to_remove_the_last_member() {
-    let story = Story::founded()
-        .member(1, "web-1", Status::Alive, DAY)
-        .member(2, "web-2", Status::Alive, DAY)
-        .machine(1, "web-1", "docker")
-        .machine(4, "half-made", "docker");
-    let evict = |names: &[&str]| {
-        let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        plan_evict(&names, &story.0).map_err(|error| error.to_string())
-    };
-    assert_plan(
-        &evict(&["web-1", "web-1"]).unwrap(),
-        &["evict web-1 (eviction requested; the machine stays)"],
-    );
-    assert!(
-        evict(&["half-made"]).unwrap_err().starts_with("half-made is a machine but not a member")
-    );
-    assert!(evict(&["web-1", "web-2"]).unwrap_err().starts_with("that would leave no member"));
 }
 
 #[test]

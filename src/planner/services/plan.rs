@@ -28,7 +28,7 @@ use crate::services::plan::fetches::FetchGate;
 use crate::services::plan::placement::{Placer, replicas};
 use crate::services::plan::rollout::{Rollout, retire};
 
-pub use drain::immovable_services;
+pub use drain::{DrainForecast, forecast_drain};
 pub use dry_run::dry_run;
 pub use moves::{DataMove, MovePlan, MovePlanner};
 pub use one_off::place_one_off;
@@ -108,6 +108,9 @@ pub struct ServicePlan {
     /// The members on which the steps create data, by [`HostResource::key`]. This must be recorded before
     /// the steps are performed.
     pub volumes: BTreeMap<String, NodeId>,
+    /// The members that keep room for replicas which are about to move, by service and slot.
+    #[serde(skip)]
+    pub reservations: BTreeMap<(String, u32), NodeId>,
     /// The runs of jobs that begin or have changed. This, too, must be recorded first.
     #[serde(skip)]
     pub job_runs: JobRuns,
@@ -176,6 +179,9 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
         return ServicePlan { steps: vec![failure], job_runs: observed_runs, ..plan };
     }
     plan.volumes = placer.volumes;
+    for ((service, slot), node) in placer.reservations {
+        plan.reservations.insert((service.to_owned(), slot), node);
+    }
     plan_removed(view, services, &mut plan);
     plan_resumes(view, &mut plan);
     let is_new = view.last_good.as_ref() != Some(revision);
@@ -319,6 +325,9 @@ pub fn plan_all(
         let mut replicas = replicas(view);
         remove_load(&mut members, view, &replicas);
         let plan = plan(view, &members);
+        for ((service, slot), node) in &plan.reservations {
+            replicas.insert((service, *slot), *node);
+        }
         for step in &plan.steps {
             if let Step::Start { service, slot, node, .. } = step {
                 replicas.insert((service, *slot), *node);

@@ -433,7 +433,9 @@ fn service_is_scaled_restarted_and_stopped_by_hand() {
     service(&["scale", "shop/web=3", "--dry-run"]).stdout_is("scale shop/web to 3 tasks\n");
     service(&["move", "shop/web", "local-1", "--dry-run"]).stdout_is("move shop/web to local-1\n");
     let drain = shop.sandbox.raptor(["drain", "local-1", "--dry-run"]).success();
-    drain.stdout_is("drain local-1\nmove shop/web to another member\n");
+    drain.stdout_is(
+        "drain local-1\ncannot move shop/web: no member on another machine is reachable\n",
+    );
     service(&["scale", "shop/web=3"]);
     let three = shop.processes(3);
     // The file names no number, so that the one set by hand stays.

@@ -70,6 +70,7 @@ fn seen(node: NodeId, name: &Name) -> Member {
         ipv4: None,
         inside: None,
         stand_in: false,
+        drained: false,
     }
 }
 

@@ -17,9 +17,7 @@ use raptor_model::time::millis;
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecord, AppRecords, EventKind, TaskPhase};
 use raptor_planner::services::copies::volume_groups;
-use raptor_planner::services::plan::{
-    DataMove, MovePlan, MovePlanner, immovable_services, with_load,
-};
+use raptor_planner::services::plan::{DataMove, MovePlan, MovePlanner, forecast_drain, with_load};
 use raptor_planner::services::volumes::{AppVolume, data_name, project_volume};
 use raptor_planner::services::{AppView, Traffic};
 use raptor_snapshots::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot};
@@ -67,7 +65,10 @@ impl AppsHandle {
         for (name, record) in apps {
             let is_concerned = match request {
                 PlanMoves::Service { app, .. } => app == name,
-                PlanMoves::Drain { source, .. } | PlanMoves::Evacuate { source, .. } => {
+                PlanMoves::Drain { sources, .. } => {
+                    record.volumes.values().any(|owner| sources.contains(owner))
+                }
+                PlanMoves::Evacuate { source, .. } => {
                     record.volumes.values().any(|owner| owner == source)
                 }
             };
@@ -81,13 +82,18 @@ impl AppsHandle {
             let failed = record.failed.keys().cloned().collect();
             let mut members =
                 with_load(members, views.values().filter(|other| other.name != *name));
-            if let PlanMoves::Service { target, .. } = request
-                && let Some(member) = members.get_mut(target)
-            {
-                member.is_drained = false;
-            }
-            if let PlanMoves::Evacuate { source, targets } = request {
-                members.retain(|node, _| node == source || targets.contains(node));
+            match request {
+                PlanMoves::Service { target, .. } => {
+                    members.entry(*target).and_modify(|member| member.is_drained = false);
+                }
+                PlanMoves::Drain { sources, .. } => {
+                    for (node, member) in &mut members {
+                        member.is_drained |= sources.contains(node);
+                    }
+                }
+                PlanMoves::Evacuate { source, targets } => {
+                    members.retain(|node, _| node == source || targets.contains(node));
+                }
             }
             let members = &members;
             let planner = MovePlanner {
@@ -99,15 +105,20 @@ impl AppsHandle {
                 PlanMoves::Service { service, target, .. } => {
                     planner.move_service(service, *target, &mut plan);
                 }
-                PlanMoves::Drain { source, .. } | PlanMoves::Evacuate { source, .. } => {
+                PlanMoves::Drain { sources, .. } => {
+                    for source in sources {
+                        planner.drain(*source, &mut plan);
+                    }
+                }
+                PlanMoves::Evacuate { source, .. } => {
                     planner.drain(*source, &mut plan);
                 }
             }
         }
 
-        if let PlanMoves::Drain { source, leaves_data } = request {
+        if let PlanMoves::Drain { sources, leaves_data } = request {
             let moves = if *leaves_data { &[] } else { plan.moves.as_slice() };
-            plan.immovable = immovable_services(views.clone(), members.clone(), *source, moves);
+            plan.drain = forecast_drain(views.clone(), members.clone(), sources, moves);
         }
         Ok(plan)
     }

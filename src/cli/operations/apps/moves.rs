@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::{MoveData, Moved, PlanMoves};
 use raptor_api::{ApiClient, ClientError};
-use raptor_planner::services::plan::DataMove;
+use raptor_planner::services::plan::{DataMove, DrainForecast};
 use raptor_sys::wait::announced;
 use serde::Serialize;
 
@@ -22,9 +22,8 @@ pub struct DataMoves {
     /// By `APP/SERVICE`, why its data cannot move.
     #[serde(skip)]
     pub staying: BTreeMap<String, String>,
-    /// By `APP/SERVICE`, why a service without data cannot leave a drained member.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub immovable: BTreeMap<String, String>,
+    #[serde(flatten)]
+    pub drain: DrainForecast,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -53,7 +52,7 @@ impl DataMoves {
         Ok(Self {
             moves: plan.moves.into_iter().map(sized).collect(),
             staying: plan.staying,
-            immovable: plan.immovable,
+            drain: plan.drain,
         })
     }
 }

@@ -177,7 +177,8 @@ impl<'a> Assessment<'a> {
             latest_copy(self.record, volume, there()).is_some_and(|(_, it)| it.is_damaged)
         };
         let error = if self.members.get(&standby).is_some_and(|it| it.silent_since.is_some()) {
-            let remedy = "bring it back; after ten minutes another member takes its place";
+            let remedy =
+                "bring it back; after ten minutes another member takes its place, if one can";
             Some(format!("it does not answer; {remedy}"))
         } else {
             let damage = "what it had is damaged; the next snapshot sends all again";

@@ -193,11 +193,8 @@ fn copy_does_not_make_an_unreachable_owner_dispensable() {
 #[test]
 fn data_that_cannot_move_is_named_with_the_cause() {
     let why = "m1 is a worker".to_owned();
-    let refused = MovePlan {
-        immovable: [].into(),
-        staying: [("shop/db".to_owned(), why.clone())].into(),
-        moves: Vec::new(),
-    };
+    let refused =
+        MovePlan { staying: [("shop/db".to_owned(), why.clone())].into(), ..MovePlan::default() };
     for drain in [Ok(refused), Err(why.clone())] {
         let departure = Departure { drains: [(node(OWNER), drain)].into(), ..removing(&[OWNER]) };
         assert_eq!(departure.reasons(), [LossReason::Unmovable { why: why.clone() }]);

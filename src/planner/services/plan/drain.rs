@@ -1,8 +1,9 @@
-//! Predicts which services without data a drain cannot move.
+//! Predicts what a drain does to the services without data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raptor_model::NodeId;
+use serde::{Deserialize, Serialize};
 
 use crate::services::plan::dry_run::settle;
 use crate::services::plan::placement::Placer;
@@ -10,15 +11,37 @@ use crate::services::plan::{
     AppView, DataMove, MemberViews, ServicePlan, ServiceTarget, with_load,
 };
 
-/// Runs the planner as if `source` were drained and `moves` were done. Returns why tasks without data would stay
-/// there, by `APP/SERVICE`. The reasons are for people.
-pub fn immovable_services(
+/// The services that a drain does not move, apart from those that stay with their data.
+/// All are named `APP/SERVICE`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrainForecast {
+    /// Why each of these keeps running on a drained member. The reasons are for people.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub immovable: BTreeMap<String, String>,
+    /// The global services. Their tasks stop without a successor.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stopping: BTreeSet<String>,
+}
+
+/// Runs the planner as if `sources` were drained and `moves` were done.
+pub fn forecast_drain(
     mut views: BTreeMap<String, AppView>,
     mut members: MemberViews,
-    source: NodeId,
+    sources: &BTreeSet<NodeId>,
     moves: &[DataMove],
-) -> BTreeMap<String, String> {
-    members.entry(source).and_modify(|member| member.is_drained = true);
+) -> DrainForecast {
+    let mut forecast = DrainForecast::default();
+    for (app, view) in &views {
+        for (service, target) in services_on(view, sources) {
+            if target.is_global {
+                forecast.stopping.insert(format!("{app}/{service}"));
+            }
+        }
+    }
+
+    for (node, member) in &mut members {
+        member.is_drained |= sources.contains(node);
+    }
     for moved in moves {
         if let Some(view) = views.get_mut(&moved.app) {
             view.volumes.extend(moved.keys.iter().map(|key| (key.clone(), moved.target)));
@@ -27,21 +50,28 @@ pub fn immovable_services(
 
     let plans = settle(&mut views, &members);
 
-    members.remove(&source);
-    let mut immovable = BTreeMap::new();
+    members.retain(|node, _| !sources.contains(node));
     for (app, view) in &views {
-        for task in view.tasks.iter().filter(|task| task.node == source && task.is_alive()) {
-            let Some(target) = view.service(&task.service) else { continue };
-            if target.job.is_some() || target.is_bound() {
-                continue;
-            }
-
+        for (service, target) in services_on(view, sources).filter(|(_, target)| !target.is_bound())
+        {
             let others = with_load(&members, views.values().filter(|other| other.name != *app));
-            let why = reason(view, &others, &plans[app], &task.service, target);
-            immovable.insert(format!("{app}/{}", task.service), why);
+            let why = reason(view, &others, &plans[app], service, target);
+            forecast.immovable.insert(format!("{app}/{service}"), why);
         }
     }
-    immovable
+    forecast
+}
+
+/// The services that have a task on one of `nodes`. Jobs are left out, because they end by themselves.
+fn services_on<'a>(
+    view: &'a AppView,
+    nodes: &'a BTreeSet<NodeId>,
+) -> impl Iterator<Item = (&'a String, &'a ServiceTarget)> {
+    view.services().filter(|(service, target)| {
+        let mut tasks =
+            view.tasks.iter().filter(|task| task.service == **service && task.is_alive());
+        target.job.is_none() && tasks.any(|task| nodes.contains(&task.node))
+    })
 }
 
 fn reason(
@@ -52,10 +82,13 @@ fn reason(
     target: &ServiceTarget,
 ) -> String {
     if !others.values().any(|member| member.is_alive) {
-        return "no other member is reachable".to_owned();
+        return "no member on another machine is reachable".to_owned();
     }
     if let Some(leader) = &target.beside {
         return format!("it uses the network of {leader}, which stays");
+    }
+    if view.network_group(service).any(ServiceTarget::is_bound) {
+        return "a service that uses its network stays with its data".to_owned();
     }
     if let Err(why) = Placer::new(view, others).best(service, target, &[]) {
         return format!("apart from this one, {why}");

@@ -5,7 +5,7 @@ use std::time::Duration;
 use raptor_model::service::FailureAction;
 
 use crate::services::plan::placement::{MemberViews, Placer, able_members};
-use crate::services::plan::stand_ins::ONLY_STAND_INS;
+use crate::services::plan::stand_ins::obstacle_to_leaving;
 use crate::services::plan::view::{
     AppView, JobKind, Need, ProgramState, ServiceTarget, TaskState, TaskView,
 };
@@ -69,34 +69,15 @@ pub(super) fn find(
     placed
         .filter(|(name, _)| !runs(name))
         .find_map(|(name, target)| {
-            let why = missing_member(view, members, name, target);
-            Some(fail(name, why.or_else(|| misplaced_data(view, members, name, target))?, None))
+            let why = able_members(members, target)
+                .err()
+                .or_else(|| misplaced_data(view, members, name, target))
+                .or_else(|| obstacle_to_leaving(view, members, name))?;
+            Some(fail(name, why, None))
         })
         .or_else(|| {
             Some(Step::Fail { attempt: view.desired.clone(), task: None, reason: obstacle? })
         })
-}
-
-/// Why no member could run a service, even if nothing else ran there.
-fn missing_member(
-    view: &AppView,
-    members: &MemberViews,
-    name: &str,
-    target: &ServiceTarget,
-) -> Option<String> {
-    let able = match able_members(members, target) {
-        Ok(able) => able,
-        Err(why) => return Some(why),
-    };
-
-    let has_only_stand_ins =
-        able.iter().all(|(node, member)| view.would_pin_stand_in(name, *node, member));
-    // If the service has data already, `misplaced_data` names the member that it waits for.
-    let is_data_usable = || Placer::new(view, members).place_of_data(name, target, 1).is_ok();
-    if has_only_stand_ins && !view.is_unchanged(name) && is_data_usable() {
-        return Some(ONLY_STAND_INS.to_owned());
-    }
-    None
 }
 
 /// True for a new task that runs, has data, and is unready only by a check that its file did not ask for.

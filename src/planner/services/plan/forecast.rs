@@ -30,6 +30,9 @@ pub struct Outage<'a> {
 pub struct AppForecast {
     pub services: Vec<ServiceForecast>,
     pub volumes: Vec<VolumeForecast>,
+    /// The volumes that survive, but lose all their standbys.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub lose_copies: BTreeSet<String>,
 }
 
 /// Where a service runs once the survivors have taken over, before any new machine has joined.
@@ -80,7 +83,8 @@ impl Outage<'_> {
             view.is_quiet = false;
         }
 
-        let mut forecast = AppForecast::default();
+        let mut forecast =
+            AppForecast { lose_copies: self.volumes_that_lose_copies(), ..AppForecast::default() };
         for (app, record) in self.records {
             forecast.volumes.extend(self.volumes(app, record, views.get_mut(app)));
         }
@@ -126,6 +130,22 @@ impl Outage<'_> {
             return BTreeMap::new();
         }
         settle(views, &members)
+    }
+
+    fn volumes_that_lose_copies(&self) -> BTreeSet<String> {
+        let dead: BTreeSet<Name> =
+            self.dead.iter().filter_map(|node| self.name_of(*node)).collect();
+
+        let mut volumes = BTreeSet::new();
+        for status in self.copies.values().copied().flatten() {
+            let owner_survives = status.owner.as_ref().is_some_and(|owner| !dead.contains(owner));
+            let standbys_die = !status.standbys.is_empty()
+                && status.standbys.iter().all(|standby| dead.contains(standby));
+            if owner_survives && standbys_die {
+                volumes.insert(status.volume.clone());
+            }
+        }
+        volumes
     }
 
     /// Why no survivor could run one of the `services` of `app`.

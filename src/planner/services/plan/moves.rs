@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::services::copies::unmanaged;
 use crate::services::desired::owning_service;
+use crate::services::plan::drain::DrainForecast;
 use crate::services::plan::placement::{MemberView, MemberViews, Placer};
 use crate::services::plan::view::{AppView, ServiceTarget};
 use crate::services::volumes::{AppVolume, app_volumes, data_name, occupying_app, volumes_of};
@@ -43,9 +44,9 @@ pub struct MovePlan {
     pub moves: Vec<DataMove>,
     /// By `APP/SERVICE`, why its data cannot move. For people.
     pub staying: BTreeMap<String, String>,
-    /// The [`super::immovable_services`] of a drain.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub immovable: BTreeMap<String, String>,
+    /// This is empty unless the plan is for a drain.
+    #[serde(flatten)]
+    pub drain: DrainForecast,
 }
 
 /// Services, and the keys of their data on one member.

@@ -7,7 +7,6 @@ use raptor_model::shell::hint_argument;
 use raptor_model::{Labels, MemberAttributes, Name, NodeId, Role};
 
 use crate::services::desired::owning_service;
-use crate::services::plan::stand_ins::ONLY_STAND_INS;
 use crate::services::plan::view::{
     AppView, FetchState, HostResource, ServiceTarget, TaskView, Traffic,
 };
@@ -240,6 +239,8 @@ pub(super) struct Placer<'a> {
     added: Vec<(NodeId, &'a str)>,
     /// The service and slot of the [`replicas`] on each member, with those that this plan adds.
     replicas: BTreeMap<NodeId, Vec<(&'a str, u32)>>,
+    /// The members that keep room for replicas which are about to move, by service and slot.
+    pub(super) reservations: BTreeMap<(&'a str, u32), NodeId>,
     /// The first service for which no member had room, as `SERVICE: WHY`.
     pub(super) shortage: Option<String>,
     /// Where this plan creates data.
@@ -257,6 +258,7 @@ impl<'a> Placer<'a> {
             members,
             added: Vec::new(),
             replicas: by_member,
+            reservations: BTreeMap::new(),
             shortage: None,
             volumes: BTreeMap::new(),
         }
@@ -344,8 +346,16 @@ impl<'a> Placer<'a> {
         self.clone().place((service, slot), target, &replaced).ok()
     }
 
+    /// Keeps room on `node` for a replica that is about to move there.
+    pub(super) fn reserve(&mut self, replica: (&'a str, u32), node: NodeId) {
+        self.release(replica);
+        self.replicas.entry(node).or_default().push(replica);
+        self.reservations.insert(replica, node);
+    }
+
     /// Frees the room of a replica that gets a new task.
-    fn release(&mut self, replica: (&str, u32)) {
+    fn release(&mut self, replica: (&'a str, u32)) {
+        self.reservations.remove(&replica);
         for replicas in self.replicas.values_mut() {
             replicas.retain(|other| *other != replica);
         }
@@ -486,7 +496,9 @@ impl<'a> Placer<'a> {
         keep(
             &mut fit,
             |node, member| !self.view.would_pin_stand_in(service, node, member),
-            || ONLY_STAND_INS.to_owned(),
+            || {
+                "it has data, and only stand-ins could run it; name one in `x-machines` to allow that".to_owned()
+            },
         )?;
         keep(
             &mut fit,
@@ -556,7 +568,10 @@ impl<'a> Placer<'a> {
                 return false;
             }
         }
-        !self.added.iter().any(|(other, service)| *other == node && self.uses_port(service, &ports))
+
+        let reserved = self.reservations.iter().map(|((service, _), other)| (*other, *service));
+        let mut future = self.added.iter().copied().chain(reserved);
+        !future.any(|(other, service)| other == node && self.uses_port(service, &ports))
     }
 
     fn uses_port(&self, service: &str, ports: &BTreeSet<&HostResource>) -> bool {

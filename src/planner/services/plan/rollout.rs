@@ -79,7 +79,8 @@ impl<'a> Rollout<'a> {
         gate: &mut FetchGate<'a>,
         plan: &mut ServicePlan,
     ) -> bool {
-        let tasks = self.inventory();
+        let leaving = self.reserve_moves(placer);
+        let tasks = self.inventory(&leaving);
         plan.replicas.insert(self.name.to_owned(), u32::try_from(tasks.places).unwrap_or(u32::MAX));
 
         // A renamed service must wait for the data of its old name, whatever order its file asks for.
@@ -229,11 +230,11 @@ impl<'a> Rollout<'a> {
         self.good == Some(&self.target.fingerprint)
     }
 
-    fn inventory(&self) -> Inventory<'a> {
+    fn inventory(&self, leaving: &[&TaskView]) -> Inventory<'a> {
         let places = self.places();
         let (mut current, mut missing) = (Vec::new(), Vec::new());
         for place in &places {
-            match self.current_in(*place) {
+            match self.current_in(*place, leaving) {
                 Some(task) => current.push(task),
                 None => missing.push(*place),
             }
@@ -287,11 +288,16 @@ impl<'a> Rollout<'a> {
 
     /// The task of this revision in a place. There are two while a replica moves, or after a network was
     /// split. The one with fewer replicas beside it stays, else the one that has been ready for longer.
-    fn current_in(&self, place: Place) -> Option<&'a TaskView> {
+    fn current_in(&self, place: Place, leaving: &[&TaskView]) -> Option<&'a TaskView> {
         let mut best = None;
         for task in &self.tasks {
             let is_current = place.has(task) && task.fingerprint == self.target.fingerprint;
-            if !is_current || task.is_ending() || task.is_cancelled() || self.must_move(task) {
+            if !is_current
+                || task.is_ending()
+                || task.is_cancelled()
+                || leaving.contains(task)
+                || self.must_move(task)
+            {
                 continue;
             }
             let progress = match task.state {
@@ -337,15 +343,13 @@ impl<'a> Rollout<'a> {
 
         // If the same has worked before, the member may be at fault. During an update, the revision is.
         let fails_here = self.is_accepted() && task.is_failing();
+        let may_stay = self
+            .members
+            .get(&task.node)
+            .is_some_and(|member| member.may_run(task.node, self.target));
         // A task in a bad place is better than none.
-        match self.members.get(&task.node) {
-            Some(member) if member.may_run(task.node, self.target) && !fails_here => {
-                let should_leave =
-                    member.is_drained || self.view.would_pin_stand_in(self.name, task.node, member);
-                should_leave && self.has_room_elsewhere(task)
-            }
-            _ => self.members.keys().any(|node| self.is_alternative(*node, task)),
-        }
+        (fails_here || !may_stay)
+            && self.members.keys().any(|node| self.is_alternative(*node, task))
     }
 
     /// Whether `node` could run the successor of `task`, if it had room.
@@ -358,12 +362,55 @@ impl<'a> Rollout<'a> {
             })
     }
 
-    /// Whether another member has the memory and the ports for the successor of `task`, or runs it already.
-    fn has_room_elsewhere(&self, task: &TaskView) -> bool {
-        let is_successor =
-            |other: &&TaskView| other.slot == task.slot && self.is_alternative(other.node, task);
-        self.tasks.iter().any(is_successor)
-            || Placer::new(self.view, self.members).best(self.name, self.target, &[]).is_ok()
+    /// Returns the tasks that should leave their member, and for which another member has room. The room is
+    /// reserved, because two tasks that stop first could otherwise count on the same memory or port.
+    fn reserve_moves(&self, placer: &mut Placer<'a>) -> Vec<&'a TaskView> {
+        let mut leaving = Vec::new();
+        if !self.tasks.iter().any(|task| self.should_leave(task)) {
+            return leaving;
+        }
+
+        // A replica that has stopped already gets its room before the next one does.
+        for slot in 1..=self.target.replicas {
+            if self.tasks.iter().all(|task| task.slot != slot)
+                && let Some(node) = placer.predict(self.name, slot)
+            {
+                placer.reserve((self.name, slot), node);
+            }
+        }
+
+        for task in self.tasks.iter().filter(|task| self.should_leave(task)) {
+            let successor = self
+                .tasks
+                .iter()
+                .find(|other| other.slot == task.slot && self.is_alternative(other.node, task));
+            let destination = match successor {
+                Some(successor) => Some(successor.node),
+                None => placer.predict(self.name, task.slot),
+            };
+
+            if let Some(node) = destination {
+                placer.reserve((self.name, task.slot), node);
+                leaving.push(*task);
+            }
+        }
+        leaving
+    }
+
+    /// Whether `task` is free to move, and is on a drained member or would bring data to a stand-in.
+    fn should_leave(&self, task: &TaskView) -> bool {
+        let target = self.target;
+        let is_wanted = task.fingerprint == target.fingerprint && task.slot <= target.replicas;
+        let is_free = !target.is_global
+            && target.beside.is_none()
+            && target.binds_of(task.slot).next().is_none();
+
+        is_wanted
+            && is_free
+            && self.members.get(&task.node).is_some_and(|member| {
+                member.is_drained || self.view.would_pin_stand_in(self.name, task.node, member)
+            })
+            && !self.view.has_data_on(self.name, task.node)
     }
 
     /// How many of the current tasks can be relied on, so that their predecessors may go.

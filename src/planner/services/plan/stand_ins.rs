@@ -7,11 +7,8 @@ use std::borrow::Cow;
 
 use raptor_model::NodeId;
 
-use crate::services::plan::placement::{MemberView, MemberViews};
-use crate::services::plan::view::{AppView, ServiceTarget};
-
-pub(super) const ONLY_STAND_INS: &str =
-    "it has data, and only stand-ins could run it; name one in `x-machines` to allow that";
+use crate::services::plan::placement::{MemberView, MemberViews, Placer};
+use crate::services::plan::view::AppView;
 
 impl AppView {
     /// Whether `member` may get data of `service`. A stand-in may if the operator has named it in the placement,
@@ -21,11 +18,8 @@ impl AppView {
             return true;
         }
 
-        self.network_group(service).any(|target| {
-            let is_named = target.placement.members.iter().any(|name| name == member.name.as_str());
-            let mut data = target.binds.iter().chain(target.slot_binds.values().flatten());
-            is_named || data.any(|resource| self.volumes.get(&resource.key()) == Some(&node))
-        })
+        let mut named = self.network_group(service).flat_map(|target| &target.placement.members);
+        named.any(|name| name == member.name.as_str()) || self.has_data_on(service, node)
     }
 
     /// Whether a task of `service` on `member` would bring data that [`Self::allows_data`] forbids.
@@ -38,20 +32,32 @@ impl AppView {
         !self.allows_data(service, node, member)
             && self.network_group(service).any(|target| target.has_data || target.is_bound())
     }
-
-    /// Returns `service` and the services that share its network. All of them run on the same member.
-    fn network_group<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a ServiceTarget> {
-        let leader =
-            self.service(service).and_then(|target| target.beside.as_deref()).unwrap_or(service);
-        self.services()
-            .filter(move |(name, target)| {
-                *name == leader || target.beside.as_deref() == Some(leader)
-            })
-            .map(|(_, target)| target)
-    }
 }
 
-/// Sets [`ServiceTarget::has_data`] for the services in whose image a stand-in has found volumes. The document
+/// If a deploy gives data to a service that runs only on stand-ins, returns why no other member can take it.
+/// The deploy then fails before it stops a task.
+pub(super) fn obstacle_to_leaving(
+    view: &AppView,
+    members: &MemberViews,
+    service: &str,
+) -> Option<String> {
+    let leader = view.service(service)?.beside.as_deref().unwrap_or(service);
+    let mut tasks =
+        view.tasks.iter().filter(|task| task.service == leader && task.is_alive()).peekable();
+    let must_leave = tasks.peek().is_some()
+        && tasks.all(|task| {
+            members
+                .get(&task.node)
+                .is_some_and(|member| view.would_pin_stand_in(leader, task.node, member))
+        });
+    if !must_leave || view.is_unchanged(service) {
+        return None;
+    }
+
+    Placer::new(view, members).place((leader, 1), view.service(leader)?, &[]).err()
+}
+
+/// Sets [`super::ServiceTarget::has_data`] for the services in whose image a stand-in has found volumes. The document
 /// records those volumes only when a task has started elsewhere.
 pub(super) fn note_image_volumes(view: &mut Cow<'_, AppView>, members: &MemberViews) {
     let mut found = Vec::new();

@@ -86,6 +86,28 @@ impl AppView {
         self.revisions.get(self.target()).into_iter().flatten()
     }
 
+    /// Returns `service` and the services that share its network. All of them run on the same member.
+    pub(super) fn network_group<'a>(
+        &'a self,
+        service: &'a str,
+    ) -> impl Iterator<Item = &'a ServiceTarget> {
+        let leader =
+            self.service(service).and_then(|target| target.beside.as_deref()).unwrap_or(service);
+        self.services()
+            .filter(move |(name, target)| {
+                *name == leader || target.beside.as_deref() == Some(leader)
+            })
+            .map(|(_, target)| target)
+    }
+
+    /// Whether `node` has data of `service`, or of a service that shares its network.
+    pub(super) fn has_data_on(&self, service: &str, node: NodeId) -> bool {
+        self.network_group(service).any(|target| {
+            let mut data = target.binds.iter().chain(target.slot_binds.values().flatten());
+            data.any(|resource| self.volumes.get(&resource.key()) == Some(&node))
+        })
+    }
+
     /// How far `node` is with the fetch for a replica of the revision that must run. `None` if it has not begun.
     pub(super) fn fetch_state(
         &self,

@@ -60,6 +60,7 @@ fn tasks_run_only_on_members_that_have_the_plugin() {
     let drain = |flags: &[&str]| shop.sandbox.raptor([&["drain", "local-2"], flags].concat());
     drain(&["--dry-run"]).success().stdout_contains("cannot move shop/web");
     drain(&[]).run().status(1).stderr_contains(PLUGIN);
+    shop.sandbox.raptor(["members"]).success().stdout_contains("Drained");
     drain(&["--undo"]).success();
 
     install(&shop, "local-3");
@@ -123,6 +124,7 @@ fn volume_is_recovered_only_on_a_member_with_the_plugin() {
     let bystander = if status.contains("recovered on local-2") { "local-3" } else { "local-2" };
     raptor("volume snapshot shop_data").success();
     wait_for_output("plan --without local-1", PLUGIN);
+    wait_for_output("plan --without local-2 local-3", "shop_data survives, but loses its copies");
     shop.sandbox.kill_machine("local-1");
     wait_for_output("volume recover shop_data --dry-run", PLUGIN);
 
@@ -130,4 +132,27 @@ fn volume_is_recovered_only_on_a_member_with_the_plugin() {
     wait_for_output("volume recover shop_data --dry-run", &format!("starts on {bystander}"));
     raptor("volume recover shop_data --yes").success();
     assert_eq!(shop.service("web")["nodes"], json!([bystander]));
+}
+
+#[test]
+#[ignore = "end to end: run by ./runtests.sh --all"]
+fn drain_fails_if_the_moved_task_does_not_become_ready() {
+    let shop = Shop::new(2);
+    install(&shop, "local-1");
+    let service = json!({
+        "restart": "always",
+        "healthcheck": {"test": "true", "interval": "500ms"},
+        "deploy": {"update_config": {"order": "stop-first"}},
+    });
+    write_service(&shop, &json!({"command": "sleep 3600"}), service);
+    deploy_once_enabled(&shop);
+
+    fs::write(install(&shop, "local-2"), "#!/bin/sh\nexit 1\n").unwrap();
+    wait_until(LIMIT, "a second member with the plug-in", || {
+        let plan = shop.sandbox.raptor(["drain", "local-1", "--dry-run"]).run().stdout;
+        if plan.contains("to another member") { Ok(()) } else { Err(plan) }
+    });
+
+    let drain = shop.sandbox.raptor(["drain", "local-1"]).limit(2 * LIMIT).run();
+    drain.status(1).stderr_contains("but are not ready: shop/web");
 }

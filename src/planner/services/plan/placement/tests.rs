@@ -5,8 +5,8 @@ use raptor_model::{JobTrigger, Timestamp};
 use super::*;
 use crate::services::plan::placement::testing::{members, node};
 use crate::services::plan::{
-    Condition, JobKind, Need, ProgramState, ServicePlan, Step, TaskState, dry_run,
-    immovable_services, plan, plan_all,
+    Condition, JobKind, Need, ProgramState, ServicePlan, Step, TaskState, dry_run, forecast_drain,
+    plan, plan_all,
 };
 
 fn target(replicas: u32) -> ServiceTarget {
@@ -492,6 +492,72 @@ fn service_leaves_a_stand_in_when_a_service_with_data_joins_its_network() {
 }
 
 #[test]
+fn deploy_that_adds_data_fails_before_it_stops_the_task_on_the_only_open_stand_in() {
+    let mut members = with_stand_in();
+    members.get_mut(&node(2)).unwrap().is_drained = true;
+    let with_data =
+        ServiceTarget { has_data: true, is_stop_first: true, fingerprint: "2".into(), ..target(1) };
+    let sidecar = ServiceTarget { beside: Some("web".to_owned()), ..with_data.clone() };
+
+    for (name, changed) in [("web", with_data), ("db", sidecar)] {
+        let mut view = view(&[("web", target(1))]);
+        view.tasks.push(task("web", 1, node(1)));
+        let mut services = view.revisions[view.target()].clone();
+        services.insert(name.to_owned(), changed);
+        view.revisions.insert("b".into(), services);
+        view.desired = "b".into();
+
+        let steps = plan(&view, &members).steps;
+        assert!(matches!(steps.as_slice(), [Step::Fail { .. }]), "{steps:?}");
+    }
+}
+
+fn immovable_on_first_member(views: Vec<AppView>) -> BTreeMap<String, String> {
+    let views = views.into_iter().map(|view| (view.name.clone(), view)).collect();
+    forecast_drain(views, members(2), &[node(1)].into(), &[]).immovable
+}
+
+#[test]
+fn drain_stops_only_as_many_tasks_as_the_other_members_have_room_for() {
+    let large =
+        ServiceTarget { reserved_memory_bytes: 5_000_000_000, is_stop_first: true, ..target(1) };
+    let app = |name: &str| AppView {
+        name: name.to_owned(),
+        tasks: vec![task("one", 1, node(1)), task("two", 1, node(1))],
+        ..view(&[("one", large.clone()), ("two", large.clone())])
+    };
+
+    let found = immovable_on_first_member(vec![app("blog"), app("shop")]);
+
+    assert_eq!(found.keys().collect::<Vec<_>>(), ["blog/two", "shop/one", "shop/two"]);
+}
+
+#[test]
+fn replica_that_has_stopped_for_a_drain_gets_the_last_room() {
+    let large =
+        ServiceTarget { reserved_memory_bytes: 5_000_000_000, is_stop_first: true, ..target(2) };
+    let view = AppView { tasks: vec![task("web", 2, node(1))], ..view(&[("web", large)]) };
+    let mut members = members(2);
+    members.get_mut(&node(1)).unwrap().is_drained = true;
+
+    assert_eq!(starts(&plan(&view, &members)), [node(2)]);
+}
+
+#[test]
+fn drain_leaves_a_service_beside_the_data_of_its_sidecar() {
+    let database =
+        ServiceTarget { binds: volume("db"), beside: Some("vpn".to_owned()), ..target(1) };
+    let view = AppView {
+        name: "shop".to_owned(),
+        tasks: vec![task("db", 1, node(1)), task("vpn", 1, node(1))],
+        volumes: [("db".to_owned(), node(1))].into(),
+        ..view(&[("db", database), ("vpn", target(1))])
+    };
+
+    assert!(immovable_on_first_member(vec![view])["shop/vpn"].contains("stays with its data"));
+}
+
+#[test]
 fn drain_names_the_services_that_cannot_move_and_stops_none_of_them() {
     let mut pinned = target(1);
     pinned.placement.members = ["m1".to_owned()].into();
@@ -507,7 +573,7 @@ fn drain_names_the_services_that_cannot_move_and_stops_none_of_them() {
     view.tasks = ["free", "large", "pinned", "sidecar"].map(|name| task(name, 1, node(1))).into();
     view.tasks.push(task("large", 2, node(2)));
 
-    let found = immovable_services([("shop".to_owned(), view)].into(), members(2), node(1), &[]);
+    let found = immovable_on_first_member(vec![view]);
 
     assert_eq!(found.keys().collect::<Vec<_>>(), ["shop/large", "shop/pinned", "shop/sidecar"]);
     for (why, expected) in found.values().zip(["5000 MB", "`placement`", "network of pinned"]) {

@@ -72,6 +72,7 @@ fn survivor_runs_stand_ins_until_the_dead_servers_return() {
         tasks.iter().any(|member| member.starts_with("docker-"))
     });
     site.raptor("members").success().stdout_contains("a (stand-in)");
+    site.raptor("drain a --dry-run").success().stdout_contains("cannot move shop/web");
     assert_image_volumes_avoid_stand_ins(&site);
 
     for host in others {
@@ -96,6 +97,7 @@ fn survivor_runs_stand_ins_until_the_dead_servers_return() {
         .success()
         .stdout_contains("drain the members that are being removed");
     wait_for_members(survivor, &["adopted", "docker", "docker"]);
+    site.raptor("destroy a --dry-run").success().stdout_contains("it is a stand-in inside a");
     site.raptor("destroy --all --yes").success();
     assert_eq!(survivor.sh("docker ps --all --quiet"), "");
 }
