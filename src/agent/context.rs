@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use data_encoding::BASE64;
 use raptor_api::error::chain;
+use raptor_api::transport::Transport;
 use raptor_api::{
     AgentError, ApiClient, CertificateStatus, Duplex, EchoReport, EchoRequest, ExecEvent,
     ExecRequest, MeshView, MetricFamily, PlanRequest, Request, TerminalRequest, member_overview,
@@ -30,6 +31,7 @@ use crate::controller::{ControllerHandle, FleetObservation, FleetSnapshot};
 use crate::exec::process::{self, ProcessEvent};
 use crate::exec::terminal;
 use crate::handle::{AgentHandle, Command};
+use crate::host::Host;
 use crate::http::peers::Caller;
 use crate::http::server::InProcess;
 use crate::images::Images;
@@ -63,6 +65,7 @@ const EXEC_SLACK: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 pub struct AgentContext {
+    host: Arc<dyn Host>,
     me: NodeId,
     handle: AgentHandle,
     client: PeerClient,
@@ -81,6 +84,7 @@ pub struct AgentContext {
 
 impl AgentContext {
     pub fn new(
+        host: Arc<dyn Host>,
         key: &SecretKey,
         handle: AgentHandle,
         client: PeerClient,
@@ -90,6 +94,7 @@ impl AgentContext {
     ) -> Self {
         let (me, ring) = (key.node_id(), Arc::new(RingState::new(key, home)));
         Self {
+            host,
             me,
             handle,
             client,
@@ -109,6 +114,10 @@ impl AgentContext {
 
     pub(crate) fn called_by(&self, caller: Caller) -> Self {
         Self { caller, ..self.clone() }
+    }
+
+    pub(crate) fn host(&self) -> &dyn Host {
+        &*self.host
     }
 
     pub(crate) fn peers(&self) -> &PeerClient {
@@ -208,13 +217,14 @@ impl AgentContext {
         certificates::statuses(&self.controller)
     }
 
+    /// Passes requests to this agent's API without a socket, with the rights of the machine's owner.
+    pub fn transport(&self) -> Arc<dyn Transport> {
+        Arc::new(InProcess(self.called_by(Caller::Owner)))
+    }
+
     /// A client for the agent of `node`: over the mesh, or within this process.
     pub fn api_of(&self, node: NodeId) -> ApiClient {
-        if node == self.me {
-            ApiClient::over(Arc::new(InProcess(self.called_by(Caller::Owner))))
-        } else {
-            self.client.api(node)
-        }
+        if node == self.me { ApiClient::over(self.transport()) } else { self.client.api(node) }
     }
 
     /// Sends a request to the agent of `node`. The caller sets the time limit.

@@ -60,11 +60,10 @@ pub(crate) async fn space(path: &Path) -> Option<(u64, u64)> {
 }
 
 pub(crate) fn read_space(path: &Path) -> Option<(u64, u64)> {
-    let disk = rustix::fs::statvfs(path).ok()?;
-    // Some file systems do not count their files.
-    let has_no_files_left = disk.f_files > 0 && disk.f_favail < FREE_FILES_MIN;
-    let free = if has_no_files_left { 0 } else { disk.f_bavail.saturating_mul(disk.f_frsize) };
-    (disk.f_blocks > 0).then(|| (free, disk.f_blocks.saturating_mul(disk.f_frsize)))
+    let disk = raptor_sys::disk::space(path)?;
+    let has_no_files_left = disk.free_files.is_some_and(|files| files < FREE_FILES_MIN);
+    let free = if has_no_files_left { 0 } else { disk.free_bytes };
+    (disk.total_bytes > 0).then_some((free, disk.total_bytes))
 }
 
 async fn measure(path: &Path, before: Fill) -> Fill {

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use raptor_mesh::AddressWatch;
+use futures_util::StreamExt as _;
 use raptor_model::Moment;
-use raptor_sys::clock::{Clock, ClockWatch};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use raptor_sys::clock::Clock;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep_until;
 
 use crate::core::{Core, CoreEvent, StopReason};
 use crate::handle::Command;
+use crate::host::{Host, HostEvent, Subscription};
 use crate::net::MappingReport;
 use crate::state::StorageResult;
 
@@ -28,12 +28,13 @@ pub struct EventSources {
     pub clock: Clock,
 }
 
-pub async fn run(core: &mut Core, mut sources: EventSources) -> std::io::Result<StopReason> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let watch = AddressWatch::open();
-    core.watch_addresses(watch.is_open());
-    let mut wall_clock = ClockWatch::open()?;
+pub async fn run(
+    core: &mut Core,
+    host: &dyn Host,
+    mut sources: EventSources,
+) -> std::io::Result<StopReason> {
+    let Subscription { mut events, reports_addresses } = host.subscribe()?;
+    core.watch_addresses(reports_addresses);
     let mut ports = core.published_ports();
     let mut commands = Vec::with_capacity(COMMAND_BATCH);
     loop {
@@ -41,7 +42,7 @@ pub async fn run(core: &mut Core, mut sources: EventSources) -> std::io::Result<
             return Ok(why);
         }
         let due = at_tick(core.next_timeout(), core.now());
-        let due = Instant::from_std(sources.clock.instant(due));
+        let due = sources.clock.instant(due);
         let (socket, channel, interface) = core.waits();
         tokio::select! {
             readable = socket.ready() => match readable {
@@ -67,12 +68,14 @@ pub async fn run(core: &mut Core, mut sources: EventSources) -> std::io::Result<
             Some(message) = sources.inbox.recv() => core.handle_inbox(message),
             Some(report) = sources.mapped.recv() => core.port_mapped(report),
             Ok(()) = ports.changed() => core.refresh_soon(),
-            () = watch.changed() => core.addresses_changed(),
-            jump = wall_clock.jumped() => {
-                tracing::info!(?jump, "the clock has jumped; taking new session keys");
-                core.renew_keys();
-            }
-            () = ended(&mut terminate, &mut interrupt) => core.end(),
+            Some(event) = events.next() => match event {
+                HostEvent::AddressesChanged => core.addresses_changed(),
+                HostEvent::ClockJumped(jump) => {
+                    tracing::info!(?jump, "the clock has jumped; taking new session keys");
+                    core.renew_keys();
+                }
+                HostEvent::Terminate => core.end(),
+            },
         }
     }
 }
@@ -85,13 +88,6 @@ fn at_tick(due: Moment, now: Moment) -> Moment {
     let ticks = due.since(Moment::START).as_nanos().div_ceil(TICK.as_nanos());
     let millis = u64::try_from(ticks * TICK.as_millis()).unwrap_or(u64::MAX);
     Moment::at(Duration::from_millis(millis))
-}
-
-async fn ended(terminate: &mut Signal, interrupt: &mut Signal) {
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-    }
 }
 
 #[cfg(test)]

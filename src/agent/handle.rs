@@ -11,7 +11,7 @@ use raptor_api::{
     WriteRequest,
 };
 use raptor_model::pool::SpareState;
-use raptor_model::{AppRecords, Json, Member, NodeId};
+use raptor_model::{AppRecords, Json, Member, NodeId, Stamp};
 use raptor_planner::upgrade::UpgradeProgress;
 use raptor_store::document::{Authorship, Batch, HistoryEntry, SyncRequest, SyncResponse};
 use serde_json::Value;
@@ -67,6 +67,15 @@ pub enum Command {
     DocumentText(ReplySender<Json>),
     /// Changes the document. Answered when the change is on disk.
     Write(WriteRequest, ReplySender<()>),
+    /// Like [`Command::Write`], but only if the document still has the stamp `expected`.
+    WriteIfCurrent {
+        request: WriteRequest,
+        expected: Stamp,
+        /// The stamp directly after the write, or `None` if the document had changed.
+        reply: ReplySender<Option<Stamp>>,
+    },
+    /// Answered when the controllers have received all that is on disk now.
+    AwaitPublication(ReplySender<()>),
     /// What is known about the fleet, for the controller.
     Fleet(ReplySender<FleetObservation>),
     Journal(ReplySender<JournalView>),

@@ -49,9 +49,6 @@ use crate::handle::{AgentHandle, Command};
 use crate::net::PeerClient;
 use crate::secrets::Vault;
 
-/// The program that images are managed with.
-const DOCKER: &str = "docker";
-
 /// Prefix of folders in which images are unpacked.
 const UNPACK_PREFIX: &str = ".save-";
 
@@ -169,6 +166,7 @@ fn before(now: Timestamp, age: Duration) -> Timestamp {
 
 impl Images {
     pub fn new(
+        docker_binary: &str,
         home: &Home,
         me: NodeId,
         handle: AgentHandle,
@@ -179,7 +177,7 @@ impl Images {
         remove_unpacked(store.folder());
         let shared = Shared {
             me,
-            docker: DockerImages::new(DOCKER),
+            docker: DockerImages::new(docker_binary),
             docker_root: OnceLock::new(),
             fetched: FetchedImages::read(store.folder()),
             store,

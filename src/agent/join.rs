@@ -228,7 +228,7 @@ async fn wait(
             }
         }
         socket.flush();
-        let due = mesh.poll_timeout().map(|due| Instant::from_std(clock.instant(due)));
+        let due = mesh.poll_timeout().map(|due| clock.instant(due));
         tokio::select! {
             ready = socket.ready() => {
                 ready?;

@@ -15,6 +15,7 @@ pub(crate) mod disks;
 pub(crate) mod event_loop;
 pub mod exec;
 pub(crate) mod handle;
+pub mod host;
 pub mod http;
 pub(crate) mod images;
 pub mod join;

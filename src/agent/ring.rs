@@ -167,7 +167,8 @@ async fn ring_to_watch(agent: &AgentContext) -> anyhow::Result<Option<Ring>> {
 
 async fn has_own_tick_hook(agent: &AgentContext) -> anyhow::Result<bool> {
     // This spares an idle agent from loading the whole configuration every few seconds.
-    let file = tokio::fs::read_to_string(sibling_home(&agent.ring().home).config_file()).await;
+    let file =
+        raptor_sys::async_fs::read_to_string(sibling_home(&agent.ring().home).config_file()).await;
     if !file.is_ok_and(|text| text.contains("\"tick\"")) {
         return Ok(false);
     }

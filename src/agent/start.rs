@@ -12,10 +12,9 @@ use raptor_machines::initialise::{self, HomeError, open_document};
 use raptor_machines::machine_facts;
 use raptor_machines::machine_file::MachineFile;
 use raptor_mesh::gossip::{Gossip, GossipSettings};
+use raptor_mesh::stream::endpoint::StreamSettings;
 use raptor_mesh::stream::packet_channel::packet_channel;
-use raptor_mesh::{
-    Mesh, MeshSettings, MeshSocket, SocketError, StreamEndpoint, StreamError, interfaces,
-};
+use raptor_mesh::{Mesh, MeshSettings, SocketError, StreamEndpoint, StreamError, interfaces};
 use raptor_model::{ClusterId, Genesis, NodeId, SecretKey};
 use raptor_store::document::store::RepairNote;
 use raptor_store::document::{DocumentStoreError, OpenedStore};
@@ -34,6 +33,7 @@ use crate::core::membership::AgentInstance;
 use crate::core::{Core, CoreParts, StopReason};
 use crate::event_loop::{self, EventSources};
 use crate::handle::AgentHandle;
+use crate::host::{Host, Socket};
 use crate::images::Images;
 use crate::journal::JournalHandle;
 use crate::net::{
@@ -131,36 +131,48 @@ pub enum AgentFailure {
 
 /// Locks the home, loads the state and opens the sockets. Nothing is sent yet. Nothing stays open after a
 /// failure.
-pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, AgentFailure> {
+pub async fn start(
+    host: Arc<dyn Host>,
+    home: Home,
+    settings: AgentSettings,
+) -> Result<StartedAgent, AgentFailure> {
     let (key, mut file) = initialise::load(&home)?;
-    let (lock, is_original, genesis) = lock_home(&home, &mut file, key.node_id()).await?;
+    let (lock, is_original, genesis) = lock_home(&*host, &home, &mut file, key.node_id()).await?;
     let OpenedStore { store, document, notes } = open_document(&home, &genesis, &key)?;
     let (storage, stored) = Storage::start(store, home.clone()).map_err(AgentFailure::System)?;
-    let mut socket = bind(&home, &mut file, settings.network.as_deref())?;
+    let mut socket = bind(&*host, &home, &mut file, settings.network.as_deref())?;
     let (clock, started_at) = (Clock::start(), wall_clock());
     let peer_table = Arc::new(PeerTable::default());
     let (channel, driver) = packet_channel(key.node_id(), CHANNEL_CAPACITY);
-    let streams = StreamEndpoint::new(&key, Arc::clone(&peer_table) as _, channel)?;
+    let stream_settings =
+        StreamSettings { seed: Some(clock::random()?), ..StreamSettings::default() };
+    let streams = StreamEndpoint::with_settings(
+        &key,
+        Arc::clone(&peer_table) as _,
+        channel,
+        stream_settings,
+    )?;
     let (handle, commands) = AgentHandle::new();
     let (inbox, reports) = mpsc::channel(INBOX_CAPACITY);
-    let (moved, mapping, mapped) = map_port(settings.maps_port, &socket);
+    let (moved, mapping, mapped) = map_port(settings.maps_port, &*socket);
     let (cluster, random, seed) = (genesis.cluster_id(), clock::random()?, random_number()?);
     let mesh = Mesh::new(key.clone(), cluster, settings.mesh, random, clock.now(), started_at)
         .with_entropy(|| clock::random().ok());
-    let interface = interface(&settings.interface, &file, &mesh, &mut socket, clock);
+    let interface = interface(&settings.interface, &file, &mesh, &mut *socket, clock);
     let is_external = settings.network.is_some();
     let names = names(&settings.names, &genesis, &file, &interface, is_external, &home);
     let (names, name_handle) = names.await;
     let client = PeerClient::new(streams.clone(), handle.clone(), Arc::clone(&peer_table));
     let (mut controller, queue) = controller(&home, &key, cluster, &handle, &client);
     controller.apps.accept = settings.accept;
-    let (context, peers, fetchers) = serve(&home, &key, &handle, client, &controller, &peer_table);
+    let (context, peers, fetchers) =
+        serve(&host, &home, &key, &handle, client, &controller, &peer_table);
     file.description.ssh_port = machine_facts::answering_ssh_port(file.description.ssh_port).await;
     let remembered = remembered(&home, &file);
     let parts = CoreParts {
         home: home.clone(),
         gossip: Gossip::new(key.node_id(), started_at, settings.gossip, seed),
-        own_endpoints: own_endpoints(&socket, &file, &first_addresses(&remembered)),
+        own_endpoints: own_endpoints(&*socket, &file, &first_addresses(&remembered)),
         remembered,
         last_ran_at: state::peers_written_at(&home),
         key,
@@ -169,6 +181,7 @@ pub async fn start(home: Home, settings: AgentSettings) -> Result<StartedAgent, 
         file,
         document,
         storage,
+        host,
         socket,
         interface,
         names: name_handle,
@@ -209,6 +222,7 @@ fn random_number() -> Result<u64, AgentFailure> {
 /// Locks and loads the home. The result also says whether the machine is the original, not a copy, and names
 /// its cluster.
 async fn lock_home(
+    host: &dyn Host,
     home: &Home,
     file: &mut MachineFile,
     me: NodeId,
@@ -218,7 +232,7 @@ async fn lock_home(
         && let Some(genesis) = &file.genesis
     {
         // The previous agent may not have finished.
-        retire(home, genesis.cluster_id(), me).await?;
+        retire(host, home, genesis.cluster_id(), me).await?;
     }
 
     initialise::apply_next_description(home, file);
@@ -227,9 +241,14 @@ async fn lock_home(
 }
 
 /// Stops everything that an evicted machine runs for its cluster.
-async fn retire(home: &Home, cluster: ClusterId, me: NodeId) -> Result<(), AgentFailure> {
+async fn retire(
+    host: &dyn Host,
+    home: &Home,
+    cluster: ClusterId,
+    me: NodeId,
+) -> Result<(), AgentFailure> {
     certificates::retire(home, me).await;
-    retire_tasks(home, cluster, me).await?;
+    retire_tasks(host, home, cluster, me).await?;
     // This comes last, because a fence kills nothing once its lease file is gone.
     raptor_sys::memory_folder::remove(&home.memory_link());
     Ok(())
@@ -259,6 +278,7 @@ fn controller(
 
 /// The server for other members, the context of the API, and the fetchers of files.
 fn serve(
+    host: &Arc<dyn Host>,
     home: &Home,
     key: &SecretKey,
     handle: &AgentHandle,
@@ -269,11 +289,19 @@ fn serve(
     let (me, artefacts) = (key.node_id(), ArtefactStore::new(home));
     let fetcher = ArtefactFetcher::new(artefacts, handle.clone(), client.clone(), controller);
     let vault = Arc::clone(&controller.vault);
-    let images = Images::new(home, me, handle.clone(), client.clone(), vault);
+    let images = Images::new(host.docker_binary(), home, me, handle.clone(), client.clone(), vault);
     let (packs, records) = (ArtefactStore::of_projects(home), controller.apps.records.subscribe());
     let own = (me, controller.apps.grants.subscribe());
     let projects = ProjectFetcher::new(packs, handle.clone(), client.clone(), records, own);
-    let context = AgentContext::new(key, handle.clone(), client, controller.clone(), images, home);
+    let context = AgentContext::new(
+        Arc::clone(host),
+        key,
+        handle.clone(),
+        client,
+        controller.clone(),
+        images,
+        home,
+    );
     let peers = PeerServer::new(context.clone(), Arc::clone(peer_table), home);
     (context, peers, (fetcher, projects))
 }
@@ -323,9 +351,11 @@ impl StartedAgent {
         // The sets abort their tasks also if this future is dropped.
         let (mut background, mut fleet) = (JoinSet::new(), JoinSet::new());
         background.spawn(apps.run().boxed());
-        background.spawn(
-            bans::run(self.context.clone(), Arc::clone(&self.controller.bans_changed)).boxed(),
-        );
+        let has_firewall = self.context.host().has_firewall();
+        if has_firewall {
+            let members_changed = Arc::clone(&self.controller.bans_changed);
+            background.spawn(bans::run(self.context.clone(), members_changed).boxed());
+        }
         background.spawn(self.context.images().clone().clean().boxed());
         background.spawn(disks::run(self.context.clone(), home.root().to_owned()).boxed());
         background.spawn(module_reports::run(self.context.clone(), home.health_folder()).boxed());
@@ -344,7 +374,7 @@ impl StartedAgent {
         background.spawn(self.peers.serve(self.streams.clone()).boxed());
         background.spawn(self.fetchers.0.run().boxed());
         background.spawn(self.fetchers.1.run().boxed());
-        let why = event_loop::run(&mut self.core, self.sources).await;
+        let why = event_loop::run(&mut self.core, self.context.host(), self.sources).await;
         let is_evicted = matches!(why, Ok(StopReason::Evicted));
         // Record an eviction before the slow steps, so that a reboot cannot bring the tasks back.
         let mut ended = why.map_err(AgentFailure::System).and_then(|why| match why {
@@ -360,8 +390,10 @@ impl StartedAgent {
         // The tasks of services go on, unless the cluster does not want this machine.
         background.abort_all();
         if is_evicted {
-            self.context.bans().retire();
-            ended = retire(&self.home, cluster, me).await.and(ended);
+            if has_firewall {
+                self.context.bans().retire();
+            }
+            ended = retire(self.context.host(), &self.home, cluster, me).await.and(ended);
         }
         self.names.close();
         fleet.abort_all();
@@ -388,7 +420,7 @@ fn record_exclusion(home: &Home, why: StopReason) -> AgentFailure {
 /// Requests a port mapping, unless nobody outside could use it. The results arrive at the receiver.
 fn map_port(
     is_wanted: bool,
-    socket: &MeshSocket,
+    socket: &dyn Socket,
 ) -> (Arc<Notify>, Option<PortMapping>, mpsc::Receiver<MappingReport>) {
     let moved = Arc::<Notify>::default();
     let (report, reports) = mpsc::channel(1);
@@ -400,10 +432,11 @@ fn map_port(
 
 /// Binds the configured address, otherwise the last port, otherwise any free port.
 fn bind(
+    host: &dyn Host,
     home: &Home,
     file: &mut MachineFile,
     network: Option<&str>,
-) -> Result<MeshSocket, AgentFailure> {
+) -> Result<Box<dyn Socket>, AgentFailure> {
     let mut wanted = file.description.listen;
     if let Some(network) = network {
         let address = interfaces::address_in(network).map_err(AgentFailure::System)?;
@@ -411,16 +444,16 @@ fn bind(
         wanted = Some(SocketAddr::new(address, wanted.map_or(0, |listen| listen.port())));
     }
     if let Some(listen) = wanted.filter(|listen| listen.port() != 0) {
-        return Ok(MeshSocket::bind(Some(listen))?);
+        return Ok(host.bind(Some(listen))?);
     }
     let anywhere = wanted.map(|listen| listen.ip());
     let last = file.chosen_port.and_then(|port| {
         let ip = anywhere.unwrap_or(std::net::Ipv6Addr::UNSPECIFIED.into());
-        MeshSocket::bind(Some(SocketAddr::new(ip, port))).ok()
+        host.bind(Some(SocketAddr::new(ip, port))).ok()
     });
     let socket = match last {
         Some(socket) => socket,
-        None => MeshSocket::bind(wanted)?,
+        None => host.bind(wanted)?,
     };
     let port = socket.local_address().map_err(AgentFailure::System)?.port();
     if file.chosen_port != Some(port) {
@@ -434,7 +467,7 @@ fn interface(
     settings: &InterfaceSettings,
     file: &MachineFile,
     mesh: &Mesh,
-    socket: &mut MeshSocket,
+    socket: &mut dyn Socket,
     clock: Clock,
 ) -> Interface {
     let is_local = file.description.is_local();

@@ -8,8 +8,6 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread::JoinHandle;
 
 use raptor_api::BootstrapPeer;
 use raptor_api::error::chain;
@@ -19,6 +17,7 @@ use raptor_store::document::store::{self, HistoryLimits, HistoryWriter};
 use raptor_store::document::{Batch, DocumentStore, DocumentStoreError, HistoryEntry, Snapshot};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{FileError, read_bounded, write_atomic};
+use raptor_sys::task::Worker;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
@@ -123,11 +122,12 @@ pub enum StorageResult {
 /// queued at most once.
 #[derive(Debug)]
 pub struct Storage {
-    jobs: Option<Sender<StorageJob>>,
+    /// This field comes before the worker, which exits once the queue is closed.
+    jobs: mpsc::UnboundedSender<StorageJob>,
     /// Changes when the disk has refused a batch: what was queued before builds on it.
     attempt: u64,
     waiting: Arc<QueuedJobs>,
-    thread: Option<JoinHandle<()>>,
+    _worker: Worker,
 }
 
 /// Kinds of jobs that are queued at most once.
@@ -144,15 +144,13 @@ impl Storage {
         store: DocumentStore,
         home: Home,
     ) -> std::io::Result<(Self, mpsc::UnboundedReceiver<StorageResult>)> {
-        let (jobs, queue) = channel();
+        let (jobs, queue) = mpsc::unbounded_channel();
         // Its length is limited by the queued appends: one result each.
         let (outcomes, receiver) = mpsc::unbounded_channel();
         let waiting = Arc::new(QueuedJobs::default());
-        let worker = StorageWorker::new(store, home, outcomes, Arc::clone(&waiting));
-        let thread = std::thread::Builder::new()
-            .name("storage".to_owned())
-            .spawn(move || worker.work(&queue))?;
-        Ok((Self { jobs: Some(jobs), attempt: 0, waiting, thread: Some(thread) }, receiver))
+        let mut worker = StorageWorker::new(store, home, outcomes, Arc::clone(&waiting));
+        let worker = Worker::start("storage", queue, move |job, queue| worker.handle(job, queue))?;
+        Ok((Self { jobs, attempt: 0, waiting, _worker: worker }, receiver))
     }
 
     /// Writes and flushes `batches` after everything that was queued before. Returns false if the thread has
@@ -209,16 +207,7 @@ impl Storage {
     }
 
     fn queue(&self, job: StorageJob) -> bool {
-        self.jobs.as_ref().is_some_and(|jobs| jobs.send(job).is_ok())
-    }
-}
-
-impl Drop for Storage {
-    fn drop(&mut self) {
-        self.jobs = None;
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
+        self.jobs.send(job).is_ok()
     }
 }
 
@@ -243,8 +232,8 @@ impl StorageWorker {
         Self { store, history, home, outcomes, waiting, refused: None }
     }
 
-    fn work(mut self, jobs: &Receiver<StorageJob>) {
-        let mut next = jobs.recv().ok();
+    fn handle(&mut self, job: StorageJob, jobs: &mut mpsc::UnboundedReceiver<StorageJob>) {
+        let mut next = Some(job);
         while let Some(job) = next {
             next = match job {
                 StorageJob::Append { batches, attempt } => self.append(batches, attempt, jobs),
@@ -253,7 +242,6 @@ impl StorageWorker {
                     None
                 }
             };
-            next = next.or_else(|| jobs.recv().ok());
         }
     }
 
@@ -304,7 +292,7 @@ impl StorageWorker {
         &mut self,
         batches: Vec<Batch>,
         attempt: u64,
-        jobs: &Receiver<StorageJob>,
+        jobs: &mut mpsc::UnboundedReceiver<StorageJob>,
     ) -> Option<StorageJob> {
         let mut groups = vec![batches];
         let mut next = None;

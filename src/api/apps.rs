@@ -8,8 +8,8 @@ use raptor_model::gateway::{ListenerError, ListenerReport};
 use raptor_model::service::PortProtocol;
 use raptor_model::snapshot::{CopyReport, CopyStatus};
 use raptor_model::{
-    AppRecord, Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Problem, RecordVersion,
-    Revision, ServiceSpec, Severity, TaskId, Timestamp, UnnamedVolume,
+    Attempt, Fingerprint, JobState, LogStream, Name, NodeId, Problem, Revision, ServiceSpec,
+    Severity, Stamp, TaskId, Timestamp, UnnamedVolume,
 };
 use raptor_planner::services::evacuation::{FoundVolume, VolumeListing};
 use raptor_planner::services::plan::{FetchState, ProgramState};
@@ -338,7 +338,9 @@ pub struct BlockedPort {
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberReport {
-    /// Grows with each change, also over restarts of the agent.
+    /// A random number that is new at each start of the agent.
+    pub instance: u32,
+    /// Grows with each change. Versions of different instances cannot be compared.
     pub version: u64,
     /// Whether it has a Docker engine that answers.
     pub has_docker: bool,
@@ -374,16 +376,8 @@ pub struct MemberReport {
     /// The addresses by which it has decided who reaches them.
     pub network: MemberNetwork,
     pub copies: CopyReport,
-    /// What its document has of each app of which it has tasks.
-    pub record_versions: BTreeMap<String, RecordVersion>,
-}
-
-impl MemberReport {
-    /// Whether its member `node` knows of a deploy, a move or a recovery that `record` lacks. A coordinator
-    /// that was away gets reports before its document is up to date, and would undo those.
-    pub fn is_ahead_of(&self, (app, record): (&str, &AppRecord), node: NodeId) -> bool {
-        self.record_versions.get(app).is_some_and(|it| it.is_ahead_of(record.version_for(node)))
-    }
+    /// The stamp of its document.
+    pub stamp: Stamp,
 }
 
 /// Why an engine does not list its containers. In JSON it is a string: `hangs`, or the error.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use hyper::Method;
 use raptor_model::lease::LeaseState;
 use raptor_model::snapshot::StoreReport;
-use raptor_model::{Event, EventKind, Member, NewEvent, NodeId, Timestamp};
+use raptor_model::{Event, EventKind, Member, NewEvent, NodeId, Stamp, Timestamp};
 use raptor_planner::computers::Computers;
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
@@ -496,7 +496,12 @@ pub struct GetMemberReport {
 
 /// The coordinator's orders to a member. The answer is what it runs then.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct PerformActions(pub Vec<TaskAction>);
+pub struct PerformActions {
+    pub actions: Vec<TaskAction>,
+    /// The states of the document that the coordinator has taken into account. A member with another stamp may know
+    /// better, so it ignores all actions except fetches, which change no task.
+    pub stamps: BTreeSet<Stamp>,
+}
 
 /// The last lines that a task of the member wrote.
 #[derive(Debug, Serialize, Deserialize)]

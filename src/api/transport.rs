@@ -129,6 +129,11 @@ impl RawRequest {
         &self.path
     }
 
+    /// How long a caller should wait for the response. `None` if the request may take any time.
+    pub fn timeout(&self) -> Option<Duration> {
+        self.timeout
+    }
+
     pub fn into_http(self) -> Result<hyper::Request<Body>, ClientError> {
         self.into_http_at("")
     }

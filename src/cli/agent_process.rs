@@ -1,8 +1,10 @@
 //! Runs the agent as a process: configuration, log, API and shutdown.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
+use raptor_agent::host::System;
 use raptor_agent::http::server;
 use raptor_agent::net::{DnsSettings, InterfaceChoice, InterfaceSettings, LinkPolicy, interface};
 use raptor_agent::start::{self, AgentSettings, Ending};
@@ -68,7 +70,7 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
     }
     let (config, pin) = configuration(globals, &home)?;
     let settings = settings(&config, pin);
-    let start = async || start::start(home.clone(), settings.clone()).await;
+    let start = async || start::start(Arc::new(System), home.clone(), settings.clone()).await;
     let holder = |failure: &AgentFailure| match failure {
         AgentFailure::Lock(error) => holder(error),
         _ => None,

@@ -24,6 +24,7 @@ mod clone3_fallback;
 pub(crate) mod commands;
 pub(crate) mod configuration;
 pub(crate) mod connect;
+pub mod embedded;
 pub(crate) mod error;
 mod file_ownership;
 pub(crate) mod global_options;

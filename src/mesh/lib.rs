@@ -36,7 +36,7 @@ pub mod route;
 mod session;
 mod settings;
 pub mod simulator;
-mod socket;
+pub mod socket;
 pub mod stream;
 mod timers;
 pub mod token_ring;

@@ -205,14 +205,6 @@ impl AppRecord {
         self.data.histories.get(key)?.current()
     }
 
-    pub fn version_for(&self, node: NodeId) -> RecordVersion {
-        let generations = self.data.generations();
-        RecordVersion {
-            deployed_at: self.deploys.values().map(|deploy| deploy.at).max().unwrap_or_default(),
-            owned_generations: generations.filter(|it| it.owner == node).count(),
-        }
-    }
-
     /// None if the document lacks the revision, or this version cannot read it.
     pub fn spec(&self, revision: &Revision) -> Option<&AppSpec> {
         self.revisions.get(revision)?.spec().ok()
@@ -244,21 +236,10 @@ impl AppRecord {
     }
 }
 
-/// How far an [`AppRecord`] has got in the changes that replace the tasks of one member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RecordVersion {
-    /// The time of the latest deploy or rollback.
-    pub deployed_at: Timestamp,
-    /// How often the member has become the owner of some data.
-    pub owned_generations: usize,
-}
-
-impl RecordVersion {
-    pub fn is_ahead_of(self, other: Self) -> bool {
-        self.deployed_at > other.deployed_at || self.owned_generations > other.owned_generations
-    }
-}
+/// Identifies the writes that a member's document has among those that decide which tasks must run. Reports and
+/// orders name it, like `observedGeneration` in Kubernetes. It is a hash, so its order has no meaning.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+pub struct Stamp(pub u64);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deploy {

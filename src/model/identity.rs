@@ -3,6 +3,8 @@
 //! The same key signs what a machine writes, authenticates it to its peers (as the corresponding X25519 key),
 //! and determines its mesh address.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
@@ -77,6 +79,27 @@ impl NodeId {
     /// Checks and wraps a public key. It must be a canonical point of the curve, not of small order, with an
     /// address in `fc00::/8`.
     pub fn from_bytes(bytes: &[u8; 32]) -> Result<Self, IdentityError> {
+        /// The limit keeps a peer that sends many valid keys from using up the memory.
+        const REMEMBERED_MAX: usize = 4096;
+
+        // The check decompresses a curve point, and the document repeats each member's id many times.
+        thread_local! {
+            static VALID_KEYS: RefCell<BTreeSet<[u8; 32]>> = const { RefCell::new(BTreeSet::new()) };
+        }
+
+        VALID_KEYS.with_borrow_mut(|valid| {
+            if !valid.contains(bytes) {
+                Self::check(bytes)?;
+                if valid.len() >= REMEMBERED_MAX {
+                    valid.clear();
+                }
+                valid.insert(*bytes);
+            }
+            Ok(Self(*bytes))
+        })
+    }
+
+    fn check(bytes: &[u8; 32]) -> Result<(), IdentityError> {
         let key = VerifyingKey::from_bytes(bytes).map_err(|_| IdentityError::NotAKey)?;
         if key.is_weak() {
             return Err(IdentityError::NotAKey);
@@ -84,7 +107,7 @@ impl NodeId {
         if derive_address(bytes).octets()[0] != ADDRESS_PREFIX {
             return Err(IdentityError::NotInMesh);
         }
-        Ok(Self(*bytes))
+        Ok(())
     }
 
     pub fn as_bytes(&self) -> &[u8; 32] {

@@ -49,7 +49,7 @@ pub mod volume_history;
 
 pub use action::{Plan, PlanAction};
 pub use app::{
-    AppRecord, AppRecords, Attempt, Deploy, Fingerprint, HostPathRecord, RecordVersion, Revision,
+    AppRecord, AppRecords, Attempt, Deploy, Fingerprint, HostPathRecord, Revision, Stamp,
     StoredSpec, Takeover, UnnamedVolume,
 };
 pub use certificate::{CertificateRecord, CertificateRecords};

@@ -8,7 +8,7 @@ mod docker;
 pub mod error;
 mod health;
 pub mod process;
-mod restart;
+pub mod restart;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -12,7 +12,7 @@ const DELAY_MAX: Duration = Duration::from_secs(60);
 const SETTLED: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct RestartCounter {
+pub struct RestartCounter {
     /// Restarts that count against the limit.
     attempts: u32,
     /// Early ends in a row.
@@ -22,7 +22,7 @@ pub(super) struct RestartCounter {
 impl RestartCounter {
     /// How long to wait before the restart; none: the task has ended for good. `code` is the exit status,
     /// none if nobody knows it.
-    pub(super) fn next(
+    pub fn next(
         &mut self,
         policy: &RestartPolicy,
         code: Option<i32>,

@@ -29,14 +29,11 @@ struct Disk {
 impl Disk {
     /// The disk on which `path` is, or would be created. `None` if it does not report a size.
     fn of(path: &Path) -> Option<Self> {
-        let disk = path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok())?;
-        if disk.f_blocks == 0 {
+        let disk = path.ancestors().find_map(raptor_sys::disk::space)?;
+        if disk.total_bytes == 0 {
             return None;
         }
-        Some(Self {
-            free: disk.f_bavail.saturating_mul(disk.f_frsize),
-            reserve: reserve_of(disk.f_blocks.saturating_mul(disk.f_frsize)),
-        })
+        Some(Self { free: disk.free_bytes, reserve: reserve_of(disk.total_bytes) })
     }
 }
 

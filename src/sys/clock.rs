@@ -1,18 +1,20 @@
 //! Clocks and randomness. No other module below the command line reads them.
 
 use std::io;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use data_encoding::BASE32_NOPAD;
 use raptor_model::{Moment, Timestamp};
 use tokio::net::unix::pipe::Receiver;
+use tokio::time::Instant;
 
 use crate::os::clock_change_timer;
+use crate::simulation;
 
 /// Some time services correct the clock in small steps every few seconds.
 const JUMP_MIN: Duration = Duration::from_secs(2);
 
-/// Monotonic time since the agent's start, and the wall clock.
+/// Monotonic time since its creation. It is the clock of tokio's timers, so tests can pause both.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     start: Instant,
@@ -40,6 +42,9 @@ impl Clock {
 }
 
 pub fn wall_clock() -> Timestamp {
+    if let Some(kernel) = simulation::current() {
+        return kernel.wall_clock();
+    }
     SystemTime::now().into()
 }
 
@@ -83,6 +88,10 @@ pub struct RandomError(getrandom::Error);
 
 pub fn random<const N: usize>() -> Result<[u8; N], RandomError> {
     let mut bytes = [0u8; N];
+    if let Some(kernel) = simulation::current() {
+        kernel.fill_random(&mut bytes);
+        return Ok(bytes);
+    }
     getrandom::fill(&mut bytes).map_err(RandomError)?;
     Ok(bytes)
 }

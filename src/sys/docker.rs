@@ -251,7 +251,7 @@ impl DockerClient {
             .spawn()
             .map_err(fail)?;
         let errors = child.stderr.take();
-        let work = tokio::task::spawn_blocking(move || work(input, output));
+        let work = crate::task::spawn_blocking(move || work(input, output));
         let finish = async { tokio::join!(last_bytes(errors), child.wait(), work) };
         let (what, after) = (format!("`{command}`"), call.timeout);
         let finished = tokio::time::timeout(after, finish).await;
@@ -474,6 +474,12 @@ struct Refusal {
 impl Engine {
     /// An engine on another computer is refused: its containers' addresses are not reachable from here.
     async fn find(client: &DockerClient) -> Result<Self, DockerError> {
+        // A missing client means that there is no engine to use, whatever `DOCKER_HOST` says.
+        let binary = Path::new(&client.program);
+        if binary.is_absolute() && !binary.exists() {
+            return Err(client.failed(io::ErrorKind::NotFound.into()));
+        }
+
         let host = match client.endpoint().await {
             Ok(host) if !host.is_empty() => host,
             // Podman has no contexts: version 4 fails, and version 5 prints nothing.

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
 
+use crate::disk::{Flush, flush};
 use crate::os;
 
 #[derive(Debug, thiserror::Error)]
@@ -141,7 +142,7 @@ fn write_new(path: &Path, content: &[u8]) -> Result<File, FileError> {
         .open(path)
         .map_err(fail("create"))?;
     file.write_all(content).map_err(fail("write"))?;
-    file.sync_all().map_err(fail("write"))?;
+    flush(&file, Flush::File).map_err(fail("write"))?;
     Ok(file)
 }
 
@@ -162,7 +163,7 @@ fn keep_owner(file: &File, folder: &Path, before: Option<&Metadata>) {
 pub fn sync_folder(folder: &Path) -> Result<(), FileError> {
     let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
     File::open(folder)
-        .and_then(|handle| handle.sync_all())
+        .and_then(|handle| flush(&handle, Flush::File))
         .map_err(FileError::new("write folder", folder))
 }
 

@@ -15,9 +15,13 @@ use rustix::process::geteuid;
 use rustix::time::clock_gettime;
 
 use crate::os::CLOCK_BOOTTIME;
+use crate::simulation;
 
 /// The same in all processes. It goes on while the computer sleeps.
 pub fn uptime() -> Moment {
+    if let Some(kernel) = simulation::current() {
+        return kernel.uptime();
+    }
     Moment::at(Duration::try_from(clock_gettime(CLOCK_BOOTTIME)).unwrap_or(Duration::MAX))
 }
 

@@ -3,7 +3,9 @@
 //!
 //! It must not know about clusters, members or services, and it makes no decisions for its callers.
 
+pub mod async_fs;
 pub mod clock;
+pub mod disk;
 pub mod docker;
 pub mod engine_profile;
 pub mod error;
@@ -21,6 +23,7 @@ pub mod process;
 pub mod retry;
 pub mod secret_string;
 pub mod sigv4;
+pub mod simulation;
 pub mod sockets;
 pub mod sync;
 pub mod systemd;

@@ -17,9 +17,13 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 
 use crate::retry::retry_until;
+use crate::simulation;
 
 /// Changes at each start of the computer (random(4)).
 pub fn boot_id() -> String {
+    if let Some(kernel) = simulation::current() {
+        return kernel.boot_id();
+    }
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id");
     text.unwrap_or_default().trim().to_owned()
 }

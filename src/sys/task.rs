@@ -4,10 +4,14 @@
 //! tokio, and for futures it does so once per scheduler. The functions here erase that type first, which costs
 //! an allocation per task. For the same reason, box a future before adding it to a `JoinSet`.
 
+use crate::simulation;
 use std::any::Any;
 use std::pin::Pin;
+use std::{io, thread};
 
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::{JoinError, JoinHandle};
+use tokio::time::sleep;
 
 /// Runs `future` in the background, like [`tokio::spawn`].
 #[track_caller]
@@ -28,7 +32,61 @@ pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> + Send {
     let work: Box<dyn FnOnce() -> AnyOutput + Send> = Box::new(|| Box::new(work()));
-    join_as(tokio::task::spawn_blocking(work))
+    let task = match simulation::current() {
+        // A thread would finish at a moment that the simulation does not control.
+        Some(kernel) => spawn(async move {
+            sleep(kernel.disk_latency()).await;
+            work()
+        }),
+        #[allow(clippy::disallowed_methods, reason = "this is the replacement")]
+        None => tokio::task::spawn_blocking(work),
+    };
+    join_as(task)
+}
+
+/// A thread that handles the jobs of a queue in order. Dropping it waits for the remaining jobs, so drop the
+/// queue's sender first.
+#[derive(Debug, Default)]
+pub struct Worker {
+    thread: Option<thread::JoinHandle<()>>,
+}
+
+impl Worker {
+    /// Calls `handle` for each job. `handle` may block, and may take further jobs from the queue.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the operating system cannot create the thread.
+    pub fn start<T: Send + 'static>(
+        name: &str,
+        mut queue: UnboundedReceiver<T>,
+        mut handle: impl FnMut(T, &mut UnboundedReceiver<T>) + Send + 'static,
+    ) -> io::Result<Self> {
+        if let Some(kernel) = simulation::current() {
+            spawn(async move {
+                while let Some(job) = queue.recv().await {
+                    sleep(kernel.disk_latency()).await;
+                    handle(job, &mut queue);
+                }
+            });
+            return Ok(Self::default());
+        }
+
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
+            while let Some(job) = queue.blocking_recv() {
+                handle(job, &mut queue);
+            }
+        })?;
+        Ok(Self { thread: Some(thread) })
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
 }
 
 type AnyOutput = Box<dyn Any + Send>;

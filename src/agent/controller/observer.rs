@@ -51,6 +51,8 @@ pub struct FleetObservation {
     pub unobserved: BTreeSet<NodeId>,
     /// The members whose agents have run for less than [`INITIAL_SYNC_MAX`].
     pub started_now: BTreeSet<NodeId>,
+    /// How often this agent has not run for so long that others may have taken over its duties.
+    pub pauses: u64,
     /// The members that must not plan, because their disks take no changes or they cannot read all records.
     /// Empty if no other could.
     pub unable_to_plan: BTreeSet<NodeId>,
@@ -390,6 +392,7 @@ mod tests {
             data: BTreeMap::new(),
             unobserved: BTreeSet::new(),
             started_now: BTreeSet::new(),
+            pauses: 0,
             unable_to_plan: BTreeSet::new(),
             full: BTreeSet::new(),
             me: key(1).node_id(),

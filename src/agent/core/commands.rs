@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 use raptor_api::error::chain;
 use raptor_api::{
@@ -12,12 +13,12 @@ use raptor_api::{
 };
 use raptor_model::{
     BUILD, FieldChange, FieldPath, Json, MachineAccess, Member, Moment, Name, NodeId, PROTOCOL,
-    SecretKey, Status, Timestamp,
+    SecretKey, Stamp, Status, Timestamp,
 };
 use raptor_store::document::store::{find_entry, read_history};
 use raptor_store::document::{HistoryEntry, SyncError, TICKETS, TicketRecord};
 use raptor_sys::clock::{self, wall_clock};
-use raptor_sys::task::spawn_blocking;
+use raptor_sys::task::{spawn, spawn_blocking};
 use serde_json::json;
 
 use crate::core::document::DocumentMembers;
@@ -62,6 +63,13 @@ impl Core {
             }
             Command::Document(reply) => answer(reply, Ok(self.parts.document.value())),
             Command::Write(request, reply) => self.handle_write(&request, reply),
+            Command::WriteIfCurrent { request, expected, reply } => {
+                self.write_if_current(request, expected, reply);
+            }
+            Command::AwaitPublication(reply) => {
+                self.awaiting_publication.push(reply);
+                self.refresh_soon();
+            }
             Command::Fleet(reply) => answer(reply, Ok(self.fleet_inputs())),
             Command::Journal(reply) => answer(reply, Ok(self.journal_view())),
             Command::Apps(reply) => answer(reply, Ok(Arc::clone(&self.fleet_records().apps))),
@@ -286,14 +294,34 @@ impl Core {
         });
     }
 
+    fn write_if_current(
+        &mut self,
+        request: WriteRequest,
+        expected: Stamp,
+        reply: ReplySender<Option<Stamp>>,
+    ) {
+        if self.parts.document.stamp() != expected {
+            return answer(reply, Ok(None));
+        }
+
+        let (stored, is_stored) = oneshot::channel();
+        self.handle_command(Command::Write(request, stored));
+        let stamp = self.parts.document.stamp();
+        spawn(async move {
+            if let Ok(result) = is_stored.await {
+                answer(reply, result.map(|()| Some(stamp)));
+            }
+        });
+    }
+
     /// Calls `read` with the folder of the history, once that has every acknowledged write. Nobody waits for
     /// these files but the caller.
     fn with_history(&self, read: impl FnOnce(&Path) + Send + 'static) {
         let (folder, recorded) = (self.parts.home.document_folder(), self.parts.storage.recorded());
-        let _detached = spawn_blocking(move || {
+        spawn(async move {
             // After a crash of the thread, the files have all that they will get.
-            let _ = recorded.blocking_recv();
-            read(&folder);
+            let _ = recorded.await;
+            let _ = spawn_blocking(move || read(&folder)).await;
         });
     }
 

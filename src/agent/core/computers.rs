@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::LazyLock;
 
 use raptor_model::NodeId;
 use raptor_planner::computers::{Computers, Location, Site, recorded_guests};
@@ -16,8 +15,7 @@ use crate::core::fleet::drives_of;
 const ROOT: &str = "root";
 
 pub(super) fn root_fact() -> (String, Value) {
-    static ID: LazyLock<Option<String>> = LazyLock::new(|| file_id(Path::new("/")));
-    (ROOT.to_owned(), json!(*ID))
+    (ROOT.to_owned(), json!(file_id(Path::new("/"))))
 }
 
 impl Core {

@@ -13,7 +13,7 @@ use raptor_machines::config::load::strip;
 use raptor_machines::config::usable::of_document;
 use raptor_model::secret::mark_stolen;
 use raptor_model::{
-    AppRecord, AppRecords, FieldChange, FieldPath, MachineRecords, NodeId, SecretRecords,
+    AppRecord, AppRecords, FieldChange, FieldPath, MachineRecords, NodeId, SecretRecords, Stamp,
     Timestamp, Tombstones,
 };
 use raptor_planner::services::volumes::data_by_member;
@@ -41,6 +41,10 @@ const OUTBOX_SIZE_MAX: usize = 1024 * 1024;
 const PENDING_COUNT_MAX: usize = 256;
 const PENDING_SIZE_MAX: usize = 64 * 1024 * 1024;
 
+/// The export contains the whole document and is mostly for people, so it may lag behind.
+const EXPORT_DELAY: Duration = Duration::from_secs(30);
+/// The next agent reads its settings from the export, so a change of those must arrive sooner.
+const CONFIG_EXPORT_DELAY: Duration = Duration::from_millis(200);
 /// Most problems about the document that `raptor status` shows.
 const NOTICES_MAX: usize = 20;
 
@@ -91,6 +95,7 @@ impl DocumentMembers {
 
 #[derive(Debug)]
 pub(super) struct FleetRecords {
+    stamp: Stamp,
     pub(super) machines: MachineRecords,
     pub(super) tombstones: Tombstones,
     /// The document's layer of the configuration. It can contain whole modules.
@@ -159,6 +164,7 @@ impl FleetRecords {
             document.malformed().into_iter().find(|it| !it.why.starts_with("missing field"));
         let upgrades = document.get(&FieldPath::root().join(UPGRADES));
         Self {
+            stamp: document.stamp(),
             upgrade: upgrades.as_ref().and_then(Upgrade::latest),
             unreadable: unreadable.map(|record| format!("{} ({})", record.path, record.why)),
             machines,
@@ -214,13 +220,38 @@ fn size(batches: &[Batch]) -> usize {
 impl Core {
     /// The document's members and tickets. Parsing takes milliseconds with a thousand members, so the result
     /// is cached until the document changes.
+    ///
+    /// This includes writes that wait for the disk, so that a new write can build on them.
     pub(super) fn document_members(&self) -> &DocumentMembers {
-        self.document_members.get_or_init(|| DocumentMembers::read(&self.parts.document))
+        self.shared_members()
     }
 
-    /// The document's machines, rules and backups. Parsed on demand and cached until the document changes.
+    fn shared_members(&self) -> &Arc<DocumentMembers> {
+        self.document_members.get_or_init(|| Arc::new(DocumentMembers::read(&self.parts.document)))
+    }
+
+    /// Like [`Self::document_members`], but without the writes that the disk may still reject.
+    pub(super) fn committed_members(&self) -> &DocumentMembers {
+        self.committed_members.get_or_init(|| {
+            if self.parts.document.is_staged() {
+                Arc::new(DocumentMembers::read(&self.parts.document.committed()))
+            } else {
+                Arc::clone(self.shared_members())
+            }
+        })
+    }
+
+    /// The machines, apps, rules and backups that are on disk. Controllers act on these records, so they must not
+    /// see a write that the disk may still reject.
     pub(super) fn fleet_records(&self) -> &FleetRecords {
-        self.fleet_records.get_or_init(|| FleetRecords::read(&self.parts.document))
+        let document = &self.parts.document;
+        self.fleet_records.get_or_init(|| {
+            if document.is_staged() {
+                FleetRecords::read(&document.committed())
+            } else {
+                FleetRecords::read(document)
+            }
+        })
     }
 
     /// Passes the document's apps, artefacts, certificates and settings for backups to their controllers.
@@ -235,15 +266,23 @@ impl Core {
         send_if_changed(&controller.certificates.state, &records.certificates);
         send_if_changed(&controller.apps.gateway_config, &records.gateway);
         // Without the document it is unknown which tasks must run.
-        if self.is_ready() {
+        if !self.committed_members().members.is_empty() {
             self.publish_network();
+            controller.apps.stamps.send_if_modified(|stamps| stamps.push(records.stamp));
             send_if_changed(&controller.apps.records, &Some(Arc::clone(&records.apps)));
         }
     }
 
-    fn forget_document_records(&mut self) {
+    fn note_staged_change(&mut self) {
         self.document_members.take();
+        self.refresh_soon();
+    }
+
+    fn note_committed_change(&mut self) {
+        self.committed_members.take();
         self.fleet_records.take();
+        self.refresh_soon();
+        self.export_within(EXPORT_DELAY);
     }
 
     /// The clock for the document: the own one, unless most neighbours disagree with it.
@@ -327,9 +366,11 @@ impl Core {
         if batches.is_empty() && !self.parts.document.is_staged() {
             return done(self, Ok(()));
         }
+        if !batches.is_empty() {
+            self.note_staged_change();
+        }
+
         // What makes no difference to a change that waits for the disk must wait with it.
-        self.forget_document_records();
-        self.refresh_soon();
         if self.parts.storage.append(batches.clone()) {
             let (bytes, attempt) = (size(&batches), self.parts.storage.attempt());
             self.pending.push_back(PendingWrite { batches, bytes, attempt, source, done });
@@ -376,7 +417,9 @@ impl Core {
                 let committed = self.parts.document.commit(&write.batches);
                 self.parts.storage.record(committed.entries);
                 self.report_lost(&committed.lost);
-                self.export_soon();
+                if !write.batches.is_empty() {
+                    self.note_committed_change();
+                }
                 self.pass_on(&write.batches, write.source);
                 Ok(())
             }
@@ -385,8 +428,7 @@ impl Core {
                 if write.attempt == self.parts.storage.attempt() {
                     self.parts.document.abort();
                     self.parts.storage.resume();
-                    self.forget_document_records();
-                    self.refresh_soon();
+                    self.note_staged_change();
                 }
                 Err(AgentError::Unavailable(format!(
                     "{} cannot save the change: {reason}",
@@ -462,8 +504,8 @@ impl Core {
         match self.parts.document.redate(&self.parts.key, now) {
             Ok(true) => {
                 self.ahead_of = None;
-                self.forget_document_records();
-                self.refresh_soon();
+                self.note_staged_change();
+                self.note_committed_change();
                 self.rewrite();
             }
             Ok(false) => {}
@@ -542,18 +584,25 @@ impl Core {
         admission.map_or_else(|| node.short(), |admission| admission.name.to_string())
     }
 
-    fn export_soon(&mut self) {
-        /// The export is for people, so one per burst of changes is enough.
-        const DELAY: Duration = Duration::from_millis(200);
-        if self.export_at.is_none() {
-            self.export_at = Some(self.now() + DELAY);
+    fn export_within(&mut self, delay: Duration) {
+        let due = self.now() + delay;
+        self.export_at = Some(self.export_at.map_or(due, |earlier| earlier.min(due)));
+    }
+
+    pub(super) fn export_changed_config(&mut self) {
+        if self.fleet_records().config != self.exported_config {
+            self.export_within(CONFIG_EXPORT_DELAY);
         }
     }
 
     pub(super) fn export_document(&mut self) {
         let document = &self.parts.document;
-        if !self.parts.storage.export(|| document.text()) {
-            self.export_soon();
+        let text =
+            || if document.is_staged() { document.committed().text() } else { document.text() };
+        if self.parts.storage.export(text) {
+            self.exported_config = Arc::clone(&self.fleet_records().config);
+        } else {
+            self.export_within(CONFIG_EXPORT_DELAY);
         }
     }
 }

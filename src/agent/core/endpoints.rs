@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use raptor_api::{AgentError, BootstrapInfo, BootstrapPeer};
 use raptor_machines::machine_file::MachineFile;
-use raptor_mesh::{LocalEndpoints, MeshSocket, interfaces};
+use raptor_mesh::{LocalEndpoints, interfaces};
 use raptor_model::{Moment, Name, NatKind, NodeId, Status};
 
 use crate::core::Core;
 use crate::handle::ReplySender;
+use crate::host::Socket;
 use crate::net::MappingReport;
 use crate::state;
 
@@ -55,12 +56,12 @@ pub(crate) fn first_addresses(members: &BTreeMap<NodeId, Vec<SocketAddr>>) -> Ve
 /// The endpoints of this machine, as far as it knows them itself. `members` are its last known addresses of
 /// others.
 pub(crate) fn own_endpoints(
-    socket: &MeshSocket,
+    socket: &dyn Socket,
     file: &MachineFile,
     members: &[IpAddr],
 ) -> LocalEndpoints {
     let Ok(bound) = socket.local_address() else { return LocalEndpoints::default() };
-    let mut endpoints = interfaces::local_endpoints(bound, members).unwrap_or_else(|error| {
+    let mut endpoints = socket.local_endpoints(members).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read the machine's own addresses");
         LocalEndpoints::default()
     });
@@ -153,7 +154,7 @@ impl Core {
     fn scan_addresses(&mut self) {
         self.endpoint_tracker.scanned_at = self.now();
         let members = first_addresses(&self.parts.remembered);
-        let mut own = own_endpoints(&self.parts.socket, &self.parts.file, &members);
+        let mut own = own_endpoints(&*self.parts.socket, &self.parts.file, &members);
         let is_nowhere = own.main.is_empty() && own.inner.is_empty();
         let mapped = self
             .endpoint_tracker

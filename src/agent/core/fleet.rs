@@ -42,6 +42,8 @@ const CAPACITY: &str = "capacity";
 /// Key in the facts: the agent stops, and its init system starts it again.
 const IS_RESTARTING: &str = "is_restarting";
 
+/// Key in the facts: the agent has just started. Its start time cannot tell that, because clocks may be wrong.
+const IS_STARTING: &str = "is_starting";
 /// A smaller difference is not reported.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
@@ -73,7 +75,7 @@ impl Core {
         let statuses = self.statuses();
         let (mut members, mut accepts) = (BTreeMap::new(), BTreeMap::new());
         let mut workers = self.worker_descriptions();
-        for (node, admission) in &self.document_members().members {
+        for (node, admission) in &self.committed_members().members {
             let facts = self.parts.gossip.facts(*node);
             let text = |field: fn(&Facts) -> &String| facts.map(field).cloned().unwrap_or_default();
             let Description { compute_type, server_type, labels } =
@@ -117,10 +119,10 @@ impl Core {
         let not_synced = self.not_synced_reason(&members);
         let is_settled = self.is_settled(&members);
         let clocks = self.neighbours_clocks();
-        let time = wall_clock();
+
         let is_new = |node: &&NodeId| {
             let facts = self.parts.gossip.facts(**node);
-            facts.is_none_or(|facts| time.since(facts.started_at) < observer::INITIAL_SYNC_MAX)
+            facts.is_none_or(|facts| facts.rest.contains_key(IS_STARTING))
         };
         let started_now = members.keys().filter(is_new).copied().collect();
         let records = self.fleet_records();
@@ -164,6 +166,7 @@ impl Core {
             data,
             unobserved,
             started_now,
+            pauses: self.suspension.pauses(wall_clock()),
             unable_to_plan,
             full,
             clocks,
@@ -254,7 +257,9 @@ impl Core {
         let machine = GatewayMachine {
             mesh_addresses: self.parts.interface.addresses(),
             mesh_ranges: vec![range.network.into()..=last.into()],
-            may_change_network: !shares_computer && has_cap_net_admin(),
+            may_change_network: !shares_computer
+                && self.parts.host.has_firewall()
+                && has_cap_net_admin(),
         };
         send_if_changed(&self.parts.controller.apps.machine, &machine);
     }
@@ -355,10 +360,13 @@ impl Core {
             [(DRIVES.to_owned(), json!(drives)), (CAPACITY.to_owned(), json!(self.capacity))]
         });
         let restarts = self.announces_restart().then(|| (IS_RESTARTING.to_owned(), json!(true)));
+        let is_starting = self.now().elapsed() < observer::INITIAL_SYNC_MAX;
+        let starts = is_starting.then(|| (IS_STARTING.to_owned(), json!(true)));
         let instance = (INSTANCE.to_owned(), json!(self.instance));
         let problems = self.problem_facts().map(|problems| (PROBLEMS.to_owned(), problems));
         drives
             .chain(restarts)
+            .chain(starts)
             .chain(problems)
             .chain(self.module_facts())
             .chain(self.family_facts())

@@ -60,6 +60,10 @@ impl Core {
         let me = self.me();
         let document = self.document_members();
         if document.evicted.contains_key(&me) {
+            if !self.committed_members().evicted.contains_key(&me) {
+                // The disk may still reject the eviction. Either outcome causes another refresh.
+                return;
+            }
             // Finish sending updates first: one of them may be the eviction itself.
             return self.leave(StopReason::Evicted, false);
         }
@@ -113,7 +117,7 @@ impl Core {
         self.parts.mesh.set_parent(now, self.parent());
         self.parts.mesh.set_peers(now, peers);
         self.parts.mesh.set_invitations(invitations);
-        let notices = self.document_members().eviction_notices.clone();
+        let notices = self.committed_members().eviction_notices.clone();
         self.parts.mesh.set_eviction_notices(notices);
         self.publish_grants();
         self.parts.gossip.set_workers(self.parts.controller.apps.grants.borrow().keys().copied());

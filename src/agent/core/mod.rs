@@ -22,6 +22,7 @@ mod theft;
 mod versions;
 pub(crate) mod workers;
 
+use serde_json::Value;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -33,7 +34,7 @@ use raptor_machines::config::Home;
 use raptor_machines::machine_file::MachineFile;
 use raptor_mesh::gossip::Gossip;
 use raptor_mesh::{
-    EchoToken, JoinRequestId, LocalEndpoints, Mesh, MeshSocket, PacketChannelDriver, StreamEndpoint,
+    EchoToken, JoinRequestId, LocalEndpoints, Mesh, PacketChannelDriver, StreamEndpoint,
 };
 use raptor_model::{Genesis, Moment, Name, NodeId, Revision, SecretKey, Timestamp};
 use raptor_planner::machines::Capacity;
@@ -43,6 +44,7 @@ use raptor_store::document::Document;
 use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::{Notify, mpsc, watch};
 
+use crate::controller::observer::INITIAL_SYNC_MAX;
 use crate::controller::{ControllerHandle, InitialSync};
 use crate::core::document::{DocumentMembers, FleetRecords, PendingWrite, UnsentUpdates};
 use crate::core::endpoints::EndpointTracker;
@@ -50,6 +52,7 @@ use crate::core::membership::{AgentInstance, LeaveState};
 use crate::core::problems::Subsystem;
 use crate::core::suspension::SuspensionDetector;
 use crate::handle::{AgentHandle, ReplySender};
+use crate::host::{Host, Socket};
 use crate::join::JoinResponse;
 use crate::module_reports::ModuleReport;
 use crate::net::{DnsHandle, Interface, LinkPolicy, PeerClient, PeerTable, SyncResult};
@@ -77,7 +80,8 @@ pub struct CoreParts {
     pub file: MachineFile,
     pub document: Document,
     pub storage: Storage,
-    pub socket: MeshSocket,
+    pub host: Arc<dyn Host>,
+    pub socket: Box<dyn Socket>,
     /// The network interface. If there is one, its threads also read the socket.
     pub interface: Interface,
     pub names: DnsHandle,
@@ -131,6 +135,8 @@ pub struct Core {
     refresh_delay: Duration,
     sync_at: Moment,
     export_at: Option<Moment>,
+    /// The configuration in the last export.
+    exported_config: Arc<Value>,
     /// When the endpoints of the others must be saved.
     remember_at: Option<Moment>,
     /// What is saved with them.
@@ -161,8 +167,11 @@ pub struct Core {
     /// What this member tells the others in its facts.
     problems: BTreeMap<Subsystem, String>,
     module_reports: Vec<ModuleReport>,
-    document_members: OnceCell<DocumentMembers>,
+    document_members: OnceCell<Arc<DocumentMembers>>,
+    committed_members: OnceCell<Arc<DocumentMembers>>,
     fleet_records: OnceCell<FleetRecords>,
+    /// Callers that wait for the next refresh.
+    awaiting_publication: Vec<ReplySender<()>>,
     /// Callers that wait for a ping's answer.
     pending_pings: BTreeMap<EchoToken, ReplySender<EchoReport>>,
     /// The cluster's SSH key that is installed on this machine, or is being installed.
@@ -232,6 +241,7 @@ impl Core {
             refresh_at: Some(now),
             sync_at: now + SYNC_INTERVAL,
             export_at: Some(now),
+            exported_config: Arc::default(),
             remember_at: None,
             protected_ipv4: ProtectedIpv4::default(),
             rng_state: parts.seed,
@@ -253,7 +263,9 @@ impl Core {
             problems: BTreeMap::new(),
             module_reports: Vec::new(),
             document_members: OnceCell::new(),
+            committed_members: OnceCell::new(),
             fleet_records: OnceCell::new(),
+            awaiting_publication: Vec::new(),
             pending_pings: BTreeMap::new(),
             authorized: None,
             drives: None,
@@ -281,8 +293,8 @@ impl Core {
     }
 
     /// The sources of packets that the event loop waits for.
-    pub fn waits(&mut self) -> (&MeshSocket, &mut PacketChannelDriver, &mut Interface) {
-        (&self.parts.socket, &mut self.parts.packet_channel, &mut self.parts.interface)
+    pub fn waits(&mut self) -> (&dyn Socket, &mut PacketChannelDriver, &mut Interface) {
+        (&*self.parts.socket, &mut self.parts.packet_channel, &mut self.parts.interface)
     }
 
     /// Changes when other ports are published.
@@ -343,6 +355,14 @@ impl Core {
             self.parts.controller.changed.notify_one();
             self.parts.controller.apps.changed.notify_one();
             self.wake_watchers();
+            for reply in self.awaiting_publication.drain(..) {
+                let _ = reply.send(Ok(()));
+            }
+            self.export_changed_config();
+            if now.elapsed() < INITIAL_SYNC_MAX {
+                // The facts must then say that the agent has started.
+                self.refresh_by(Moment::at(INITIAL_SYNC_MAX));
+            }
             self.refresh_delay = refresh_delay(self.now().since(now));
         }
         if self.export_at.is_some_and(|due| due <= now) {

@@ -20,7 +20,7 @@ impl Core {
     pub fn receive_packets(&mut self) {
         let now = self.now();
         let mesh = &mut self.parts.mesh;
-        let received = self.parts.socket.receive(|source, datagram| {
+        let received = self.parts.socket.receive(&mut |source, datagram| {
             mesh.handle_datagram(now, source, datagram);
         });
         if let Err(error) = received {
@@ -73,8 +73,9 @@ impl Core {
         }
         let me = self.me().address();
         let members = self.parts.peer_table.addresses().into_iter().filter(|one| *one != me);
-        let document =
-            self.document_members.get_or_init(|| DocumentMembers::read(&self.parts.document));
+        let document = self
+            .document_members
+            .get_or_init(|| DocumentMembers::read(&self.parts.document).into());
         // Programs may still have connections to evicted members.
         let former = document.evicted.keys().map(NodeId::address);
         let published = self.parts.controller.apps.published_ports.borrow().clone();

@@ -32,11 +32,15 @@ impl Core {
     /// Loads the document's secrets and encrypts those that are due and assigned to this member.
     pub(super) fn refresh_secrets(&mut self) {
         let secrets = Arc::clone(&self.document_members().secrets);
-        self.parts.controller.vault.replace(Arc::clone(&secrets));
+        self.parts.controller.vault.replace(Arc::clone(&self.committed_members().secrets));
         self.refresh_authorized(&secrets);
         let me = self.me();
         let is_member = self.document_members().members.contains_key(&me);
         if secrets.is_empty() || !is_member || self.disk_problem.is_some() {
+            return;
+        }
+        // The readers follow from the apps on disk. Another refresh follows when the disk has caught up.
+        if self.parts.document.is_staged() {
             return;
         }
         let lost = self.lost_holders(&secrets);

@@ -8,6 +8,8 @@ use raptor_model::{Moment, Timestamp};
 /// A timer that fires this late indicates a suspension.
 const DELAY_MIN: Duration = Duration::from_secs(10);
 
+/// If a timer fires this late, the other members may have begun to suspect this member.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// After a suspension, a member that died meanwhile can still count as alive for this long.
 const FAILURE_DETECTION_MAX: Duration = Duration::from_secs(60);
 
@@ -16,6 +18,7 @@ pub(super) struct SuspensionDetector {
     /// When the next timer is due. This is wall-clock time, because the monotonic clock stops while a host sleeps.
     timer_due_at: Option<Timestamp>,
     resumed_at: Option<Moment>,
+    pauses: u64,
 }
 
 impl SuspensionDetector {
@@ -24,9 +27,17 @@ impl SuspensionDetector {
     }
 
     pub(super) fn record_timer(&mut self, now: Moment, wall_time: Timestamp) {
+        self.pauses = self.pauses(wall_time);
         if self.timer_due_at.is_some_and(|due_at| wall_time.since(due_at) >= DELAY_MIN) {
             self.resumed_at = Some(now);
         }
+    }
+
+    /// Counts even short suspensions, including one that has ended so recently that no timer has fired since.
+    pub(super) fn pauses(&self, wall_time: Timestamp) -> u64 {
+        let is_overdue =
+            self.timer_due_at.is_some_and(|due_at| wall_time.since(due_at) >= PAUSE_MIN);
+        self.pauses + u64::from(is_overdue)
     }
 
     /// Whether a member that has been unreachable for this long may have last run while this agent was suspended.

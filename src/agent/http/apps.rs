@@ -81,7 +81,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(|agent, ListCertificates| async move { Ok(agent.certificates()) })
         .json(reports)
         .json(|agent, GetMemberReport { after }| async move { Ok(agent.apps().own_report(after).await) })
-        .json(|agent, PerformActions(actions)| async move { agent.apps().act(actions).await })
+        .json(|agent, order: PerformActions| async move { agent.apps().obey(order).await })
         .json(|agent, GetLastLines { task }| async move { Ok(agent.apps().last_lines(&task).await) })
         .json(|agent, GetOwnCommand(request)| async move { own_command(&agent, &request).await })
         .lines(|agent, GetOwnLogs(query)| async move {
@@ -575,8 +575,16 @@ mod tests {
         let journal = crate::journal::JournalHandle::new(&home, &key(1), cluster, &handle, &client);
         let (controller, _queue) = ControllerHandle::new(Vault::new(Vec::new()), journal);
         let vault = Arc::clone(&controller.vault);
-        let images = Images::new(&home, me, handle.clone(), client.clone(), vault);
-        let agent = AgentContext::new(&key(1), handle, client, controller, images, &home);
+        let images = Images::new("docker", &home, me, handle.clone(), client.clone(), vault);
+        let agent = AgentContext::new(
+            Arc::new(crate::host::System),
+            &key(1),
+            handle,
+            client,
+            controller,
+            images,
+            &home,
+        );
         // The document has no app, as after `service rm`. Only the reports could show its last tasks.
         let event_loop = async move {
             let Some(Command::Apps(reply)) = commands.recv().await else { panic!() };

@@ -29,7 +29,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .json(plan)
         .json(evict)
-        .json(|_, GetEngineId| async { Ok(engine_id().await) })
+        .json(|agent, GetEngineId| async move { Ok(engine_id(agent.host()).await) })
         .json(|agent, RefuseData { node }| async move { refuse_data(&agent, node).await })
         .json(|agent, GetDataRefusal| async move { Ok(agent.apps().gates.end_of_refusal().is_some()) })
         .json(|agent, GetComputers| async move {

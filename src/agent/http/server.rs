@@ -96,17 +96,17 @@ pub async fn serve(
     axum::serve(listener, ROUTER.clone().layer(Extension(agent))).with_graceful_shutdown(stop).await
 }
 
-/// Serves one connection of another member that may not reach the socket. `agent` names it as its caller.
+/// Serves one connection of another member. `agent` names it as its caller.
 pub(crate) async fn serve_peer(
     agent: AgentContext,
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> hyper::Result<()> {
     let router = TowerToHyperService::new(ROUTER.clone());
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(agent.clone());
         router.call(request)
     });
-    http1::Builder::new().serve_connection(TokioIo::new(stream), service).await
+    http1::Builder::new().serve_connection(TokioIo::new(stream), service).with_upgrades().await
 }
 
 /// Hands requests to the router without a connection, so it cannot upgrade one.

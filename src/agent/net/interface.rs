@@ -15,14 +15,14 @@ use raptor_mesh::tun::packet::unreachable;
 use raptor_mesh::tun::{dns_redirect, gateway_rules, metadata_filter};
 use raptor_mesh::{
     AddressProtection, ControlEvent, DataPlane, Device, FirewallCheck, Ipv4Members, MTU_MIN,
-    MeshSocket, PacketEncryptor, ProtectionSettings, SEND_BYTES_MAX, SEND_LENGTH_MAX, TunWorker,
-    interfaces,
+    PacketEncryptor, ProtectionSettings, SEND_BYTES_MAX, SEND_LENGTH_MAX, TunWorker, interfaces,
 };
 use raptor_model::Ipv4Range;
 use raptor_store::document::Ipv4Addresses;
 use raptor_sys::clock::Clock;
 use raptor_sys::os::has_cap_net_admin;
 
+use crate::host::Socket;
 use crate::state::ProtectedIpv4;
 use crate::{AgentFailure, state};
 
@@ -84,7 +84,7 @@ impl Interface {
         settings: &InterfaceSettings,
         is_local: bool,
         plane: Arc<DataPlane>,
-        socket: &mut MeshSocket,
+        socket: &mut dyn Socket,
         clock: Clock,
     ) -> Self {
         let mut is_wanted = settings.choice == InterfaceChoice::On;
@@ -304,14 +304,14 @@ fn shut(name: &str) -> String {
 }
 
 /// True if only processes on this computer can be neighbours.
-fn is_on_loopback(socket: &MeshSocket) -> bool {
+fn is_on_loopback(socket: &dyn Socket) -> bool {
     socket.local_address().is_ok_and(|address| address.ip().is_loopback())
 }
 
 fn make(
     settings: &InterfaceSettings,
     plane: Arc<DataPlane>,
-    socket: &mut MeshSocket,
+    socket: &mut dyn Socket,
     clock: Clock,
 ) -> Result<RunningDevice, String> {
     let (name, own) = (settings.name.as_str(), plane.own());

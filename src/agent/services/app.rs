@@ -1,6 +1,7 @@
 //! One app of the document: its current revisions, and how the planner and the API see it after the reports
 //! of all members.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,27 +27,42 @@ use crate::services::jobs;
 use crate::services::publish::{ListenerKey, place};
 
 /// By name.
-pub(super) type KnownApps = BTreeMap<String, KnownApp>;
+pub(super) type KnownApps = BTreeMap<String, Arc<KnownApp>>;
 
 /// An app of the document with the revisions that matter now.
 pub(super) struct KnownApp {
     pub(super) record: AppRecord,
     pub(super) specs: BTreeMap<Revision, Arc<AppSpec>>,
     pub(super) targets: BTreeMap<Revision, BTreeMap<String, ServiceTarget>>,
+    /// The versions of the secrets that are part of the fingerprints in `targets`, by name.
+    secret_versions: BTreeMap<String, String>,
 }
 
 impl KnownApp {
     pub(super) fn read_all(records: &AppRecords, vault: &Vault, earlier: &KnownApps) -> KnownApps {
         let mut apps = KnownApps::new();
         for (name, record) in records {
-            apps.insert(name.clone(), Self::read(record, vault, earlier.get(name)));
+            // Fingerprints are expensive, and most changes of the document concern other apps.
+            let app = match earlier.get(name) {
+                Some(app) if app.is_current(record, vault) => Arc::clone(app),
+                app => Arc::new(Self::read(record, vault, app.map(Arc::as_ref))),
+            };
+            apps.insert(name.clone(), app);
         }
         apps
+    }
+
+    fn is_current(&self, record: &AppRecord, vault: &Vault) -> bool {
+        let mut secrets = self.secret_versions.iter();
+        self.record == *record
+            && secrets
+                .all(|(secret, version)| vault.version(secret).unwrap_or_default() == *version)
     }
 
     /// Reads the desired and the last good revision. Those that `earlier` has are shared with it.
     pub(super) fn read(record: &AppRecord, vault: &Vault, earlier: Option<&Self>) -> Self {
         let (mut specs, mut targets) = (BTreeMap::new(), BTreeMap::new());
+        let secret_versions = RefCell::new(BTreeMap::new());
         for revision in record.current_revisions() {
             let Some(stored) = record.revisions.get(revision) else { continue };
             let earlier = earlier.filter(|app| app.record.revisions.get(revision) == Some(stored));
@@ -54,7 +70,9 @@ impl KnownApp {
             match known.map_or_else(|| stored.spec().map(desired::with_jobs).map(Arc::new), Ok) {
                 Ok(spec) => {
                     let services = desired::targets(record, &spec, &|secret| {
-                        vault.version(secret).unwrap_or_default()
+                        let version = vault.version(secret).unwrap_or_default();
+                        secret_versions.borrow_mut().insert(secret.to_owned(), version.clone());
+                        version
                     });
                     targets.insert(revision.clone(), services);
                     specs.insert(revision.clone(), spec);
@@ -64,7 +82,12 @@ impl KnownApp {
                 }
             }
         }
-        Self { record: record.clone(), specs, targets }
+        Self {
+            record: record.clone(),
+            specs,
+            targets,
+            secret_versions: secret_versions.into_inner(),
+        }
     }
 
     /// The revision that describes a task which was started with `revision`. A task outlives its revision
@@ -329,6 +352,8 @@ pub(super) struct KnownReport {
     pub(super) report: MemberReport,
     /// Time since then.
     pub(super) age: Duration,
+    /// Whether the member's document may have writes that the coordinator's lacks.
+    pub(super) may_be_ahead: bool,
 }
 
 /// The members that take part, with what they run.

@@ -4,6 +4,9 @@
 //! A round waits for the document and for members to take their orders. What needs a runtime, such as a log
 //! or an image, is a future of its own that ends with the [`Term`].
 //!
+//! A coordinator may have missed writes. Stamps keep it from acting on an outdated document: see
+//! [`super::stamps`].
+//!
 //! It writes into the document where tasks and data are, which revision is good, and which attempt has
 //! failed.
 
@@ -16,6 +19,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use raptor_api::deploy::{app_path, set, unset};
 use raptor_api::problems::unknown;
+use raptor_api::request::PerformActions;
 use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{
     AppReport, DockerProblem, DocumentChange, MemberReport, TaskAction, WriteRequest,
@@ -24,7 +28,7 @@ use raptor_model::service::FailureAction;
 use raptor_model::snapshot::CopyStatus;
 use raptor_model::{
     AppRecord, AppRecords, Attempt, ClusterId, EventKind, HookEvent, Moment, NodeId, Problem,
-    Revision, Status, Timestamp,
+    Revision, Stamp, Status, Timestamp,
 };
 use raptor_planner::services::copies::keep_tasks_until_release;
 use raptor_planner::services::desired::owning_service;
@@ -32,7 +36,7 @@ use raptor_planner::services::plan::{MemberViews, MoveOutcome, ProgramState, pla
 use raptor_planner::services::{AppView, ServicePlan, Step, TaskState, TaskView, Traffic};
 use raptor_planner::workers::Grant;
 use raptor_sys::clock::wall_clock;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -54,6 +58,7 @@ use crate::services::member_trouble::{
     plugin_warnings, privilege_warnings, protection_warnings,
 };
 use crate::services::spare_images::SpareImages;
+use crate::services::stamps::{MemberStamps, StampHistory};
 use crate::services::worker_reports::{self, WorkerTasks};
 
 /// Time between two rounds: while something changes, and otherwise.
@@ -73,9 +78,6 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Pause after a member did not answer.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Longest time until this machine's own change of the document arrives here.
-const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// After a member was lost, no deploy is called failed for this long: what it needs may be away.
 const LOSS_GRACE: Duration = Duration::from_secs(60);
@@ -106,6 +108,10 @@ pub(super) struct Coordinator {
 /// What it knows and does for as long as it is chosen.
 struct Term {
     members: BTreeMap<NodeId, WatchedMember>,
+    /// The stamps of the document on which the present round is based.
+    stamps: StampHistory,
+    /// The value of [`Membership::pauses`] when the members were last watched anew.
+    pauses: u64,
     known: KnownApps,
     serials: Serials,
     /// By app, the attempts that have failed and are not in the document yet.
@@ -144,6 +150,9 @@ struct WatchedMember {
     /// Since when it answers the other members.
     since: Moment,
     watch: AbortHandle,
+    stamps: MemberStamps,
+    /// The latest attempt to get the writes that only this member has.
+    pull: Option<AbortHandle>,
     /// Only used if it is a worker.
     tasks: WorkerTasks,
     /// The order to stop the tasks that do not count, while it is on its way.
@@ -169,6 +178,8 @@ struct Prefetch {
 /// What the futures of a term find out.
 enum News {
     Report(NodeId, Box<MemberReport>),
+    /// The records now have all that the member had when it reported this stamp.
+    Pulled(NodeId, Stamp),
     /// The last lines for the [`Failure`] of an app. None if the task's member does not answer.
     FailureLog(String, Option<Vec<String>>),
 }
@@ -180,6 +191,15 @@ struct Decisions {
     changes: Vec<DocumentChange>,
     /// For the journal, once the changes are written: kind, app, text and error.
     events: Vec<(EventKind, String, String, Option<String>)>,
+    /// The hooks to run once the changes are written, each with its details.
+    hooks: Vec<(HookEvent, Value)>,
+}
+
+enum WriteOutcome {
+    Stored,
+    /// The document has changed since the round began, so its plans may be wrong.
+    Outdated,
+    Failed,
 }
 
 impl Decisions {
@@ -227,6 +247,7 @@ impl Coordinator {
         let mut term: Option<Term> = None;
         loop {
             let wanted = records.borrow_and_update().clone().unwrap_or_default();
+            let stamps = self.apps.stamps.borrow().clone();
             self.apps.deploy_arrivals.note(&wanted);
             if wanted.is_empty() && !self.apps.has_had_apps() {
                 // Most clusters have no apps.
@@ -243,7 +264,9 @@ impl Coordinator {
             let has_work =
                 is_new || !wanted.is_empty() || term.as_ref().is_some_and(Term::has_tasks);
             let wait = if is_chosen && has_work {
-                self.round(term.get_or_insert_with(Term::new), &seen, &wanted).await
+                let term = term.get_or_insert_with(Term::new);
+                term.stamps = stamps;
+                self.round(term, &seen, &wanted).await
             } else {
                 term = None;
                 // A dry run must not go by members that have changed since.
@@ -270,6 +293,11 @@ impl Coordinator {
     async fn round(&self, term: &mut Term, seen: &Membership, records: &AppRecords) -> Duration {
         let now = self.apps.clock.now();
         term.watch_members(now, seen, &self.link);
+        term.compare_stamps(now, &self.link);
+        if term.full_members(seen).any(|member| member.stamps.holds_up_plans(now)) {
+            return BUSY_INTERVAL;
+        }
+
         // A member's tasks would be started a second time if it were taken for empty.
         // A worker without slots has none, and must not hold up all plans by coming and going.
         let may_have_tasks = |node: &NodeId| {
@@ -290,14 +318,9 @@ impl Coordinator {
         term.read_apps(records, &self.vault, &reports);
         let (views, members) = term.views(now, seen, &reports, &self.apps.deploy_arrivals);
         let mut plans = plan_all(&views, &members);
-        for (name, plan) in &mut plans {
-            let app = (name.as_str(), &term.known[name].record);
-            let takes_orders = |node| {
-                // The round would wait for the answer of a suspect.
-                !seen.is_suspect(node)
-                    && !reports.get(&node).is_some_and(|it| it.report.is_ahead_of(app, node))
-            };
-            plan.steps.retain(|step| step.node().is_none_or(takes_orders));
+        for plan in plans.values_mut() {
+            // The round would wait for the answer of a suspect.
+            plan.steps.retain(|step| step.node().is_none_or(|node| !seen.is_suspect(node)));
         }
         if !awaited.is_empty() {
             self.start_spares(term, &views, plans).await;
@@ -305,8 +328,9 @@ impl Coordinator {
         }
         let mut decisions = Decisions::default();
         let is_in_doubt = |it: &ClusterMember| it.status == Status::Suspect && !it.is_suspect;
-        let mut wait =
-            if seen.members.values().any(is_in_doubt) { BUSY_INTERVAL } else { IDLE_INTERVAL };
+        let is_unsettled = seen.members.values().any(is_in_doubt)
+            || term.members.values().any(|member| member.stamps.holds_up_plans(now));
+        let mut wait = if is_unsettled { BUSY_INTERVAL } else { IDLE_INTERVAL };
         for (name, plan) in &mut plans {
             let (record, view) = (&term.known[name].record, &views[name]);
             wait = wait.min(interval(view, plan));
@@ -331,16 +355,21 @@ impl Coordinator {
             self.decide(term, view, plan, &reports, &mut decisions);
         }
         self.report(term, seen, &plans, &reports);
-        // The place of data, a job's run and a worker's slot must be known before their task starts.
-        if !self.write(decisions).await {
-            for plan in plans.values_mut() {
-                let is_free = plan.volumes.is_empty() && plan.job_runs.is_empty();
-                plan.steps.retain(|step| match step {
-                    Step::Start { node, .. } => is_free && !grants.contains_key(node),
-                    _ => true,
-                });
+        match self.write(term, decisions).await {
+            WriteOutcome::Stored => {}
+            WriteOutcome::Outdated => return BUSY_INTERVAL,
+            // The place of data and a worker's slot must be known before their task starts.
+            WriteOutcome::Failed => {
+                for plan in plans.values_mut() {
+                    let is_free = plan.volumes.is_empty();
+                    plan.steps.retain(|step| match step {
+                        Step::Start { node, .. } => is_free && !grants.contains_key(node),
+                        _ => true,
+                    });
+                }
             }
         }
+        term.hold_back_jobs(now, seen, &mut plans);
         self.order(term, &plans).await;
         for (name, _) in plans.iter().filter(|(_, plan)| plan.is_complete) {
             term.prefetch(name, &views, &members, &self.link);
@@ -370,7 +399,7 @@ impl Coordinator {
             decisions.add(format!("place {app}"), changes);
         }
         self.order(term, &plans).await;
-        self.write(decisions).await;
+        self.write(term, decisions).await;
     }
 
     fn check_worker(
@@ -381,16 +410,18 @@ impl Coordinator {
         report: &mut MemberReport,
     ) {
         let Some(member) = term.members.get_mut(&node) else { return };
-        let mut strays = member.tasks.check((self.cluster, node), grant, records, report);
-        strays.retain(|task| {
-            !records.get(task.app()).is_some_and(|it| report.is_ahead_of((task.app(), it), node))
-        });
+        let strays = member.tasks.check((self.cluster, node), grant, records, report);
         // No round waits for this: a worker could answer slowly on purpose.
-        if !strays.is_empty() && member.stopping.as_ref().is_none_or(AbortHandle::is_finished) {
+        if !strays.is_empty()
+            && !member.stamps.may_be_ahead()
+            && member.stopping.as_ref().is_none_or(AbortHandle::is_finished)
+        {
             let actions = strays.into_iter().map(|task| TaskAction::Stop { task }).collect();
+            let request =
+                PerformActions { actions, stamps: member.stamps.covered_by(&term.stamps) };
             let link = Arc::clone(&self.link);
             let order =
-                async move { drop(timeout(ANSWER_TIMEOUT, link.order(node, actions)).await) };
+                async move { drop(timeout(ANSWER_TIMEOUT, link.order(node, request)).await) };
             member.stopping = Some(term.futures.spawn(order.boxed()));
         }
     }
@@ -433,8 +464,9 @@ impl Coordinator {
                     term.failure_logs.remove(app);
                     let changes = accepted(app, &term.known[app].record, revision);
                     decisions.add(format!("{app} {revision} is ready"), changes);
-                    self.hooks
-                        .notify(HookEvent::Deployed, json!({"app": app, "revision": revision}));
+                    decisions
+                        .hooks
+                        .push((HookEvent::Deployed, json!({"app": app, "revision": revision})));
                 }
                 Step::Fail { attempt, task, reason } => {
                     let lines = task.is_none().then(Vec::new);
@@ -461,7 +493,7 @@ impl Coordinator {
             term.failure_logs.insert(app.clone(), lines.unwrap_or_default());
             decisions.add_failure(view, &attempt, &reason);
             let details = json!({"app": app, "revision": attempt, "reason": reason});
-            self.hooks.notify(HookEvent::DeployFailed, details);
+            decisions.hooks.push((HookEvent::DeployFailed, details));
         }
     }
 
@@ -522,26 +554,31 @@ impl Coordinator {
         }
     }
 
-    /// Writes, and waits until the change is seen here: otherwise the next plan would repeat it. False if
-    /// it is not stored.
-    async fn write(&self, Decisions { notes, changes, events }: Decisions) -> bool {
+    async fn write(&self, term: &mut Term, decisions: Decisions) -> WriteOutcome {
+        let Decisions { notes, changes, events, hooks } = decisions;
         if changes.is_empty() {
-            return true;
+            return WriteOutcome::Stored;
         }
-        let mut records = self.apps.records.subscribe();
-        match self.link.write(WriteRequest { note: notes.join("; "), changes }).await {
-            Ok(()) => {
-                for (kind, app, text, error) in events {
-                    self.link.record(kind, &app, text, error);
-                }
-                let _ = timeout(ARRIVAL_TIMEOUT, records.changed()).await;
-                true
-            }
+
+        let request = WriteRequest { note: notes.join("; "), changes };
+        let stamp = match self.link.write_if_current(request, term.stamps.current()).await {
+            Ok(Some(stamp)) => stamp,
+            Ok(None) => return WriteOutcome::Outdated,
             Err(error) => {
                 tracing::warn!(%error, "the state of an app cannot be written");
-                false
+                return WriteOutcome::Failed;
             }
+        };
+        // This write may reach a member before the orders of the same round.
+        term.stamps.push(stamp);
+
+        for (kind, app, text, error) in events {
+            self.link.record(kind, &app, text, error);
         }
+        for (event, details) in hooks {
+            self.hooks.notify(event, details);
+        }
+        WriteOutcome::Stored
     }
 
     /// Orders the steps of all plans, each member's at once. One that does not answer gets its orders again
@@ -553,9 +590,14 @@ impl Coordinator {
                 orders.entry(node).or_default().push(action);
             }
         }
-        let answers = orders.into_iter().map(|(node, actions)| async move {
-            (node, timeout(ANSWER_TIMEOUT, self.link.order(node, actions)).await)
-        });
+        let mut answers = Vec::new();
+        for (node, actions) in orders {
+            let Some(member) = term.members.get(&node) else { continue };
+            let order = PerformActions { actions, stamps: member.stamps.covered_by(&term.stamps) };
+            answers.push(async move {
+                (node, timeout(ANSWER_TIMEOUT, self.link.order(node, order)).await)
+            });
+        }
         for (node, answer) in join_all(answers).await {
             match answer {
                 Ok(Ok(report)) => term.note_report(self.apps.clock.now(), node, report),
@@ -571,6 +613,8 @@ impl Term {
         let (news, news_queue) = mpsc::channel(NEWS_QUEUE);
         Self {
             members: BTreeMap::new(),
+            stamps: StampHistory::default(),
+            pauses: 0,
             known: KnownApps::new(),
             serials: Serials::default(),
             failures: BTreeMap::new(),
@@ -647,6 +691,11 @@ impl Term {
         for news in batch {
             match news {
                 News::Report(node, report) => self.note_report(apps.clock.now(), node, *report),
+                News::Pulled(node, stamp) => {
+                    if let Some(member) = self.members.get_mut(&node) {
+                        member.stamps.note_pulled(stamp);
+                    }
+                }
                 News::FailureLog(app, Some(lines)) => {
                     if let Some(failure) = self.failures.get_mut(&app) {
                         failure.lines = Some(lines);
@@ -661,7 +710,9 @@ impl Term {
     fn note_report(&mut self, now: Moment, node: NodeId, report: MemberReport) {
         // The answer to an order may overtake the watch.
         if let Some(member) = self.members.get_mut(&node)
-            && member.report.as_ref().is_none_or(|(known, _)| known.version <= report.version)
+            && member.report.as_ref().is_none_or(|(known, _)| {
+                known.instance != report.instance || known.version <= report.version
+            })
         {
             member.report = Some((report, now));
         }
@@ -671,8 +722,17 @@ impl Term {
     fn watch_members(&mut self, now: Moment, seen: &Membership, link: &Arc<dyn MemberLink>) {
         while self.futures.try_join_next().is_some() {}
         let is_gone = |node: &NodeId| !seen.members.get(node).is_some_and(ClusterMember::answers);
-        for (_, member) in self.members.extract_if(.., |node, _| is_gone(node)) {
+        // During a pause, another coordinator may have acted. The old reports would not show that.
+        let has_paused = std::mem::replace(&mut self.pauses, seen.pauses) != seen.pauses;
+        for (_, member) in self.members.extract_if(.., |node, _| has_paused || is_gone(node)) {
             member.watch.abort();
+            if let Some(pull) = member.pull {
+                pull.abort();
+            }
+        }
+        if has_paused {
+            while self.news_queue.try_recv().is_ok() {}
+            self.failures.clear();
         }
         self.silent_since.retain(|node, _| is_gone(node));
         for (node, member) in &seen.members {
@@ -694,6 +754,8 @@ impl Term {
                         report: None,
                         since: now,
                         watch,
+                        stamps: MemberStamps::default(),
+                        pull: None,
                         tasks: WorkerTasks::default(),
                         stopping: None,
                     },
@@ -702,12 +764,59 @@ impl Term {
         }
     }
 
+    /// Compares each member's stamp with the own stamps, and pulls the documents that may be ahead.
+    fn compare_stamps(&mut self, now: Moment, link: &Arc<dyn MemberLink>) {
+        for (node, member) in &mut self.members {
+            let Some((report, _)) = &member.report else { continue };
+            member.stamps.compare(now, report.stamp, &self.stamps);
+
+            if member.stamps.needs_pull(now)
+                && member.pull.as_ref().is_none_or(AbortHandle::is_finished)
+            {
+                let pull = pull_document(Arc::clone(link), *node, report.stamp, self.news.clone());
+                member.pull = Some(self.futures.spawn(pull.boxed()));
+            }
+        }
+    }
+
+    /// The reachable members that could become the coordinator. A worker must not hold anything up with false stamps.
+    fn full_members(&self, seen: &Membership) -> impl Iterator<Item = &WatchedMember> {
+        let full = seen
+            .members
+            .iter()
+            .filter(|(_, member)| !member.role.is_worker() && !member.is_suspect);
+        full.filter_map(|(node, _)| self.members.get(node))
+    }
+
+    /// Lets a job start only when the other members know of its run. Otherwise the next coordinator would run the job
+    /// again if this member died now. The planner repeats the step for as long as the run is pending.
+    fn hold_back_jobs(
+        &self,
+        now: Moment,
+        seen: &Membership,
+        plans: &mut BTreeMap<String, ServicePlan>,
+    ) {
+        let is_replicated = !self.full_members(seen).any(|member| member.stamps.holds_up_jobs(now));
+        for (app, plan) in plans {
+            plan.steps.retain(|step| match step {
+                Step::Start { service, slot, revision, .. }
+                    if self.known[app].is_job(revision, service) =>
+                {
+                    is_replicated && !plan.job_runs.contains_key(&(service.clone(), *slot))
+                }
+                _ => true,
+            });
+        }
+    }
+
     fn known_reports(&self, now: Moment, seen: &Membership) -> KnownReports {
         let mut reports = KnownReports::new();
         for (node, watched) in &self.members {
             if let (Some((report, at)), Some(member)) = (&watched.report, seen.members.get(node)) {
                 let (name, report) = (member.name.clone(), name_member(report, &member.name));
-                reports.insert(*node, KnownReport { name, report, age: now.since(*at) });
+                let may_be_ahead = watched.stamps.may_be_ahead();
+                reports
+                    .insert(*node, KnownReport { name, report, age: now.since(*at), may_be_ahead });
             }
         }
         reports
@@ -815,6 +924,21 @@ async fn watch_member(link: Arc<dyn MemberLink>, node: NodeId, news: mpsc::Sende
                 tracing::debug!(%error, "a member does not say what it runs");
                 sleep(RETRY_INTERVAL).await;
             }
+        }
+    }
+}
+
+async fn pull_document(
+    link: Arc<dyn MemberLink>,
+    node: NodeId,
+    stamp: Stamp,
+    news: mpsc::Sender<News>,
+) {
+    match link.pull(node).await {
+        Ok(()) => drop(news.send(News::Pulled(node, stamp)).await),
+        Err(error) => {
+            tracing::debug!(%error, "the document of a member cannot be pulled");
+            sleep(RETRY_INTERVAL).await;
         }
     }
 }

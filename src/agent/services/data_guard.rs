@@ -23,6 +23,7 @@ use raptor_planner::services::volumes::{
     driver_change_error, name_unnamed_volumes, project_volume, restore_marker,
 };
 use raptor_runtime::TaskRuntime;
+use raptor_sys::async_fs;
 use raptor_sys::files::{FileError, create_folder, sync_folder, write_atomic};
 use raptor_sys::task::spawn_blocking;
 
@@ -204,7 +205,7 @@ impl DataGuard {
         (app, record): (&str, &AppRecord),
         found: Option<&str>,
     ) -> bool {
-        match tokio::fs::read_to_string(self.note_path(key, app, record)).await {
+        match async_fs::read_to_string(self.note_path(key, app, record)).await {
             Ok(noted) => found.is_none_or(|found| self.differs(key, &noted, found)),
             Err(error) => found.is_none() && error.kind() != io::ErrorKind::NotFound,
         }
@@ -323,7 +324,7 @@ async fn missing_paths(spec: &TaskSpec) -> Result<BTreeSet<String>, String> {
     let mut unseen = BTreeSet::new();
     for mount in &spec.service.mounts {
         if let MountSource::HostPath { path } = &mount.source
-            && tokio::fs::metadata(path).await.is_err()
+            && async_fs::metadata(path).await.is_err()
         {
             unseen.insert(path.clone());
         }
@@ -352,7 +353,7 @@ pub(super) fn create_as_docker(folder: &Path) -> Result<(), FileError> {
 }
 
 async fn exists(path: &Path) -> bool {
-    !tokio::fs::metadata(path).await.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    !async_fs::metadata(path).await.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
 async fn blocking<T: Send + 'static>(

@@ -3,12 +3,13 @@
 //! A fetch is the first part of a task's start, performed by a [`TaskRunner`] that goes no further. It is reported
 //! apart from the tasks, and is not persisted: after a restart of the agent, the order is simply repeated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use raptor_api::request::PerformActions;
 use raptor_api::{AgentError, FetchOrder, FetchReport, TaskAction};
 use raptor_model::{AppSpec, NodeId, TaskId};
 use raptor_planner::services::plan::FetchState;
@@ -112,7 +113,8 @@ pub(super) async fn fetch_on(
 ) -> Result<(), AgentError> {
     let mut last_progress = Instant::now();
     loop {
-        let report = link.order(node, vec![TaskAction::Fetch(order.clone())]).await?;
+        let actions = vec![TaskAction::Fetch(order.clone())];
+        let report = link.order(node, PerformActions { actions, stamps: BTreeSet::new() }).await?;
         // An earlier revision may have ordered the same fetch.
         let fetch = report.fetches.into_iter().find(|fetch| {
             FetchOrder { revision: order.revision.clone(), ..fetch.order.clone() } == order

@@ -15,13 +15,12 @@ use raptor_model::{AppRecord, ServiceSpec};
 use raptor_sys::files::{OWN_PROGRAM, installed_program};
 use raptor_sys::mount_table::MountTable;
 use raptor_sys::pinned_mounts::MountPins;
-use raptor_sys::task::spawn;
+use raptor_sys::task::{spawn, spawn_blocking};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::task::spawn_blocking;
 
 use crate::disks;
 use crate::exec::{is_systemd_unit, process};
@@ -120,12 +119,12 @@ impl FileWork {
         self,
         needs_rights: bool,
     ) -> Result<T, String> {
-        let running = if needs_rights && is_systemd_unit() {
-            spawn(self.run_outside())
+        let joined = if needs_rights && is_systemd_unit() {
+            spawn(self.run_outside()).await
         } else {
-            spawn_blocking(move || self.perform())
+            spawn_blocking(move || self.perform()).await
         };
-        let value = running.await.map_err(|error| error.to_string())??;
+        let value = joined.map_err(|error| error.to_string())??;
         serde_json::from_value(value).map_err(|error| error.to_string())
     }
 

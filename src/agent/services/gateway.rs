@@ -61,17 +61,17 @@ const UNIT: &str = "raptor-gateway";
 
 /// What this member asks of the gateway.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Table {
-    pub(super) listeners: Vec<Listener>,
+pub struct Table {
+    pub listeners: Vec<Listener>,
     /// What is open to these members ends.
-    pub(super) dead: BTreeSet<NodeId>,
-    pub(super) workers: BTreeMap<NodeId, WorkerAccess>,
-    pub(super) machine: GatewayMachine,
-    pub(super) config: GatewayConfig,
-    pub(super) containers: Vec<ContainerNames>,
+    pub dead: BTreeSet<NodeId>,
+    pub workers: BTreeMap<NodeId, WorkerAccess>,
+    pub machine: GatewayMachine,
+    pub config: GatewayConfig,
+    pub containers: Vec<ContainerNames>,
     /// The tasks that open ports of the machine themselves. The end of one makes a new table, so the gateway
     /// tries a taken port again at once.
-    pub(super) port_owners: BTreeSet<TaskId>,
+    pub port_owners: BTreeSet<TaskId>,
 }
 
 /// What became of a table.
@@ -95,7 +95,7 @@ impl Published {
 }
 
 #[async_trait]
-pub(super) trait Gateway: Send + Sync {
+pub trait Gateway: Send + Sync {
     /// Replaces all that this member publishes.
     async fn put(&self, table: &Table) -> Result<Vec<ListenerReport>, GatewayClientError>;
 
@@ -265,7 +265,7 @@ impl GatewayLink {
 }
 
 /// The gateway of this computer.
-pub(super) struct LocalGateway {
+pub(crate) struct LocalGateway {
     client: GatewayClient,
     home: Home,
     cluster: ClusterId,
@@ -275,7 +275,7 @@ pub(super) struct LocalGateway {
 }
 
 impl LocalGateway {
-    pub(super) fn new(home: &Home, cluster: ClusterId, me: NodeId) -> Self {
+    pub(crate) fn new(home: &Home, cluster: ClusterId, me: NodeId) -> Self {
         let client = GatewayClient::new(&home.gateway_folder());
         Self { client, home: home.clone(), cluster, me, is_checked: AtomicBool::new(false) }
     }

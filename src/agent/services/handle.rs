@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raptor_api::metrics::count;
+use raptor_api::request::PerformActions;
 use raptor_api::{
     AgentError, AppReport, CommandRequest, MemberReport, MetricFamily, MetricKind, PlanRequest,
     ReportedState, TaskAction,
@@ -15,15 +16,16 @@ use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::{GatewayMachine, GatewayStatus};
 use raptor_model::snapshot::CopyReport;
 use raptor_model::{
-    AppRecord, AppRecords, Attempt, ClusterId, JobTrigger, LogQuery, Moment, NodeId, TaskPhase,
+    AppRecord, AppRecords, Attempt, ClusterId, JobTrigger, LogQuery, Moment, NodeId, Stamp,
+    TaskPhase,
 };
 use raptor_planner::services::plan::{MemberViews, with_load};
 use raptor_planner::services::{AppView, Step, TaskState, Traffic, dry_run};
 use raptor_planner::workers::Grants;
 use raptor_runtime::Runtimes;
-use raptor_sys::clock::wall_clock;
+use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::controller::FleetObservation;
 use crate::secrets::Vault;
@@ -36,6 +38,7 @@ use crate::services::logs::{AccessLogs, PreviousLogs};
 use crate::services::member_link::Membership;
 use crate::services::one_off::{OneOff, exec_with_options};
 use crate::services::published_ports::PublishedPorts;
+use crate::services::stamps::StampHistory;
 
 /// How long the answer with a member's tasks waits for a change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -55,6 +58,8 @@ type AppViews = Arc<(BTreeMap<String, AppView>, MemberViews)>;
 pub struct AppsHandle {
     /// The apps in the document. `None` until this machine has the document.
     pub records: Arc<watch::Sender<Option<Arc<AppRecords>>>>,
+    /// The event loop sets this together with `records`.
+    pub(crate) stamps: watch::Sender<StampHistory>,
     /// Set by the event loop.
     pub machine: Arc<watch::Sender<GatewayMachine>>,
     /// Notified by the event loop when the members change.
@@ -83,7 +88,7 @@ pub struct AppsHandle {
     pub(super) asked_at: Arc<watch::Sender<Moment>>,
     /// Empty until the cluster has its first app. Most never do, and their members open no runtime.
     pub(super) local: Arc<OnceLock<LocalTasks>>,
-    pub(super) clock: TimerClock,
+    pub(super) clock: Clock,
 }
 
 pub(super) struct LocalTasks {
@@ -97,24 +102,10 @@ pub(super) struct LocalTasks {
 
 pub(super) struct Orders {
     pub(super) actions: Vec<TaskAction>,
+    /// See [`PerformActions::stamps`]. `None` for this member's own orders.
+    pub(super) stamps: Option<BTreeSet<Stamp>>,
     pub(super) one_off: Option<OneOff>,
     pub(super) done: oneshot::Sender<()>,
-}
-
-/// Monotonic time as the timers see it, so that tests can pause both.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct TimerClock(Instant);
-
-impl Default for TimerClock {
-    fn default() -> Self {
-        Self(Instant::now())
-    }
-}
-
-impl TimerClock {
-    pub(super) fn now(self) -> Moment {
-        Moment::at(self.0.elapsed())
-    }
 }
 
 impl AppsHandle {
@@ -185,14 +176,27 @@ impl AppsHandle {
     }
 
     /// Passes on the orders of the coordinator, and returns the first report that shows them.
+    pub async fn obey(&self, order: PerformActions) -> Result<MemberReport, AgentError> {
+        self.perform(order.actions, Some(order.stamps)).await
+    }
+
+    /// Like [`Self::obey`], for what this member has decided itself.
     pub async fn act(&self, actions: Vec<TaskAction>) -> Result<MemberReport, AgentError> {
+        self.perform(actions, None).await
+    }
+
+    async fn perform(
+        &self,
+        actions: Vec<TaskAction>,
+        stamps: Option<BTreeSet<Stamp>>,
+    ) -> Result<MemberReport, AgentError> {
         let Some(local) = self.local.get() else {
             return Err(AgentError::Unavailable(
                 "this member does not run services yet".to_owned(),
             ));
         };
         let (done, is_done) = oneshot::channel();
-        let orders = Orders { actions, one_off: None, done };
+        let orders = Orders { actions, stamps, one_off: None, done };
         local.orders.send(orders).await.map_err(|_| AgentError::stopping())?;
         is_done.await.map_err(|_| AgentError::stopping())?;
         Ok(self.own.borrow().report(self.clock.now()))

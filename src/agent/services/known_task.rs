@@ -14,14 +14,13 @@ use raptor_model::gateway::ListenerReport;
 use raptor_model::service::{HealthTest, RestartCondition};
 use raptor_model::snapshot::CopyReport;
 use raptor_model::{
-    AppSpec, Fingerprint, Health, Moment, Name, RecordVersion, Revision, ServiceSpec, Severity,
-    TaskExit, TaskId, TaskPhase, TaskStatus,
+    AppSpec, Fingerprint, Health, Moment, Name, Revision, ServiceSpec, Severity, Stamp, TaskExit,
+    TaskId, TaskPhase, TaskStatus,
 };
 use raptor_planner::services::desired::watch_time;
 use raptor_planner::services::plan::{EXIT_UNKNOWN, ProgramState};
 use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::RuntimeKind;
-use raptor_sys::clock::wall_clock;
 use raptor_sys::os::total_memory;
 
 use crate::services::restarts::Restarts;
@@ -479,7 +478,9 @@ fn explain(exit: &TaskExit) -> String {
 
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct OwnTasks {
-    /// Grows with each change, also over restarts of the agent.
+    /// See [`MemberReport::instance`].
+    pub(super) instance: u32,
+    /// Zero until the first report.
     pub(super) version: u64,
     pub(super) has_docker: bool,
     pub(super) plugins: BTreeSet<Name>,
@@ -494,7 +495,7 @@ pub(super) struct OwnTasks {
     pub(super) listeners: Vec<ListenerReport>,
     pub(super) network: MemberNetwork,
     pub(super) copies: CopyReport,
-    pub(super) record_versions: BTreeMap<String, RecordVersion>,
+    pub(super) stamp: Stamp,
 }
 
 impl OwnTasks {
@@ -503,7 +504,8 @@ impl OwnTasks {
         let next = Self { version: self.version, ..next };
         let is_new = self.version == 0 || *self != next;
         if is_new {
-            let version = wall_clock().as_millis().max(self.version + 1);
+            // Each agent counts from another number, because a caller may still wait with the last agent's version.
+            let version = self.version.max(next.instance.into()) + 1;
             *self = Self { version, ..next };
         }
         is_new
@@ -518,6 +520,7 @@ impl OwnTasks {
             }
         }
         MemberReport {
+            instance: self.instance,
             version: self.version,
             has_docker: self.has_docker,
             plugins: self.plugins.clone(),
@@ -534,7 +537,7 @@ impl OwnTasks {
             listeners: self.listeners.clone(),
             network: self.network.clone(),
             copies: self.copies.clone(),
-            record_versions: self.record_versions.clone(),
+            stamp: self.stamp,
         }
     }
 }

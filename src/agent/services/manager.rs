@@ -16,12 +16,12 @@ use raptor_model::gateway::ContainerNames;
 use raptor_model::service::Mount;
 use raptor_model::{
     AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, Name, NodeId, Revision,
-    ServiceSpec, TaskId, TaskPhase, TaskStatus, Timestamp,
+    ServiceSpec, Stamp, TaskId, TaskPhase, TaskStatus, Timestamp,
 };
 use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::RuntimeKind;
 use raptor_runtime::process::enabled_plugins;
-use raptor_sys::clock::wall_clock;
+use raptor_sys::clock::{random, wall_clock};
 use serde_json::json;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{self, JoinError, JoinSet};
@@ -86,6 +86,10 @@ pub(super) struct TaskManager {
     runtimes: BTreeMap<RuntimeKind, RuntimeState>,
     plugins: watch::Sender<BTreeSet<Name>>,
     known: KnownApps,
+    /// The stamp of the document from which `known` was read.
+    stamp: Stamp,
+    /// See [`raptor_api::MemberReport::instance`].
+    instance: u32,
     tasks: BTreeMap<TaskId, ManagedTask>,
     serials: Serials,
     runners: JoinSet<()>,
@@ -180,6 +184,9 @@ impl TaskManager {
             runtimes,
             plugins: watch::Sender::default(),
             known: KnownApps::new(),
+            stamp: Stamp::default(),
+            // The agent would not have started without randomness.
+            instance: random().map_or(0, u32::from_le_bytes),
             tasks: BTreeMap::new(),
             serials: Serials::default(),
             runners: JoinSet::new(),
@@ -191,6 +198,7 @@ impl TaskManager {
 
     /// Runs as long as the agent. Dropping it leaves the tasks as they are, for the next agent.
     pub(super) async fn run(mut self, mut orders: mpsc::Receiver<Orders>) {
+        let mut stamps = self.apps.stamps.subscribe();
         let mut proxies = self.apps.gateway_config.subscribe();
         let mut secrets = self.context.preparer.vault.subscribe();
         let (mut records, mut deaths) =
@@ -214,6 +222,10 @@ impl TaskManager {
             tokio::select! {
                 () = wake.notified() => {}
                 Ok(()) = records.changed() => self.read_apps(),
+                Ok(()) = stamps.changed() => {
+                    records.mark_unchanged();
+                    self.read_apps();
+                }
                 Ok(()) = deaths.changed() => {}
                 Ok(()) = machine.changed() => {}
                 Ok(()) = copies.changed() => {}
@@ -302,6 +314,7 @@ impl TaskManager {
     }
 
     fn read_apps(&mut self) {
+        self.stamp = self.apps.stamps.borrow().current();
         let records: Arc<AppRecords> = self.apps.records.borrow().clone().unwrap_or_default();
         let known = KnownApp::read_all(&records, &self.context.preparer.vault, &self.known);
         // An app that was stopped, or has moved away, has networks here but no task.
@@ -424,13 +437,16 @@ impl TaskManager {
     }
 
     /// The answer comes when the report shows the effect.
-    fn take_orders(&mut self, Orders { actions, one_off, done }: Orders) {
+    fn take_orders(&mut self, Orders { mut actions, stamps, one_off, done }: Orders) {
         if done.is_closed() {
             // The coordinator has given up, and may have started the task elsewhere.
             return;
         }
         // A new value of a secret changes fingerprints, and no record.
         self.read_apps();
+        if stamps.is_some_and(|stamps| !stamps.contains(&self.stamp)) {
+            actions.retain(|action| matches!(action, TaskAction::Fetch(_)));
+        }
         if let Some(order) = one_off {
             self.start_one_off(order);
         }
@@ -785,11 +801,8 @@ impl TaskManager {
                 tasks.insert(id.clone(), known);
             }
             let docker_problem = self.runtimes[&RuntimeKind::Docker].watch.problem();
-            let here = self.known.iter().filter(|(name, _)| has_tasks(&self.tasks, name));
-            let record_versions = here
-                .map(|(name, app)| (name.clone(), app.record.version_for(self.context.me)))
-                .collect();
             own.replace(OwnTasks {
+                instance: self.instance,
                 version: 0,
                 has_docker: docker_problem.is_none(),
                 plugins: self.plugins.borrow().clone(),
@@ -804,7 +817,7 @@ impl TaskManager {
                 listeners: published.reports.clone().unwrap_or_default(),
                 network: self.apps.network.borrow().clone(),
                 copies: self.apps.copies.borrow().clone(),
-                record_versions,
+                stamp: self.stamp,
             })
         });
     }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use raptor_api::request::{GetLastLines, GetMemberReport, PerformActions};
-use raptor_api::{AgentError, MemberReport, PrefetchImage, TaskAction, WriteRequest};
-use raptor_model::{EventKind, Labels, Name, NodeId, Role, Status};
+use raptor_api::{AgentError, MemberReport, PrefetchImage, WriteRequest};
+use raptor_model::{EventKind, Labels, Name, NodeId, Role, Stamp, Status};
 use raptor_planner::computers::Computers;
 use raptor_planner::machines::fleet::assign::choose;
 use raptor_planner::services::plan::{MemberView, MemberViews};
@@ -37,6 +37,8 @@ pub(super) struct Membership {
     pub(super) coordinator: Option<NodeId>,
     pub(super) members: BTreeMap<NodeId, ClusterMember>,
     pub(super) computers: Computers,
+    /// See [`FleetObservation::pauses`].
+    pub(super) pauses: u64,
 }
 
 #[derive(Debug, Clone)]
@@ -114,6 +116,7 @@ impl Membership {
             coordinator: if seen.is_settled { coordinator(seen) } else { None },
             members,
             computers: seen.computers.clone(),
+            pauses: seen.pauses,
         }
     }
 
@@ -133,7 +136,15 @@ impl Membership {
 pub(super) trait MemberLink: Send + Sync {
     async fn membership(&self) -> Result<Membership, AgentError>;
 
-    async fn write(&self, request: WriteRequest) -> Result<(), AgentError>;
+    /// See [`Command::WriteIfCurrent`]. Returns when the records show the write, or the next plan would repeat it.
+    async fn write_if_current(
+        &self,
+        request: WriteRequest,
+        expected: Stamp,
+    ) -> Result<Option<Stamp>, AgentError>;
+
+    /// Returns when the records show all that the document of `node` had at the time of the call.
+    async fn pull(&self, node: NodeId) -> Result<(), AgentError>;
 
     fn record(&self, kind: EventKind, app: &str, text: String, error: Option<String>);
 
@@ -141,11 +152,7 @@ pub(super) trait MemberLink: Send + Sync {
     async fn next_report(&self, node: NodeId, after: u64) -> Result<MemberReport, AgentError>;
 
     /// The member answers without waiting for a runtime. Repeating an order is safe.
-    async fn order(
-        &self,
-        node: NodeId,
-        actions: Vec<TaskAction>,
-    ) -> Result<MemberReport, AgentError>;
+    async fn order(&self, node: NodeId, order: PerformActions) -> Result<MemberReport, AgentError>;
 
     async fn last_lines(&self, node: NodeId, task: &str) -> Result<Vec<String>, AgentError>;
 
@@ -158,8 +165,22 @@ impl MemberLink for AgentContext {
         Ok(Membership::of(&self.handle().ask(Command::Fleet).await?))
     }
 
-    async fn write(&self, request: WriteRequest) -> Result<(), AgentError> {
-        self.handle().ask(|reply| Command::Write(request, reply)).await
+    async fn write_if_current(
+        &self,
+        request: WriteRequest,
+        expected: Stamp,
+    ) -> Result<Option<Stamp>, AgentError> {
+        let stamp =
+            self.handle().ask(|reply| Command::WriteIfCurrent { request, expected, reply }).await?;
+        self.handle().ask(Command::AwaitPublication).await?;
+        Ok(stamp)
+    }
+
+    async fn pull(&self, node: NodeId) -> Result<(), AgentError> {
+        if node != self.me() {
+            self.peers().pull(node).await?;
+        }
+        self.handle().ask(Command::AwaitPublication).await
     }
 
     fn record(&self, kind: EventKind, app: &str, text: String, error: Option<String>) {
@@ -173,15 +194,11 @@ impl MemberLink for AgentContext {
         self.call(node, &GetMemberReport { after }).await
     }
 
-    async fn order(
-        &self,
-        node: NodeId,
-        actions: Vec<TaskAction>,
-    ) -> Result<MemberReport, AgentError> {
+    async fn order(&self, node: NodeId, order: PerformActions) -> Result<MemberReport, AgentError> {
         if node == self.me() {
-            return self.apps().act(actions).await;
+            return self.apps().obey(order).await;
         }
-        self.call(node, &PerformActions(actions)).await
+        self.call(node, &order).await
     }
 
     async fn last_lines(&self, node: NodeId, task: &str) -> Result<Vec<String>, AgentError> {

@@ -42,6 +42,7 @@ mod runner;
 mod runtime_watch;
 mod service_names;
 mod spare_images;
+mod stamps;
 pub(crate) mod survey;
 mod takeover;
 mod task_directories;
@@ -59,18 +60,16 @@ use std::time::Duration;
 use raptor_api::error::chain;
 use raptor_machines::config::Home;
 use raptor_model::{ClusterId, NodeId};
-use raptor_runtime::{DockerRuntimeSettings, ProcessRuntime, ProcessSettings, Runtimes, TaskError};
+use raptor_runtime::{DockerRuntimeSettings, Runtimes, TaskError};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::docker::DockerClient;
-use raptor_sys::files::OWN_PROGRAM;
 use tokio::sync::mpsc;
 
 use crate::AgentContext;
 use crate::controller::ControllerHandle;
-use crate::exec::is_systemd_unit;
+use crate::host::Host;
 use crate::secrets::Vault;
 use crate::services::coordinator::Coordinator;
-use crate::services::gateway::LocalGateway;
 use crate::services::handle::LocalTasks;
 use crate::services::hooks::{AppHooks, run_hooks};
 use crate::services::logs::{AccessLogs, PreviousLogs};
@@ -90,9 +89,6 @@ pub use task_directories::{TaskDirectories, WriteAccess, remember_access};
 
 /// Pause after the runtimes could not be opened.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The program that containers are managed with.
-const DOCKER: &str = "docker";
 
 const ORDER_QUEUE: usize = 16;
 
@@ -156,7 +152,8 @@ impl AppController {
         if let Err(error) = previous_logs.clean(wall_clock()) {
             tracing::warn!(%error, "old logs of removed tasks stay");
         }
-        let (notes, engine) = (home.services_folder(), DockerClient::new(DOCKER));
+        let (notes, engine) =
+            (home.services_folder(), DockerClient::new(self.context.host().docker_binary()));
         let takeovers = Takeovers::new(*me, *cluster, notes, apps.clone(), engine);
         let projects = ProjectFolders::new(home);
         let parts = ManagerParts {
@@ -178,7 +175,7 @@ impl AppController {
                 *cluster,
             ),
         };
-        let gateway = Arc::new(LocalGateway::new(home, *cluster, *me));
+        let gateway = self.context.host().gateway(home, *cluster, *me);
         let (orders, queue) = mpsc::channel(ORDER_QUEUE);
         let local = apps.local.get_or_init(|| LocalTasks {
             cluster: *cluster,
@@ -201,24 +198,16 @@ impl AppController {
     }
 
     fn open_runtimes(&self) -> Result<Runtimes, TaskError> {
-        let process = open_process_runtime(&self.home)?;
-        let docker = self.context.images().runtime(&docker_settings(&self.home, self.me));
-        Ok(Runtimes { process: Arc::new(process), docker: Arc::new(docker) })
+        let host = self.context.host();
+        let process = host.open_process_runtime(&self.home)?;
+        let docker = self.context.images().runtime(&docker_settings(host, &self.home, self.me));
+        Ok(Runtimes { process, docker: Arc::new(docker) })
     }
 }
 
-fn open_process_runtime(home: &Home) -> Result<ProcessRuntime, TaskError> {
-    ProcessRuntime::open(&ProcessSettings {
-        tasks: home.services_folder().join("tasks"),
-        volumes: home.volumes_folder(),
-        program: OWN_PROGRAM.into(),
-        through_systemd: is_systemd_unit(),
-    })
-}
-
-fn docker_settings(home: &Home, me: NodeId) -> DockerRuntimeSettings {
+fn docker_settings(host: &dyn Host, home: &Home, me: NodeId) -> DockerRuntimeSettings {
     DockerRuntimeSettings {
-        program: DOCKER.to_owned(),
+        program: host.docker_binary().to_owned(),
         node: me,
         home: home.root().to_owned(),
         network_lock: home.gateway_folder().join("docker-networks.lock"),

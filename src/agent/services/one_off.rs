@@ -84,7 +84,7 @@ impl AppsHandle {
         let first = RunProgress::default();
         let ((updates, receiver), (done, is_done)) = (watch::channel(first), oneshot::channel());
         let one_off = OneOff { app: Arc::new(spec), service: target.clone(), revision, updates };
-        let orders = Orders { actions: Vec::new(), one_off: Some(one_off), done };
+        let orders = Orders { stamps: None, actions: Vec::new(), one_off: Some(one_off), done };
         local.orders.send(orders).await.map_err(|_| AgentError::stopping())?;
         is_done.await.map_err(|_| AgentError::stopping())?;
         Ok(receiver)

@@ -15,10 +15,11 @@ use raptor_runtime::{DockerRuntime, RuntimeKind, STOP_GRACE, TaskError, TaskRunt
 use raptor_sys::pinned_mounts::MountPins;
 use tokio::time::{sleep, timeout};
 
-use crate::services::gateway::{Gateway as _, LocalGateway, Table};
+use crate::host::Host;
+use crate::services::gateway::Table;
 use crate::services::nested_mounts::MountClaims;
 use crate::services::runtime_watch::{had_tasks, listing_file};
-use crate::services::{docker_settings, nested_mounts, open_process_runtime};
+use crate::services::{docker_settings, nested_mounts};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -37,6 +38,7 @@ pub enum RetirementError {
 ///
 /// Fails if tasks may remain, for example because Docker hangs or has not started yet.
 pub(crate) async fn retire_tasks(
+    host: &dyn Host,
     home: &Home,
     cluster: ClusterId,
     me: NodeId,
@@ -46,13 +48,13 @@ pub(crate) async fn retire_tasks(
         return Ok(());
     }
 
-    if let Err(error) = LocalGateway::new(home, cluster, me).put(&Table::default()).await {
+    if let Err(error) = host.gateway(home, cluster, me).put(&Table::default()).await {
         tracing::warn!(error = %chain(&error), "the published ports could not be closed");
     }
 
-    let docker = DockerRuntime::new(&docker_settings(home, me));
+    let docker = DockerRuntime::new(&docker_settings(host, home, me));
     let (processes, containers) = tokio::join!(
-        async { clear(&open_process_runtime(home)?, RuntimeKind::Process, &services).await },
+        async { clear(&*host.open_process_runtime(home)?, RuntimeKind::Process, &services).await },
         clear(&docker, RuntimeKind::Docker, &services)
     );
     for pins in MountPins::of_home(home.root()) {

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use crate::AgentContext;
 use crate::exec::process;
 use crate::handle::Command;
-use crate::services::DOCKER;
+use crate::host::Host;
 use crate::services::data_guard::{DataGuard, directory_identity, identity_of};
 use crate::services::foreign_containers::{self, ForeignContainer, PROJECT_LABEL};
 use crate::services::known_task::architecture;
@@ -107,8 +107,9 @@ pub(crate) async fn answer(
     let mut inventory = Inventory {
         computer: file_id(Path::new("/")).unwrap_or_else(|| agent.me().to_string()),
         is_taking_over: note.as_ref().is_some_and(|note| !note.stopped.is_empty()),
-        found: find_paths(&agent.home().volumes_folder(), &survey).await?,
-        docker_architecture: process::is_installed(DOCKER).then(|| architecture().to_owned()),
+        found: find_paths(agent.host(), &agent.home().volumes_folder(), &survey).await?,
+        docker_architecture: process::is_installed(agent.host().docker_binary())
+            .then(|| architecture().to_owned()),
         ..Inventory::default()
     };
 
@@ -125,7 +126,8 @@ pub(crate) async fn answer(
     if survey.asks_engines {
         let cluster = agent.handle().ask(Command::Status).await?.cluster_id;
         let earlier = note.filter(|note| note.was_accepted).map(|note| note.takeover);
-        let asking = ask_engine(&survey, cluster, earlier.as_ref(), guard, &mut inventory);
+        let asking =
+            ask_engine(agent.host(), &survey, cluster, earlier.as_ref(), guard, &mut inventory);
         let answer = timeout(STEP_TIMEOUT, asking).await;
         inventory.engine = match answer {
             Ok(Ok(())) => EngineState::Answered,
@@ -162,6 +164,7 @@ enum Failure {
 }
 
 async fn find_paths(
+    host: &dyn Host,
     volumes: &Path,
     survey: &Survey,
 ) -> Result<BTreeMap<String, Found>, AgentError> {
@@ -181,13 +184,21 @@ async fn find_paths(
         };
         paths.insert(key.clone(), path.display().to_string());
     }
-    let states = look(STATE_SCRIPT, paths.values().cloned().collect()).await?;
-    let found = |(key, path): (String, String)| match states.get(&path)?.as_str() {
-        "missing" => None,
-        "empty" => Some((key, Found::Empty)),
-        _ => Some((key, Found::Data)),
-    };
-    Ok(paths.into_iter().filter_map(found).collect())
+    let found = host.inspect_paths(paths.values().cloned().collect()).await?;
+    Ok(paths.into_iter().filter_map(|(key, path)| Some((key, *found.get(&path)?))).collect())
+}
+
+/// Implements [`Host::inspect_paths`] for the real machine.
+pub(crate) async fn inspect_paths(
+    paths: BTreeSet<String>,
+) -> Result<BTreeMap<String, Found>, AgentError> {
+    let mut found = BTreeMap::new();
+    for (path, state) in look(STATE_SCRIPT, paths).await? {
+        if state != "missing" {
+            found.insert(path, if state == "empty" { Found::Empty } else { Found::Data });
+        }
+    }
+    Ok(found)
 }
 
 /// The line that `script` prints for each path.
@@ -214,13 +225,14 @@ async fn look(
 }
 
 async fn ask_engine(
+    host: &dyn Host,
     survey: &Survey,
     cluster: ClusterId,
     earlier: Option<&Takeover>,
     guard: &DataGuard,
     inventory: &mut Inventory,
 ) -> Result<(), Failure> {
-    let client = DockerClient::new(DOCKER);
+    let client = DockerClient::new(host.docker_binary());
     let profile = async { client.engine().await?.profile().await };
     match profile.await {
         Ok(_) => {}
@@ -336,7 +348,7 @@ mod tests {
         ];
         let data = expected.iter().map(|(key, kind, _)| (key.clone(), *kind)).collect();
         let survey = Survey { app: "shop".to_owned(), data, ..Survey::default() };
-        let found = find_paths(folder.path(), &survey).await.unwrap();
+        let found = find_paths(&crate::host::System, folder.path(), &survey).await.unwrap();
         for (key, _, state) in expected {
             assert_eq!(found.get(&key).copied(), state, "{key}");
         }
@@ -344,7 +356,7 @@ mod tests {
         let applied = r#"{"entries": {}, "digests": {}, "pending": {}, "written": ["./a"]}"#;
         fs::write(path("shop.project/applied.json"), applied).unwrap();
         let survey = Survey { app: "shop".to_owned(), is_needed: true, ..Survey::default() };
-        let unasked = find_paths(folder.path(), &survey).await.unwrap();
+        let unasked = find_paths(&crate::host::System, folder.path(), &survey).await.unwrap();
         assert_eq!(unasked, BTreeMap::from([("./a".to_owned(), Found::Data)]));
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use raptor_api::deploy::records;
+use raptor_api::request::PerformActions;
 use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{
     AgentError, DocumentChange, MemberReport, ReportedState, TaskAction, WriteRequest,
@@ -20,8 +21,8 @@ use raptor_model::gateway::{
 use raptor_model::identity::testing::key;
 use raptor_model::{
     AppRecord, AppSpec, ClusterId, EventKind, Health, Labels, LogLine, LogQuery, LogStream,
-    MemberAttributes, NodeId, Role, ServiceSpec, Status, TaskExit, TaskId, TaskPhase, TaskSpec,
-    TaskStatus, Timestamp,
+    MemberAttributes, NodeId, Role, ServiceSpec, Stamp, Status, TaskExit, TaskId, TaskPhase,
+    TaskSpec, TaskStatus, Timestamp,
 };
 use raptor_planner::workers::Grant;
 use raptor_runtime::{Runtimes, Stage, TaskError, TaskRuntime};
@@ -453,6 +454,7 @@ impl Cluster {
     /// Kills the agent before it, if there is one.
     pub(super) fn start_agent(self: &Arc<Self>, index: usize) {
         let (member, apps) = (&self.members[index], AppsHandle::default());
+        apps.stamps.send_if_modified(|stamps| stamps.push(Stamp::default()));
         apps.machine.send_modify(|machine| machine.may_change_network = true);
         let (me, folder, vault) =
             (member.id, member.folder.path(), Arc::new(Vault::new(Vec::new())));
@@ -540,7 +542,9 @@ impl Cluster {
         let record = records(&lock(&self.document)).remove("shop").unwrap_or_default();
         let history = HistoryWriter { app: "shop", record: &record };
         let changes = Vec::from_iter(history.set_owner("shop_data", self.members[index].id));
-        self.write(WriteRequest { note: String::new(), changes }).await.unwrap();
+        self.write_if_current(WriteRequest { note: String::new(), changes }, Stamp::default())
+            .await
+            .unwrap();
     }
 
     pub(super) fn make_worker(&self, index: usize) {
@@ -630,7 +634,15 @@ impl MemberLink for Cluster {
         self.events.lock().unwrap().push((kind, app.to_owned()));
     }
 
-    async fn write(&self, request: WriteRequest) -> Result<(), AgentError> {
+    async fn pull(&self, _node: NodeId) -> Result<(), AgentError> {
+        Ok(())
+    }
+
+    async fn write_if_current(
+        &self,
+        request: WriteRequest,
+        expected: Stamp,
+    ) -> Result<Option<Stamp>, AgentError> {
         self.edit_document(|document| {
             for change in request.changes {
                 let (path, value) = match change {
@@ -649,7 +661,7 @@ impl MemberLink for Cluster {
         });
         // As a disk does. Without it, a coordinator that writes in each round would stop the time.
         sleep(Duration::from_millis(1)).await;
-        Ok(())
+        Ok(Some(expected))
     }
 
     async fn next_report(&self, node: NodeId, after: u64) -> Result<MemberReport, AgentError> {
@@ -662,16 +674,12 @@ impl MemberLink for Cluster {
         Ok(report)
     }
 
-    async fn order(
-        &self,
-        node: NodeId,
-        actions: Vec<TaskAction>,
-    ) -> Result<MemberReport, AgentError> {
+    async fn order(&self, node: NodeId, order: PerformActions) -> Result<MemberReport, AgentError> {
         let member = self.member(node);
         if member.ignores_orders.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
-        member.link()?.act(actions).await
+        member.link()?.obey(order).await
     }
 
     async fn last_lines(&self, node: NodeId, task: &str) -> Result<Vec<String>, AgentError> {

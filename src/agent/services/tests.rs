@@ -564,42 +564,6 @@ async fn next_coordinator_reports_the_last_app_until_its_tasks_have_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn coordinator_that_has_not_heard_of_a_recovery_leaves_the_new_owners_task_alone() {
-    let cluster = Cluster::start(2).await;
-    cluster.deploy("shop", db("one"));
-    pass(5).await;
-    let outdated = cluster.record("shop");
-    cluster.give_volume_to(1).await;
-    pass(30).await;
-    let states = cluster.members[1].states();
-    assert!(matches!(&states[..], [only] if only.ends_with("ready")), "{states:?}");
-
-    let records = [("shop".to_owned(), outdated)].into();
-    cluster.members[0].apps().records.send_replace(Some(Arc::new(records)));
-    pass(30).await;
-    assert_eq!(cluster.members[1].states(), states);
-}
-
-#[tokio::test(start_paused = true)]
-async fn coordinator_that_has_not_heard_of_a_deploy_does_not_undo_it() {
-    let cluster = Cluster::start(2).await;
-    cluster.give_volume_to(1).await;
-    cluster.deploy("shop", db("one"));
-    pass(5).await;
-    let outdated = cluster.record("shop");
-    cluster.deploy("shop", db("two"));
-    let deploy = json!({"by": "me", "at": wall_clock()});
-    cluster.edit(|apps| apps["shop"]["deploys"]["two"] = deploy);
-    pass(30).await;
-    assert_eq!(cluster.members[1].states(), ["shop.main.1.2 ready"]);
-
-    let records = [("shop".to_owned(), outdated)].into();
-    cluster.members[0].apps().records.send_replace(Some(Arc::new(records)));
-    pass(30).await;
-    assert_eq!(cluster.members[1].states(), ["shop.main.1.2 ready"]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn update_is_accepted_only_when_the_engine_has_shown_that_its_task_stays_ready() {
     let cluster = running(web("one")).await;
     cluster.deploy("shop", web("two"));

@@ -17,11 +17,11 @@ use raptor_planner::services::volumes::{
     AppVolume, app_volumes, is_working_volume, restore_marker,
 };
 use raptor_snapshots::data_bytes;
+use raptor_sys::disk::{Flush, flush};
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
 use raptor_sys::files::{FileError, create_folder, sync_folder};
 use raptor_sys::mount_table::MountTable;
-use raptor_sys::os::syncfs;
 use raptor_sys::process::boot_id;
 use raptor_sys::untrusted_files::remove_tree;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -31,8 +31,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::AgentContext;
 use crate::handle::Command;
+use crate::host::Host;
 use crate::secrets::Vault;
-use crate::services::DOCKER;
 use crate::services::data_guard::{DataGuard, directory_identity, identity_of};
 use crate::services::file_work::FileWork;
 use crate::services::project_folder::has_lost_path;
@@ -50,6 +50,7 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(7);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(7);
 
 pub(crate) struct OwnVolumes {
+    docker_binary: &'static str,
     pub(crate) folder: PathBuf,
     pub(crate) guard: DataGuard,
     pub(crate) me: NodeId,
@@ -78,7 +79,14 @@ impl OwnVolumes {
         let apps = agent.handle().ask(Command::Apps).await?;
         let folder = agent.home().volumes_folder();
         let guard = agent.data_guard().clone();
-        Ok(Self { folder, guard, me: agent.me(), apps, vault: Arc::clone(agent.vault()) })
+        Ok(Self {
+            docker_binary: agent.host().docker_binary(),
+            folder,
+            guard,
+            me: agent.me(),
+            apps,
+            vault: Arc::clone(agent.vault()),
+        })
     }
 
     /// All folders, the volumes of the engine that `cluster` has made or used, and what apps miss here.
@@ -111,7 +119,7 @@ impl OwnVolumes {
                 ..named
             });
         }
-        let listed = timeout(ENGINE_TIMEOUT, engine_volumes()).await;
+        let listed = timeout(ENGINE_TIMEOUT, engine_volumes(self.docker_binary)).await;
         let (engine, volumes, problem) = match listed {
             Ok(Ok((engine, volumes))) => (engine, volumes, None),
             Ok(Err(DockerError::System(SystemError::ProgramMissing { .. }))) => {
@@ -206,7 +214,8 @@ impl OwnVolumes {
             );
             let options: Vec<&str> = options.iter().map(String::as_str).collect();
             self.guard.note_engine_use().await.map_err(AgentError::Unavailable)?;
-            docker(&[&["volume", "create"], options.as_slice(), &["--", name]].concat()).await?;
+            self.docker(&[&["volume", "create"], options.as_slice(), &["--", name]].concat())
+                .await?;
         }
         self.accept(driver, name).await
     }
@@ -256,7 +265,7 @@ impl OwnVolumes {
                 }
             }
             VolumeDriver::Docker => {
-                let removed = docker(&["volume", "rm", "--", name]).await;
+                let removed = self.docker(&["volume", "rm", "--", name]).await;
                 if removed.is_err() && matches!(self.find(driver, name).await, Ok(None)) {
                     return Err(AgentError::NotFound(format!("there is no volume {name}")));
                 }
@@ -286,7 +295,8 @@ impl OwnVolumes {
         check_name(name).and(check_name(with))?;
         if driver == VolumeDriver::Docker {
             let filter = format!("--filter=volume={name}");
-            let users = docker(&["ps", "--format={{.Names}}", &filter]).await?.replace('\n', ", ");
+            let users =
+                self.docker(&["ps", "--format={{.Names}}", &filter]).await?.replace('\n', ", ");
             if !users.is_empty() {
                 return Err(AgentError::Conflict(format!("the volume {name} is used by {users}")));
             }
@@ -325,7 +335,7 @@ impl OwnVolumes {
             self.find(VolumeDriver::Docker, name).await?
             && self.guard.is_replaced(VolumeDriver::Docker, name, &identity)
             && fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
-            && let Err(error) = docker(&["volume", "rm", "--", name]).await
+            && let Err(error) = self.docker(&["volume", "rm", "--", name]).await
         {
             // A stopped container may still refer to the volume. That must not block a restore.
             tracing::warn!(volume = name, %error, "restoring into a volume that raptor has not created");
@@ -376,7 +386,8 @@ impl OwnVolumes {
             let identity = directory_identity(&folder);
             return Ok(folder.exists().then_some(Content::Folder(folder, identity)));
         }
-        let (_, volumes) = engine_volumes().await.map_err(|error| unavailable(&error))?;
+        let (_, volumes) =
+            engine_volumes(self.docker_binary).await.map_err(|error| unavailable(&error))?;
         Ok(volumes.into_iter().find(|volume| volume.name == name).map(|volume| {
             let is_plain =
                 volume.driver == "local" && volume.options.unwrap_or_default().is_empty();
@@ -394,6 +405,13 @@ impl OwnVolumes {
         // The mask of an ACL appears as the group's permissions.
         let is_closed = fs::metadata(&self.folder).is_ok_and(|found| found.mode() & 0o011 == 0);
         driver == VolumeDriver::Folder && !is_closed
+    }
+
+    async fn docker(&self, arguments: &[&str]) -> Result<String, AgentError> {
+        DockerClient::new(self.docker_binary)
+            .text(arguments)
+            .await
+            .map_err(|error| unavailable(&error))
     }
 
     /// How apps use this volume, on whichever member.
@@ -440,7 +458,7 @@ pub(super) fn remove_folder(folder: &Path) -> Result<bool, FileError> {
 pub(super) fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
     refuse_mounts_in(old)?;
     let Ok(folder) = File::open(new) else { return Ok(false) };
-    syncfs(&folder).map_err(|errno| FileError::new("write", new)(errno.into()))?;
+    flush(&folder, Flush::FileSystem).map_err(FileError::new("write", new))?;
     match renameat_with(CWD, old, CWD, new, RenameFlags::EXCHANGE) {
         Ok(()) => sync_folder(old.parent().unwrap_or(old)).map(|()| true),
         Err(Errno::ACCESS | Errno::PERM | Errno::XDEV | Errno::INVAL | Errno::BUSY) => Ok(false),
@@ -483,14 +501,16 @@ pub(super) fn replace(old: &Path, new: &Path) -> Result<(), FileError> {
 }
 
 /// The engine's own id, which the records of the machines that run in it have as their scope.
-pub(crate) async fn engine_id() -> Option<String> {
-    let client = DockerClient::new(DOCKER);
+pub(crate) async fn engine_id(host: &dyn Host) -> Option<String> {
+    let client = DockerClient::new(host.docker_binary());
     timeout(ENGINE_TIMEOUT, client.engine_id()).await.ok()?.ok()
 }
 
 /// What identifies the engine, and its volumes. Not the engine's own id: copies of a disk share that.
-async fn engine_volumes() -> Result<(Option<String>, Vec<EngineVolume>), DockerError> {
-    let client = DockerClient::new(DOCKER);
+async fn engine_volumes(
+    docker_binary: &str,
+) -> Result<(Option<String>, Vec<EngineVolume>), DockerError> {
+    let client = DockerClient::new(docker_binary);
     let engine = client.engine().await?;
     let listed = engine.get::<EngineVolumes>("/volumes").await?;
     let socket = fs::metadata(engine.host().trim_start_matches("unix://")).ok();
@@ -541,10 +561,6 @@ pub(super) fn check_name(name: &str) -> Result<(), AgentError> {
     if is_sound { Ok(()) } else { Err(AgentError::Invalid(why.to_owned())) }
 }
 
-async fn docker(arguments: &[&str]) -> Result<String, AgentError> {
-    DockerClient::new(DOCKER).text(arguments).await.map_err(|error| unavailable(&error))
-}
-
 fn unavailable(error: &DockerError) -> AgentError {
     AgentError::Unavailable(match error.refusal() {
         Some(message) => format!("docker: {message}"),
@@ -563,6 +579,7 @@ mod tests {
         let (folder, me) =
             (home.volumes_folder(), raptor_model::identity::testing::key(1).node_id());
         let own = OwnVolumes {
+            docker_binary: "docker",
             folder: folder.clone(),
             guard: DataGuard::new(&home),
             me,

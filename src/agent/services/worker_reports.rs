@@ -75,9 +75,7 @@ pub(super) fn changed_slots(
     reports: &KnownReports,
 ) -> Vec<DocumentChange> {
     let mut wanted = record.worker_slots.clone();
-    let is_known = |node: &NodeId| {
-        reports.get(node).is_some_and(|known| !known.report.is_ahead_of((app, record), *node))
-    };
+    let is_known = |node: &NodeId| reports.get(node).is_some_and(|known| !known.may_be_ahead);
     wanted.retain(|node, _| grants.contains_key(node) && !is_known(node));
     let reported = reports.iter().flat_map(|(node, known)| {
         let ids = known.report.tasks.iter().map(|task| &task.report.id);

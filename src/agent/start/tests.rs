@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use super::*;
 use crate::handle::Command;
+use crate::host::System;
 use crate::http::server;
 use crate::join::{Ticket, check_ticket, join_with_ticket};
 
@@ -74,7 +75,7 @@ impl Machine {
     }
 
     async fn start_with(&mut self, settings: AgentSettings) {
-        let started = start(self.home(), settings).await.unwrap();
+        let started = start(Arc::new(System), self.home(), settings).await.unwrap();
         self.context = Some(started.context.clone());
         self.task =
             Some(tokio::spawn(async move { Box::pin(started.run(false)).await.1.map(drop) }));
@@ -221,7 +222,7 @@ async fn evicted_member_stops_and_can_join_again() {
     let evicted = second.node.to_string();
     first.handle().ask(|reply| Command::Evict(evicted, reply)).await.unwrap();
     assert!(matches!(second.ended().await, Err(AgentFailure::Evicted(_))));
-    let again = start(second.home(), AgentSettings::default()).await;
+    let again = start(Arc::new(System), second.home(), AgentSettings::default()).await;
     assert!(matches!(again.err(), Some(AgentFailure::Evicted(_))));
 
     let source = second.node;
@@ -303,7 +304,7 @@ async fn copy_of_a_member_stops_and_the_original_keeps_running() {
     copy.start_with(short_timers).await;
     let ended = copy.ended().await;
     assert!(matches!(&ended, Err(AgentFailure::Copied(name)) if name == "m2"), "{ended:?}");
-    let again = start(copy.home(), AgentSettings::default()).await;
+    let again = start(Arc::new(System), copy.home(), AgentSettings::default()).await;
     assert!(matches!(again.err(), Some(AgentFailure::Copied(_))));
     for machine in &machines {
         until("the members are alive", async || machine.alive().await == 3).await;

@@ -9,19 +9,25 @@ fn open(folder: &std::path::Path) -> OpenedStore {
     DocumentStore::open(&folder.join("document"), &genesis(&key(1)), key(1).node_id()).unwrap()
 }
 
+fn handle_all(mut worker: StorageWorker, mut queue: mpsc::UnboundedReceiver<StorageJob>) {
+    while let Ok(job) = queue.try_recv() {
+        worker.handle(job, &mut queue);
+    }
+}
+
 /// Runs the worker with all `jobs` queued, and returns its answers.
 fn work(folder: &std::path::Path, jobs: Vec<StorageJob>) -> Vec<StorageResult> {
     let OpenedStore { mut store, document, .. } = open(folder);
     store.rewrite(&document.snapshot()).unwrap();
     let (outcomes, mut receiver) = mpsc::unbounded_channel();
-    let (sender, queue) = channel();
+    let (sender, queue) = mpsc::unbounded_channel();
     for job in jobs {
         sender.send(job).unwrap();
     }
     drop(sender);
     let home = Home::new(folder);
     std::fs::create_dir_all(home.agent_folder()).unwrap();
-    StorageWorker::new(store, home, outcomes, Arc::default()).work(&queue);
+    handle_all(StorageWorker::new(store, home, outcomes, Arc::default()), queue);
     std::iter::from_fn(|| receiver.try_recv().ok()).collect()
 }
 
@@ -84,19 +90,19 @@ fn what_builds_on_a_refused_change_is_refused_until_the_agent_goes_on() {
     worker.refused = Some(3);
     let mut document = Document::new(genesis(&key(1)), key(1).node_id());
     let batches = vec![batch(&mut document, "config.a", "1")];
-    let (sender, queue) = channel();
+    let (sender, queue) = mpsc::unbounded_channel();
     sender.send(StorageJob::Append { batches: batches.clone(), attempt: 3 }).unwrap();
     sender.send(StorageJob::Append { batches, attempt: 4 }).unwrap();
     drop(sender);
-    worker.work(&queue);
+    handle_all(worker, queue);
     assert!(matches!(receiver.try_recv(), Ok(StorageResult::Appended { outcome: Err(_), .. })));
     assert_eq!(receiver.try_recv(), Ok(stored(false)));
 }
 
 #[test]
 fn one_export_and_one_rewrite_wait_at_most() {
-    let (jobs, queue) = channel();
-    let storage = Storage { jobs: Some(jobs), attempt: 0, waiting: Arc::default(), thread: None };
+    let (jobs, queue) = mpsc::unbounded_channel();
+    let storage = Storage { jobs, attempt: 0, waiting: Arc::default(), _worker: Worker::default() };
     let document = Document::new(genesis(&key(1)), key(1).node_id());
     assert!(storage.export(|| document.text()));
     assert!(!storage.export(|| unreachable!("it is not asked for")));

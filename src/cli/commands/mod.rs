@@ -371,6 +371,18 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CliEr
     result
 }
 
+/// Like [`run`], but uses the caller's runtime, and leaves signals, the terminal and logging alone.
+pub async fn run_embedded(
+    Arguments { global, command }: Arguments,
+) -> Result<ExitStatus, CliError> {
+    let globals = GlobalOptions::new(global)?;
+    let (_sender, interrupt) = interrupt();
+    match entry(command).body {
+        Body::Stateless(run) => run(globals.style()),
+        Body::Async(body) => perform(body, &globals, Reminder::Silent, interrupt, false).await,
+    }
+}
+
 /// The home of a member has a cluster already.
 fn use_cluster_of_job(globals: &mut GlobalOptions) {
     if globals.cluster.is_none()

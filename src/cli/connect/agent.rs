@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -19,14 +19,15 @@ use raptor_machines::provision::NOT_INSTALLED;
 use raptor_machines::ssh::{HostError, InstallPaths};
 use raptor_model::{Member, Name, NodeId};
 use raptor_sys::wait::announced;
+use tokio::time::Instant;
 
-use crate::cli::ci_job;
 use crate::cli::connect::contexts::{self, Context, Contexts, ContextsError};
 use crate::cli::connect::endpoint::{self, Endpoint};
 use crate::cli::connect::endpoint_cache::{self, endpoints_from_drivers};
 use crate::cli::connect::reconnect_members::best_connected;
 use crate::cli::error::{CliError, with_causes};
 use crate::cli::global_options::GlobalOptions;
+use crate::cli::{ci_job, embedded};
 
 const TRIED_AT_ONCE: usize = 8;
 
@@ -482,7 +483,7 @@ async fn dial(
     members: Option<&Context>,
 ) -> Result<Connection, FailureCause> {
     let (client, tunnel) = match endpoint {
-        Endpoint::Unix(path) => (ApiClient::new(path), None),
+        Endpoint::Unix(path) => (embedded::client().map_or_else(|| ApiClient::new(path), Ok), None),
         Endpoint::Ssh(ssh) => {
             let tunnel = endpoint::open_tunnel(globals, ssh, members).await?;
             (tunnel.client(), Some(tunnel))

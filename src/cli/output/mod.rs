@@ -17,6 +17,7 @@ use clap::ValueEnum;
 use raptor_api::WriteRequest;
 use serde::Serialize;
 
+use crate::cli::embedded;
 use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::output::colour::Colour;
 
@@ -220,6 +221,9 @@ pub fn bytes(bytes: u64) -> String {
 
 /// Writes a line to standard error. Ignores errors, because nobody could read them.
 pub fn print_message(text: &str) {
+    if embedded::capture(|output| output.stderr.extend([text, "\n"])) {
+        return;
+    }
     let _ = writeln!(io::stderr(), "{}", Colour::of_stderr().labels(&clean(text)));
 }
 
@@ -235,6 +239,9 @@ pub fn print(text: &str) -> Result<(), CliError> {
 
 /// Writes what must arrive as it is: raptor's own control of the terminal, or a secret for a program.
 pub fn print_raw(text: &str) -> Result<(), CliError> {
+    if embedded::capture(|output| output.stdout.push_str(text)) {
+        return Ok(());
+    }
     let mut output = io::stdout().lock();
     output.write_all(text.as_bytes())?;
     output.flush()?;

@@ -11,6 +11,7 @@ use raptor_model::{NoProgress, Progress};
 use raptor_sys::sync::lock;
 use raptor_sys::wait;
 
+use crate::cli::embedded;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::colour::Colour;
 use crate::cli::output::{self, format_duration, print_message, printable};
@@ -79,7 +80,7 @@ impl Drop for ResumeWaits {
 
 /// Selects the display: updated lines on a terminal that can, plain lines elsewhere, nothing with `-q`.
 pub fn progress(globals: &GlobalOptions) -> Arc<dyn Progress> {
-    if globals.quiet {
+    if globals.quiet || embedded::is_active() {
         Arc::new(NoProgress)
     } else if ProgressDrawTarget::stderr().is_hidden() {
         Arc::new(PlainProgress::new(std::io::stderr()))

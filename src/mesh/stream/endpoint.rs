@@ -42,11 +42,17 @@ pub struct StreamSettings {
     pub handshake_limit: Duration,
     /// An idle connection is closed after this time.
     pub idle_limit: Duration,
+    /// Seeds QUIC's choices, such as which packet numbers it skips. Without a seed, QUIC asks the operating system.
+    pub seed: Option<[u8; 32]>,
 }
 
 impl Default for StreamSettings {
     fn default() -> Self {
-        Self { handshake_limit: Duration::from_secs(5), idle_limit: Duration::from_secs(30) }
+        Self {
+            handshake_limit: Duration::from_secs(5),
+            idle_limit: Duration::from_secs(30),
+            seed: None,
+        }
     }
 }
 
@@ -106,7 +112,7 @@ impl StreamEndpoint {
         Self::with_settings(key, trust, channel, StreamSettings::default())
     }
 
-    pub(crate) fn with_settings(
+    pub fn with_settings(
         key: &SecretKey,
         trust: Arc<dyn TrustPolicy>,
         channel: PacketChannel,
@@ -114,8 +120,10 @@ impl StreamEndpoint {
     ) -> Result<Self, StreamError> {
         let identity = TlsIdentity::new(key).map_err(StreamError::Key)?;
         let server = server_config(&identity, Arc::clone(&trust), settings.idle_limit)?;
+        let mut config = endpoint_config(key);
+        config.rng_seed(settings.seed);
         let endpoint = Endpoint::new_with_abstract_socket(
-            endpoint_config(key),
+            config,
             Some(server),
             Arc::new(OverlaySocket::new(channel)),
             Arc::new(TokioRuntime),

@@ -15,6 +15,7 @@ mod clock;
 mod history;
 mod ipv4_addresses;
 mod merged_tree;
+mod stamp;
 pub mod store;
 #[doc(hidden)]
 pub mod testing;
@@ -333,6 +334,14 @@ impl Document {
         self.merged = MergedTree::default();
         self.admitted.retain(|_, node| *node == self.genesis.founder);
         self.restore(&stored);
+    }
+
+    /// Returns a copy without the batches that wait for the disk.
+    pub fn committed(&self) -> Self {
+        let stored: Vec<Batch> = self.batches().cloned().collect();
+        let mut committed = Self::new(self.genesis.clone(), self.me);
+        committed.restore(&stored);
+        committed
     }
 
     /// Takes over batches from this machine's disk. They were checked before they were stored.

@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use raptor_model::{ClusterId, Timestamp};
+use raptor_sys::disk::{Flush, flush};
 use raptor_sys::files::{
     FileError, create_folder, open_or_create, read_bounded, sync_folder, write_atomic,
 };
@@ -173,7 +174,7 @@ impl JournalStore {
         let (file, end) = (self.file()?, self.length as u64);
         // What follows the last complete record was never acknowledged.
         let written = file.set_len(end).and_then(|()| file.write_all_at(records, end));
-        if let Err(error) = written.and_then(|()| file.sync_data()) {
+        if let Err(error) = written.and_then(|()| flush(&file, Flush::Data)) {
             let _ = file.set_len(end);
             return Err(FileError::new("write", &self.path)(error));
         }

@@ -328,7 +328,7 @@ impl Inner {
             if !before.contains(&number) {
                 let (inner, user_data) = (Arc::clone(self), server.user_data.clone());
                 server.runs_at = None;
-                tokio::task::spawn_blocking(move || {
+                let _detached = raptor_sys::task::spawn_blocking(move || {
                     let address = boot.boot(number, &user_data);
                     let mut world = inner.world.lock().unwrap();
                     let Some(server) = world.server(number) else { return };
@@ -342,7 +342,7 @@ impl Inner {
                     }
                 });
             } else if server.gone_at.is_some() && server.address.take().is_some() {
-                tokio::task::spawn_blocking(move || boot.end(number));
+                let _detached = raptor_sys::task::spawn_blocking(move || boot.end(number));
             }
         }
     }

@@ -190,14 +190,32 @@ impl PeerClient {
     /// Compares both documents and exchanges what either lacks. After an error neither side has applied a
     /// part of the updates.
     pub async fn sync(&self, node: NodeId, journal: u64) -> Result<SyncResult, AgentError> {
+        let (result, mut receive) = self.exchange_batches(node, Some(journal)).await?;
+        if !result.is_equal {
+            within(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
+        }
+        Ok(SyncResult { journal: read_digest(&mut receive).await, ..result })
+    }
+
+    /// Like [`Self::sync`], but succeeds as soon as this member has stored what it lacked. The disk of `node` may be
+    /// full.
+    pub async fn pull(&self, node: NodeId) -> Result<(), AgentError> {
+        self.exchange_batches(node, None).await.map(drop)
+    }
+
+    /// Also returns the stream, on which the other member confirms the batches that it has received.
+    async fn exchange_batches(
+        &self,
+        node: NodeId,
+        journal: Option<u64>,
+    ) -> Result<(SyncResult, RecvStream), AgentError> {
         let offer = self.handle.ask(Command::Offer).await?;
-        let request = PeerRequest::Sync { journal: Some(journal) };
+        let request = PeerRequest::Sync { journal };
         let (mut send, mut receive) = within(EXCHANGE_TIMEOUT, self.open(node, &request)).await?;
         write(&mut send, &offer).await?;
         let summary = within(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
         if summary.is_empty() {
-            let journal = read_digest(&mut receive).await;
-            return Ok(SyncResult { is_equal: true, ahead: 0, journal });
+            return Ok((SyncResult { is_equal: true, ahead: 0, journal: None }, receive));
         }
         let request = self.handle.ask(|reply| Command::Compare { summary, reply }).await?;
         write(&mut send, &request.message).await?;
@@ -209,9 +227,7 @@ impl PeerClient {
             let apply = |reply| Command::Apply { source: node, batches: theirs, reply };
             self.handle.ask(apply).await?;
         }
-        within(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
-        let journal = read_digest(&mut receive).await;
-        Ok(SyncResult { is_equal: false, ahead: request.ahead, journal })
+        Ok((SyncResult { is_equal: false, ahead: request.ahead, journal: None }, receive))
     }
 
     /// Sends new updates to `node` and waits until they are on its disk. Returns how many are too far ahead

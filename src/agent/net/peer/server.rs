@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::SeekFrom;
 use std::net::Ipv6Addr;
-use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -21,11 +20,9 @@ use raptor_model::{NodeId, Role};
 use raptor_planner::workers::Worker;
 use raptor_store::document::Batch;
 use raptor_store::journal::EventError;
-use raptor_sys::files::SocketPath;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite, AsyncWriteExt, join};
-use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
@@ -67,7 +64,7 @@ pub struct PeerServer {
     handle: AgentHandle,
     directory: Arc<PeerTable>,
     agent: AgentContext,
-    api: Arc<Path>,
+
     requests: Arc<Semaphore>,
     /// Number of open requests, by member.
     counts: Arc<Mutex<BTreeMap<NodeId, usize>>>,
@@ -123,7 +120,7 @@ impl PeerServer {
             journal: agent.journal().clone(),
             agent,
             directory,
-            api: home.socket_file().into(),
+
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             counts: Arc::default(),
             connects: Arc::default(),
@@ -271,24 +268,20 @@ impl PeerServer {
         }
     }
 
-    /// Whoever reaches the agent's socket may do everything, so only those who may are led there.
     async fn serve_api(
         &self,
         worker: Option<NodeId>,
         send: SendStream,
         receive: RecvStream,
     ) -> Result<(), AgentError> {
-        let stream = join(receive, send);
-        if worker.is_some() || !self.agent.apps().accept.commands {
-            let caller = worker.map_or(Caller::FullMember, Caller::Worker);
-            let served = http::server::serve_peer(self.agent.called_by(caller), stream).await;
-            return served.map_err(|error| unavailable(&error));
-        }
-        let socket = SocketPath::new(&self.api).map_err(|error| unavailable(&error))?;
-        let api = UnixStream::connect(socket.as_path()).await;
-        carry(stream, api.map_err(|error| unavailable(&error))?)
-            .await
-            .map_err(|it| unavailable(&it))
+        let caller = match worker {
+            Some(node) => Caller::Worker(node),
+            None if self.agent.apps().accept.commands => Caller::Owner,
+            None => Caller::FullMember,
+        };
+        let served =
+            http::server::serve_peer(self.agent.called_by(caller), join(receive, send)).await;
+        served.map_err(|error| unavailable(&error))
     }
 
     /// Begins to carry a stream to the gateway. The request ends here, and leaves its place to others: the

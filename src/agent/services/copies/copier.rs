@@ -5,6 +5,7 @@
 //! time. So the agent alone decides which store it reaches, and how fast. Each message is a line of JSON with
 //! a length, and so many bytes.
 
+use async_trait::async_trait;
 use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -28,14 +29,15 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
 use crate::exec::process::RunningProgram;
+use crate::host::Host;
 use crate::services::copies::guard::{PauseGuard, WriterList};
 use crate::services::copies::memory_limit;
 use crate::services::file_work::end_with_agent;
 
-/// [`perform`] shows the answer to each. It has no `Debug`, so that no log gets a password.
+/// `perform` shows the answer to each. It has no `Debug`, so that no log gets a password.
 #[derive(Serialize, Deserialize)]
 #[allow(clippy::unsafe_derive_deserialize)] // It sees the inside of `join!`.
-pub(super) enum Job {
+pub enum Job {
     Take {
         password: String,
         request: SnapshotRequest,
@@ -82,31 +84,29 @@ pub(super) enum Job {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum CopierRequest {
+pub enum CopierRequest {
     List(FileKind),
     Read(FileKind, String),
     Write(FileKind, String),
-    /// The answer is a [`WriterList`]. No new writer starts until the next call.
+    /// The answer is a `WriterList`. No new writer starts until the next call.
     FindWriters,
     Resumed,
     Done(Result<Value, SnapshotError>),
 }
 
-pub(super) type Answer = Result<(Value, Bytes), AgentError>;
+pub type Answer = Result<(Value, Bytes), AgentError>;
 
 /// What the agent does for a copier.
-pub(super) trait CopierHandler: Send {
-    fn answer(
-        &mut self,
-        call: CopierRequest,
-        content: Bytes,
-    ) -> impl Future<Output = Answer> + Send;
+#[async_trait]
+pub trait CopierHandler: Send {
+    async fn answer(&mut self, call: CopierRequest, content: Bytes) -> Answer;
 }
 
 /// For the jobs that need nothing but the files of this machine.
+#[async_trait]
 impl CopierHandler for () {
-    fn answer(&mut self, _: CopierRequest, _: Bytes) -> impl Future<Output = Answer> + Send {
-        std::future::ready(Err(AgentError::Bug("this job has no session".to_owned())))
+    async fn answer(&mut self, _: CopierRequest, _: Bytes) -> Answer {
+        Err(AgentError::Bug("this job has no session".to_owned()))
     }
 }
 
@@ -127,8 +127,18 @@ impl Job {
     /// Dropping the future ends the job. All of them survive that.
     pub(super) async fn run<T: DeserializeOwned>(
         self,
-        calls: &mut impl CopierHandler,
+        host: &dyn Host,
+        calls: &mut dyn CopierHandler,
     ) -> Result<T, SnapshotError> {
+        let result = host.run_copier(self, calls).await?;
+        serde_json::from_value(result).map_err(|error| broken(&error))
+    }
+
+    /// Implements [`Host::run_copier`] for the real machine.
+    pub(crate) async fn run_in_child(
+        self,
+        calls: &mut dyn CopierHandler,
+    ) -> Result<Value, SnapshotError> {
         let failed = |why: String| SnapshotError::Unavailable(format!("the copying process {why}"));
         let argv = [OWN_PROGRAM, "agent", "task", "copy"].map(str::to_owned);
         let program = RunningProgram::spawn(&argv, |command| {
@@ -161,7 +171,7 @@ impl Job {
             }
         };
         match tokio::join!(converse, last_bytes(errors)) {
-            (Ok(result), _) => serde_json::from_value(result?).map_err(|it| failed(it.to_string())),
+            (Ok(result), _) => result,
             (Err(_), errors) => {
                 let words = last_lines(&errors.unwrap_or_default());
                 // `rustic_core` panics on some damaged files.

@@ -10,6 +10,7 @@ use raptor_model::volume_history::ForkCheck;
 use raptor_model::{AppRecord, AppRecords, EventKind, NodeId};
 use raptor_planner::services::forks::{Leftover, leftovers, unpacking_remedy};
 use raptor_planner::services::volumes::AppVolume;
+use raptor_sys::async_fs;
 use raptor_sys::clock::wall_clock;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -84,7 +85,7 @@ pub(super) async fn check_leftovers(
 ) -> Result<BTreeMap<String, ForkCheck>, AgentError> {
     // If the file is missing or damaged, the leftovers are merely checked again.
     let path = agent.copies().scratch(app).join("fork-checks.json");
-    let json = tokio::fs::read(&path).await.unwrap_or_default();
+    let json = async_fs::read(&path).await.unwrap_or_default();
     let on_disk: BTreeMap<String, StoredCheck> = serde_json::from_slice(&json).unwrap_or_default();
     let mut checks = on_disk.clone();
 

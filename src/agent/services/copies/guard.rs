@@ -9,7 +9,6 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use raptor_api::AgentError;
-use raptor_runtime::process::running_tasks;
 use raptor_snapshots::{Pause, SnapshotError, SourceVolume};
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
@@ -21,8 +20,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::AgentContext;
-use crate::services::copies::{blocking, unavailable};
-use crate::services::{DOCKER, data_guard};
+use crate::services::copies::unavailable;
+use crate::services::data_guard;
 
 const HALT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -60,11 +59,10 @@ pub(super) async fn find_writers(
         #[serde(rename = "RW")]
         is_written: bool,
     }
-    let tasks = agent.home().services_folder().join("tasks");
-    let mut processes = blocking(move || running_tasks(&tasks)).await?;
+    let mut processes = agent.host().running_processes(agent.home()).await?;
     let is_source = |name: &str| sources.iter().any(|source| source.name == name);
     processes.retain(|(spec, _)| data_guard::volumes(spec).iter().any(|it| is_source(&it.2)));
-    let client = DockerClient::new(DOCKER);
+    let client = DockerClient::new(agent.host().docker_binary());
     let listed = async { client.engine().await?.get::<Vec<Container>>("/containers/json").await };
     let mut containers = match listed.await {
         Err(DockerError::System(SystemError::ProgramMissing { .. })) => Vec::new(),

@@ -2,7 +2,7 @@
 //! its standbys; as a standby, it keeps their [`stores`]. All that touches a volume's files or needs
 //! `rustic_core` runs in the [`copier`], a process of its own.
 
-mod copier;
+pub(crate) mod copier;
 mod failover;
 mod forks;
 mod gate;
@@ -42,6 +42,7 @@ use crate::AgentContext;
 pub use copier::serve_copier;
 pub(super) use failover::lease_path;
 pub use failover::serve_fence;
+pub(crate) use failover::start_fence;
 pub(crate) use gate::Gates;
 pub use guard::serve_guard;
 pub(crate) use moves::move_data;

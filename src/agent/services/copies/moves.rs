@@ -389,7 +389,8 @@ impl Transfer<'_> {
             history.add_generation(key, *target, origin)
         });
         let note = format!("move data of {app} to {}", plan.target_name);
-        let written = agent.write(WriteRequest { note, changes: changes.collect() }).await;
+        let request = WriteRequest { note, changes: changes.collect() };
+        let written = agent.handle().ask(|reply| Command::Write(request, reply)).await;
         let is_given = |apps: &AppRecords| {
             let is_kept = |it: &AppRecord, key| it.volumes.get(key) == Some(&plan.source);
             !apps.get(app).is_some_and(|it| plan.keys.iter().all(|key| is_kept(it, key)))

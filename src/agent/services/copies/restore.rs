@@ -20,6 +20,7 @@ use raptor_planner::services::copies::superseded_contents;
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::volumes::{AppVolume, app_data, occupying_app};
 use raptor_snapshots::{Privileges, SourceVolume, is_exhausted};
+use raptor_sys::async_fs;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
@@ -87,14 +88,14 @@ async fn note_staged(agent: &AgentContext, request: &RestoreSnapshots) -> Result
 
 /// Needs the app's lock. Returns false if one stays; `volume ls` lists that.
 async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
-    let json = tokio::fs::read(list).await.unwrap_or_default();
+    let json = async_fs::read(list).await.unwrap_or_default();
     let volumes: Vec<(VolumeDriver, String)> = serde_json::from_slice(&json).unwrap_or_default();
     let mut are_gone = true;
     for (driver, name) in volumes {
         are_gone &= own.remove(driver, &name).await.is_ok()
             || matches!(own.find(driver, &name).await, Ok(None));
     }
-    are_gone && tokio::fs::remove_file(list).await.is_ok()
+    are_gone && async_fs::remove_file(list).await.is_ok()
 }
 
 /// Removes what a restore has left when the last agent was killed, or a move when its source was.
@@ -373,7 +374,7 @@ async fn unpack(
     if let Some(target) = &request.from {
         let mut store = BackedUpStore::open(agent, target, volume).await?;
         let job = job(store.password(), &BTreeMap::new());
-        return job.run(&mut store).await.map_err(|error| unavailable(&error));
+        return job.run(agent.host(), &mut store).await.map_err(|error| unavailable(&error));
     }
     let mut session = Session::open(agent, (volume.holder, &volume.store), false).await?;
     let warnings = session.run(job(&session.store.password, &session.store.new_ids)).await?;

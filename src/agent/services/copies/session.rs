@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use raptor_api::snapshots::{
@@ -143,7 +144,7 @@ impl<'a> Session<'a> {
     pub(super) async fn run<T: DeserializeOwned>(&mut self, job: Job) -> Result<T, AgentError> {
         let renewal = self.keep_open();
         let result = tokio::select! {
-            result = job.run(self) => result,
+            result = job.run(self.agent.host(), self) => result,
             error = renewal => Err(SnapshotError::Unavailable(error.to_string())),
         };
         self.closed_gate = None;
@@ -203,6 +204,7 @@ fn word(kind: FileKind) -> String {
     json!(kind).as_str().unwrap_or_default().to_owned()
 }
 
+#[async_trait]
 impl CopierHandler for Session<'_> {
     async fn answer(&mut self, call: CopierRequest, content: Bytes) -> Answer {
         self.closed_gate = None;
@@ -234,7 +236,7 @@ impl CopierHandler for Session<'_> {
 pub(super) async fn resume_writers(agent: &AgentContext, app: &str) {
     let scratch = agent.copies().scratch(app);
     if note_in(&scratch).exists()
-        && let Err(error) = (Job::Resume { scratch }).run::<Value>(&mut ()).await
+        && let Err(error) = (Job::Resume { scratch }).run::<Value>(agent.host(), &mut ()).await
     {
         tracing::warn!(app, %error, "tasks may still be paused");
     }

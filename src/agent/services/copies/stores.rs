@@ -264,7 +264,7 @@ impl Stores {
         if may_create {
             let notice = self.set_aside_if_broken(&store).await?;
             if !self.path(&store, "").exists() {
-                self.create(&store, rekey::new_password(agent)?, notice).await?;
+                self.create(agent, &store, rekey::new_password(agent)?, notice).await?;
                 lock(&self.shares).invalidate(&store);
             }
         }
@@ -318,6 +318,7 @@ impl Stores {
 
     async fn create(
         &self,
+        agent: &AgentContext,
         store: &StoreId,
         password: String,
         notice: Option<String>,
@@ -338,7 +339,7 @@ impl Stores {
                 .map_err(io::Error::other)
         })
         .await?;
-        job.run::<()>(&mut ()).await.map_err(|error| unavailable(&error))?;
+        job.run::<()>(agent.host(), &mut ()).await.map_err(|error| unavailable(&error))?;
         blocking(move || {
             fs::rename(&new, place)?;
             new.ancestors().skip(1).take(2).try_for_each(sync_folder).map_err(io::Error::other)

@@ -25,7 +25,7 @@ async fn member_that_was_evicted_while_away_learns_only_that_and_can_rejoin() {
 
     away.start().await;
     assert!(matches!(away.ended().await, Err(AgentFailure::Evicted(_))));
-    let again = start(away.home(), AgentSettings::default()).await;
+    let again = start(Arc::new(System), away.home(), AgentSettings::default()).await;
     assert!(matches!(again.err(), Some(AgentFailure::Evicted(_))));
 
     let (key, file) = initialise::load(&away.home()).unwrap();

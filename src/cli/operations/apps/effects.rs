@@ -1,10 +1,11 @@
 //! What a deploy has done to the app on its way, as far as the command that watched it saw.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raptor_api::{AppStatus, ReportedState, ServiceKind, TaskReport};
 use raptor_model::Revision;
+use tokio::time::Instant;
 
 #[derive(Debug, Default)]
 pub struct Effects {

@@ -13,6 +13,7 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use raptor_model::{ClusterId, Genesis, Json, NodeId};
+use raptor_sys::disk::{Flush, flush};
 use raptor_sys::files::{FileError, create_folder, open_or_create, write_atomic};
 
 use crate::document::batch::Batch;
@@ -237,13 +238,13 @@ impl DiskFile for File {
     }
 
     fn flush_to_disk(&mut self) -> io::Result<()> {
-        self.sync_data()
+        flush(self, Flush::Data)
     }
 
     fn cut(&mut self, length: u64) -> io::Result<()> {
         if self.metadata()?.len() != length {
             self.set_len(length)?;
-            self.sync_all()?;
+            flush(self, Flush::File)?;
         }
         self.seek(SeekFrom::Start(length)).map(drop)
     }

@@ -106,7 +106,7 @@ async fn report_of_a_worker_describes_only_that_worker() {
     lie["copies"]["failover_errors"] = json!({store: "no"});
 
     let watched = ask(GetMemberReport { after: 0 }, lie.clone()).await;
-    let report = ask(PerformActions(Vec::new()), lie).await;
+    let report = ask(PerformActions { actions: Vec::new(), stamps: [].into() }, lie).await;
 
     assert_eq!(report, watched);
     assert_eq!(report.network.name, "vps");

@@ -39,7 +39,7 @@ const LOCK_INTERVAL: Duration = Duration::from_millis(10);
 const LINGER: Duration = Duration::from_secs(120);
 
 /// `tasks` is the folder of the process runtime.
-pub(super) fn start(lease: &Path, tasks: &Path) -> io::Result<()> {
+pub(crate) fn start_fence(lease: &Path, tasks: &Path) -> io::Result<()> {
     let mut command = if is_systemd_unit() {
         let unit = format!("raptor-fence-{}.service", value_id().map_err(io::Error::other)?);
         let mut command = SystemdRun::new(&unit, UnitRole::Fence).property("User=root").command();

@@ -153,9 +153,9 @@ impl GrantedLeases {
             let period = |at: Timestamp| at.as_millis() / millis(TOUCH_INTERVAL);
             if period(known.heard_at) != period(wall_clock()) {
                 let path = self.folder.join(id.to_string());
+                let now = SystemTime::UNIX_EPOCH + Duration::from_millis(wall_clock().as_millis());
                 // If this fails, a copy may seem fresher than it is after a restart.
-                let _detached =
-                    spawn_blocking(move || fs::File::open(path)?.set_modified(SystemTime::now()));
+                let _detached = spawn_blocking(move || fs::File::open(path)?.set_modified(now));
             }
             (known.granted_at, known.heard_at) = (Instant::now(), wall_clock());
         }

@@ -29,7 +29,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::AgentContext;
 use crate::handle::Command;
-use crate::services::copies::failover::fence;
 use crate::services::copies::restore::tasks_with;
 use crate::services::copies::{records, write_json};
 use crate::services::known_task::KnownTask;
@@ -329,7 +328,7 @@ impl Keeper {
         if !lacks_fence() {
             return Ok(());
         }
-        fence::start(&self.path, &self.agent.home().services_folder().join("tasks"))?;
+        self.agent.host().start_fence(self.agent.home(), &self.path)?;
         retry_until(FENCE_TIMEOUT, POLL_INTERVAL, || ready((!lacks_fence()).then_some(())))
             .await
             .ok_or_else(|| io::Error::other("its process does not start"))

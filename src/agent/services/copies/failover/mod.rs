@@ -9,6 +9,7 @@ mod holder;
 use crate::AgentContext;
 
 pub use fence::serve_fence;
+pub(crate) use fence::start_fence;
 pub(crate) use grantor::GrantedLeases;
 pub(in crate::services) use holder::lease_path;
 pub(super) use holder::{Holders, suspend};

@@ -1,5 +1,6 @@
 //! Reads snapshots, project folders and images from a backup target.
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use raptor_api::AgentError;
 use raptor_api::snapshots::{SnapshotList, VolumeRestore};
@@ -75,6 +76,7 @@ impl BackedUpStore {
     }
 }
 
+#[async_trait]
 impl CopierHandler for BackedUpStore {
     async fn answer(&mut self, call: CopierRequest, _: Bytes) -> Answer {
         match call {

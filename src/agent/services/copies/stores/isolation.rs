@@ -73,9 +73,9 @@ impl Stores {
         let result = if author_role(agent, store).is_worker() {
             let size = self.size_of(store).await;
             let bytes = size.map_err(|error| SnapshotError::Unavailable(error.to_string()))?;
-            confine(bytes, Job::Untrusted(Box::new(job)).run(&mut ())).await
+            confine(bytes, Job::Untrusted(Box::new(job)).run(agent.host(), &mut ())).await
         } else {
-            job.run(&mut ()).await
+            job.run(agent.host(), &mut ()).await
         };
 
         lock(&self.shares).invalidate(store);

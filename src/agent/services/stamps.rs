@@ -1,0 +1,134 @@
+//! Tells whether a member's document has writes that the coordinator's document lacks (decision 59).
+//!
+//! Stamps are hashes, so they have no order. The coordinator's document *covers* a stamp if it has had that stamp
+//! itself, or if it has pulled the document of the member that reported the stamp.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use raptor_model::{Moment, Stamp};
+
+/// A member that lags further behind costs one comparison of the documents.
+const HISTORY_LENGTH: usize = 16;
+/// How long a write that a member has reported may take to arrive here by itself.
+const PUSH_TIME: Duration = Duration::from_millis(200);
+/// How long planning waits for the writes of one member. After that, the member rejects its orders.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a job waits until one member knows of its run.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The latest stamps of this member's document.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct StampHistory {
+    newest_first: VecDeque<Stamp>,
+}
+
+impl StampHistory {
+    pub(crate) fn current(&self) -> Stamp {
+        self.newest_first.front().copied().unwrap_or_default()
+    }
+
+    /// Returns `false` if `stamp` is already the current stamp.
+    pub(crate) fn push(&mut self, stamp: Stamp) -> bool {
+        if self.newest_first.front() == Some(&stamp) {
+            return false;
+        }
+
+        self.newest_first.push_front(stamp);
+        self.newest_first.truncate(HISTORY_LENGTH);
+        true
+    }
+}
+
+/// How one member's document relates to the coordinator's.
+#[derive(Debug, Default)]
+pub(super) struct MemberStamps {
+    /// The last stamp of the member that the coordinator's document covers.
+    covered: Option<Stamp>,
+    /// Since when the member reports stamps that are not covered.
+    ahead_since: Option<Moment>,
+    /// Since when the two documents have had different stamps.
+    differs_since: Option<Moment>,
+}
+
+impl MemberStamps {
+    pub(super) fn compare(&mut self, now: Moment, reported: Stamp, own: &StampHistory) {
+        if own.newest_first.contains(&reported) {
+            self.covered = Some(reported);
+        }
+
+        if self.covered == Some(reported) {
+            self.ahead_since = None;
+        } else {
+            self.ahead_since.get_or_insert(now);
+        }
+
+        if reported == own.current() {
+            self.differs_since = None;
+        } else {
+            self.differs_since.get_or_insert(now);
+        }
+    }
+
+    /// Records that the member's document was pulled after the member had reported `stamp`.
+    pub(super) fn note_pulled(&mut self, stamp: Stamp) {
+        self.covered = Some(stamp);
+    }
+
+    pub(super) fn may_be_ahead(&self) -> bool {
+        self.ahead_since.is_some()
+    }
+
+    pub(super) fn needs_pull(&self, now: Moment) -> bool {
+        self.ahead_since.is_some_and(|since| now.since(since) >= PUSH_TIME)
+    }
+
+    pub(super) fn holds_up_plans(&self, now: Moment) -> bool {
+        self.ahead_since.is_some_and(|since| now.since(since) < CATCH_UP_TIMEOUT)
+    }
+
+    pub(super) fn holds_up_jobs(&self, now: Moment) -> bool {
+        self.differs_since.is_some_and(|since| now.since(since) < REPLICATION_TIMEOUT)
+    }
+
+    /// The stamps with which the member may obey an order.
+    pub(super) fn covered_by(&self, own: &StampHistory) -> BTreeSet<Stamp> {
+        own.newest_first.iter().copied().chain(self.covered).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_that_stays_behind_stays_covered_and_delays_jobs_only_for_a_while() {
+        let mut own = StampHistory::default();
+        let mut member = MemberStamps::default();
+        for number in 0..100 {
+            own.push(Stamp(number));
+            member.compare(Moment::START, Stamp(0), &own);
+        }
+
+        assert!(!member.may_be_ahead() && member.covered_by(&own).contains(&Stamp(0)));
+        assert!(member.holds_up_jobs(Moment::START));
+        assert!(!member.holds_up_jobs(Moment::at(REPLICATION_TIMEOUT)));
+    }
+
+    #[test]
+    fn unknown_stamp_holds_up_plans_for_a_while_and_is_covered_only_by_a_pull() {
+        let own = StampHistory::default();
+        let mut member = MemberStamps::default();
+        member.compare(Moment::START, Stamp(1), &own);
+        assert!(member.holds_up_plans(Moment::START) && !member.needs_pull(Moment::START));
+
+        let late = Moment::at(CATCH_UP_TIMEOUT);
+        member.compare(late, Stamp(2), &own);
+        assert!(!member.holds_up_plans(late) && member.needs_pull(late));
+        assert!(member.covered_by(&own).is_empty());
+
+        member.note_pulled(Stamp(2));
+        member.compare(late, Stamp(2), &own);
+        assert!(!member.may_be_ahead());
+    }
+}

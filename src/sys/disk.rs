@@ -1,0 +1,59 @@
+//! Flushes files and measures free space.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use crate::{os, simulation};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// The bytes that an unprivileged user may still write.
+    pub free_bytes: u64,
+    /// Zero if the file system does not report a size.
+    pub total_bytes: u64,
+    /// How many more files fit. `None` if the file system does not count its files.
+    pub free_files: Option<u64>,
+}
+
+/// Measures the file system that contains `path`. Returns `None` if the path is missing or inaccessible.
+pub fn space(path: &Path) -> Option<DiskSpace> {
+    if let Some(kernel) = simulation::current() {
+        return Some(kernel.disk_space());
+    }
+
+    let disk = rustix::fs::statvfs(path).ok()?;
+    Some(DiskSpace {
+        free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+        total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+        free_files: (disk.f_files > 0).then_some(disk.f_favail),
+    })
+}
+
+/// What [`flush`] makes durable.
+#[derive(Debug, Clone, Copy)]
+pub enum Flush {
+    /// The file's content, as with `fdatasync`.
+    Data,
+    /// The file's content and metadata, as with `fsync`.
+    File,
+    /// Everything on the file's file system, as with `syncfs`.
+    FileSystem,
+}
+
+/// Waits until earlier writes are on the disk.
+///
+/// # Errors
+///
+/// Fails if the disk is full or broken. The writes may then be lost.
+pub fn flush(file: &File, scope: Flush) -> io::Result<()> {
+    if let Some(kernel) = simulation::current() {
+        return kernel.flush(file);
+    }
+
+    match scope {
+        Flush::Data => file.sync_data(),
+        Flush::File => file.sync_all(),
+        Flush::FileSystem => Ok(os::syncfs(file)?),
+    }
+}

@@ -1,0 +1,62 @@
+//! Lets a simulation stand in for the kernel on the current thread (`docs/simulation.md`).
+//!
+//! Clocks, randomness and disks are used in hundreds of places, so they are not passed around. The functions of
+//! this crate that provide them ask [`current`] first. The `raptor` binary never calls [`run_with`], which
+//! `tests/it/purity.rs` checks.
+
+use std::cell::RefCell;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_model::{Moment, Timestamp};
+
+use crate::disk::DiskSpace;
+
+/// What a process would otherwise ask the operating system.
+pub trait Kernel: Send + Sync {
+    fn wall_clock(&self) -> Timestamp;
+
+    /// The time since the boot, including suspensions.
+    fn uptime(&self) -> Moment;
+
+    fn boot_id(&self) -> String;
+
+    fn fill_random(&self, bytes: &mut [u8]);
+
+    /// How long the next piece of blocking work takes.
+    fn disk_latency(&self) -> Duration;
+
+    fn disk_space(&self) -> DiskSpace;
+
+    /// Replaces `fsync`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the simulated disk is broken or full.
+    fn flush(&self, file: &File) -> io::Result<()>;
+}
+
+thread_local! {
+    static CURRENT: RefCell<Option<Arc<dyn Kernel>>> = const { RefCell::new(None) };
+}
+
+/// Runs `work` with `kernel` in the place of the operating system.
+pub fn run_with<T>(kernel: Arc<dyn Kernel>, work: impl FnOnce() -> T) -> T {
+    struct Restore(Option<Arc<dyn Kernel>>);
+
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            CURRENT.set(self.0.take());
+        }
+    }
+
+    let _restore = Restore(CURRENT.replace(Some(kernel)));
+    work()
+}
+
+/// Returns `None` outside of a simulation.
+pub(crate) fn current() -> Option<Arc<dyn Kernel>> {
+    CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()
+}

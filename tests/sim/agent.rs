@@ -1,0 +1,126 @@
+//! A real agent in a simulated process, and the connection through which other processes call its API.
+
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use async_trait::async_trait;
+use futures_util::StreamExt as _;
+use futures_util::stream::unfold;
+use raptor_agent::start::{AgentSettings, Ending, start};
+use raptor_agent::{AgentContext, AgentFailure};
+use raptor_api::ClientError;
+use raptor_api::transport::{Body, RawRequest, RawResponse, Transport};
+use raptor_model::AppRecords;
+use raptor_sys::task::spawn;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+use crate::machine::Machine;
+use crate::process::Process;
+
+/// Like the backlog of a listening socket.
+const BACKLOG: usize = 128;
+
+pub struct Agent {
+    /// Empty until the agent has loaded its state.
+    context: Arc<OnceLock<AgentContext>>,
+    pub process: Process<Result<Ending, AgentFailure>>,
+}
+
+/// A request on its way from a command to the agent.
+pub struct Call {
+    request: RawRequest,
+    response: oneshot::Sender<Result<RawResponse, ClientError>>,
+}
+
+impl Agent {
+    pub fn start(machine: &Arc<Machine>) -> Self {
+        let context = Arc::new(OnceLock::new());
+        let main = run(Arc::clone(machine), Arc::clone(&context));
+        // The main future is polled in every round, but a task is polled only when it has work.
+        Self { context, process: Process::spawn(machine, async { spawn(main).await.unwrap() }) }
+    }
+
+    pub fn is_coordinator(&self) -> bool {
+        self.context.get().is_some_and(|context| context.apps().reports.borrow().is_some())
+    }
+
+    /// The apps that this agent's controllers know.
+    pub fn apps(&self) -> Option<Arc<AppRecords>> {
+        self.context.get()?.apps().records.borrow().clone()
+    }
+}
+
+async fn run(
+    machine: Arc<Machine>,
+    context: Arc<OnceLock<AgentContext>>,
+) -> Result<Ending, AgentFailure> {
+    let agent = start(machine.clone(), machine.home.clone(), AgentSettings::default()).await?;
+    let api = context.get_or_init(|| agent.context.clone()).transport();
+
+    let (listener, mut calls) = mpsc::channel(BACKLOG);
+    machine.state().listener = Some(listener);
+    spawn(async move {
+        while let Some(call) = calls.recv().await {
+            spawn(serve(Arc::clone(&api), call));
+        }
+    });
+
+    Box::pin(agent.run(true)).await.1
+}
+
+/// Handles a call in the agent's process. As with HTTP, the handler is dropped if the caller disconnects.
+async fn serve(api: Arc<dyn Transport>, mut call: Call) {
+    let result = tokio::select! {
+        result = api.send(call.request) => result,
+        () = call.response.closed() => return,
+    };
+    let (head, body) = match result {
+        Ok(response) => response.into_parts(),
+        Err(error) => return drop(call.response.send(Err(error))),
+    };
+
+    // The body must be polled here, because it may use the agent's timers. `None` marks its regular end.
+    let (chunks, received) = mpsc::channel(BACKLOG);
+    let stream = unfold(received, |mut received| async move {
+        let broken = || Some(Err(io::Error::from(io::ErrorKind::ConnectionReset)));
+        Some((received.recv().await.unwrap_or_else(broken)?, received))
+    });
+    let _ = call.response.send(Ok(RawResponse::from_parts(head, Body::wrap_stream(stream))));
+
+    let mut body = axum::body::Body::new(body).into_data_stream();
+    let forward = async {
+        while let Some(chunk) = body.next().await {
+            let _ = chunks.send(Some(chunk.map_err(io::Error::other))).await;
+        }
+        let _ = chunks.send(None).await;
+    };
+    tokio::select! {
+        () = forward => {}
+        () = chunks.closed() => {}
+    }
+}
+
+/// The machine stands in for the agent's unix socket.
+#[async_trait]
+impl Transport for Machine {
+    async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
+        let socket = "agent.sock".into();
+        let path = request.path().to_owned();
+        let limit = request.timeout().unwrap_or(std::time::Duration::MAX);
+
+        let (response, received) = oneshot::channel();
+        let listener = self.state().listener.clone();
+        if listener.is_none_or(|listener| listener.try_send(Call { request, response }).is_err()) {
+            return Err(ClientError::Unreachable { socket, why: "connection refused".to_owned() });
+        }
+
+        match timeout(limit, received).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(_)) => {
+                Err(ClientError::BrokenOff { request: path, why: "connection reset".to_owned() })
+            }
+            Err(_) => Err(ClientError::TimedOut { socket, request: path }),
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! The language of histories. `docs/simulation.md` describes it.
+//!
+//! Every fault names its own duration, so any step can be deleted without making the others invalid.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::workload::{App, Operation};
+
+/// The duration of a fault that stays.
+pub const FOREVER: Duration = Duration::from_secs(1 << 32);
+
+#[derive(Debug, Clone)]
+pub struct History {
+    /// Decides everything that the steps leave open: keys, latencies and the order of tasks.
+    pub seed: u64,
+    pub members: u8,
+    /// The apps that are deployed before the first step.
+    pub apps: Vec<App>,
+    /// The text of each [`Step`].
+    pub steps: Vec<String>,
+}
+
+impl History {
+    pub fn parse(text: &str) -> Self {
+        let mut lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let mut header = |key: &str| {
+            let value = lines.next().and_then(|line| line.strip_prefix(key));
+            value.unwrap_or_else(|| panic!("the history lacks the line `{key} ...`")).trim()
+        };
+        Self {
+            seed: header("seed").parse().expect("the seed must be a number"),
+            members: header("members").parse().expect("the members must be a number"),
+            apps: header("apps").split_whitespace().map(App::parse).collect(),
+            steps: lines.map(str::to_owned).collect(),
+        }
+    }
+}
+
+impl fmt::Display for History {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let apps: Vec<&str> = self.apps.iter().map(|app| app.name()).collect();
+        writeln!(
+            formatter,
+            "seed {}\nmembers {}\napps {}\n",
+            self.seed,
+            self.members,
+            apps.join(" ")
+        )?;
+        self.steps.iter().try_for_each(|step| writeln!(formatter, "{step}"))
+    }
+}
+
+/// Machines are identified by their index.
+pub enum Step {
+    Wait(Duration),
+    /// Waits until all commands have exited.
+    AwaitCommands,
+    /// Like [`Self::AwaitCommands`], and the last command must have succeeded.
+    ExpectSuccess,
+    Run {
+        machine: usize,
+        operation: Operation,
+    },
+    KillCommands,
+    Inject {
+        machine: usize,
+        fault: Fault,
+        duration: Duration,
+    },
+    /// Sends `SIGTERM` to the agent. The init system starts it again.
+    RestartAgent {
+        machine: usize,
+    },
+    CrashTasks {
+        machine: usize,
+    },
+}
+
+/// Something that is wrong with one machine for a while.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fault {
+    KillAgent,
+    SuspendAgent,
+    PowerCut,
+    /// The machines with this fault reach each other, but not the rest.
+    Partition,
+    /// Datagrams to this machine are lost. The other direction works.
+    CutLinkTo(usize),
+    /// Datagrams are lost, duplicated and reordered.
+    FlakyNetwork,
+    /// Long datagrams are delayed, while gossip passes.
+    SlowStreams,
+    SlowDisk,
+    FullDisk,
+    HangEngine,
+    HangGateway,
+    KillCopiers,
+    /// The wall clock is wrong by this many seconds.
+    WrongClock(i64),
+}
+
+impl Fault {
+    /// Whether the fault can make running agents take each other for dead.
+    pub fn may_split_cluster(self) -> bool {
+        matches!(
+            self,
+            Self::Partition | Self::CutLinkTo(_) | Self::FlakyNetwork | Self::SlowStreams
+        )
+    }
+}
+
+impl Step {
+    /// `find` returns the machine that a word such as `m2` or `coordinator` means at this moment.
+    pub fn parse(line: &str, find: &dyn Fn(&str) -> usize) -> Self {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        match words[..] {
+            ["wait", duration] => Self::Wait(parse_duration(duration)),
+            ["await-commands"] => Self::AwaitCommands,
+            ["expect-success"] => Self::ExpectSuccess,
+            ["kill-commands"] => Self::KillCommands,
+            ["on", machine, ref operation @ ..] => {
+                Self::Run { machine: find(machine), operation: Operation::parse(operation, find) }
+            }
+            ["restart-agent", machine] => Self::RestartAgent { machine: find(machine) },
+            ["crash-tasks", machine] => Self::CrashTasks { machine: find(machine) },
+            [name, machine, ref arguments @ .., "for", duration] => {
+                let fault = match (name, arguments) {
+                    ("kill-agent", []) => Fault::KillAgent,
+                    ("suspend-agent", []) => Fault::SuspendAgent,
+                    ("power-cut", []) => Fault::PowerCut,
+                    ("partition", []) => Fault::Partition,
+                    ("cut-link", ["to", receiver]) => Fault::CutLinkTo(find(receiver)),
+                    ("flaky-network", []) => Fault::FlakyNetwork,
+                    ("slow-streams", []) => Fault::SlowStreams,
+                    ("slow-disk", []) => Fault::SlowDisk,
+                    ("full-disk", []) => Fault::FullDisk,
+                    ("hang-engine", []) => Fault::HangEngine,
+                    ("hang-gateway", []) => Fault::HangGateway,
+                    ("kill-copiers", []) => Fault::KillCopiers,
+                    ("wrong-clock", ["by", seconds]) => Fault::WrongClock(seconds.parse().unwrap()),
+                    _ => panic!("unknown fault: {line}"),
+                };
+                Self::Inject { machine: find(machine), fault, duration: parse_duration(duration) }
+            }
+            _ => panic!("unknown step: {line}"),
+        }
+    }
+}
+
+fn parse_duration(text: &str) -> Duration {
+    if text == "ever" {
+        return FOREVER;
+    }
+    humantime::parse_duration(text).unwrap_or_else(|error| panic!("{text}: {error}"))
+}

@@ -1,0 +1,86 @@
+//! What must hold in every history. `docs/simulation.md` lists the guarantee behind each invariant.
+//!
+//! The checks look at the fake machines: their tasks, gateways and files. They read the document only to learn
+//! what the operators have asked for, and never believe raptor's reports.
+
+mod commands;
+mod data;
+mod recovery;
+mod tasks;
+
+use std::fmt;
+
+use crate::workload::version_of;
+use crate::world::World;
+
+pub use recovery::check_recovery;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Invariant {
+    SingleWriter,
+    NoLostWrite,
+    JobRunsOnce,
+    NoStaleOrder,
+    CommandKeepsPromise,
+    DurableDocument,
+    Convergence,
+    HonestStatus,
+    RemediesWork,
+    NoPanic,
+    /// An `expect-success` step of the history.
+    Expectation,
+}
+
+impl Invariant {
+    pub fn violated<T>(self, details: impl Into<String>) -> Verdict<T> {
+        Err(Violation { invariant: self, details: details.into() })
+    }
+}
+
+#[derive(Debug)]
+pub struct Violation {
+    pub invariant: Invariant,
+    details: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{:?} is violated: {}", self.invariant, self.details)
+    }
+}
+
+pub type Verdict<T = ()> = Result<T, Violation>;
+
+/// What the invariants remember of the past.
+#[derive(Default)]
+pub struct Checker {
+    tasks: tasks::TaskLog,
+    writes: data::Ledger,
+}
+
+impl Checker {
+    /// `exited` are the indices of the commands that have exited in this round.
+    pub fn check_round(&mut self, world: &World, exited: &[usize]) -> Verdict {
+        self.tasks.observe_wishes(world);
+
+        for (index, machine) in world.machines.iter().enumerate() {
+            let events = std::mem::take(&mut machine.engine().events);
+            for event in events {
+                let text = format!(
+                    "task {} ({}): {:?}",
+                    event.spec.id,
+                    version_of(&event.spec),
+                    event.kind
+                );
+                world.timeline.record(Some(index), text);
+                self.writes.check_event(world, index, &event)?;
+                self.tasks.check_event(world, index, event)?;
+            }
+        }
+
+        self.writes.send_writes(world);
+        exited
+            .iter()
+            .try_for_each(|index| commands::check_exit(world, &self.tasks, &world.commands[*index]))
+    }
+}

@@ -1,0 +1,302 @@
+//! The end of every history: the faults heal, the cluster must converge, and an operator follows the remedies
+//! that `status` prints.
+
+use std::time::Duration;
+
+use raptor_api::deploy::records;
+use raptor_model::{Problem, ProblemKind};
+use serde_json::Value;
+
+use super::commands::{REJECTED, describe};
+use super::tasks::Wish;
+use super::{Invariant, Verdict};
+use crate::history::Fault;
+use crate::workload::{App, Operation, version_of};
+use crate::world::{Command, World};
+
+const CONVERGENCE_TIME: Duration = Duration::from_secs(60);
+/// The cluster has converged if all is well and nobody writes for this long.
+const QUIET_TIME: Duration = Duration::from_secs(12);
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// One remedy can uncover another problem, and some problems pass by themselves.
+const REMEDY_ROUNDS_MAX: usize = 8;
+
+pub fn check_recovery(world: &mut World) -> Verdict {
+    world.timeline.record(None, "the faults heal");
+    world.heal();
+    world.wait(POLL_INTERVAL)?;
+    world.await_commands()?;
+
+    let mut problems = Vec::new();
+    let mut has_applied_remedy = false;
+    for _ in 0..REMEDY_ROUNDS_MAX {
+        let document = converge(world)?;
+        let members = survivors(world);
+        let Some(&operator) = members.first() else { return Ok(()) };
+        world.checker.writes.check_kept(world, &members)?;
+
+        problems = status(world, operator)?;
+        if !has_applied_remedy {
+            check_commands_last(world, &document)?;
+            check_gaps_are_announced(world, &problems)?;
+        }
+
+        problems.retain(|problem| !problem.is_warning() && !is_lasting(world, problem));
+        if problems.is_empty() {
+            return Ok(());
+        }
+
+        // Data comes first, because a member with data cannot be removed.
+        problems.sort_by_key(|problem| problem.kind != ProblemKind::Volume);
+        let mut remedies = problems.iter().map(|problem| remedy(world, problem));
+        for operation in remedies.find(|operations| !operations.is_empty()).unwrap_or_default() {
+            has_applied_remedy = true;
+            world.start_command(operator, operation);
+            world.perform("await-commands")?;
+            if !world.commands.last().is_some_and(Command::has_succeeded) {
+                break;
+            }
+        }
+    }
+    Invariant::RemediesWork.violated(format!("this problem stays: {}", problems[0]))
+}
+
+fn survivors(world: &World) -> Vec<usize> {
+    let survives = |index: &usize| {
+        !world.members[*index].has_retired && !world.machines[*index].has(Fault::PowerCut)
+    };
+    (0..world.members.len()).filter(survives).collect()
+}
+
+/// Waits until the cluster has converged, and returns its document.
+fn converge(world: &mut World) -> Verdict<Value> {
+    let deadline = world.now + CONVERGENCE_TIME;
+    let mut last = Value::Null;
+    let mut quiet_since = world.now;
+
+    while world.now < quiet_since + QUIET_TIME {
+        let mut documents = Vec::new();
+        for index in survivors(world) {
+            documents.push(world.ask(index, async |api| api.document().await)?.ok());
+        }
+
+        let unrest = match documents.first() {
+            None => None,
+            Some(Some(document))
+                if documents.iter().all(|other| other.as_ref() == Some(document)) =>
+            {
+                let has_changed = std::mem::replace(&mut last, document.clone()) != *document;
+                discrepancy(world, document)
+                    .or(has_changed.then(|| "the document keeps changing".to_owned()))
+            }
+            Some(_) => Some("the documents differ, or an agent is unreachable".to_owned()),
+        };
+        if let Some(unrest) = unrest {
+            if world.now > deadline {
+                world.perform(&format!(
+                    "on m{} raptor status",
+                    survivors(world).first().unwrap_or(&0) + 1
+                ))?;
+                world.await_commands()?;
+                return Invariant::Convergence.violated(unrest);
+            }
+            quiet_since = world.now;
+        }
+        world.wait(POLL_INTERVAL)?;
+    }
+    Ok(last)
+}
+
+/// Describes how the machines differ from `document`.
+fn discrepancy(world: &World, document: &Value) -> Option<String> {
+    let records = records(document);
+    let coordinators = world.coordinators().len();
+    if coordinators != 1 && !records.is_empty() {
+        return Some(format!("{coordinators} members coordinate"));
+    }
+
+    let members: Vec<_> =
+        survivors(world).into_iter().map(|index| world.members[index].id).collect();
+    let are_all_drained = members.iter().all(|id| !document["drained"][id.to_string()].is_null());
+    for app in App::ALL {
+        let record = records.get(app.name());
+        let wish = Wish::of(app, record);
+        let servers = world.servers(app);
+
+        // Only an operator can help in these cases. `status` must say so.
+        let is_stranded = record
+            .is_some_and(|record| record.volumes.values().any(|owner| !members.contains(owner)));
+        let has_never_worked =
+            record.is_some_and(|record| record.last_good.is_none() && !record.failed.is_empty());
+        let may_lack_lease = app == App::Queue && members.len() == 1;
+        if has_never_worked
+            || are_all_drained
+            || ((is_stranded || may_lack_lease) && servers.is_empty())
+            || runs_crashing_version(world, app, &wish)
+        {
+            continue;
+        }
+
+        let are_right = servers.iter().all(|server| {
+            wish.revision.as_ref() == Some(&server.spec.revision)
+                && world.machines[server.machine].routes_to(&server.spec.id)
+        });
+        if servers.len() != wish.replicas || !are_right {
+            return Some(format!(
+                "{} should have {wish:?}, but has {}",
+                app.name(),
+                describe(&servers)
+            ));
+        }
+    }
+    None
+}
+
+/// A deploy cannot notice a crashing revision while its service is stopped.
+fn runs_crashing_version(world: &World, app: App, wish: &Wish) -> bool {
+    let mut tasks =
+        world.checker.tasks.events_since(Duration::ZERO, app).map(|logged| &logged.event.spec);
+    let was_stopped =
+        world.commands.iter().any(|command| command.operation == Operation::Stop(app));
+    was_stopped
+        && tasks.any(|spec| {
+            wish.revision.as_ref() == Some(&spec.revision)
+                && spec.service.command.iter().flatten().eq(["false"])
+        })
+}
+
+/// Checks that acknowledged writes have survived, and that the last command for each app has won.
+fn check_commands_last(world: &World, document: &Value) -> Verdict {
+    let members = survivors(world);
+    for command in &world.commands {
+        if let Operation::SetConfig { key } = &command.operation {
+            let is_set = document["config"]["user"][key] == true;
+            if !is_set && command.has_succeeded() && members.contains(&command.machine) {
+                return Invariant::DurableDocument
+                    .violated(format!("the acknowledged {key} is lost"));
+            }
+            if is_set && command.has_printed(REJECTED) {
+                return Invariant::DurableDocument.violated(format!("the rejected {key} is set"));
+            }
+        }
+    }
+
+    // Without a connection, only their clocks tell members which command is later.
+    if world.faults.iter().any(|injected| matches!(injected.fault, Fault::WrongClock(_))) {
+        return Ok(());
+    }
+    for app in App::ALL {
+        let mut earlier: Vec<_> =
+            world.commands.iter().filter(|command| command.operation.app() == Some(app)).collect();
+        let Some(last) = earlier.pop() else { continue };
+        let is_contested = earlier.iter().any(|other| {
+            other.time.end >= last.time.start || other.operation == Operation::Remove(app)
+        });
+        if is_contested || !last.has_succeeded() || !members.contains(&last.machine) {
+            continue;
+        }
+
+        let replicas = Wish::of(app, records(document).get(app.name())).replicas;
+        let servers = world.servers(app);
+        let has_won = match &last.operation {
+            Operation::Deploy { version, .. } => {
+                servers.iter().all(|server| version_of(&server.spec) == version)
+            }
+            Operation::Scale { replicas: wanted, .. } => replicas == *wanted || replicas == 0,
+            Operation::Start(_) => replicas > 0,
+            Operation::Stop(_) | Operation::Remove(_) => servers.is_empty(),
+            _ => true,
+        };
+        if !has_won {
+            return Invariant::DurableDocument
+                .violated(format!("`{}` was undone", last.operation.arguments()));
+        }
+    }
+    Ok(())
+}
+
+fn check_gaps_are_announced(world: &World, problems: &[Problem]) -> Verdict {
+    for app in App::ALL {
+        let missing = world.checker.writes.missing_from_server(world, app);
+        let is_announced = problems
+            .iter()
+            .any(|problem| !problem.is_warning() && problem.message.contains(&app.volume()));
+        if !missing.is_empty() && !is_announced {
+            return Invariant::HonestStatus.violated(format!(
+                "nothing says that {} lacks the writes {missing:?}",
+                app.name()
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn status(world: &mut World, machine: usize) -> Verdict<Vec<Problem>> {
+    world.start_command(machine, Operation::Status);
+    world.await_commands()?;
+
+    let output = world.commands.last().and_then(|command| command.output.as_ref());
+    let Some(mut report) =
+        output.and_then(|output| serde_json::from_str::<Value>(&output.stdout).ok())
+    else {
+        return Invariant::HonestStatus.violated("`status` has printed no report");
+    };
+    let problems: Vec<Problem> = serde_json::from_value(report["details"].take()).unwrap();
+    for problem in &problems {
+        world.timeline.record(Some(machine), format!("  | {:?}: {problem}", problem.severity));
+    }
+    Ok(problems)
+}
+
+/// Whether a problem rightly stays, because its fault stays or because it reports the last minutes.
+fn is_lasting(world: &World, problem: &Problem) -> bool {
+    match problem.kind {
+        ProblemKind::Clock => {
+            world.faults.iter().any(|injected| matches!(injected.fault, Fault::WrongClock(_)))
+        }
+        ProblemKind::Task => problem.message.contains("restart"),
+        _ => false,
+    }
+}
+
+/// Returns what an operator does who reads `problem`, and wants to keep all data that still exists.
+fn remedy(world: &World, problem: &Problem) -> Vec<Operation> {
+    let serial = world.commands.len();
+    let text = problem.to_string();
+    let printed: Vec<&str> =
+        text.split('`').filter_map(|part| part.strip_prefix("raptor ")).collect();
+    let find = |part: &str| printed.iter().find(|command| command.contains(part));
+    let paste = |command: &&str| {
+        let member = &world.machines[survivors(world)[0]].name;
+        Operation::Other(command.replace("NEW", &format!("kept{serial}")).replace("NAME", member))
+    };
+
+    // `prune` names the data of a dead member that it would give up, and prints how to consent.
+    let rejection =
+        world.commands.iter().rfind(|command| command.has_printed("`raptor prune --force"));
+    if find("prune").is_some()
+        && let Some(rejection) = rejection
+        && let Some(dead) = world.machines.iter().find(|machine| machine.has(Fault::PowerCut))
+        && rejection.has_printed(&dead.name)
+    {
+        return vec![Operation::Other(format!("prune --force {}", dead.name))];
+    }
+    if let Some(unpack) = find("--as NEW") {
+        return [unpack].into_iter().chain(find("volume forget")).map(paste).collect();
+    }
+    if let Some(command) =
+        ["volume recover", "volume create", "service restart", "--undo", "evict", "prune"]
+            .into_iter()
+            .find_map(find)
+    {
+        return vec![paste(command)];
+    }
+
+    // The log of a crashing task tells the operator to fix the app.
+    let broken = App::ALL.into_iter().find(|app| find(&format!("logs {}", app.name())).is_some());
+    Vec::from_iter(broken.map(|app| Operation::Deploy {
+        app,
+        version: format!("fix{serial}"),
+        crashes: false,
+    }))
+}

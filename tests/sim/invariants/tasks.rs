@@ -1,0 +1,202 @@
+//! Checks each start and stop of a task.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_model::{AppRecord, AppRecords, Revision};
+
+use super::{Invariant, Verdict};
+use crate::agent::Agent;
+use crate::history::Fault;
+use crate::machine::engine::{TaskEvent, TaskEventKind};
+use crate::workload::{App, JOB, Operation, SERVER, version_of};
+use crate::world::World;
+
+/// How long a healthy member may take to carry out an order that was right when it arrived.
+const ORDER_TIME: Duration = Duration::from_secs(4);
+/// How long members may take to notice that a fault has begun or ended.
+pub const DETECTION_TIME: Duration = Duration::from_secs(15);
+
+/// What a document asks of an app's main service.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Wish {
+    /// Zero if the app is stopped or removed.
+    pub replicas: usize,
+    /// `None` while a deploy is under way, or if the app has never been ready.
+    pub revision: Option<Revision>,
+}
+
+impl Wish {
+    pub fn of(app: App, record: Option<&AppRecord>) -> Self {
+        let Some(record) = record else { return Self::default() };
+
+        let mut replicas =
+            record.scale.get(SERVER).map_or(app.default_replicas(), |count| *count as usize);
+        if record.stopped.get(SERVER) == Some(&true) {
+            replicas = 0;
+        }
+
+        let is_decided = record.failed.contains_key(&record.desired)
+            || record.last_good.as_ref() == Some(record.desired.revision());
+        Self { replicas, revision: if is_decided { record.last_good.clone() } else { None } }
+    }
+}
+
+/// What one member's document has asked for.
+#[derive(Default)]
+struct Knowledge {
+    records: Arc<AppRecords>,
+    /// When the wish for each app has last changed.
+    changed_at: BTreeMap<App, Duration>,
+}
+
+impl Knowledge {
+    fn wish(&self, app: App) -> Wish {
+        Wish::of(app, self.records.get(app.name()))
+    }
+}
+
+pub struct LoggedEvent {
+    pub at: Duration,
+    pub machine: usize,
+    pub event: TaskEvent,
+}
+
+#[derive(Default)]
+pub struct TaskLog {
+    events: Vec<LoggedEvent>,
+    /// By machine.
+    knowledge: BTreeMap<usize, Knowledge>,
+}
+
+impl TaskLog {
+    pub fn events_since(&self, since: Duration, app: App) -> impl Iterator<Item = &LoggedEvent> {
+        self.events
+            .iter()
+            .filter(move |logged| logged.at >= since && App::of(&logged.event.spec) == app)
+    }
+
+    /// Whether a fault has killed a task so recently that raptor cannot know it yet.
+    pub fn has_recent_kill(&self, world: &World, app: App) -> bool {
+        self.events_since(world.now.saturating_sub(DETECTION_TIME), app)
+            .any(|logged| logged.event.kind == TaskEventKind::Killed)
+    }
+
+    /// Returns the wish that a machine's document has had without a change since `since`.
+    pub fn steady_wish(&self, machine: usize, app: App, since: Duration) -> Option<Wish> {
+        let knowledge = self.knowledge.get(&machine)?;
+        (*knowledge.changed_at.get(&app)? < since).then(|| knowledge.wish(app))
+    }
+
+    pub fn observe_wishes(&mut self, world: &World) {
+        for (index, member) in world.members.iter().enumerate() {
+            let Some(records) = member.agent.as_ref().and_then(Agent::apps) else { continue };
+            let knowledge = self.knowledge.entry(index).or_default();
+            if Arc::ptr_eq(&records, &knowledge.records) {
+                continue;
+            }
+
+            for app in App::ALL {
+                let wish = Wish::of(app, records.get(app.name()));
+                if wish != knowledge.wish(app) {
+                    knowledge.changed_at.insert(app, world.now);
+                }
+            }
+            knowledge.records = records;
+        }
+    }
+
+    pub fn check_event(&mut self, world: &World, machine: usize, event: TaskEvent) -> Verdict {
+        if event.spec.id.service() == JOB {
+            self.check_job(world, &event)?;
+        } else {
+            self.check_order(world, machine, &event)?;
+        }
+        self.events.push(LoggedEvent { at: world.now, machine, event });
+        Ok(())
+    }
+
+    fn check_job(&self, world: &World, event: &TaskEvent) -> Verdict {
+        let app = App::of(&event.spec);
+        let version = version_of(&event.spec);
+        let first_start = self.events_since(Duration::ZERO, app).find(|logged| {
+            let TaskEvent { kind, spec } = &logged.event;
+            *kind == TaskEventKind::Started
+                && spec.id.service() == JOB
+                && version_of(spec) == version
+        });
+        let Some(first_start) = first_start else { return Ok(()) };
+
+        // Each side of a partition runs all that it can, and an operator may end or repeat a job.
+        let was_split = world
+            .faults_since(first_start.at.saturating_sub(DETECTION_TIME))
+            .any(|injected| injected.fault.may_split_cluster());
+        let was_asked = world.commands.iter().any(|command| {
+            matches!(
+                command.operation,
+                Operation::Remove(App::Shop) | Operation::Evict(_) | Operation::Other(_)
+            )
+        });
+        match event.kind {
+            _ if was_split || was_asked => Ok(()),
+            TaskEventKind::Started => {
+                Invariant::JobRunsOnce.violated(format!("the job of {version} runs again"))
+            }
+            TaskEventKind::Stopping => {
+                Invariant::JobRunsOnce.violated(format!("the job of {version} is interrupted"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_order(&self, world: &World, machine: usize, event: &TaskEvent) -> Verdict {
+        let TaskEvent { kind, spec } = event;
+        let app = App::of(spec);
+
+        // The order may have waited for the end of a fault on this machine.
+        let mut ordered_at = world.now.saturating_sub(ORDER_TIME);
+        for injected in world.faults.iter().rev().filter(|injected| injected.machine == machine) {
+            if injected.time.end > ordered_at && !injected.fault.may_split_cluster() {
+                ordered_at = ordered_at.min(injected.time.start.saturating_sub(ORDER_TIME));
+            }
+        }
+        let Some(wish) = self.steady_wish(machine, app, ordered_at) else { return Ok(()) };
+        let is_outdated = wish.revision.as_ref().is_some_and(|revision| *revision != spec.revision);
+
+        // A task with data may have waited for its volume or its lease.
+        if *kind == TaskEventKind::Created
+            && !app.has_volume()
+            && (wish.replicas == 0 || is_outdated)
+        {
+            return Invariant::NoStaleOrder
+                .violated(format!("{} is started despite {wish:?}", spec.id));
+        }
+
+        // Without data, a successor starts first, so nothing justifies a stop that leaves too few replicas.
+        if *kind == TaskEventKind::Stopping
+            && !app.has_volume()
+            && wish.revision.is_some()
+            && !is_outdated
+        {
+            let remaining = world.servers(app).iter().filter(|server| !server.is_stopping).count();
+            let is_leaving = world
+                .commands
+                .iter()
+                .any(|command| matches!(command.operation, Operation::Evict(_)));
+            let has_lost_machine =
+                world.faults_since(ordered_at).any(|injected| injected.fault == Fault::PowerCut);
+            if remaining < wish.replicas
+                && !is_leaving
+                && !has_lost_machine
+                && !self.has_recent_kill(world, app)
+            {
+                return Invariant::NoStaleOrder.violated(format!(
+                    "{} is stopped, which leaves {remaining} despite {wish:?}",
+                    spec.id
+                ));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,153 @@
+//! The fake copier. A volume has a single file, and a snapshot is a JSON file with the text of each volume. The
+//! snapshot travels through the agent's real sessions and stores.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use axum::body::Bytes;
+use rand::RngExt as _;
+use raptor_agent::host::{CopierHandler, CopierRequest, Job};
+use raptor_model::snapshot::{Snapshot, SnapshotVolume};
+use raptor_snapshots::{
+    Consistency, FileKind, SnapshotError, SnapshotRequest, StoreFiles as _, StoreFolder,
+    TakenSnapshot,
+};
+use raptor_sys::files::sha256;
+use raptor_sys::simulation::Kernel as _;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::Machine;
+use crate::history::Fault;
+
+/// The file of a volume. Each line is the number of a write.
+pub const DATA_FILE: &str = "writes";
+
+#[derive(Serialize, Deserialize)]
+pub struct Archive {
+    /// Gives two snapshots of the same data different ids, as in restic.
+    nonce: u64,
+    /// The text of [`DATA_FILE`], by the name of its volume.
+    pub volumes: BTreeMap<String, String>,
+}
+
+pub struct Copier<'a> {
+    pub machine: &'a Machine,
+    pub handler: &'a mut dyn CopierHandler,
+}
+
+impl Copier<'_> {
+    pub async fn run(mut self, job: Job) -> Result<Value, SnapshotError> {
+        let result = match job {
+            Job::Take { request, .. } => json!(self.take(request).await?),
+            Job::Unpack { snapshot, volume, folder, .. } => {
+                let bytes = self
+                    .call(CopierRequest::Read(FileKind::Snapshot, snapshot), Bytes::new())
+                    .await?;
+                let archive: Archive = serde_json::from_slice(&bytes).map_err(failed)?;
+                let text = archive.volumes.get(&volume).ok_or_else(|| failed("no such volume"))?;
+                if self.machine.has(Fault::FullDisk) {
+                    return Err(SnapshotError::NoRoom(volume));
+                }
+                fs::write(folder.join(DATA_FILE), text).map_err(failed)?;
+                json!([])
+            }
+            Job::Create { folder, .. } => json!(fs::create_dir_all(folder).map_err(failed)?),
+            Job::Prune { folder, kept, .. } => {
+                let store = StoreFolder(folder);
+                for (id, _) in store.list(FileKind::Snapshot).map_err(failed)? {
+                    if !kept.contains(&id) {
+                        store.remove(FileKind::Snapshot, &id).map_err(failed)?;
+                    }
+                }
+                Value::Null
+            }
+            Job::Check { .. } => json!({}),
+            Job::Untrusted(job) => return Box::pin(self.run(*job)).await,
+            Job::Resume { .. } | Job::Rekey { .. } => panic!("this job is not simulated"),
+        };
+
+        self.work().await?;
+        Ok(result)
+    }
+
+    async fn take(&mut self, request: SnapshotRequest) -> Result<TakenSnapshot, SnapshotError> {
+        let pauses = request.consistency == Consistency::Pause;
+        if pauses {
+            self.call(CopierRequest::FindWriters, Bytes::new()).await?;
+        }
+        let read_at = Instant::now();
+        let mut volumes = BTreeMap::new();
+        for source in request.sources {
+            if !source.folder.exists() {
+                return Err(SnapshotError::Deleted(source.name));
+            }
+            volumes.insert(source.name, read_volume(&source.folder));
+        }
+        if pauses {
+            self.call(CopierRequest::Resumed, Bytes::new()).await?;
+        }
+
+        let listing = Some(hash(&json!(volumes).to_string()));
+        let mut snapshot = None;
+        if listing != request.unless_listing {
+            snapshot = Some(Snapshot { listing, ..self.upload(volumes).await? });
+        }
+        Ok(TakenSnapshot { snapshot, age: read_at.elapsed(), left_out: BTreeMap::new() })
+    }
+
+    async fn upload(
+        &mut self,
+        volumes: BTreeMap<String, String>,
+    ) -> Result<Snapshot, SnapshotError> {
+        let mut snapshot = Snapshot::default();
+        for (name, text) in &volumes {
+            let volume = SnapshotVolume {
+                size_bytes: text.len() as u64,
+                content: hash(text),
+                ..SnapshotVolume::default()
+            };
+            snapshot.volumes.insert(name.clone(), volume);
+        }
+
+        let nonce = self.machine.state().rng.random();
+        let archive = json!(Archive { nonce, volumes }).to_string();
+        snapshot.id = hash(&archive);
+        self.call(CopierRequest::Write(FileKind::Snapshot, snapshot.id.clone()), archive.into())
+            .await?;
+        Ok(snapshot)
+    }
+
+    async fn call(
+        &mut self,
+        request: CopierRequest,
+        content: Bytes,
+    ) -> Result<Bytes, SnapshotError> {
+        self.work().await?;
+        Ok(self.handler.answer(request, content).await.map_err(failed)?.1)
+    }
+
+    /// Takes some time, during which the copier may be killed.
+    async fn work(&mut self) -> Result<(), SnapshotError> {
+        sleep(self.machine.disk_latency()).await;
+        if self.machine.has(Fault::KillCopiers) && self.machine.state().rng.random_ratio(1, 3) {
+            return Err(failed("the copier was killed"));
+        }
+        Ok(())
+    }
+}
+
+/// Returns an empty text for a volume that has no writes.
+pub fn read_volume(directory: &Path) -> String {
+    fs::read_to_string(directory.join(DATA_FILE)).unwrap_or_default()
+}
+
+fn hash(text: &str) -> String {
+    sha256(text.as_bytes()).unwrap()
+}
+
+fn failed(error: impl std::fmt::Display) -> SnapshotError {
+    SnapshotError::Unavailable(error.to_string())
+}

@@ -1,0 +1,50 @@
+//! The fake gateway. It keeps the agent's last table, and has no open connections.
+
+use std::net::SocketAddr;
+
+use async_trait::async_trait;
+use raptor_agent::host::{Gateway, Table};
+use raptor_gateway::client::GatewayClientError;
+use raptor_model::TaskId;
+use raptor_model::gateway::{BackendState, GatewayStatus, Listener, ListenerReport};
+
+use super::Machine;
+use crate::history::Fault;
+
+/// Stands for the port that the real gateway chooses if a listener names none.
+const ANY_PORT: u16 = 40_000;
+
+impl Machine {
+    /// Whether the gateway would send a new request to this task of its machine.
+    pub fn routes_to(&self, task: &TaskId) -> bool {
+        let state = self.state();
+        let routes = state.gateway_table.listeners.iter().flat_map(|listener| &listener.routes);
+        let mut backends = routes.flat_map(|route| &route.backends);
+        backends
+            .any(|backend| backend.state == BackendState::Ready && backend.task == task.to_string())
+    }
+}
+
+#[async_trait]
+impl Gateway for Machine {
+    async fn put(&self, table: &Table) -> Result<Vec<ListenerReport>, GatewayClientError> {
+        self.call_delay(Fault::HangGateway).await;
+        self.state().gateway_table = table.clone();
+
+        let report = |listener: &Listener| ListenerReport {
+            name: listener.name.clone(),
+            address: Some(SocketAddr::new(listener.address, listener.port.unwrap_or(ANY_PORT))),
+            error: None,
+        };
+        Ok(table.listeners.iter().map(report).collect())
+    }
+
+    async fn status(&self) -> Result<GatewayStatus, GatewayClientError> {
+        self.call_delay(Fault::HangGateway).await;
+        Ok(GatewayStatus::default())
+    }
+
+    async fn ended(&self) {
+        std::future::pending::<()>().await;
+    }
+}

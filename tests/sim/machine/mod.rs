@@ -1,0 +1,292 @@
+//! The fake machine. Its tasks, gateway, fences and files outlive its agent.
+
+pub mod copier;
+pub mod engine;
+mod gateway;
+pub mod socket;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fs::{self, File};
+use std::io;
+use std::net::SocketAddr;
+use std::os::unix::fs::{MetadataExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::{Duration, SystemTime};
+
+use async_trait::async_trait;
+use futures_util::StreamExt as _;
+use futures_util::stream::poll_fn;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
+use raptor_agent::host::{
+    CopierHandler, Gateway, Host, HostEvent, Job, Socket, Subscription, Table,
+};
+use raptor_api::AgentError;
+use raptor_machines::config::Home;
+use raptor_mesh::SocketError;
+use raptor_model::{ClusterId, Moment, NodeId, TaskSpec, Timestamp};
+use raptor_planner::services::survey::Found;
+use raptor_runtime::{TaskError, TaskRuntime};
+use raptor_snapshots::SnapshotError;
+use raptor_sys::disk::DiskSpace;
+use raptor_sys::simulation::Kernel;
+use raptor_sys::sync::lock;
+use raptor_sys::{lease_file, memory_folder};
+use serde_json::Value;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::sleep;
+
+use crate::agent::Call;
+use crate::history::Fault;
+use engine::Engine;
+use socket::{Datagram, FakeSocket};
+
+/// Every history begins on 2030-01-01, in Unix time.
+const EPOCH: Duration = Duration::from_secs(1_893_456_000);
+const DISK_BYTES: u64 = 100 << 30;
+
+pub struct Machine {
+    pub name: String,
+    pub address: SocketAddr,
+    pub home: Home,
+    /// The faults that are in effect.
+    pub faults: watch::Sender<BTreeSet<Fault>>,
+    /// The speed of this machine's monotonic clock, in percent.
+    clock_speed: u32,
+    state: Mutex<State>,
+    engine: Mutex<Engine>,
+    datagram_arrived: Notify,
+    this: Weak<Self>,
+}
+
+pub struct State {
+    /// The true time since the start of the history.
+    now: Duration,
+    booted_at: Duration,
+    clock_offset_seconds: i64,
+    rng: Xoshiro256PlusPlus,
+    inbox: VecDeque<Datagram>,
+    pub outbox: Vec<Datagram>,
+    pub listener: Option<mpsc::Sender<Call>>,
+    subscriber: Option<mpsc::UnboundedSender<HostEvent>>,
+    gateway_table: Table,
+    /// The locked file of each lease that a fence watches.
+    fences: BTreeMap<PathBuf, File>,
+}
+
+impl Machine {
+    /// `number` counts from 1. The machine keeps its files below `directory`.
+    pub fn new(directory: &Path, number: u8, seed: u64) -> Arc<Self> {
+        let name = format!("m{number}");
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        Arc::new_cyclic(|this| Self {
+            address: ([10, 0, 0, number], 7000).into(),
+            home: Home::new(directory.join(&name)),
+            name,
+            faults: watch::Sender::default(),
+            clock_speed: rng.random_range(98..=103),
+            state: Mutex::new(State {
+                now: Duration::ZERO,
+                booted_at: Duration::ZERO,
+                clock_offset_seconds: 0,
+                rng,
+                inbox: VecDeque::new(),
+                outbox: Vec::new(),
+                listener: None,
+                subscriber: None,
+                gateway_table: Table::default(),
+                fences: BTreeMap::new(),
+            }),
+            engine: Mutex::default(),
+            datagram_arrived: Notify::new(),
+            this: this.clone(),
+        })
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    pub fn engine(&self) -> MutexGuard<'_, Engine> {
+        lock(&self.engine)
+    }
+
+    pub fn has(&self, fault: Fault) -> bool {
+        self.faults.borrow().contains(&fault)
+    }
+
+    pub fn set_time(&self, now: Duration) {
+        self.state().now = now;
+    }
+
+    /// Lets the fences and the tasks' supervisors act. The machine must be the current kernel.
+    pub fn supervise(&self) {
+        let uptime = self.uptime();
+        let mut fences = std::mem::take(&mut self.state().fences);
+        fences.retain(|_, file| file.metadata().unwrap().nlink() > 0);
+        for (lease, _) in fences.extract_if(.., |_, file| lease_file::expiry(file) <= uptime) {
+            fs::remove_file(&lease).unwrap();
+            self.engine().kill_if(|task| task.spec.lease.as_ref() == Some(&lease));
+        }
+        self.state().fences = fences;
+
+        let now = self.state().now;
+        self.engine().advance(now);
+    }
+
+    pub fn power_off(&self) {
+        self.engine().power_off();
+        memory_folder::remove(&self.home.memory_link());
+
+        let mut state = self.state();
+        state.fences.clear();
+        state.gateway_table = Table::default();
+    }
+
+    pub fn boot(&self) {
+        let mut state = self.state();
+        state.booted_at = state.now;
+    }
+
+    /// Makes the wall clock wrong by this many seconds.
+    pub fn set_clock(&self, offset_seconds: i64) {
+        let before = std::mem::replace(&mut self.state().clock_offset_seconds, offset_seconds);
+        if before != offset_seconds {
+            self.notify(HostEvent::ClockJumped(Duration::from_secs(
+                before.abs_diff(offset_seconds),
+            )));
+        }
+    }
+
+    pub fn notify(&self, event: HostEvent) {
+        if let Some(subscriber) = &self.state().subscriber {
+            let _ = subscriber.send(event);
+        }
+    }
+
+    fn shared(&self) -> Arc<Self> {
+        self.this.upgrade().unwrap()
+    }
+
+    /// Takes as long as a call to another program, which hangs while `fault` is in effect.
+    async fn call_delay(&self, fault: Fault) {
+        let millis = self.state().rng.random_range(1..40);
+        sleep(Duration::from_millis(millis)).await;
+        drop(self.faults.subscribe().wait_for(|faults| !faults.contains(&fault)).await);
+    }
+
+    fn system_time(&self) -> SystemTime {
+        let state = self.state();
+        let epoch = EPOCH.as_secs().saturating_add_signed(state.clock_offset_seconds);
+        SystemTime::UNIX_EPOCH + Duration::from_secs(epoch) + state.now
+    }
+}
+
+impl Kernel for Machine {
+    fn wall_clock(&self) -> Timestamp {
+        self.system_time().into()
+    }
+
+    fn uptime(&self) -> Moment {
+        let state = self.state();
+        Moment::at(state.now.saturating_sub(state.booted_at) * self.clock_speed / 100)
+    }
+
+    fn boot_id(&self) -> String {
+        format!("{}-{}", self.name, self.state().booted_at.as_millis())
+    }
+
+    fn fill_random(&self, bytes: &mut [u8]) {
+        self.state().rng.fill_bytes(bytes);
+    }
+
+    fn disk_latency(&self) -> Duration {
+        let millis = if self.has(Fault::SlowDisk) { 200..1500 } else { 0..8 };
+        Duration::from_millis(self.state().rng.random_range(millis))
+    }
+
+    fn disk_space(&self) -> DiskSpace {
+        let free_bytes = if self.has(Fault::FullDisk) { 0 } else { DISK_BYTES / 2 };
+        DiskSpace { free_bytes, total_bytes: DISK_BYTES, free_files: None }
+    }
+
+    fn flush(&self, file: &File) -> io::Result<()> {
+        if self.has(Fault::FullDisk) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        // The agent compares some modification times with its clock.
+        file.set_modified(self.system_time())
+    }
+}
+
+#[async_trait]
+impl Host for Machine {
+    fn bind(&self, _listen: Option<SocketAddr>) -> Result<Box<dyn Socket>, SocketError> {
+        self.state().inbox.clear();
+        Ok(Box::new(FakeSocket(self.shared())))
+    }
+
+    fn subscribe(&self) -> io::Result<Subscription> {
+        let (subscriber, mut events) = mpsc::unbounded_channel();
+        self.state().subscriber = Some(subscriber);
+        let events = poll_fn(move |context| events.poll_recv(context)).boxed();
+        Ok(Subscription { events, reports_addresses: true })
+    }
+
+    fn has_firewall(&self) -> bool {
+        false
+    }
+
+    fn docker_binary(&self) -> &'static str {
+        "/nonexistent/docker"
+    }
+
+    fn open_process_runtime(&self, home: &Home) -> Result<Arc<dyn TaskRuntime>, TaskError> {
+        // The agent would otherwise create this directory in the real `/run`.
+        if memory_folder::find(&home.memory_link()).is_none() {
+            let memory = home.services_folder().join("raptor-secrets-simulated");
+            fs::create_dir_all(&memory).unwrap();
+            symlink(memory, home.memory_link()).unwrap();
+        }
+
+        self.engine().resume_supervisors();
+        Ok(self.shared())
+    }
+
+    async fn running_processes(&self, _home: &Home) -> Result<Vec<(TaskSpec, i32)>, AgentError> {
+        Ok(self.engine().running().map(|task| (task.spec.clone(), i32::MAX)).collect())
+    }
+
+    fn gateway(&self, _home: &Home, _cluster: ClusterId, _me: NodeId) -> Arc<dyn Gateway> {
+        self.shared()
+    }
+
+    async fn inspect_paths(
+        &self,
+        paths: BTreeSet<String>,
+    ) -> Result<BTreeMap<String, Found>, AgentError> {
+        let mut found = BTreeMap::new();
+        for path in paths.into_iter().filter(|path| Path::new(path).exists()) {
+            let is_empty = fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none());
+            found.insert(path, if is_empty { Found::Empty } else { Found::Data });
+        }
+        Ok(found)
+    }
+
+    async fn run_copier(
+        &self,
+        job: Job,
+        handler: &mut dyn CopierHandler,
+    ) -> Result<Value, SnapshotError> {
+        copier::Copier { machine: self, handler }.run(job).await
+    }
+
+    fn start_fence(&self, _home: &Home, lease: &Path) -> io::Result<()> {
+        let file = File::open(lease)?;
+        if file.try_lock().is_ok() {
+            self.state().fences.insert(lease.to_owned(), file);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,80 @@
+//! Carries datagrams between machines. A datagram arrives in the next round, unless a fault interferes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt as _, SeedableRng as _};
+
+use crate::history::Fault;
+use crate::machine::Machine;
+use crate::machine::socket::Datagram;
+
+/// The payload of a UDP datagram in an Ethernet frame.
+const DATAGRAM_BYTES_MAX: usize = 1472;
+/// Probes and pings are shorter than this, and most requests are longer.
+const SMALL_DATAGRAM_BYTES: usize = 400;
+
+pub struct Network {
+    rng: Xoshiro256PlusPlus,
+    /// By the time of arrival.
+    in_flight: BTreeMap<Duration, Vec<Datagram>>,
+    /// How many datagrams were sent. Two runs that diverge soon differ in this number.
+    pub sent: u64,
+}
+
+impl Network {
+    pub fn new(seed: u64) -> Self {
+        Self { rng: Xoshiro256PlusPlus::seed_from_u64(seed), in_flight: BTreeMap::new(), sent: 0 }
+    }
+
+    pub fn transfer(&mut self, now: Duration, machines: &[Arc<Machine>]) {
+        let receiver_of = |datagram: &Datagram| {
+            machines.iter().position(|machine| machine.address == datagram.destination)
+        };
+
+        for sender in machines {
+            let outbox = std::mem::take(&mut sender.state().outbox);
+            for datagram in outbox {
+                self.sent += 1;
+                if let Some(receiver) = receiver_of(&datagram)
+                    && !sender.has(Fault::CutLinkTo(receiver))
+                {
+                    self.send(now, sender, &machines[receiver], datagram);
+                }
+            }
+        }
+
+        while let Some(due) = self.in_flight.first_entry().filter(|due| *due.key() <= now) {
+            for datagram in due.remove() {
+                machines[receiver_of(&datagram).unwrap()].deliver(datagram);
+            }
+        }
+    }
+
+    fn send(&mut self, now: Duration, sender: &Machine, receiver: &Machine, datagram: Datagram) {
+        let applies = |fault| sender.has(fault) || receiver.has(fault);
+        let is_separated = sender.has(Fault::Partition) != receiver.has(Fault::Partition);
+        if is_separated || datagram.bytes.len() > DATAGRAM_BYTES_MAX {
+            return;
+        }
+
+        let mut delay_ms = 0;
+        if applies(Fault::SlowStreams) && datagram.bytes.len() > SMALL_DATAGRAM_BYTES {
+            delay_ms += 2000;
+        }
+
+        let mut copies = 1;
+        let mut jitter_ms = 0;
+        if applies(Fault::FlakyNetwork) {
+            copies = [0, 1, 1, 1, 1, 2][self.rng.random_range(0..6)];
+            jitter_ms = 200;
+        }
+
+        for copy in std::iter::repeat_n(datagram, copies) {
+            let delay = Duration::from_millis(delay_ms + self.rng.random_range(0..=jitter_ms));
+            self.in_flight.entry(now + delay).or_default().push(copy);
+        }
+    }
+}

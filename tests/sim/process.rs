@@ -1,0 +1,94 @@
+//! A simulated process: a tokio runtime whose time passes only when the scheduler says so.
+//!
+//! The runtime has no I/O driver, so code that opens a real socket panics.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
+use raptor_model::Moment;
+use raptor_sys::simulation::{Kernel as _, run_with};
+use tokio::runtime::{Builder, RngSeed, Runtime, UnhandledPanic};
+use tokio::time::{Instant, advance, timeout_at};
+
+use crate::machine::Machine;
+
+/// Computing takes no simulated time, so a busy loop would never let a round finish.
+const POLLS_PER_ROUND_MAX: u32 = 50_000;
+
+/// Dropping it kills the process with all of its tasks.
+pub struct Process<T> {
+    machine: Arc<Machine>,
+    runtime: Option<Runtime>,
+    main: Option<LocalBoxFuture<'static, T>>,
+    /// The start of the process, by its own clock and as the machine's uptime.
+    started_at: Instant,
+    uptime_at_start: Moment,
+    polls: Arc<AtomicU32>,
+}
+
+impl<T> Process<T> {
+    pub fn spawn(machine: &Arc<Machine>, main: impl Future<Output = T> + 'static) -> Self {
+        let mut seed = [0; 8];
+        machine.fill_random(&mut seed);
+
+        let polls = Arc::new(AtomicU32::new(0));
+        let counter = Arc::clone(&polls);
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .rng_seed(RngSeed::from_bytes(&seed))
+            .unhandled_panic(UnhandledPanic::ShutdownRuntime)
+            .thread_name_fn(|| {
+                panic!("a real thread cannot be replayed: use `raptor_sys::task` or `async_fs`")
+            })
+            .on_before_task_poll(move |task| {
+                let count = counter.fetch_add(1, Ordering::Relaxed);
+                assert!(count < POLLS_PER_ROUND_MAX, "the task from {} spins", task.spawned_at());
+            })
+            .build()
+            .unwrap();
+
+        Self {
+            machine: Arc::clone(machine),
+            started_at: runtime.block_on(async { Instant::now() }),
+            uptime_at_start: machine.uptime(),
+            runtime: Some(runtime),
+            main: Some(main.boxed_local()),
+            polls,
+        }
+    }
+
+    /// Runs until the process has caught up with the machine's clock. Returns its result if it has exited.
+    ///
+    /// A process that has missed rounds finds that its clock has jumped, as after `SIGSTOP` and `SIGCONT`.
+    pub fn run(&mut self, round: Duration) -> Option<T> {
+        let deadline = self.started_at + self.machine.uptime().since(self.uptime_at_start);
+        let runtime = self.runtime.as_ref()?;
+        let main = self.main.as_mut()?;
+        self.polls.store(0, Ordering::Relaxed);
+
+        run_with(self.machine.clone(), || {
+            runtime.block_on(async {
+                let missed = (deadline - Instant::now()).saturating_sub(2 * round);
+                if !missed.is_zero() {
+                    advance(missed).await;
+                }
+                timeout_at(deadline, main).await.ok()
+            })
+        })
+    }
+}
+
+impl<T> Drop for Process<T> {
+    fn drop(&mut self) {
+        // Destructors read clocks and spawn tasks.
+        run_with(self.machine.clone(), || {
+            let runtime = self.runtime.take();
+            let _context = runtime.as_ref().map(Runtime::enter);
+            self.main = None;
+        });
+    }
+}

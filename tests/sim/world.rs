@@ -1,0 +1,428 @@
+//! The cluster and its scheduler. Time passes in rounds. In each round, the network delivers its datagrams, every
+//! process runs once, and the invariants are checked.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt as _, SeedableRng as _};
+use raptor::cli::embedded::{self, Output};
+use raptor_agent::AgentFailure;
+use raptor_agent::host::HostEvent;
+use raptor_api::{AdmitRequest, ApiClient};
+use raptor_machines::initialise::{adopt, initialise};
+use raptor_machines::machine_file::{InitRequest, MachineDescription, NewCluster};
+use raptor_model::{NodeId, Role, TaskSpec};
+use raptor_sys::simulation::run_with;
+
+use crate::agent::Agent;
+use crate::history::{FOREVER, Fault, History, Step};
+use crate::invariants::{Checker, Invariant, Verdict};
+use crate::machine::Machine;
+use crate::network::Network;
+use crate::process::Process;
+use crate::timeline::Timeline;
+use crate::workload::{App, Operation, SERVER};
+
+/// How long the init system waits before it starts an agent again.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// An operator gives up on a command after this time.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
+
+pub struct World {
+    pub now: Duration,
+    /// The length of a round, which is also the latency of the network.
+    round: Duration,
+    pub machines: Vec<Arc<Machine>>,
+    /// In the order of `machines`.
+    pub members: Vec<Member>,
+    /// All commands and faults so far, in the order of their starts.
+    pub commands: Vec<Command>,
+    pub faults: Vec<InjectedFault>,
+    pub checker: Checker,
+    pub network: Network,
+    pub timeline: Timeline,
+    directory: PathBuf,
+}
+
+pub struct Member {
+    pub id: NodeId,
+    pub agent: Option<Agent>,
+    restarts_at: Duration,
+    /// Whether the agent has learned of its eviction, and has exited for good.
+    pub has_retired: bool,
+}
+
+pub struct Command {
+    pub machine: usize,
+    pub operation: Operation,
+    /// The end is [`FOREVER`] while the command is running.
+    pub time: Range<Duration>,
+    /// `None` if the command is running or was killed.
+    pub output: Option<Output>,
+    process: Option<Process<Output>>,
+}
+
+impl Command {
+    pub fn has_succeeded(&self) -> bool {
+        self.output.as_ref().is_some_and(|output| output.is_success)
+    }
+
+    pub fn has_printed(&self, text: &str) -> bool {
+        self.output
+            .as_ref()
+            .is_some_and(|output| output.stdout.contains(text) || output.stderr.contains(text))
+    }
+}
+
+pub struct InjectedFault {
+    pub machine: usize,
+    pub fault: Fault,
+    pub time: Range<Duration>,
+}
+
+/// A running program of an app's main service.
+pub struct Server {
+    pub machine: usize,
+    pub spec: TaskSpec,
+    pub is_stopping: bool,
+}
+
+impl World {
+    /// Creates the cluster of `history`, and deploys its apps.
+    pub fn start(history: &History, directory: &Path, timeline: Timeline) -> Verdict<Self> {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(!history.seed);
+        let mut world = Self {
+            now: Duration::ZERO,
+            round: Duration::from_millis(rng.random_range(10..=50)),
+            machines: Vec::new(),
+            members: Vec::new(),
+            commands: Vec::new(),
+            faults: Vec::new(),
+            checker: Checker::default(),
+            network: Network::new(rng.random()),
+            timeline,
+            directory: directory.to_owned(),
+        };
+
+        for number in 1..=history.members {
+            world.add_member(Machine::new(directory, number, rng.random()))?;
+        }
+        world.wait(Duration::from_secs(2))?;
+
+        for app in &history.apps {
+            world.perform(&format!("on m1 deploy {} v0", app.name()))?;
+            world.perform("expect-success")?;
+        }
+        // The volumes get their first copies and leases meanwhile.
+        world.wait(Duration::from_secs(8))?;
+        Ok(world)
+    }
+
+    fn add_member(&mut self, machine: Arc<Machine>) -> Verdict {
+        let is_founder = self.machines.is_empty();
+        let request = InitRequest {
+            description: MachineDescription {
+                name: machine.name.parse().unwrap(),
+                compute_type: "adopted".to_owned(),
+                server_type: "headless".to_owned(),
+                labels: [].into(),
+                listen: Some(machine.address),
+                ssh_port: None,
+                ssh_user: None,
+            },
+            force: false,
+            challenge: None,
+            found: is_founder.then(|| NewCluster {
+                cluster: "default".parse().unwrap(),
+                nonce: 1,
+                recovery: None,
+            }),
+        };
+        let id = run_with(machine.clone(), || initialise(&machine.home, &request)).unwrap().node_id;
+
+        if !is_founder {
+            let admission = AdmitRequest {
+                node: id,
+                name: request.description.name,
+                role: Role::Full,
+                endpoints: vec![machine.address],
+                request_id: None,
+            };
+            let bootstrap = self.ask(0, async move |api| api.call(&admission).await)?.unwrap();
+            run_with(machine.clone(), || adopt(&machine.home, &bootstrap, false)).unwrap();
+        }
+
+        // Commands use the agent of their home if this file exists.
+        fs::write(machine.home.socket_file(), "").unwrap();
+        self.machines.push(machine);
+        self.members.push(Member { id, agent: None, restarts_at: self.now, has_retired: false });
+        self.wait(Duration::from_millis(200))
+    }
+
+    /// Performs one line of a history.
+    pub fn perform(&mut self, line: &str) -> Verdict {
+        match Step::parse(line, &|word| self.find(word)) {
+            Step::Wait(duration) => self.wait(duration)?,
+            Step::AwaitCommands => self.await_commands()?,
+            Step::ExpectSuccess => {
+                self.await_commands()?;
+                if !self.commands.last().is_some_and(Command::has_succeeded) {
+                    return Invariant::Expectation.violated("the last command has failed");
+                }
+            }
+            Step::Run { machine, operation } => self.start_command(machine, operation),
+            Step::KillCommands => self.kill_commands(|_| true),
+            Step::Inject { machine, fault, duration } => {
+                self.faults.push(InjectedFault {
+                    machine,
+                    fault,
+                    time: self.now..self.now + duration,
+                });
+                self.apply_faults(machine);
+            }
+            Step::RestartAgent { machine } => {
+                self.timeline.record(Some(machine), "fault: the agent gets SIGTERM");
+                self.machines[machine].notify(HostEvent::Terminate);
+            }
+            Step::CrashTasks { machine } => self.machines[machine].engine().kill_if(|_| true),
+        }
+        Ok(())
+    }
+
+    /// Finds the machine that a word of a history means. If no machine has the role, it is the first machine.
+    fn find(&self, word: &str) -> usize {
+        if let Some(word) = word.strip_prefix("after-") {
+            return (self.find(word) + 1) % self.machines.len();
+        }
+        if let Some(app) = word.strip_prefix("host-of-") {
+            return self.servers(App::parse(app)).first().map_or(0, |server| server.machine);
+        }
+        match word {
+            "coordinator" => self.coordinators().first().copied().unwrap_or(0),
+            "victim" => self.faults.last().map_or(0, |injected| injected.machine),
+            _ => {
+                let found = self.machines.iter().position(|machine| machine.name == word);
+                found.unwrap_or_else(|| panic!("unknown machine: {word}"))
+            }
+        }
+    }
+
+    pub fn coordinators(&self) -> Vec<usize> {
+        let coordinates =
+            |index: &usize| self.members[*index].agent.as_ref().is_some_and(Agent::is_coordinator);
+        (0..self.members.len()).filter(coordinates).collect()
+    }
+
+    pub fn servers(&self, app: App) -> Vec<Server> {
+        let mut servers = Vec::new();
+        for (index, machine) in self.machines.iter().enumerate() {
+            for task in machine.engine().running() {
+                if App::of(&task.spec) == app && task.spec.id.service() == SERVER {
+                    servers.push(Server {
+                        machine: index,
+                        spec: task.spec.clone(),
+                        is_stopping: task.is_stopping(),
+                    });
+                }
+            }
+        }
+        servers
+    }
+
+    /// The faults that were in effect at some time since `since`.
+    pub fn faults_since(&self, since: Duration) -> impl Iterator<Item = &InjectedFault> {
+        self.faults.iter().filter(move |injected| injected.time.end > since)
+    }
+
+    /// Ends all faults, except those that stay for ever.
+    pub fn heal(&mut self) {
+        for injected in self.faults.iter_mut().filter(|injected| injected.time.end < FOREVER) {
+            injected.time.end = injected.time.end.min(self.now);
+        }
+    }
+
+    pub fn start_command(&mut self, index: usize, operation: Operation) {
+        let machine = &self.machines[index];
+        if machine.has(Fault::PowerCut) {
+            return;
+        }
+
+        let mut line = format!("raptor {} --yes", operation.arguments());
+        let mut words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        words.push(format!("--home={}", machine.home.root().display()));
+        if let Operation::Deploy { app, version, crashes } = &operation {
+            let project = self.directory.join(app.name());
+            let file = project.join(format!("{version}.yaml"));
+            fs::create_dir_all(project).unwrap();
+            fs::write(&file, app.compose_file(version, *crashes).to_string()).unwrap();
+            words.push(format!("--file={}", file.display()));
+            line = format!("{line} --file={version}.yaml");
+        }
+
+        self.timeline.record(Some(index), format!("$ {line}"));
+        let process = Some(Process::spawn(machine, embedded::run(words, machine.clone())));
+        self.commands.push(Command {
+            machine: index,
+            operation,
+            time: self.now..FOREVER,
+            output: None,
+            process,
+        });
+    }
+
+    pub fn kill_commands(&mut self, is_victim: impl Fn(&Command) -> bool) {
+        for command in self.commands.iter_mut().filter(|command| is_victim(command)) {
+            if command.process.take().is_some() {
+                command.time.end = self.now;
+                self.timeline.record(
+                    Some(command.machine),
+                    format!("killed: {}", command.operation.arguments()),
+                );
+            }
+        }
+    }
+
+    pub fn await_commands(&mut self) -> Verdict {
+        let deadline = self.now + COMMAND_TIMEOUT;
+        while self.now < deadline && self.commands.iter().any(|command| command.process.is_some()) {
+            self.run_round()?;
+        }
+        self.kill_commands(|_| true);
+        Ok(())
+    }
+
+    /// Calls the API of a machine's agent, and lets time pass until `request` has finished.
+    pub fn ask<T>(
+        &mut self,
+        index: usize,
+        request: impl AsyncFnOnce(ApiClient) -> T + 'static,
+    ) -> Verdict<T> {
+        let api = ApiClient::over(self.machines[index].clone());
+        let mut process = Process::spawn(&self.machines[index], async move { request(api).await });
+        loop {
+            self.run_round()?;
+            if let Some(result) = process.run(self.round) {
+                return Ok(result);
+            }
+        }
+    }
+
+    pub fn wait(&mut self, duration: Duration) -> Verdict {
+        let end = self.now + duration;
+        while self.now < end {
+            self.run_round()?;
+        }
+        Ok(())
+    }
+
+    fn run_round(&mut self) -> Verdict {
+        let previous = self.now;
+        self.now += self.round;
+        self.timeline.set_time(self.now);
+        self.network.transfer(self.now, &self.machines);
+
+        let has_fault_ended =
+            self.faults.iter().any(|injected| (previous..=self.now).contains(&injected.time.end));
+        for index in 0..self.machines.len() {
+            let machine = Arc::clone(&self.machines[index]);
+            machine.set_time(self.now);
+            if has_fault_ended {
+                self.apply_faults(index);
+            }
+            run_with(machine.clone(), || machine.supervise());
+            self.run_agent(index);
+        }
+
+        let exited = self.run_commands();
+        let mut checker = std::mem::take(&mut self.checker);
+        let verdict = checker.check_round(self, &exited);
+        self.checker = checker;
+        verdict
+    }
+
+    fn apply_faults(&mut self, index: usize) {
+        let machine = Arc::clone(&self.machines[index]);
+        let own = self.faults_since(self.now).filter(|injected| injected.machine == index);
+        let faults: BTreeSet<Fault> = own.map(|injected| injected.fault).collect();
+        let before = machine.faults.send_replace(faults.clone());
+
+        for fault in before.difference(&faults) {
+            self.timeline.record(Some(index), format!("fault ends: {fault:?}"));
+            match fault {
+                Fault::PowerCut => machine.boot(),
+                Fault::WrongClock(_) => machine.set_clock(0),
+                _ => {}
+            }
+        }
+
+        for fault in faults.difference(&before) {
+            self.timeline.record(Some(index), format!("fault: {fault:?}"));
+            match fault {
+                Fault::KillAgent => self.members[index].agent = None,
+                Fault::PowerCut => {
+                    self.members[index].agent = None;
+                    self.kill_commands(|command| command.machine == index);
+                    machine.power_off();
+                }
+                Fault::WrongClock(seconds) => machine.set_clock(*seconds),
+                _ => {}
+            }
+        }
+    }
+
+    fn run_agent(&mut self, index: usize) {
+        let machine = &self.machines[index];
+        let member = &mut self.members[index];
+        let halts = |fault: &Fault| {
+            matches!(fault, Fault::KillAgent | Fault::SuspendAgent | Fault::PowerCut)
+        };
+        if member.has_retired
+            || self.now < member.restarts_at
+            || machine.faults.borrow().iter().any(halts)
+        {
+            return;
+        }
+
+        self.timeline.set_running(index);
+        let agent = member.agent.get_or_insert_with(|| Agent::start(machine));
+        if let Some(result) = agent.process.run(self.round) {
+            member.agent = None;
+            member.restarts_at = self.now + RESTART_DELAY;
+            member.has_retired = matches!(result, Err(AgentFailure::Evicted(_)));
+            let reason =
+                result.map_or_else(|error| error.to_string(), |_| "it was asked to".to_owned());
+            self.timeline.record(Some(index), format!("the agent has exited: {reason}"));
+        }
+    }
+
+    /// Returns the indices of the commands that have exited in this round.
+    fn run_commands(&mut self) -> Vec<usize> {
+        let mut exited = Vec::new();
+        for (index, command) in self.commands.iter_mut().enumerate() {
+            let Some(process) = &mut command.process else { continue };
+            self.timeline.set_running(command.machine);
+            let Some(output) = process.run(self.round) else { continue };
+
+            let result = if output.is_success { "succeeded" } else { "failed" };
+            self.timeline.record(
+                Some(command.machine),
+                format!("{result}: {}", command.operation.arguments()),
+            );
+            let stdout = if command.operation == Operation::Status { "" } else { &output.stdout };
+            for line in stdout.lines().chain(output.stderr.lines()) {
+                self.timeline.record(Some(command.machine), format!("  | {line}"));
+            }
+
+            command.process = None;
+            command.time.end = self.now;
+            command.output = Some(output);
+            exited.push(index);
+        }
+        exited
+    }
+}
