@@ -80,6 +80,9 @@ pub enum Command {
     Fleet(ReplySender<FleetObservation>),
     Journal(ReplySender<JournalView>),
     Apps(ReplySender<Arc<AppRecords>>),
+    /// Like [`Command::Apps`], but includes the writes that wait for the disk. A caller that is about to write must
+    /// check its preconditions against these.
+    StagedApps(ReplySender<AppRecords>),
     /// The deployed apps, and the removed apps with the histories of their data.
     AppsWithRemoved(ReplySender<AppRecords>),
     SetFact(Fact, ReplySender<()>),

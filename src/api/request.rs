@@ -11,7 +11,7 @@ use bytes::Bytes;
 use hyper::Method;
 use raptor_model::lease::LeaseState;
 use raptor_model::snapshot::StoreReport;
-use raptor_model::{Event, EventKind, Member, NewEvent, NodeId, Stamp, Timestamp};
+use raptor_model::{Event, EventKind, Member, Name, NewEvent, NodeId, Stamp, Timestamp};
 use raptor_planner::computers::Computers;
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::services::Step;
@@ -47,8 +47,8 @@ use crate::{
     ExecEvent, ExecRequest, ExportImage, FindImages, FindLayers, ImageContent, ImageReport,
     IssuedTicket, JsonLines, LayerReport, LoadReport, LogRecord, LogsRequest, MemberReport,
     MeshView, MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage, Presence, SshInfo,
-    TaskAction, TaskCommand, TerminalRequest, TicketRequest, TicketRow, Update, UpgradedStream,
-    VolumeReport, VolumeRequest, WatchRequest, WriteRequest,
+    TaskAction, TaskCommand, TaskReport, TerminalRequest, TicketRequest, TicketRow, Update,
+    UpgradedStream, VolumeReport, VolumeRequest, WatchRequest, WriteRequest,
 };
 
 /// A request to an agent.
@@ -104,6 +104,7 @@ routes! {
     GET    "/v1/members"                      ListMembers => Vec<Member>, QUICK;
     POST   "/v1/members"                      AdmitRequest => BootstrapInfo, SLOW;
     DELETE "/v1/members/{node}"               Evict => Member, SLOW;
+    POST   "/v1/self-eviction"                EvictSelf => (), SLOW;
     POST   "/v1/eviction-notice"              DeliverEviction => bool, QUICK;
     POST   "/v1/peers"                        BootstrapInfo => (), SLOW;
     POST   "/v1/rejoin"                       Rejoin => (), SLOW;
@@ -167,6 +168,7 @@ routes! {
     POST   "/v1/evacuations/plan"             PlanEvacuation => EvacuationPlan, SLOW;
     POST   "/v1/evacuations/refuse-data"      RefuseData => (), SLOW;
     GET    "/v1/evacuations/refusal"          GetDataRefusal => bool, QUICK;
+    GET    "/v1/tasks"                        PollTasks => Vec<PolledMember>, SLOW;
     POST   "/v1/moves/plan"                   PlanMoves => MovePlan, SLOW;
     POST   "/v1/moves"                        MoveData => Moved, UNLIMITED;
     POST   "/v1/moves/drain"                  DrainMember => Vec<Result<Moved, AgentError>>, UNLIMITED;
@@ -248,6 +250,14 @@ pub struct Evict {
     /// reachable then, and the members inside its machine must have no data either.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub destroys_machine: bool,
+}
+
+/// Lets another full member evict the member that gets this request. An agent that wrote its own eviction would exit
+/// even if nobody else had received it, and its key would stay valid.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct EvictSelf {
+    /// See [`Evict::force`].
+    pub force: bool,
 }
 
 /// Shows an agent the proof of its own eviction. The fields come from its record in another member's document.
@@ -485,6 +495,17 @@ pub struct GetAppReports {
     /// If they still have it then, they are left out of the answer.
     #[serde(default)]
     pub omits_known: bool,
+}
+
+/// Asks every member directly for its tasks. The state of an app omits the members that the coordinator cannot reach.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PollTasks;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PolledMember {
+    pub name: Name,
+    /// `None` if the member has not responded.
+    pub tasks: Option<Vec<TaskReport>>,
 }
 
 /// What a member runs.

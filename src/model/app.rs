@@ -239,7 +239,11 @@ impl AppRecord {
 /// Identifies the writes that a member's document has among those that decide which tasks must run. Reports and
 /// orders name it, like `observedGeneration` in Kubernetes. It is a hash, so its order has no meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub struct Stamp(pub u64);
+pub struct Stamp {
+    pub hash: u64,
+    /// The time of the newest of these writes, by the document's hybrid logical clock.
+    pub newest_write: u64,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deploy {

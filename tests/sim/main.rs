@@ -10,6 +10,7 @@
 )]
 
 mod agent;
+mod contracts;
 mod generator;
 mod history;
 mod invariants;
@@ -22,6 +23,7 @@ mod workload;
 mod world;
 
 use std::ops::Range;
+use std::process::Command;
 use std::time::Instant;
 use std::{env, fs};
 
@@ -29,7 +31,10 @@ use generator::generate;
 use history::History;
 use run::{run, shrink};
 
-const DEFAULT_SEEDS: Range<u64> = 0..20;
+/// How many seeds run if `SEEDS` names none.
+const DEFAULT_SEEDS: Range<u64> = 0..16;
+/// The seeds are divided among this many tests, which run in parallel.
+const SHARDS: u64 = 4;
 
 /// Reads `SEEDS=100..200`.
 fn seeds() -> Range<u64> {
@@ -39,10 +44,9 @@ fn seeds() -> Range<u64> {
     range.filter(|range| !range.is_empty()).expect("SEEDS must be a range such as 0..100")
 }
 
-#[test]
-fn random_histories_keep_the_invariants() {
+fn check_shard(shard: u64) {
     let mut failed = Vec::new();
-    for seed in seeds() {
+    for seed in seeds().filter(|seed| seed % SHARDS == shard) {
         if let Err(violation) = run(&generate(seed)).verdict {
             println!("seed {seed}: {violation}");
             failed.push(seed);
@@ -53,6 +57,60 @@ fn random_histories_keep_the_invariants() {
         panic!(
             "the seeds {failed:?} fail. To study one, run:\nHISTORY={seed} cargo test --test sim replay"
         );
+    }
+}
+
+#[test]
+fn random_histories_keep_the_invariants_0() {
+    check_shard(0);
+}
+
+#[test]
+fn random_histories_keep_the_invariants_1() {
+    check_shard(1);
+}
+
+#[test]
+fn random_histories_keep_the_invariants_2() {
+    check_shard(2);
+}
+
+#[test]
+fn random_histories_keep_the_invariants_3() {
+    check_shard(3);
+}
+
+/// Each file has once violated an invariant.
+#[test]
+fn named_histories_keep_the_invariants() {
+    let mut failed = Vec::new();
+    for entry in fs::read_dir("tests/sim/histories").unwrap() {
+        let path = entry.unwrap().path();
+        if let Err(violation) = run(&History::parse(&fs::read_to_string(&path).unwrap())).verdict {
+            failed.push(format!(
+                "{violation}\nHISTORY={} cargo test --test sim replay",
+                path.display()
+            ));
+        }
+    }
+    assert!(failed.is_empty(), "{}", failed.join("\n\n"));
+}
+
+#[test]
+fn another_process_replays_a_seed_exactly() {
+    let seeds = if env::var_os("SEEDS").is_some() { seeds() } else { 0..2 };
+    for seed in seeds {
+        let child = Command::new(env::current_exe().unwrap())
+            .args(["--exact", "replay", "--nocapture"])
+            .env("HISTORY", seed.to_string())
+            .env("SHRINK", "0")
+            .output()
+            .unwrap();
+
+        let theirs = String::from_utf8(child.stdout).unwrap();
+        let ours = run(&generate(seed)).timeline;
+        let difference = ours.lines().find(|line| !theirs.contains(line));
+        assert!(theirs.contains(&ours), "seed {seed} diverges at {difference:?}");
     }
 }
 

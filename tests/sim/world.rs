@@ -195,7 +195,7 @@ impl World {
     }
 
     /// Finds the machine that a word of a history means. If no machine has the role, it is the first machine.
-    fn find(&self, word: &str) -> usize {
+    pub fn find(&self, word: &str) -> usize {
         if let Some(word) = word.strip_prefix("after-") {
             return (self.find(word) + 1) % self.machines.len();
         }
@@ -234,6 +234,10 @@ impl World {
         servers
     }
 
+    pub fn has_run(&self, operation: &Operation) -> bool {
+        self.commands.iter().any(|command| command.operation == *operation)
+    }
+
     /// The faults that were in effect at some time since `since`.
     pub fn faults_since(&self, since: Duration) -> impl Iterator<Item = &InjectedFault> {
         self.faults.iter().filter(move |injected| injected.time.end > since)
@@ -241,8 +245,15 @@ impl World {
 
     /// Ends all faults, except those that stay for ever.
     pub fn heal(&mut self) {
-        for injected in self.faults.iter_mut().filter(|injected| injected.time.end < FOREVER) {
-            injected.time.end = injected.time.end.min(self.now);
+        // After an eviction, no third member may be left to relay around a cut link.
+        let may_lack_relay =
+            self.commands.iter().any(|command| matches!(command.operation, Operation::Evict(_)));
+        for injected in &mut self.faults {
+            if injected.time.end < FOREVER
+                || (may_lack_relay && matches!(injected.fault, Fault::CutLinkTo(_)))
+            {
+                injected.time.end = injected.time.end.min(self.now);
+            }
         }
     }
 

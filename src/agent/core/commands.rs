@@ -73,6 +73,11 @@ impl Core {
             Command::Fleet(reply) => answer(reply, Ok(self.fleet_inputs())),
             Command::Journal(reply) => answer(reply, Ok(self.journal_view())),
             Command::Apps(reply) => answer(reply, Ok(Arc::clone(&self.fleet_records().apps))),
+            Command::StagedApps(reply) => {
+                let mut apps = self.parts.document.apps_with_removed();
+                apps.retain(|_, app| !app.is_removed());
+                answer(reply, Ok(apps));
+            }
             Command::AppsWithRemoved(reply) => {
                 let apps = self.fleet_records().apps_with_removed();
                 answer(reply, Ok(apps.map(|(name, app)| (name.clone(), app.clone())).collect()));
@@ -240,7 +245,8 @@ impl Core {
         Some(format!(
             "none of the other members answers at its last address{place} or in this \
              machine's networks: they or the network are down, UDP is blocked, or they have evicted this \
-             machine; to find out and reconnect, run `raptor members` on a computer that reaches all members"
+             machine; to find out and reconnect, run `raptor members` on a computer that reaches all members, \
+             and if they will not return, `raptor prune` removes them"
         ))
     }
 

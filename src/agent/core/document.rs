@@ -42,7 +42,7 @@ const PENDING_COUNT_MAX: usize = 256;
 const PENDING_SIZE_MAX: usize = 64 * 1024 * 1024;
 
 /// The export contains the whole document and is mostly for people, so it may lag behind.
-const EXPORT_DELAY: Duration = Duration::from_secs(30);
+const EXPORT_DELAY: Duration = Duration::from_secs(10);
 /// The next agent reads its settings from the export, so a change of those must arrive sooner.
 const CONFIG_EXPORT_DELAY: Duration = Duration::from_millis(200);
 /// Most problems about the document that `raptor status` shows.

@@ -7,11 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
+use futures_util::future::join_all;
 use futures_util::stream::unfold;
 use raptor_api::fleet::{Forecast, PlanWithout};
 use raptor_api::request::{
     GetAppReports, GetAppSecrets, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs,
-    ListApps, ListCertificates, PerformActions, Versioned, WATCH_TIME, WatchApps,
+    ListApps, ListCertificates, PerformActions, PollTasks, PolledMember, Versioned, WATCH_TIME,
+    WatchApps,
 };
 use raptor_api::snapshots::PlanMoves;
 use raptor_api::{
@@ -52,6 +54,8 @@ const FORECAST_TIMEOUT: Duration = Duration::from_secs(20);
 /// notices what the coordinator cannot announce: its own death, a successor, or a new certificate.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
+/// How long a member may take to list its tasks.
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a command for a task waits for the end of a snapshot's pause.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -65,6 +69,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .json(list)
         .json(watch)
+        .json(poll_tasks)
         .json(plan)
         .json(plan_moves)
         .json(plan_without)
@@ -99,6 +104,25 @@ async fn list(agent: AgentContext, _: ListApps) -> Result<Vec<AppStatus>, AgentE
         asking.await.ok()
     };
     Ok(statuses(&agent, &records, reports.as_ref().map(|reports| &reports.apps)))
+}
+
+async fn poll_tasks(agent: AgentContext, _: PollTasks) -> Result<Vec<PolledMember>, AgentError> {
+    let poll = |member: Member| {
+        let agent = &agent;
+        async move {
+            let report =
+                timeout(POLL_TIMEOUT, agent.call_member(member.id, &GetMemberReport { after: 0 }))
+                    .await;
+            let tasks = match report {
+                Ok(Ok(report)) => Some(report.tasks.into_iter().map(|task| task.report).collect()),
+                Ok(Err(_)) | Err(_) => None,
+            };
+            PolledMember { name: member.name, tasks }
+        }
+    };
+
+    let members = agent.handle().ask(Command::Members).await?;
+    Ok(join_all(members.into_iter().map(poll)).await)
 }
 
 /// The state of apps has two sources, this member's document and the coordinator's reports. No change gets

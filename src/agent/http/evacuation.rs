@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raptor_api::request::{Evict, ListOwnVolumes};
+use raptor_api::request::{Evict, EvictSelf, ListOwnVolumes};
 use raptor_api::snapshots::{
     GetComputers, GetDataRefusal, GetEngineId, PlanEvacuation, PlanMoves, RefuseData,
 };
@@ -28,7 +28,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .json(plan)
-        .json(evict)
+        .json(evict).json(evict_self)
         .json(|agent, GetEngineId| async move { Ok(engine_id(agent.host()).await) })
         .json(|agent, RefuseData { node }| async move { refuse_data(&agent, node).await })
         .json(|agent, GetDataRefusal| async move { Ok(agent.apps().gates.end_of_refusal().is_some()) })
@@ -62,6 +62,38 @@ async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError
         )));
     }
     agent.handle().ask(|reply| Command::Evict(id.to_string(), reply)).await
+}
+
+async fn evict_self(agent: AgentContext, request: EvictSelf) -> Result<(), AgentError> {
+    let eviction =
+        Evict { node: agent.me().to_string(), force: request.force, destroys_machine: false };
+    let members = agent.handle().ask(Command::Members).await?;
+    if members.iter().any(|member| member.id == agent.me() && member.role.is_worker()) {
+        return Err(AgentError::Forbidden(
+            "this is a worker; run `raptor evict` on a full member".to_owned(),
+        ));
+    }
+
+    for member in members {
+        if member.id == agent.me() || member.role.is_worker() || member.status != Status::Alive {
+            continue;
+        }
+
+        // After the eviction, nobody accepts the writes that only this member has.
+        let synced = agent.peers().sync(member.id, agent.journal().digest()).await;
+        if !synced.is_ok_and(|result| result.ahead == 0) {
+            continue;
+        }
+        match agent.call_member(member.id, &eviction).await {
+            Err(AgentError::Forbidden(_)) => {}
+            result => return result.map(drop),
+        }
+    }
+
+    Err(AgentError::Conflict(
+        "no other full member has accepted the eviction; run `raptor evict` on a member that stays"
+            .to_owned(),
+    ))
 }
 
 async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<EvacuationPlan, AgentError> {

@@ -41,6 +41,7 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
+use crate::core::send_if_changed;
 use crate::secrets::Vault;
 use crate::services::app::{
     KnownApp, KnownApps, KnownReport, KnownReports, apps_with_tasks, removed_app,
@@ -79,6 +80,8 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(40);
 /// Pause after a member did not answer.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Time between two pulls from one member. A worker could report a new stamp at every moment.
+const PULL_INTERVAL: Duration = Duration::from_secs(2);
 /// After a member was lost, no deploy is called failed for this long: what it needs may be away.
 const LOSS_GRACE: Duration = Duration::from_secs(60);
 
@@ -130,7 +133,7 @@ struct Term {
 }
 
 /// When services were recorded as ready again, by app, service and attempt: a deploy begins anew.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Recoveries(Vec<(Moment, (String, String, Attempt))>);
 
 impl Recoveries {
@@ -150,6 +153,8 @@ struct WatchedMember {
     /// Since when it answers the other members.
     since: Moment,
     watch: AbortHandle,
+    /// Since when `report` is known to predate a pause of this agent.
+    stale_since: Option<Moment>,
     stamps: MemberStamps,
     /// The latest attempt to get the writes that only this member has.
     pull: Option<AbortHandle>,
@@ -157,6 +162,13 @@ struct WatchedMember {
     tasks: WorkerTasks,
     /// The order to stop the tasks that do not count, while it is on its way.
     stopping: Option<AbortHandle>,
+}
+
+impl WatchedMember {
+    fn may_know_better(&self, now: Moment) -> bool {
+        self.stamps.holds_up_plans(now)
+            || self.stale_since.is_some_and(|since| now.since(since) < FIRST_REPORT_TIMEOUT)
+    }
 }
 
 struct Failure {
@@ -292,9 +304,13 @@ impl Coordinator {
     /// Plans, and gives the orders that are due. Returns the longest time until the next round.
     async fn round(&self, term: &mut Term, seen: &Membership, records: &AppRecords) -> Duration {
         let now = self.apps.clock.now();
+        if std::mem::replace(&mut term.pauses, seen.pauses) != seen.pauses {
+            term.request_new_reports(now, &self.link);
+        }
         term.watch_members(now, seen, &self.link);
         term.compare_stamps(now, &self.link);
-        if term.full_members(seen).any(|member| member.stamps.holds_up_plans(now)) {
+        if term.full_members(seen).any(|member| member.may_know_better(now)) {
+            self.add_problems(&term.member_problems(now, seen));
             return BUSY_INTERVAL;
         }
 
@@ -327,6 +343,7 @@ impl Coordinator {
             return BUSY_INTERVAL;
         }
         let mut decisions = Decisions::default();
+        let recoveries_before = term.recoveries.clone();
         let is_in_doubt = |it: &ClusterMember| it.status == Status::Suspect && !it.is_suspect;
         let is_unsettled = seen.members.values().any(is_in_doubt)
             || term.members.values().any(|member| member.stamps.holds_up_plans(now));
@@ -357,7 +374,10 @@ impl Coordinator {
         self.report(term, seen, &plans, &reports);
         match self.write(term, decisions).await {
             WriteOutcome::Stored => {}
-            WriteOutcome::Outdated => return BUSY_INTERVAL,
+            WriteOutcome::Outdated => {
+                term.recoveries = recoveries_before;
+                return BUSY_INTERVAL;
+            }
             // The place of data and a worker's slot must be known before their task starts.
             WriteOutcome::Failed => {
                 for plan in plans.values_mut() {
@@ -508,7 +528,7 @@ impl Coordinator {
         for app in apps_with_tasks(members).into_iter().filter(|app| !plans.contains_key(*app)) {
             reports.insert(app.to_owned(), removed_app(app, members));
         }
-        let silent = term.silent_members(self.apps.clock.now(), seen);
+        let silent = term.member_problems(self.apps.clock.now(), seen);
         for (name, plan) in plans {
             let log = term.failure_logs.get(name).cloned().unwrap_or_default();
             let spares = term.prefetches.get(name).into_iter().flat_map(|it| it.spares.warnings());
@@ -538,6 +558,20 @@ impl Coordinator {
             }
             is_new
         });
+    }
+
+    /// Adds problems to the last reports, which are not updated while planning waits.
+    fn add_problems(&self, problems: &[Problem]) {
+        if problems.is_empty() {
+            return;
+        }
+
+        let Some(mut reports) = self.apps.reports.borrow().clone() else { return };
+        for report in Arc::make_mut(&mut reports).values_mut() {
+            report.problems.retain(|known| !problems.contains(known));
+            report.problems.extend_from_slice(problems);
+        }
+        send_if_changed(&self.apps.reports, &Some(reports));
     }
 
     /// Runs the hooks for each volume whose copy was not late in the last report.
@@ -667,16 +701,26 @@ impl Term {
             && seen.members.values().all(|member| member.status_for >= QUIET_TIME)
     }
 
-    /// The members that answer the others, and do not say what they run.
-    fn silent_members(&self, now: Moment, seen: &Membership) -> Vec<Problem> {
-        let silent = self.members.iter().filter(|(_, member)| match &member.report {
-            Some((_, at)) => now.since(*at) > WATCH_TIMEOUT,
-            None => now.since(member.since) > FIRST_REPORT_TIMEOUT,
-        });
-        let names = silent.filter_map(|(node, _)| Some(&seen.members.get(node)?.name));
-        names
-            .map(|name| unknown(&format!("the tasks on {name}"), "it does not report them"))
-            .collect()
+    /// Describes the reachable members that do not say what they run, or that take no orders.
+    fn member_problems(&self, now: Moment, seen: &Membership) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for (node, member) in &self.members {
+            let Some(ClusterMember { name, .. }) = seen.members.get(node) else { continue };
+            let is_silent = match &member.report {
+                Some((_, at)) => now.since(*at) > WATCH_TIMEOUT,
+                None => now.since(member.since) > FIRST_REPORT_TIMEOUT,
+            };
+
+            let cause = if is_silent {
+                "it does not report them"
+            } else if member.stamps.stays_ahead(now) {
+                "it has changes that the coordinator cannot get"
+            } else {
+                continue;
+            };
+            problems.push(unknown(&format!("the tasks on {name}"), cause));
+        }
+        problems
     }
 
     fn has_tasks(&self) -> bool {
@@ -715,6 +759,22 @@ impl Term {
             })
         {
             member.report = Some((report, now));
+            member.stale_since = None;
+        }
+    }
+
+    /// While this agent was paused, another coordinator may have acted. The reports from before would not show that.
+    fn request_new_reports(&mut self, now: Moment, link: &Arc<dyn MemberLink>) {
+        while self.news_queue.try_recv().is_ok() {}
+        // The queue may have held the log for which a failure waits. The next plan finds the failure again.
+        self.failures.clear();
+
+        for (node, member) in &mut self.members {
+            member.watch.abort();
+            member.watch = self
+                .futures
+                .spawn(watch_member(Arc::clone(link), *node, self.news.clone()).boxed());
+            member.stale_since.get_or_insert(now);
         }
     }
 
@@ -722,17 +782,8 @@ impl Term {
     fn watch_members(&mut self, now: Moment, seen: &Membership, link: &Arc<dyn MemberLink>) {
         while self.futures.try_join_next().is_some() {}
         let is_gone = |node: &NodeId| !seen.members.get(node).is_some_and(ClusterMember::answers);
-        // During a pause, another coordinator may have acted. The old reports would not show that.
-        let has_paused = std::mem::replace(&mut self.pauses, seen.pauses) != seen.pauses;
-        for (_, member) in self.members.extract_if(.., |node, _| has_paused || is_gone(node)) {
+        for (_, member) in self.members.extract_if(.., |node, _| is_gone(node)) {
             member.watch.abort();
-            if let Some(pull) = member.pull {
-                pull.abort();
-            }
-        }
-        if has_paused {
-            while self.news_queue.try_recv().is_ok() {}
-            self.failures.clear();
         }
         self.silent_since.retain(|node, _| is_gone(node));
         for (node, member) in &seen.members {
@@ -754,6 +805,7 @@ impl Term {
                         report: None,
                         since: now,
                         watch,
+                        stale_since: None,
                         stamps: MemberStamps::default(),
                         pull: None,
                         tasks: WorkerTasks::default(),
@@ -937,10 +989,10 @@ async fn pull_document(
     match link.pull(node).await {
         Ok(()) => drop(news.send(News::Pulled(node, stamp)).await),
         Err(error) => {
-            tracing::debug!(%error, "the document of a member cannot be pulled");
-            sleep(RETRY_INTERVAL).await;
+            tracing::debug!(%error, "the document of a member cannot be pulled")
         }
     }
+    sleep(PULL_INTERVAL).await;
 }
 
 async fn read_failure_log(

@@ -12,6 +12,8 @@ use raptor_model::{Moment, Stamp};
 const HISTORY_LENGTH: usize = 16;
 /// How long a write that a member has reported may take to arrive here by itself.
 const PUSH_TIME: Duration = Duration::from_millis(200);
+/// A member that is ahead for this long is a problem for `status`.
+const PROBLEM_TIME: Duration = Duration::from_secs(5);
 /// How long planning waits for the writes of one member. After that, the member rejects its orders.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a job waits until one member knows of its run.
@@ -45,6 +47,8 @@ impl StampHistory {
 pub(super) struct MemberStamps {
     /// The last stamp of the member that the coordinator's document covers.
     covered: Option<Stamp>,
+    /// The stamp that the member had reported before its document was last pulled.
+    pulled: Option<Stamp>,
     /// Since when the member reports stamps that are not covered.
     ahead_since: Option<Moment>,
     /// Since when the two documents have had different stamps.
@@ -53,7 +57,10 @@ pub(super) struct MemberStamps {
 
 impl MemberStamps {
     pub(super) fn compare(&mut self, now: Moment, reported: Stamp, own: &StampHistory) {
-        if own.newest_first.contains(&reported) {
+        // A pull leaves out writes whose time is far ahead of this member's clock.
+        let has_pulled_all =
+            self.pulled == Some(reported) && reported.newest_write <= own.current().newest_write;
+        if has_pulled_all || own.newest_first.contains(&reported) {
             self.covered = Some(reported);
         }
 
@@ -72,7 +79,7 @@ impl MemberStamps {
 
     /// Records that the member's document was pulled after the member had reported `stamp`.
     pub(super) fn note_pulled(&mut self, stamp: Stamp) {
-        self.covered = Some(stamp);
+        self.pulled = Some(stamp);
     }
 
     pub(super) fn may_be_ahead(&self) -> bool {
@@ -81,6 +88,10 @@ impl MemberStamps {
 
     pub(super) fn needs_pull(&self, now: Moment) -> bool {
         self.ahead_since.is_some_and(|since| now.since(since) >= PUSH_TIME)
+    }
+
+    pub(super) fn stays_ahead(&self, now: Moment) -> bool {
+        self.ahead_since.is_some_and(|since| now.since(since) >= PROBLEM_TIME)
     }
 
     pub(super) fn holds_up_plans(&self, now: Moment) -> bool {
@@ -101,16 +112,20 @@ impl MemberStamps {
 mod tests {
     use super::*;
 
+    fn stamp(hash: u64) -> Stamp {
+        Stamp { hash, newest_write: 0 }
+    }
+
     #[test]
     fn member_that_stays_behind_stays_covered_and_delays_jobs_only_for_a_while() {
         let mut own = StampHistory::default();
         let mut member = MemberStamps::default();
         for number in 0..100 {
-            own.push(Stamp(number));
-            member.compare(Moment::START, Stamp(0), &own);
+            own.push(stamp(number));
+            member.compare(Moment::START, stamp(0), &own);
         }
 
-        assert!(!member.may_be_ahead() && member.covered_by(&own).contains(&Stamp(0)));
+        assert!(!member.may_be_ahead() && member.covered_by(&own).contains(&stamp(0)));
         assert!(member.holds_up_jobs(Moment::START));
         assert!(!member.holds_up_jobs(Moment::at(REPLICATION_TIMEOUT)));
     }
@@ -119,16 +134,21 @@ mod tests {
     fn unknown_stamp_holds_up_plans_for_a_while_and_is_covered_only_by_a_pull() {
         let own = StampHistory::default();
         let mut member = MemberStamps::default();
-        member.compare(Moment::START, Stamp(1), &own);
+        member.compare(Moment::START, stamp(1), &own);
         assert!(member.holds_up_plans(Moment::START) && !member.needs_pull(Moment::START));
 
         let late = Moment::at(CATCH_UP_TIMEOUT);
-        member.compare(late, Stamp(2), &own);
+        member.compare(late, stamp(2), &own);
         assert!(!member.holds_up_plans(late) && member.needs_pull(late));
         assert!(member.covered_by(&own).is_empty());
 
-        member.note_pulled(Stamp(2));
-        member.compare(late, Stamp(2), &own);
+        member.note_pulled(stamp(2));
+        member.compare(late, stamp(2), &own);
         assert!(!member.may_be_ahead());
+
+        let from_the_future = Stamp { hash: 3, newest_write: 1 };
+        member.note_pulled(from_the_future);
+        member.compare(late, from_the_future, &own);
+        assert!(member.may_be_ahead());
     }
 }

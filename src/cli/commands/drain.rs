@@ -21,6 +21,7 @@ use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::moves::{DataMoves, SizedMove, list};
+use crate::cli::operations::apps::unreachable::await_stop;
 use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, wait_until};
 use crate::cli::operations::cordon::{begin_drain, end_drain};
 use crate::cli::outcome::{CommandResult, Outcome};
@@ -126,7 +127,7 @@ impl Report for Drained {
         text.note(self.summary());
         if !self.data.drain.stopping.is_empty() {
             text.note(format!(
-                "these global services stop there: {}",
+                "the tasks of these global services stop on the drained members: {}",
                 list(&self.data.drain.stopping)
             ));
         }
@@ -217,9 +218,7 @@ pub async fn run(
     };
     let is_silent = member.status != Status::Alive;
     if is_silent && !arguments.undo {
-        globals.note(&format!(
-            "warning: the agent of {node} does not answer, so raptor can neither see nor stop what runs there"
-        ));
+        warn_of_unreachable(globals, &node);
     }
 
     let mut scope = DrainScope::default();
@@ -272,12 +271,7 @@ pub async fn run(
         if !arguments.undo {
             drained.wait_for_others(&client, &scope, &interrupt).await?;
             wait_until_ready(&client, &drained.node, &ready_before, &interrupt).await?;
-            // The tasks of a member that has failed meanwhile are no longer listed, but have not stopped.
-            let members = client.members().await?;
-            drained.is_silent |= members.iter().any(|member| {
-                member.name == drained.node
-                    && matches!(member.status, Status::Failed | Status::Left)
-            });
+            drained.confirm(globals, &client, &scope).await?;
         }
         drained.staying.retain(|service| !drained.moved.contains(service));
         drained.omit_global_services();
@@ -326,6 +320,36 @@ impl Drained {
                     .with_hint("`raptor services` shows what each service waits for"))
             }
         }
+    }
+
+    /// Asks the drained members themselves. If the coordinator cannot reach a member, its tasks only seem to be gone.
+    async fn confirm(
+        &mut self,
+        globals: &GlobalOptions,
+        client: &ApiClient,
+        scope: &DrainScope,
+    ) -> Result<(), CliError> {
+        // Members do not report until the cluster has an app.
+        if self.is_silent || client.apps().await?.is_empty() {
+            return Ok(());
+        }
+
+        let is_drained = |name: &Name| scope.members.values().any(|member| member == name);
+        let must_stop = |member: &Name, task: &TaskReport| {
+            is_drained(member)
+                && !self.staying.contains(&format!("{}/{}", task.id.app(), task.id.service()))
+        };
+        for member in await_stop(client, must_stop).await? {
+            if member.tasks.is_some() {
+                return Err(CliError::user(format!("{} still runs tasks", member.name))
+                    .with_hint("the drain is stored; run the command again to wait for it"));
+            }
+            if is_drained(&member.name) {
+                warn_of_unreachable(globals, &member.name);
+                self.is_silent |= member.name == self.node;
+            }
+        }
+        Ok(())
     }
 
     /// Sends the mark and the moves in one request, so that a killed command leaves no half-drained member.
@@ -392,6 +416,10 @@ async fn wait_until_stuck(
             return plan.drain.immovable;
         }
     }
+}
+
+fn warn_of_unreachable(globals: &GlobalOptions, node: &Name) {
+    globals.note(&format!("warning: the agent of {node} does not answer, so raptor can neither see nor stop what runs there"));
 }
 
 fn stuck(node: &Name, reasons: &BTreeMap<String, String>) -> CliError {

@@ -566,10 +566,12 @@ impl Changer {
             };
             stopped.map_err(|error| with_left_volumes(error, &app, &deleted))?;
 
-            delete_volumes(&client, &app, &deleted).await?;
-
             let services = before.as_ref().map_or(&[][..], |status| &status.services);
-            let unconfirmed = Unconfirmed::find(&client, services).await?;
+            let unconfirmed = Unconfirmed::after_change(&client, &app, services)
+                .await
+                .map_err(|error| with_left_volumes(error, &app, &deleted))?;
+
+            delete_volumes(&client, &app, &deleted).await?;
             Ok(AppRemoved { removed: app, volumes, copied, unconfirmed }.into())
         }))
     }

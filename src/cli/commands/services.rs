@@ -118,7 +118,7 @@ impl Report for Services {
 pub async fn services(globals: &GlobalOptions, arguments: ServicesArguments) -> CommandResult<'_> {
     let connection = agent::open(globals).await?;
     let apps = list_apps(&connection).await?;
-    if let Some(warning) = Unconfirmed::find(&connection.client, &[]).await?.warning() {
+    if let Some(warning) = Unconfirmed::find(&connection.client).await?.warning() {
         globals.note_for_people(&format!("warning: {warning}"));
     }
 
@@ -251,7 +251,7 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
     let client = agent::open(globals).await?.client;
     let apps = client.apps().await?;
     let (app, service) = arguments.target.find(&apps)?;
-    if let Some(warning) = Unconfirmed::find(&client, &[]).await?.warning() {
+    if let Some(warning) = Unconfirmed::find(&client).await?.warning() {
         globals.note_for_people(&format!("warning: {warning}"));
     }
     let request = LogsRequest {

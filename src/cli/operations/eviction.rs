@@ -1,7 +1,7 @@
 //! Takes a member out of the cluster, and leaves its machine alone.
 
 use raptor_api::SshInfo;
-use raptor_api::request::{Evict, GetSshInfo};
+use raptor_api::request::{Evict, EvictSelf, GetSshInfo};
 use raptor_api::snapshots::PlanEvacuation;
 use raptor_model::{EventKind, Member, Name};
 use raptor_planner::services::evacuation::Orphan;
@@ -99,7 +99,7 @@ impl Eviction {
         };
         if member.node == status.node {
             journal::record(client, event("started to evict")).await;
-            client.send_eviction(request).await?;
+            client.call(&EvictSelf { force: request.force }).await?;
         } else {
             client.send_eviction(request).await?;
             journal::record(client, event("evicted")).await;

@@ -1,12 +1,12 @@
 //! Computes the [`Stamp`] of a document.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use raptor_model::Stamp;
 use sha2::{Digest as _, Sha256};
 
 use super::merged_tree::TreeNode;
-use super::{APPS, BatchId, DRAINED, Document, MEMBERS, SECRETS, VOLUMES};
+use super::{APPS, BatchId, DRAINED, Document, Hlc, MEMBERS, SECRETS, VOLUMES};
 
 /// The sections besides [`APPS`] that decide which tasks must run.
 const SECTIONS: [&str; 4] = [DRAINED, MEMBERS, SECRETS, VOLUMES];
@@ -21,7 +21,7 @@ impl Document {
     /// A hash of the values would not do: after `scale` from 2 to 3 and back, a member that knows both writes would
     /// look like a member that knows neither.
     pub fn stamp(&self) -> Stamp {
-        let mut writes = BTreeSet::new();
+        let mut writes = BTreeMap::new();
         for section in SECTIONS.iter().filter_map(|section| self.merged.find(&[section])) {
             self.collect_writes(section, &mut writes);
         }
@@ -39,22 +39,64 @@ impl Document {
         }
 
         let mut hash = Sha256::new();
-        for write in writes {
+        for write in writes.keys() {
             hash.update(write.0);
         }
         let digest = hash.finalize();
-        Stamp(u64::from_le_bytes(std::array::from_fn(|index| digest[index])))
+        Stamp {
+            hash: u64::from_le_bytes(std::array::from_fn(|index| digest[index])),
+            newest_write: writes.values().max().map_or(0, |time| time.0),
+        }
     }
 
-    fn collect_writes(&self, node: TreeNode, writes: &mut BTreeSet<BatchId>) {
+    fn collect_writes(&self, node: TreeNode, writes: &mut BTreeMap<BatchId, Hlc>) {
         writes.extend(self.write_at(node));
         for (_, child) in self.merged.children(node) {
             self.collect_writes(child, writes);
         }
     }
 
-    fn write_at(&self, node: TreeNode) -> Option<BatchId> {
+    fn write_at(&self, node: TreeNode) -> Option<(BatchId, Hlc)> {
         let (batch, _) = self.merged.change(node.change?)?;
-        Some(batch.id())
+        Some((batch.id(), batch.time()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::document::testing::{at, meet, pair, set, unset, write};
+
+    #[test]
+    fn stamp_follows_the_wishes_and_never_repeats() {
+        let (key, mut document, _, mut other) = pair();
+        write(&mut document, &key, &[set("apps.shop.desired", "one")]);
+        let first = document.stamp();
+
+        write(
+            &mut document,
+            &key,
+            &[set("apps.shop.nodes.web", json!([])), set("config.user.a", 1)],
+        );
+        assert_eq!(document.stamp(), first);
+
+        write(&mut document, &key, &[set("apps.shop.scale.web", 3)]);
+        write(&mut document, &key, &[unset("apps.shop.scale")]);
+        assert_ne!(document.stamp().hash, first.hash);
+
+        meet(&mut document, &mut other);
+        assert_eq!(document.stamp(), other.stamp());
+    }
+
+    #[test]
+    fn committed_copy_lacks_a_write_that_waits_for_the_disk() {
+        let (key, mut document, ..) = pair();
+        write(&mut document, &key, &[set("apps.shop.desired", "one")]);
+        let stored = document.stamp();
+
+        document.write(&key, at(100), "", &[unset("apps.shop")]).unwrap();
+        assert_ne!(document.stamp(), stored);
+        assert_eq!(document.committed().stamp(), stored);
     }
 }

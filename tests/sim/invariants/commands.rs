@@ -31,13 +31,17 @@ pub fn check_exit(world: &World, tasks: &TaskLog, command: &Command) -> Verdict 
 }
 
 /// Whether another command may have changed `app` while `command` was running.
-pub fn has_rival(world: &World, command: &Command, app: App) -> bool {
+fn has_rival(world: &World, command: &Command, app: App) -> bool {
     let others = world.commands.iter().filter(|other| !std::ptr::eq(*other, command));
     others.filter(|other| other.operation.affects(app)).any(|other| {
         // A fault can hold back the write of an earlier command.
         let mut visible_at = other.time.end;
         for injected in &world.faults {
-            if injected.time.start <= visible_at + Duration::from_secs(1) {
+            let is_local = matches!(
+                injected.fault,
+                Fault::HangEngine | Fault::HangGateway | Fault::KillCopiers
+            );
+            if !is_local && injected.time.start <= visible_at + Duration::from_secs(1) {
                 visible_at = visible_at.max(injected.time.end + DETECTION_TIME);
             }
         }
@@ -61,7 +65,10 @@ fn check_promise(world: &World, tasks: &TaskLog, command: &Command, app: App) ->
     let may_lack_tasks = is_stopped || tasks.has_recent_kill(world, app);
 
     let holds = match &command.operation {
-        Operation::Deploy { crashes: true, .. } => is_stopped,
+        // Only an update is watched after it has become ready, and a deploy after a removal is no update.
+        Operation::Deploy { crashes: true, .. } => {
+            is_stopped || world.has_run(&Operation::Remove(app))
+        }
         Operation::Deploy { version, .. } => {
             let is_new = |server: &Server| version_of(&server.spec) == version;
             (may_lack_tasks || all.iter().any(|server| is_new(server) && is_routed(server)))
@@ -75,7 +82,10 @@ fn check_promise(world: &World, tasks: &TaskLog, command: &Command, app: App) ->
         Operation::Move { target, .. } => {
             may_lack_tasks || all.iter().any(|server| server.machine == *target)
         }
-        Operation::Drain(machine) => vouched.all(|server| server.machine != *machine),
+        Operation::Drain(machine) => {
+            (app.has_volume() && command.has_printed("stay with their data"))
+                || vouched.all(|server| server.machine != *machine)
+        }
         _ => true,
     };
     if holds {

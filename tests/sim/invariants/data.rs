@@ -118,20 +118,23 @@ impl Ledger {
         Ok(())
     }
 
-    /// Replication is asynchronous, so a machine that never returns may take writes with it. So may a machine
-    /// that an operator has evicted while it was unreachable.
+    /// Replication is asynchronous, so a machine that never returns may take writes with it.
     fn expected(&self, world: &World, app: App) -> Writes {
         let mut expected = self.acknowledged.get(&app).cloned().unwrap_or_default();
-        for (index, machine) in world.machines.iter().enumerate() {
-            let was_given_up = world.commands.iter().any(|command| {
-                command.operation == Operation::Evict(index) && command.has_printed("unreachable")
-            });
-            if machine.has(Fault::PowerCut) || was_given_up {
-                expected = &expected - &writes_on(machine);
-            }
+        for machine in world.machines.iter().filter(|machine| machine.has(Fault::PowerCut)) {
+            expected = &expected - &writes_on(machine);
         }
         expected
     }
+}
+
+/// Does what an operator does who is told to copy the files out of a volume.
+pub fn copy_by_hand(machine: &Machine, volume: &str) {
+    let volumes = machine.home.volumes_folder();
+    let copy = volumes.join(format!("{volume}_by_hand"));
+    fs::create_dir_all(&copy).unwrap();
+    fs::write(copy.join(DATA_FILE), read_volume(&copy) + &read_volume(&volumes.join(volume)))
+        .unwrap();
 }
 
 fn writes_on(machine: &Machine) -> Writes {

@@ -8,13 +8,15 @@ use raptor_model::{Problem, ProblemKind};
 use serde_json::Value;
 
 use super::commands::{REJECTED, describe};
+use super::data::copy_by_hand;
 use super::tasks::Wish;
 use super::{Invariant, Verdict};
 use crate::history::Fault;
 use crate::workload::{App, Operation, version_of};
 use crate::world::{Command, World};
 
-const CONVERGENCE_TIME: Duration = Duration::from_secs(60);
+/// After the loss of a member, the coordinator waits for a minute before it lets a deploy fail.
+const CONVERGENCE_TIME: Duration = Duration::from_secs(90);
 /// The cluster has converged if all is well and nobody writes for this long.
 const QUIET_TIME: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -152,13 +154,13 @@ fn discrepancy(world: &World, document: &Value) -> Option<String> {
     None
 }
 
-/// A deploy cannot notice a crashing revision while its service is stopped.
+/// A deploy cannot notice a crashing revision while its service is stopped, and does not watch a first revision.
 fn runs_crashing_version(world: &World, app: App, wish: &Wish) -> bool {
     let mut tasks =
         world.checker.tasks.events_since(Duration::ZERO, app).map(|logged| &logged.event.spec);
-    let was_stopped =
-        world.commands.iter().any(|command| command.operation == Operation::Stop(app));
-    was_stopped
+    let may_be_unwatched =
+        world.has_run(&Operation::Stop(app)) || world.has_run(&Operation::Remove(app));
+    may_be_unwatched
         && tasks.any(|spec| {
             wish.revision.as_ref() == Some(&spec.revision)
                 && spec.service.command.iter().flatten().eq(["false"])
@@ -169,6 +171,15 @@ fn runs_crashing_version(world: &World, app: App, wish: &Wish) -> bool {
 fn check_commands_last(world: &World, document: &Value) -> Verdict {
     let members = survivors(world);
     for command in &world.commands {
+        // A member that evicts itself exits, so the eviction must not depend on that member.
+        if command.operation == Operation::Evict(command.machine)
+            && command.has_succeeded()
+            && members.len() + 1 == world.members.len()
+            && document["members"][world.members[command.machine].id.to_string()]["evicted"] != true
+        {
+            return Invariant::DurableDocument.violated("an acknowledged eviction is lost");
+        }
+
         if let Operation::SetConfig { key } = &command.operation {
             let is_set = document["config"]["user"][key] == true;
             if !is_set && command.has_succeeded() && members.contains(&command.machine) {
@@ -263,23 +274,35 @@ fn is_lasting(world: &World, problem: &Problem) -> bool {
 fn remedy(world: &World, problem: &Problem) -> Vec<Operation> {
     let serial = world.commands.len();
     let text = problem.to_string();
-    let printed: Vec<&str> =
-        text.split('`').filter_map(|part| part.strip_prefix("raptor ")).collect();
+    let printed = commands_in(&text);
     let find = |part: &str| printed.iter().find(|command| command.contains(part));
     let paste = |command: &&str| {
         let member = &world.machines[survivors(world)[0]].name;
-        Operation::Other(command.replace("NEW", &format!("kept{serial}")).replace("NAME", member))
+        Operation::Other(
+            command
+                .replace("NEW", &format!("kept{serial}"))
+                .replace("NAME", member)
+                .replace("NODE", member),
+        )
     };
 
     // `prune` names the data of a dead member that it would give up, and prints how to consent.
-    let rejection =
-        world.commands.iter().rfind(|command| command.has_printed("`raptor prune --force"));
     if find("prune").is_some()
-        && let Some(rejection) = rejection
-        && let Some(dead) = world.machines.iter().find(|machine| machine.has(Fault::PowerCut))
-        && rejection.has_printed(&dead.name)
+        && let Some(output) = world
+            .commands
+            .iter()
+            .rfind(|command| command.operation != Operation::Status)
+            .and_then(|command| command.output.as_ref())
+        && let Some(consent) =
+            commands_in(&output.stderr).iter().find(|command| command.starts_with("prune --force"))
     {
-        return vec![Operation::Other(format!("prune --force {}", dead.name))];
+        return vec![paste(consent)];
+    }
+    if let Some(removal) = find("volume rm")
+        && let [_, _, volume, "--node", member] = removal.split(' ').collect::<Vec<_>>()[..]
+    {
+        copy_by_hand(&world.machines[world.find(member)], volume);
+        return vec![paste(removal)];
     }
     if let Some(unpack) = find("--as NEW") {
         return [unpack].into_iter().chain(find("volume forget")).map(paste).collect();
@@ -299,4 +322,9 @@ fn remedy(world: &World, problem: &Problem) -> Vec<Operation> {
         version: format!("fix{serial}"),
         crashes: false,
     }))
+}
+
+/// Returns the arguments of the commands that a message quotes.
+fn commands_in(message: &str) -> Vec<&str> {
+    message.split('`').filter_map(|part| part.strip_prefix("raptor ")).collect()
 }

@@ -162,6 +162,16 @@ impl TaskLog {
             }
         }
         let Some(wish) = self.steady_wish(machine, app, ordered_at) else { return Ok(()) };
+        // A member that lacks the latest command rightly obeys a coordinator that has it.
+        let learned_at = self.knowledge[&machine].changed_at.get(&app);
+        if self
+            .knowledge
+            .values()
+            .any(|other| other.changed_at.get(&app) > learned_at && other.wish(app) != wish)
+        {
+            return Ok(());
+        }
+
         let is_outdated = wish.revision.as_ref().is_some_and(|revision| *revision != spec.revision);
 
         // A task with data may have waited for its volume or its lease.

@@ -185,7 +185,7 @@ async fn current(
     agent: &AgentContext,
     plan: &DataMove,
 ) -> Result<(AppRecord, Vec<AppVolume>), AgentError> {
-    let apps = agent.handle().ask(Command::Apps).await?;
+    let apps = agent.handle().ask(Command::StagedApps).await?;
     let found = apps.get(&plan.app).and_then(|it| Some((it.clone(), plan.current_volumes(it)?)));
     found.ok_or_else(|| {
         AgentError::Conflict(format!(

@@ -118,8 +118,11 @@ pub(super) async fn commit(
         .unwrap_or_default();
     let excluded = if plan.fits_placement { "" } else { ", which the app's placement excludes" };
     let note = format!("recovered {} on {owner}{excluded}{age}", names.join(", "));
-    let changes =
-        generations((&plan, tenure, &restored), &*agent.handle().ask(Command::Apps).await?, &seen)?;
+    let changes = generations(
+        (&plan, tenure, &restored),
+        &agent.handle().ask(Command::StagedApps).await?,
+        &seen,
+    )?;
     if !changes.is_empty() {
         let request = WriteRequest { note: note.clone(), changes };
         agent.handle().ask(|reply| Command::Write(request, reply)).await?;

@@ -174,7 +174,7 @@ impl ServiceWrite {
                 } else {
                     Vec::new()
                 };
-                let unconfirmed = Unconfirmed::find(client, &stopped).await?;
+                let unconfirmed = Unconfirmed::after_change(client, &self.app, &stopped).await?;
                 Ok(ServiceChanged { name, service, unconfirmed })
             }
             Waited::Interrupted => Err(interrupted()),
@@ -366,7 +366,7 @@ impl Rollback {
             return Err(CliError::user(format!("{app} {revision}: {error}")));
         }
 
-        let unconfirmed = Unconfirmed::find(client, &[]).await?;
+        let unconfirmed = Unconfirmed::after_change(client, &app, &[]).await?;
         Ok(RolledBack { app, result: outcome.result, revision, unconfirmed })
     }
 }

@@ -197,7 +197,7 @@ impl Deployment {
         let mut writes = secrets.changes(globals, &connection, &document, &spec).await?;
 
         if record.is_some() {
-            warnings.extend(Unconfirmed::new(&members, &[]).warning());
+            warnings.extend(Unconfirmed::new(&members).warning());
         }
         let node = home_member(record.as_ref(), &members).unwrap_or(connection.status.node);
         let replaces = surveyed.last_good.clone();
@@ -435,6 +435,14 @@ impl Deployment {
             // The deploy is done, whatever becomes of the connection.
             deployed.copies =
                 copies::announce(client, app, self.record.as_ref()).await.unwrap_or_default();
+            // A member that was lost during the update may still serve the old revision.
+            if has_earlier
+                && let Ok(unconfirmed) = Unconfirmed::after_change(client, app, &[]).await
+                && let Some(warning) = unconfirmed.warning()
+                && !self.warnings.contains(&warning)
+            {
+                globals.note(&format!("warning: {warning}"));
+            }
         }
         if let Some(takeover) = self.data.takeover.as_ref().filter(|_| is_given_up) {
             globals.note_for_people("waiting for Compose's containers to run again");
