@@ -63,6 +63,10 @@ cross-linux target:
 bench name="":
     cargo bench --locked {{ if name == "" { "" } else { "--bench " + name } }}
 
+# whole agents under random commands and faults: see docs/simulation.md
+simulate-agents seeds="0..5000":
+    SEEDS={{seeds}} cargo test --locked --profile simulation --test sim random
+
 # the long runs of simulations: fleets from many seeds, and a thousand members for an hour
 simulate seeds="100000":
     RAPTOR_SIM_SEEDS={{seeds}} cargo test --locked --profile simulation --test it -- \

@@ -1,7 +1,7 @@
 //! Lets a simulation stand in for the kernel on the current thread (`docs/simulation.md`).
 //!
 //! Clocks, randomness and disks are used in hundreds of places, so they are not passed around. The functions of
-//! this crate that provide them ask [`current`] first. The `raptor` binary never calls [`run_with`], which
+//! this crate that provide them ask [`current`] first. The `raptor` binary has no implementation of [`Kernel`], which
 //! `tests/it/purity.rs` checks.
 
 use std::cell::RefCell;

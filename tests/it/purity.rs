@@ -166,3 +166,11 @@ fn unsafe_code_outside_the_allowed_files_is_reported() {
         assert_sound(path, "#![allow(unsafe_code)]\nfn a() { unsafe { b() } }");
     }
 }
+
+/// A simulated kernel replaces the randomness of keys, so the binary must never install one.
+#[test]
+fn only_tests_install_a_simulated_kernel() {
+    for (path, text) in source::rust_files("src") {
+        assert!(!source::Source::parse(&text).code.contains("Kernel for "), "{}", path.display());
+    }
+}

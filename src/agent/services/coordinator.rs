@@ -989,7 +989,7 @@ async fn pull_document(
     match link.pull(node).await {
         Ok(()) => drop(news.send(News::Pulled(node, stamp)).await),
         Err(error) => {
-            tracing::debug!(%error, "the document of a member cannot be pulled")
+            tracing::debug!(%error, "the document of a member cannot be pulled");
         }
     }
     sleep(PULL_INTERVAL).await;

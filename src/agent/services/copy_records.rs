@@ -215,7 +215,8 @@ mod tests {
         let snapshot_holders = was_holder.then_some(node).into_iter().collect();
         let record = AppRecord { snapshot_holders, ..AppRecord::default() };
         let seen = Membership { members: [(node, member)].into(), ..Membership::default() };
-        let reports = [(node, KnownReport { name, report, age: Duration::ZERO })].into();
+        let reports =
+            [(node, KnownReport { may_be_ahead: false, name, report, age: Duration::ZERO })].into();
         changed_holders(("shop", &record), &seen, &reports).is_some() != was_holder
     }
 

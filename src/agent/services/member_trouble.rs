@@ -189,8 +189,12 @@ mod tests {
     fn protection_that_a_member_lacks_is_a_warning() {
         let warnings = |report| {
             let (name, report) = ("vps".parse().unwrap(), from_value(report).unwrap());
-            let found =
-                protection_warnings(&KnownReport { name, report, age: std::time::Duration::ZERO });
+            let found = protection_warnings(&KnownReport {
+                may_be_ahead: false,
+                name,
+                report,
+                age: std::time::Duration::ZERO,
+            });
             found.into_iter().filter(Problem::is_warning).map(|it| it.message).collect::<Vec<_>>()
         };
         assert!(warnings(json!({})).is_empty());
@@ -215,8 +219,12 @@ mod tests {
             });
             let report =
                 from_value(json!({"is_unprivileged": is_unprivileged, "tasks": [task]})).unwrap();
-            let member =
-                KnownReport { name: "pi".parse().unwrap(), report, age: std::time::Duration::ZERO };
+            let member = KnownReport {
+                may_be_ahead: false,
+                name: "pi".parse().unwrap(),
+                report,
+                age: std::time::Duration::ZERO,
+            };
             privilege_warnings(&app, &member).into_iter().map(|it| it.message).collect::<Vec<_>>()
         };
         let hidden = "shop/db on pi sees every client at a private address, which its access rules may trust";

@@ -10,9 +10,7 @@ use async_trait::async_trait;
 use raptor_api::deploy::records;
 use raptor_api::request::PerformActions;
 use raptor_api::volume_history::HistoryWriter;
-use raptor_api::{
-    AgentError, DocumentChange, MemberReport, ReportedState, TaskAction, WriteRequest,
-};
+use raptor_api::{AgentError, DocumentChange, MemberReport, ReportedState, WriteRequest};
 use raptor_gateway::client::GatewayClientError;
 use raptor_machines::config::Home;
 use raptor_model::gateway::{

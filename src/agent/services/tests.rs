@@ -12,7 +12,6 @@ use raptor_model::service::{
     Replicas, Runtime,
 };
 use raptor_model::{EventKind, HashKey, JobState, JobTrigger, ServiceSpec, Timestamp};
-use raptor_sys::clock::wall_clock;
 use serde_json::json;
 use tokio::sync::oneshot;
 
@@ -193,7 +192,12 @@ async fn order_whose_coordinator_has_given_up_is_not_carried_out() {
     let (app, service) = ("shop".to_owned(), "main".to_owned());
     let actions =
         vec![TaskAction::Start { app, service, slot: 1, last_serial: 0, revision, fingerprint }];
-    let late = Orders { actions: actions.clone(), one_off: None, done: oneshot::channel().0 };
+    let late = Orders {
+        stamps: None,
+        actions: actions.clone(),
+        one_off: None,
+        done: oneshot::channel().0,
+    };
     assert!(apps.local.get().unwrap().orders.send(late).await.is_ok());
     pass(1).await;
     assert_eq!(member.states(), NONE);

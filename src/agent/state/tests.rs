@@ -108,7 +108,7 @@ fn one_export_and_one_rewrite_wait_at_most() {
     assert!(!storage.export(|| unreachable!("it is not asked for")));
     storage.rewrite(|| document.snapshot());
     storage.rewrite(|| unreachable!("it is not asked for"));
-    assert_eq!(queue.try_iter().count(), 2);
+    assert_eq!(queue.len(), 2);
 }
 
 #[test]

@@ -241,6 +241,7 @@ impl Agent {
             serving: BTreeSet::new(),
             unobserved: BTreeSet::new(),
             started_now: BTreeSet::new(),
+            pauses: 0,
             unable_to_plan: BTreeSet::new(),
             full: BTreeSet::new(),
             me,

@@ -5,6 +5,7 @@ mod project_folder;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
 
 use crate::e2e::secrets::files_with;
 use crate::e2e::services::Shop;
@@ -114,12 +115,16 @@ fn secret_is_a_file_in_the_container_and_nowhere_else() {
     sandbox.raptor(read).success().stdout_is(SECRET);
 
     let container = &app.list(&["ps"])[0];
-    let document = sandbox.machine("local-1").join("agent/mutable_config.json");
+    let export = sandbox.machine("local-1").join("agent/mutable_config.json");
+    let document = wait_until(Duration::from_secs(60), "the app in the export", || {
+        let text = fs::read_to_string(&export).unwrap();
+        if text.contains("last_good") { Ok(text) } else { Err("not yet") }
+    });
     for (place, text) in [
         ("inspect", docker(&["inspect", container])),
         ("logs", docker(&["logs", container])),
         ("the processes", docker(&["top", container, "eww"])),
-        ("the document", fs::read_to_string(document).unwrap()),
+        ("the document", document),
         ("services", sandbox.raptor(["services", "-o", "json"]).success().stdout),
     ] {
         assert!(!text.contains(SECRET), "in {place}");
