@@ -333,11 +333,12 @@ impl AgentContext {
         let limit = Duration::from_millis(request.timeout_ms);
         let (me, client, node) = (self.me, self.client.clone(), member.id);
         let home = self.home.clone();
+        let host = Arc::clone(&self.host);
         let running = async move {
             if node == me {
                 // A separate task, so that the program is stopped cleanly when the caller is gone.
                 let run = spawn(async move {
-                    process::run(&home, &request.argv, &input, limit, sender).await;
+                    host.run_program(&home, &request.argv, &input, limit, sender).await;
                 });
                 let _ = run.await;
                 return;

@@ -363,12 +363,11 @@ impl StartedAgent {
         background.spawn(ring::circle_for_hooks(self.context.clone()).boxed());
         background.spawn(upgrade::run(self.context.clone(), home.clone()).boxed());
         let certificates =
-            CertificateController::new(&home, &genesis, me, handle.clone(), &self.controller);
+            CertificateController::new(&home, &genesis, me, handle, &self.controller);
         background.spawn(certificates.run().boxed());
         if controls_fleet {
-            let client = self.context.api_of(me);
             let fleet_controller =
-                FleetController::new(home, genesis, handle, client, self.controller, queue);
+                FleetController::new(&self.context, genesis, self.controller, queue);
             fleet.spawn(fleet_controller.run().boxed());
         }
         background.spawn(self.peers.serve(self.streams.clone()).boxed());

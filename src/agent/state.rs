@@ -17,7 +17,7 @@ use raptor_store::document::store::{self, HistoryLimits, HistoryWriter};
 use raptor_store::document::{Batch, DocumentStore, DocumentStoreError, HistoryEntry, Snapshot};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{FileError, read_bounded, write_atomic};
-use raptor_sys::task::Worker;
+use raptor_sys::task::QueueThread;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
@@ -127,7 +127,7 @@ pub struct Storage {
     /// Changes when the disk has refused a batch: what was queued before builds on it.
     attempt: u64,
     waiting: Arc<QueuedJobs>,
-    _worker: Worker,
+    _worker: QueueThread,
 }
 
 /// Kinds of jobs that are queued at most once.
@@ -149,7 +149,8 @@ impl Storage {
         let (outcomes, receiver) = mpsc::unbounded_channel();
         let waiting = Arc::new(QueuedJobs::default());
         let mut worker = StorageWorker::new(store, home, outcomes, Arc::clone(&waiting));
-        let worker = Worker::start("storage", queue, move |job, queue| worker.handle(job, queue))?;
+        let worker =
+            QueueThread::start("storage", queue, move |job, queue| worker.handle(job, queue))?;
         Ok((Self { jobs, attempt: 0, waiting, _worker: worker }, receiver))
     }
 

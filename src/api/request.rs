@@ -501,7 +501,7 @@ pub struct GetAppReports {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PollTasks;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PolledMember {
     pub name: Name,
     /// `None` if the member has not responded.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use clap::ValueEnum;
 use raptor_machines::compute::pool::spare_hosts;
-use raptor_machines::compute::{self, Driver, SecretLookup};
+use raptor_machines::compute::{Driver, SecretLookup};
 use raptor_machines::config::load::{self, merge};
 use raptor_machines::config::trust::without;
 use raptor_machines::config::usable::{added, of_document};
@@ -18,7 +18,7 @@ use serde_json::{Map, Value, json};
 
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::trust;
+use crate::cli::{embedded, trust};
 
 pub const DOCUMENT_KEY: &str = CONFIG;
 
@@ -226,7 +226,7 @@ pub fn open_driver(
 ) -> anyhow::Result<Arc<dyn Driver>> {
     let folder = Home::new(&globals.home).new_machines_folder();
     let settings = driver_settings(config, compute_type)?;
-    Ok(compute::open_with(compute_type, &settings, &folder, secrets)?.into())
+    Ok(embedded::infrastructure().open_driver(compute_type, &settings, &folder, secrets)?.into())
 }
 
 fn folded(error: &ConfigError) -> CliError {

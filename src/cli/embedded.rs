@@ -7,6 +7,7 @@ use std::sync::Arc;
 use clap::Parser as _;
 use raptor_api::ApiClient;
 use raptor_api::transport::Transport;
+use raptor_machines::infrastructure::{Infrastructure, RealInfrastructure};
 
 use crate::cli::arguments::Arguments;
 use crate::cli::error::ExitStatus;
@@ -20,8 +21,17 @@ pub struct Output {
     pub stderr: String,
 }
 
+/// What an embedded command gets instead of the real system.
+pub struct Environment {
+    /// Receives every request for a unix socket.
+    pub agent: Arc<dyn Transport>,
+    pub infrastructure: Arc<dyn Infrastructure>,
+    /// The response to any question for a secret.
+    pub input: String,
+}
+
 struct Embedding {
-    agent: Arc<dyn Transport>,
+    environment: Environment,
     output: RefCell<Output>,
 }
 
@@ -29,9 +39,8 @@ tokio::task_local! {
     static EMBEDDING: Embedding;
 }
 
-/// Runs the command line `words`, which begins with the binary's name. Every request for a unix socket goes to
-/// `agent`. Dropping the future acts like `SIGKILL`.
-pub async fn run(words: Vec<String>, agent: Arc<dyn Transport>) -> Output {
+/// Runs the command line `words`, which begins with the binary's name. Dropping the future acts like `SIGKILL`.
+pub async fn run(words: Vec<String>, environment: Environment) -> Output {
     let command = async {
         let result = match Arguments::try_parse_from(words) {
             Ok(arguments) => commands::run_embedded(arguments).await,
@@ -45,12 +54,23 @@ pub async fn run(words: Vec<String>, agent: Arc<dyn Transport>) -> Output {
         }
         output
     };
-    EMBEDDING.scope(Embedding { agent, output: RefCell::default() }, command).await
+    EMBEDDING.scope(Embedding { environment, output: RefCell::default() }, command).await
 }
 
 /// Returns the agent of an embedded command, and `None` in any other command.
 pub(crate) fn client() -> Option<ApiClient> {
-    EMBEDDING.try_with(|embedding| ApiClient::over(Arc::clone(&embedding.agent))).ok()
+    EMBEDDING.try_with(|embedding| ApiClient::over(Arc::clone(&embedding.environment.agent))).ok()
+}
+
+/// Returns the real infrastructure unless the command is embedded.
+pub(crate) fn infrastructure() -> Arc<dyn Infrastructure> {
+    EMBEDDING
+        .try_with(|embedding| Arc::clone(&embedding.environment.infrastructure))
+        .unwrap_or_else(|_| Arc::new(RealInfrastructure))
+}
+
+pub(crate) fn input() -> Option<String> {
+    EMBEDDING.try_with(|embedding| embedding.environment.input.clone()).ok()
 }
 
 pub(crate) fn is_active() -> bool {

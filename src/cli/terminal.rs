@@ -20,6 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
+use crate::cli::embedded;
 use crate::cli::error::{CliError, ExitStatus, OTHER_VERSION};
 
 /// Maximum length of a typed secret, in bytes.
@@ -57,6 +58,9 @@ pub fn ask_hidden(prompt: &str) -> Result<Zeroizing<String>, CliError> {
 /// Reads a text of at most `size_max` bytes: one hidden line from the terminal, or all of standard input
 /// if there is no terminal. Removes the last line break.
 pub fn ask_text(prompt: &str, size_max: usize) -> Result<Zeroizing<String>, CliError> {
+    if let Some(input) = embedded::input() {
+        return read_text(&mut input.as_bytes(), size_max);
+    }
     if std::io::stdin().is_terminal() {
         return ask(prompt);
     }

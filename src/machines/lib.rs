@@ -9,6 +9,7 @@ pub mod compute;
 pub mod config;
 pub mod data_notes;
 pub mod executor;
+pub mod infrastructure;
 pub mod initialise;
 pub mod machine_facts;
 pub mod machine_file;

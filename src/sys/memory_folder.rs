@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
 
-use crate::clock;
+use crate::{clock, simulation};
 
 const PREFIX: &str = "raptor-secrets-";
 
@@ -40,8 +40,9 @@ pub fn create(link: &Path) -> io::Result<()> {
     let usual = ["/run", &of_user, "/dev", "/dev/shm"];
     let in_memory = of_unit.into_iter().chain(usual.map(PathBuf::from)).filter(|it| is_tmpfs(it));
     let mut places: Vec<PathBuf> = in_memory.collect();
-    if places.is_empty() {
-        places.extend(link.parent().map(Path::to_owned));
+    // A simulated machine must not share files with other runs, whose random names are the same.
+    if places.is_empty() || simulation::current().is_some() {
+        places = Vec::from_iter(link.parent().map(Path::to_owned));
     }
     let mut error = io::Error::from(io::ErrorKind::NotFound);
     for folder in places.into_iter().map(|place| place.join(&name)) {

@@ -4,7 +4,6 @@
 //! tokio, and for futures it does so once per scheduler. The functions here erase that type first, which costs
 //! an allocation per task. For the same reason, box a future before adding it to a `JoinSet`.
 
-use crate::simulation;
 use std::any::Any;
 use std::pin::Pin;
 use std::{io, thread};
@@ -12,6 +11,8 @@ use std::{io, thread};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::sleep;
+
+use crate::simulation;
 
 /// Runs `future` in the background, like [`tokio::spawn`].
 #[track_caller]
@@ -47,11 +48,11 @@ pub fn spawn_blocking<T: Send + 'static>(
 /// A thread that handles the jobs of a queue in order. Dropping it waits for the remaining jobs, so drop the
 /// queue's sender first.
 #[derive(Debug, Default)]
-pub struct Worker {
+pub struct QueueThread {
     thread: Option<thread::JoinHandle<()>>,
 }
 
-impl Worker {
+impl QueueThread {
     /// Calls `handle` for each job. `handle` may block, and may take further jobs from the queue.
     ///
     /// # Errors
@@ -81,7 +82,7 @@ impl Worker {
     }
 }
 
-impl Drop for Worker {
+impl Drop for QueueThread {
     fn drop(&mut self) {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();

@@ -1,19 +1,22 @@
 //! A real agent in a simulated process, and the connection through which other processes call its API.
 
 use std::io;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::unfold;
 use raptor_agent::start::{AgentSettings, Ending, start};
 use raptor_agent::{AgentContext, AgentFailure};
-use raptor_api::ClientError;
+use raptor_api::deploy::records;
 use raptor_api::transport::{Body, RawRequest, RawResponse, Transport};
+use raptor_api::{ApiClient, ClientError};
 use raptor_model::AppRecords;
 use raptor_sys::task::spawn;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::machine::Machine;
 use crate::process::Process;
@@ -21,7 +24,11 @@ use crate::process::Process;
 /// Like the backlog of a listening socket.
 const BACKLOG: usize = 128;
 
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+
 pub struct Agent {
+    /// In how many samples in a row the controllers' records have stayed behind the agent's own document.
+    pub lagging_samples: Arc<AtomicU32>,
     /// Empty until the agent has loaded its state.
     context: Arc<OnceLock<AgentContext>>,
     pub process: Process<Result<Ending, AgentFailure>>,
@@ -36,9 +43,14 @@ pub struct Call {
 impl Agent {
     pub fn start(machine: &Arc<Machine>) -> Self {
         let context = Arc::new(OnceLock::new());
-        let main = run(Arc::clone(machine), Arc::clone(&context));
+        let lagging_samples = Arc::default();
+        let main = run(Arc::clone(machine), Arc::clone(&context), Arc::clone(&lagging_samples));
         // The main future is polled in every round, but a task is polled only when it has work.
-        Self { context, process: Process::spawn(machine, async { spawn(main).await.unwrap() }) }
+        Self {
+            lagging_samples,
+            context,
+            process: Process::spawn(machine, async { spawn(main).await.unwrap() }),
+        }
     }
 
     pub fn is_coordinator(&self) -> bool {
@@ -54,6 +66,7 @@ impl Agent {
 async fn run(
     machine: Arc<Machine>,
     context: Arc<OnceLock<AgentContext>>,
+    lagging_samples: Arc<AtomicU32>,
 ) -> Result<Ending, AgentFailure> {
     let agent = start(machine.clone(), machine.home.clone(), AgentSettings::default()).await?;
     let api = context.get_or_init(|| agent.context.clone()).transport();
@@ -66,7 +79,27 @@ async fn run(
         }
     });
 
+    spawn(sample_lag(agent.context.clone(), lagging_samples));
     Box::pin(agent.run(true)).await.1
+}
+
+/// This runs inside the agent, so a suspension counts as one sample at most.
+async fn sample_lag(agent: AgentContext, lagging_samples: Arc<AtomicU32>) {
+    let api = ApiClient::over(agent.transport());
+    let mut published = agent.apps().records.subscribe();
+    loop {
+        sleep(SAMPLE_INTERVAL).await;
+        let Ok(document) = api.document().await else { continue };
+
+        let known = published.borrow_and_update();
+        if !known.has_changed()
+            && known.as_deref().is_some_and(|known| *known != records(&document))
+        {
+            lagging_samples.fetch_add(1, Ordering::Relaxed);
+        } else {
+            lagging_samples.store(0, Ordering::Relaxed);
+        }
+    }
 }
 
 /// Handles a call in the agent's process. As with HTTP, the handler is dropped if the caller disconnects.
@@ -107,7 +140,7 @@ impl Transport for Machine {
     async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
         let socket = "agent.sock".into();
         let path = request.path().to_owned();
-        let limit = request.timeout().unwrap_or(std::time::Duration::MAX);
+        let limit = request.timeout().unwrap_or(Duration::MAX);
 
         let (response, received) = oneshot::channel();
         let listener = self.state().listener.clone();

@@ -2,21 +2,41 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::SocketAddr;
 use std::path::Path;
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_agent::host::{Host, System};
+use async_trait::async_trait;
+use axum::body::Bytes;
+use raptor_agent::host::{
+    Answer, CopierHandler, CopierJob, CopierRequest, Gateway as _, GatewayTable, Host, System,
+};
+use raptor_api::AgentError;
+use raptor_gateway::client::GatewayClient;
+use raptor_machines::compute::{ConformanceOptions, conformance};
+use raptor_machines::config::Home;
+use raptor_model::gateway::{
+    Backend, BackendAddress, BackendState, GatewayPart, Listener, ListenerReport,
+};
 use raptor_model::service::Runtime;
 use raptor_model::{Health, ServiceSpec, TaskId, TaskPhase, TaskSpec, TaskStatus};
 use raptor_planner::services::survey::Found;
 use raptor_runtime::{NO_LEASE, ProcessRuntime, ProcessSettings, TaskRuntime};
+use raptor_snapshots::{
+    Consistency, FileKind, Privileges, SnapshotError, SnapshotRequest, SourceVolume,
+    StoreFiles as _, StoreFolder, TakenSnapshot,
+};
 use raptor_sys::lease_file::{self, uptime};
 use raptor_sys::retry::retry_until;
 use raptor_sys::simulation::run_with;
-use serde_json::json;
+use serde_json::{Value, json};
+use tokio::net::{TcpListener, TcpStream};
 
+use crate::cloud::{Cloud, FakeDriver};
 use crate::machine::Machine;
+use crate::machine::copier::{DATA_FILE, read_volume};
 use crate::network::Network;
 use crate::process::Process;
 
@@ -27,7 +47,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Runs `check` in a process of a fake machine.
 fn on_fake_machine(check: impl AsyncFnOnce(Arc<Machine>) + 'static) {
     let directory = tempfile::tempdir().unwrap();
-    let machine = Machine::new(directory.path(), 1, 0);
+    let cloud = Cloud::new(directory.path(), 0);
+    let machine = cloud.add_machine("m1".to_owned());
     let mut network = Network::new(0);
     let mut process = Process::spawn(&machine, check(Arc::clone(&machine)));
 
@@ -138,6 +159,157 @@ async fn check_paths(host: &dyn Host) {
     assert_eq!(found.unwrap(), BTreeMap::from(expected));
 }
 
+/// Serves a copier from a store on this machine.
+struct LocalStore(StoreFolder);
+
+#[async_trait]
+impl CopierHandler for LocalStore {
+    async fn answer(&mut self, request: CopierRequest, content: Bytes) -> Answer {
+        let response = match request {
+            CopierRequest::List(kind) => {
+                self.0.list(kind).map(|files| (json!(files), Bytes::new()))
+            }
+            CopierRequest::Read(kind, id) => {
+                self.0.read(kind, &id).map(|bytes| (Value::Null, bytes))
+            }
+            CopierRequest::Write(kind, id) => {
+                self.0.write(kind, &id, content).map(|()| (Value::Null, Bytes::new()))
+            }
+            _ => panic!("a stopped volume has no writers"),
+        };
+        response.map_err(|error| AgentError::NotFound(error.to_string()))
+    }
+}
+
+async fn check_copier(
+    run_copier: impl AsyncFn(CopierJob, &mut LocalStore) -> Result<Value, SnapshotError>,
+) {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    let password = || "password".to_owned();
+    let run = async |job| run_copier(job, &mut LocalStore(StoreFolder(path("store")))).await;
+    for name in ["volume", "restored", "scratch"] {
+        fs::create_dir(path(name)).unwrap();
+    }
+
+    let take = async || {
+        let request = SnapshotRequest {
+            sources: vec![SourceVolume {
+                name: "data".to_owned(),
+                folder: path("volume"),
+                size_max: None,
+            }],
+            consistency: Consistency::Stopped,
+            scratch: path("scratch"),
+            ..SnapshotRequest::default()
+        };
+        let taken =
+            run(CopierJob::Take { password: password(), request, pause_max: TIMEOUT }).await;
+        taken.map(|taken| serde_json::from_value::<TakenSnapshot>(taken).unwrap().snapshot.unwrap())
+    };
+    let unpack = async |id: &str| {
+        run(CopierJob::Unpack {
+            password: password(),
+            scratch: path("scratch"),
+            base: None,
+            snapshot: id.to_owned(),
+            volume: "data".to_owned(),
+            folder: path("restored"),
+            privileges: Privileges::Keep,
+        })
+        .await
+    };
+
+    run(CopierJob::Create { password: password(), folder: path("store") }).await.unwrap();
+    fs::write(path("volume").join(DATA_FILE), "1").unwrap();
+    let first = take().await.unwrap();
+    let same = take().await.unwrap();
+    fs::write(path("volume").join(DATA_FILE), "12").unwrap();
+    let changed = take().await.unwrap();
+
+    // Forks are found by comparing these hashes.
+    assert_eq!(first.volumes["data"].content, same.volumes["data"].content);
+    assert_ne!(first.volumes["data"].content, changed.volumes["data"].content);
+    assert_ne!(first.id, same.id);
+
+    let kept = [first.id.clone()].into();
+    run(CopierJob::Prune { password: password(), folder: path("store"), kept, has_room: true })
+        .await
+        .unwrap();
+    assert_eq!(StoreFolder(path("store")).list(FileKind::Snapshot).unwrap().len(), 1);
+    unpack(&first.id).await.unwrap();
+    assert_eq!(read_volume(&path("restored")), "1");
+
+    fs::remove_dir_all(path("volume")).unwrap();
+    assert!(take().await.is_err());
+}
+
+/// Checks that a draining task gets no new connection once `put` has returned. `receiver` connects to a port, and
+/// returns the index of the task that gets the connection.
+async fn check_gateway(
+    addresses: [SocketAddr; 2],
+    put: impl AsyncFn(Vec<Listener>) -> Vec<ListenerReport>,
+    receiver: impl AsyncFn(SocketAddr) -> usize,
+) {
+    for ready in [0, 1] {
+        let backends = [0, 1].map(|index| Backend {
+            task: backend_id(index).to_string(),
+            address: BackendAddress::Task(addresses[index]),
+            state: if index == ready { BackendState::Ready } else { BackendState::Draining },
+        });
+        let route = json!({"service": "app/web", "backends": backends});
+        let listener =
+            json!({"name": "web", "address": "127.0.0.1", "protocol": "tcp", "routes": [route]});
+
+        let reports = put(vec![serde_json::from_value(listener).unwrap()]).await;
+        assert!(matches!(&reports[..], [report] if report.name == "web" && report.error.is_none()));
+        for _ in 0..4 {
+            assert_eq!(receiver(reports[0].address.unwrap()).await, ready);
+        }
+    }
+}
+
+fn backend_id(index: usize) -> TaskId {
+    format!("app.web.{}.1", index + 1).parse().unwrap()
+}
+
+#[test]
+fn fake_gateway_keeps_the_contract() {
+    on_fake_machine(async |machine| {
+        let put = async |listeners| {
+            machine.put(&GatewayTable { listeners, ..GatewayTable::default() }).await.unwrap()
+        };
+        let receiver =
+            async |_| (0..2).find(|index| machine.routes_to(&backend_id(*index))).unwrap();
+        check_gateway([machine.address; 2], put, receiver).await;
+    });
+}
+
+#[tokio::test]
+async fn real_gateway_keeps_the_contract() {
+    let home = tempfile::tempdir().unwrap();
+    let mut command = tokio::process::Command::new(BINARY);
+    command.arg("--home").arg(home.path()).args(["agent", "gateway"]).stderr(Stdio::null());
+    let _gateway = command.kill_on_drop(true).spawn().unwrap();
+    let client = GatewayClient::new(&Home::new(home.path()).gateway_folder());
+    retry_until(TIMEOUT, POLL_INTERVAL, || async { client.status().await.ok() }).await.unwrap();
+
+    let first = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let second = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let put = async |listeners| {
+        client.put("owner", &GatewayPart { listeners, ..GatewayPart::default() }).await.unwrap()
+    };
+    let receiver = async |address| {
+        let _connection = TcpStream::connect(address).await.unwrap();
+        tokio::select! {
+            _ = first.accept() => 0,
+            _ = second.accept() => 1,
+            () = tokio::time::sleep(TIMEOUT) => panic!("no task gets the connection"),
+        }
+    };
+    check_gateway([first.local_addr().unwrap(), second.local_addr().unwrap()], put, receiver).await;
+}
+
 #[test]
 fn fake_machine_keeps_the_contracts() {
     on_fake_machine(async |machine| {
@@ -149,6 +321,21 @@ fn fake_machine_keeps_the_contracts() {
             .await;
         check_socket(&*machine).await;
         check_paths(&*machine).await;
+        check_copier(async |job, store| machine.run_copier(job, store).await).await;
+    });
+}
+
+/// The real drivers pass the same suite.
+#[test]
+fn fake_cloud_keeps_the_contract_of_drivers() {
+    on_fake_machine(async |caller| {
+        let options = ConformanceOptions {
+            create_time: Some(Duration::from_secs(1)),
+            ..ConformanceOptions::default()
+        };
+        for result in conformance::run(&FakeDriver { caller }, options, |_| {}).await {
+            assert!(result.fault.is_none(), "{result:?}");
+        }
     });
 }
 
@@ -172,4 +359,5 @@ async fn real_machine_keeps_the_contracts() {
     check_fence(&runtime, &lease, || running_fence = Some(fence.spawn().unwrap())).await;
     check_socket(&System).await;
     check_paths(&System).await;
+    check_copier(async |job, store| job.run_in_child(BINARY, store).await).await;
 }

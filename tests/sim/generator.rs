@@ -1,7 +1,8 @@
 //! Turns a seed into a random history.
 //!
-//! Each history uses only some apps, operations and faults, so that the chosen ones meet each other often
-//! (Groce et al., "Swarm Testing", 2012).
+//! A history consists of a few episodes. An episode is a shape in which races occur, filled with random commands,
+//! faults and victims. Each history uses only some apps and operations, so that those meet each other often (Groce et
+//! al., "Swarm Testing", 2012).
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom as _;
@@ -10,118 +11,264 @@ use rand::{RngExt as _, SeedableRng as _};
 use crate::history::History;
 use crate::workload::App;
 
-/// A name that appears several times is more likely.
-const OPERATIONS: &str = "deploy deploy deploy deploy-crashing scale stop start restart rollback remove move move \
-    recover drain undrain evict set-config status";
-const FAULTS: &str = "kill-agent suspend-agent suspend-agent power-cut power-cut partition partition cut-link \
-    flaky-network slow-streams slow-disk full-disk hang-engine hang-gateway kill-copiers wrong-clock \
-    restart-agent crash-tasks kill-commands";
+// A name that appears several times is more likely.
+const STATELESS_OPERATIONS: &[&str] = &[
+    "deploy deploy deploy-crashing rollback",
+    "deploy scale scale",
+    "stop start",
+    "deploy remove",
+    "deploy restart move drain undrain evict",
+    "deploy deploy-crashing scale stop start restart rollback remove move drain evict set-config set-secret status",
+];
+const DATA_OPERATIONS: &[&str] = &[
+    "move move move recover",
+    "move recover",
+    "deploy deploy-crashing deploy-crashing",
+    "deploy remove",
+    "move drain undrain evict evict force-evict",
+    "deploy deploy-crashing stop start restart rollback remove move recover drain evict set-config status",
+];
+const FLEET_OPERATIONS: &str = "resize resize spawn destroy destroy prune move set-secret status";
+
+/// The faults during which a member misses what the others do.
+const ABSENCES: &str =
+    "kill-agent suspend-agent suspend-agent power-cut partition partition partition";
+/// The faults that delay or break a step in the life of a task.
+const HICCUPS: &str = "hang-engine hang-engine hang-gateway slow-gateway slow-streams slow-disk stall-agent kill-agent restart-agent";
+const OTHER_FAULTS: &str =
+    "cut-link flaky-network full-disk kill-copiers wrong-clock crash-tasks kill-commands";
+const FLEET_FAULTS: &str = "flaky-cloud flaky-cloud power-cut power-cut kill-commands";
 
 struct Generator {
     rng: Xoshiro256PlusPlus,
     history: History,
-    has_lasting_fault: bool,
+    /// The app of the current episode.
+    app: App,
+    stateless_operations: &'static str,
+    data_operations: &'static str,
+    /// Whether a rule keeps the size of the cluster.
+    has_rule: bool,
+    /// If every fault healed, a cluster that merely waits for that would pass.
+    lasting_faults_left: u8,
 }
 
 pub fn generate(seed: u64) -> History {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-    let members = [3, 3, 3, 4, 5][rng.random_range(0..5)];
-    let app_count = [1, 1, 2][rng.random_range(0..3)];
-    let apps = App::ALL.sample(&mut rng, app_count).copied().collect();
-    let history = History { seed, members, apps, steps: Vec::new() };
+    let has_rule = rng.random_ratio(1, 5);
+    let members =
+        if has_rule { rng.random_range(1..=2) } else { [3, 3, 3, 4, 5][rng.random_range(0..5)] };
+    let app_count = if rng.random_ratio(1, 5) { 2 } else { 1 };
+    let weighted =
+        [App::Web, App::Web, App::Shop, App::Tool, App::Db, App::Db, App::Db, App::Queue];
+    let mut apps: Vec<App> = weighted.sample(&mut rng, app_count).copied().collect();
+    apps.dedup();
 
-    let mut generator = Generator { rng, history, has_lasting_fault: false };
-    let operations = generator.subset(OPERATIONS, 6);
-    let faults = generator.subset(FAULTS, 4);
-    for _ in 0..generator.rng.random_range(12..28) {
-        let step = if generator.rng.random_ratio(1, 2) {
-            generator.operation(&operations)
-        } else {
-            generator.fault(&faults)
-        };
-
-        // Short waits put the next step into the middle of a write or an order.
-        let wait_ms_max = generator.choose(&[400, 1000, 4000, 20_000]);
-        let wait = format!("wait {}ms", generator.rng.random_range(0..wait_ms_max));
-        generator.history.steps.extend([step, wait]);
+    let mut generator = Generator {
+        app: apps[0],
+        stateless_operations: STATELESS_OPERATIONS.choose(&mut rng).unwrap(),
+        data_operations: DATA_OPERATIONS.choose(&mut rng).unwrap(),
+        has_rule,
+        lasting_faults_left: if has_rule { 2 } else { 1 },
+        history: History { seed, members, apps, steps: Vec::new() },
+        rng,
+    };
+    generator.prepare();
+    for _ in 0..generator.rng.random_range(3..=5) {
+        generator.episode();
     }
     generator.history
 }
 
 impl Generator {
-    fn choose<T: Copy>(&mut self, options: &[T]) -> T {
-        *options.choose(&mut self.rng).unwrap()
-    }
-
-    fn subset(&mut self, names: &'static str, count: usize) -> Vec<&'static str> {
-        let names: Vec<&str> = names.split_whitespace().collect();
-        names.sample(&mut self.rng, count).copied().collect()
-    }
-
-    fn app(&mut self) -> App {
-        *self.history.apps.choose(&mut self.rng).unwrap()
-    }
-
-    fn member(&mut self) -> String {
-        format!("m{}", self.rng.random_range(1..=self.history.members))
-    }
-
-    /// Half of the victims are the coordinator or the host of an app.
-    fn victim(&mut self) -> String {
-        match self.rng.random_range(0..4) {
-            0 => "coordinator".to_owned(),
-            1 => format!("host-of-{}", self.app().name()),
-            _ => self.member(),
+    fn prepare(&mut self) {
+        if self.has_rule {
+            let size = self.rng.random_range(3..=4);
+            self.push(format!("on m1 resize {size}"));
+            self.push(format!("await members {size}"));
+        } else if self.rng.random_ratio(1, 5) {
+            // These two members need a relay.
+            self.lasting_faults_left = 0;
+            self.push("cut-link m1 to m2 for ever");
+            self.push("cut-link m2 to m1 for ever");
+            self.push("wait 15s");
         }
     }
 
-    fn operation(&mut self, names: &[&str]) -> String {
-        let app = self.app();
-        let number = self.history.steps.len() / 2 + 1;
-        let name = match self.choose(names) {
-            "scale" | "recover" if app.has_volume() => "recover",
-            "recover" => "scale",
-            name => name,
-        };
-
-        let arguments = match name {
-            "deploy" | "deploy-crashing" => format!("{} v{number}", app.name()),
-            "scale" => format!("{} {}", app.name(), self.rng.random_range(1..=4)),
-            "move" => format!("{} {}", app.name(), self.member()),
-            "drain" | "undrain" | "evict" => self.victim(),
-            "set-config" => format!("key{number}"),
-            "status" => String::new(),
-            _ => app.name().to_owned(),
-        };
-        // The member after the last victim is usually up, and is on the other side of a partition.
-        let operator = if self.rng.random() { self.member() } else { "after-victim".to_owned() };
-        format!("on {operator} {name} {arguments}").trim_end().to_owned()
+    fn episode(&mut self) {
+        self.app = *self.history.apps.choose(&mut self.rng).unwrap();
+        match self.rng.random_range(0..8) {
+            0..2 => self.turmoil(),
+            2..4 => self.disturbed_command(),
+            4..7 => self.absence(),
+            _ => self.loss(),
+        }
     }
 
-    fn fault(&mut self, names: &[&str]) -> String {
-        let name = self.choose(names);
-        let victim = self.victim();
-        let duration_ms_max = self.choose(&[5000, 15_000, 40_000, 120_000]);
-        let mut duration = format!("{}ms", self.rng.random_range(100..duration_ms_max));
+    /// Commands and faults overlap freely.
+    fn turmoil(&mut self) {
+        for _ in 0..self.rng.random_range(4..10) {
+            if self.rng.random() {
+                self.operation("any after-victim");
+            } else {
+                let group = self.choose(&[
+                    ABSENCES,
+                    HICCUPS,
+                    OTHER_FAULTS,
+                    if self.has_rule { FLEET_FAULTS } else { OTHER_FAULTS },
+                ]);
+                let seconds_max = self.choose(&[5, 15, 40, 120]);
+                self.fault(group, "any any coordinator host standby", seconds_max);
+            }
+            self.pause();
+        }
+    }
 
-        // If every fault healed, a cluster that merely waits for that would pass.
-        if matches!(name, "power-cut" | "cut-link")
-            && !self.has_lasting_fault
-            && self.rng.random_ratio(1, 3)
-        {
-            self.has_lasting_fault = true;
+    /// A fault hits a command at the moment when one of its tasks changes.
+    fn disturbed_command(&mut self) {
+        for _ in 0..2 {
+            if self.rng.random() {
+                self.fault(HICCUPS, "host coordinator", 20);
+            }
+            self.operation("any after-coordinator");
+            let event = self.word("created ready ready stopping");
+            self.push(format!("wait-for {event}"));
+            self.wait(200);
+            self.fault(HICCUPS, "there there host coordinator", 20);
+            self.push("await-commands");
+            self.push("heal");
+        }
+    }
+
+    /// A member is away while commands complete, and returns with an outdated document.
+    fn absence(&mut self) {
+        let name = self.word(ABSENCES);
+        let victim = self.machine("coordinator coordinator host standby standby any");
+        self.push(format!("{name} {victim} for 2m"));
+        self.wait(10_000);
+
+        if name == "partition" && self.rng.random_ratio(2, 3) {
+            self.operation("victim");
+            self.push("await-commands");
+        }
+        for _ in 0..self.rng.random_range(1..=2) {
+            self.operation("after-victim");
+            self.push("await-commands");
+        }
+
+        self.wait(12_000);
+        self.push("heal");
+        if self.rng.random() {
+            // The member then hears from the others before it has stored their writes.
+            self.push("slow-disk victim for 10s");
+        }
+        self.wait(12_000);
+    }
+
+    /// A machine is lost just after some commands, before the cluster has come to rest.
+    fn loss(&mut self) {
+        for _ in 0..self.rng.random_range(1..=3) {
+            self.pause();
+            self.operation("any");
+            self.push("await-commands");
+        }
+
+        self.fault("power-cut power-cut kill-agent partition", "host", 120);
+        self.push("wait 8s");
+        if self.app.has_volume() {
+            self.push(format!("on after-victim recover {}", self.app.name()));
+            self.push("await-commands");
+        }
+    }
+
+    /// Starts a command on one of `operators`.
+    fn operation(&mut self, operators: &'static str) {
+        if self.app.has_volume() && self.rng.random_ratio(1, 5) {
+            let step = self.word("pause-writes resume-writes");
+            self.push(step);
+        }
+
+        let names = if self.has_rule && self.rng.random_ratio(3, 4) {
+            FLEET_OPERATIONS
+        } else if self.app.has_volume() {
+            self.data_operations
+        } else {
+            self.stateless_operations
+        };
+        let name = self.word(names);
+        let app = self.app.name();
+        let number = self.history.steps.len() + 1;
+
+        let arguments = match name {
+            "deploy" | "deploy-crashing" => format!("{app} v{number}"),
+            "scale" => format!("{app} {}", self.rng.random_range(1..=4)),
+            "move" => format!("{app} {}", self.machine("any after-host former-host")),
+            "drain" | "undrain" | "evict" | "force-evict" => self.machine("any victim host host"),
+            "destroy" => self.machine("any any host"),
+            "resize" => self.rng.random_range(2..=5).to_string(),
+            "set-config" | "set-secret" => format!("key{number}"),
+            "status" | "spawn" | "prune" => String::new(),
+            _ => app.to_owned(),
+        };
+        let operator = self.machine(operators);
+        self.push(format!("on {operator} {name} {arguments}").trim_end());
+    }
+
+    fn fault(&mut self, names: &'static str, victims: &'static str, seconds_max: u64) {
+        let name = self.word(names);
+        let victim = self.machine(victims);
+        let mut duration = format!("{}ms", self.rng.random_range(100..seconds_max * 1000));
+
+        // A cluster with a rule may shrink until no member can relay around a cut link.
+        let may_last = name == "power-cut" || (name == "cut-link" && !self.has_rule);
+        if may_last && self.lasting_faults_left > 0 && self.rng.random_ratio(1, 3) {
+            self.lasting_faults_left -= 1;
             "ever".clone_into(&mut duration);
         }
 
-        match name {
+        let step = match name {
             "kill-commands" => name.to_owned(),
             "restart-agent" | "crash-tasks" => format!("{name} {victim}"),
-            "cut-link" => format!("{name} {victim} to {} for {duration}", self.member()),
+            "cut-link" => format!("{name} {victim} to {} for {duration}", self.machine("any")),
             "wrong-clock" => {
                 let seconds = self.choose(&[-86_400, -3600, -30, 30, 3600]);
                 format!("{name} {victim} by {seconds} for {duration}")
             }
             _ => format!("{name} {victim} for {duration}"),
+        };
+        self.push(step);
+    }
+
+    /// Returns the word of a history for one of `roles`.
+    fn machine(&mut self, roles: &'static str) -> String {
+        match self.word(roles) {
+            "any" => format!("member-{}", self.rng.random_range(0..60)),
+            role if role.ends_with("host") || role == "standby" => {
+                format!("{role}-of-{}", self.app.name())
+            }
+            role => role.to_owned(),
         }
+    }
+
+    /// Short pauses put the next step into the middle of a write or an order.
+    fn pause(&mut self) {
+        let millis_max = self.choose(&[400, 1000, 4000, 20_000]);
+        self.wait(millis_max);
+    }
+
+    fn wait(&mut self, millis_max: u64) {
+        let millis = self.rng.random_range(0..millis_max);
+        self.push(format!("wait {millis}ms"));
+    }
+
+    fn push(&mut self, step: impl Into<String>) {
+        self.history.steps.push(step.into());
+    }
+
+    fn word(&mut self, words: &'static str) -> &'static str {
+        self.choose(&words.split_whitespace().collect::<Vec<_>>())
+    }
+
+    fn choose<T: Copy>(&mut self, options: &[T]) -> T {
+        *options.choose(&mut self.rng).unwrap()
     }
 }

@@ -5,6 +5,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use crate::machine::engine::TaskEventKind;
 use crate::workload::{App, Operation};
 
 /// The duration of a fault that stays.
@@ -56,8 +57,21 @@ pub enum Step {
     Wait(Duration),
     /// Waits until all commands have exited.
     AwaitCommands,
-    /// Like [`Self::AwaitCommands`], and the last command must have succeeded.
-    ExpectSuccess,
+    /// Waits for the next such event of any task, but not for long.
+    WaitFor(TaskEventKind),
+    /// Waits until all commands have exited. The condition must hold then.
+    Expect(String),
+    /// Waits until the condition holds.
+    Await(String),
+    /// Gives a machine a name that stays when its role changes.
+    Let {
+        alias: String,
+        machine: usize,
+    },
+    /// Ends the faults, except those that stay for ever.
+    Heal,
+    /// Switches the clients of the apps with volumes on or off.
+    SetWriting(bool),
     Run {
         machine: usize,
         operation: Operation,
@@ -80,9 +94,15 @@ pub enum Step {
 /// Something that is wrong with one machine for a while.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
+    /// Marks the time after a [`Step::RestartAgent`].
+    RestartAgent,
     KillAgent,
     SuspendAgent,
+    /// The agent is suspended in the middle of a computation. This cannot be healed early.
+    StallAgent,
     PowerCut,
+    /// The cloud has destroyed the machine. A history cannot inject this.
+    Destroyed,
     /// The machines with this fault reach each other, but not the rest.
     Partition,
     /// Datagrams to this machine are lost. The other direction works.
@@ -95,12 +115,31 @@ pub enum Fault {
     FullDisk,
     HangEngine,
     HangGateway,
+    SlowGateway,
     KillCopiers,
+    /// The machine's calls to the cloud are slow, and fail before or after their effect.
+    FlakyCloud,
     /// The wall clock is wrong by this many seconds.
     WrongClock(i64),
 }
 
 impl Fault {
+    pub fn stops_machine(self) -> bool {
+        matches!(self, Self::PowerCut | Self::Destroyed)
+    }
+
+    /// Whether the fault can keep a write from reaching other members.
+    pub fn may_delay_writes(self) -> bool {
+        !matches!(
+            self,
+            Self::HangEngine
+                | Self::HangGateway
+                | Self::SlowGateway
+                | Self::KillCopiers
+                | Self::FlakyCloud
+        )
+    }
+
     /// Whether the fault can make running agents take each other for dead.
     pub fn may_split_cluster(self) -> bool {
         matches!(
@@ -117,7 +156,17 @@ impl Step {
         match words[..] {
             ["wait", duration] => Self::Wait(parse_duration(duration)),
             ["await-commands"] => Self::AwaitCommands,
-            ["expect-success"] => Self::ExpectSuccess,
+            ["wait-for", "created"] => Self::WaitFor(TaskEventKind::Created),
+            ["wait-for", "ready"] => Self::WaitFor(TaskEventKind::Ready),
+            ["wait-for", "stopping"] => Self::WaitFor(TaskEventKind::Stopping),
+            ["expect", ref condition @ ..] => Self::Expect(condition.join(" ")),
+            ["await", ref condition @ ..] => Self::Await(condition.join(" ")),
+            ["let", alias, "=", machine] => {
+                Self::Let { alias: alias.to_owned(), machine: find(machine) }
+            }
+            ["heal"] => Self::Heal,
+            ["pause-writes"] => Self::SetWriting(false),
+            ["resume-writes"] => Self::SetWriting(true),
             ["kill-commands"] => Self::KillCommands,
             ["on", machine, ref operation @ ..] => {
                 Self::Run { machine: find(machine), operation: Operation::parse(operation, find) }
@@ -128,6 +177,7 @@ impl Step {
                 let fault = match (name, arguments) {
                     ("kill-agent", []) => Fault::KillAgent,
                     ("suspend-agent", []) => Fault::SuspendAgent,
+                    ("stall-agent", []) => Fault::StallAgent,
                     ("power-cut", []) => Fault::PowerCut,
                     ("partition", []) => Fault::Partition,
                     ("cut-link", ["to", receiver]) => Fault::CutLinkTo(find(receiver)),
@@ -137,6 +187,8 @@ impl Step {
                     ("full-disk", []) => Fault::FullDisk,
                     ("hang-engine", []) => Fault::HangEngine,
                     ("hang-gateway", []) => Fault::HangGateway,
+                    ("slow-gateway", []) => Fault::SlowGateway,
+                    ("flaky-cloud", []) => Fault::FlakyCloud,
                     ("kill-copiers", []) => Fault::KillCopiers,
                     ("wrong-clock", ["by", seconds]) => Fault::WrongClock(seconds.parse().unwrap()),
                     _ => panic!("unknown fault: {line}"),

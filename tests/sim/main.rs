@@ -10,6 +10,7 @@
 )]
 
 mod agent;
+mod cloud;
 mod contracts;
 mod generator;
 mod history;
@@ -18,6 +19,7 @@ mod machine;
 mod network;
 mod process;
 mod run;
+mod selectors;
 mod timeline;
 mod workload;
 mod world;

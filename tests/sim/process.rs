@@ -72,6 +72,10 @@ impl<T> Process<T> {
 
         run_with(self.machine.clone(), || {
             runtime.block_on(async {
+                if Instant::now() > deadline + round {
+                    return None;
+                }
+
                 let missed = (deadline - Instant::now()).saturating_sub(2 * round);
                 if !missed.is_zero() {
                     advance(missed).await;

@@ -1,12 +1,17 @@
 //! The apps of the simulation, and what operators do with them.
 
-use raptor_model::TaskSpec;
+use raptor_model::{ServiceSpec, TaskSpec};
 use serde_json::{Value, json};
+
+use crate::cloud::COMPUTE_TYPE;
 
 /// The service that every app has.
 pub const SERVER: &str = "main";
 /// The job of [`App::Shop`].
 pub const JOB: &str = "migrate";
+/// The secret that operators set, and the member that must not read it.
+pub const SECRET: &str = "token";
+pub const OUTSIDER: &str = "m2";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum App {
@@ -14,6 +19,8 @@ pub enum App {
     Web,
     /// A server that waits for a migration.
     Shop,
+    /// A server that may only run on `m1`.
+    Tool,
     /// A server with a volume, which only an operator recovers.
     Db,
     /// A server with a volume that fails over.
@@ -21,7 +28,7 @@ pub enum App {
 }
 
 impl App {
-    pub const ALL: [Self; 4] = [Self::Web, Self::Shop, Self::Db, Self::Queue];
+    pub const ALL: [Self; 5] = [Self::Web, Self::Shop, Self::Tool, Self::Db, Self::Queue];
 
     pub fn parse(name: &str) -> Self {
         Self::ALL
@@ -38,6 +45,7 @@ impl App {
         match self {
             Self::Web => "web",
             Self::Shop => "shop",
+            Self::Tool => "tool",
             Self::Db => "db",
             Self::Queue => "queue",
         }
@@ -72,6 +80,9 @@ impl App {
             file["services"][JOB] = service(&["sleep", "8"]);
             server["depends_on"][JOB]["condition"] = json!("service_completed_successfully");
         }
+        if self == Self::Tool {
+            server["x-machines"] = json!(["m1"]);
+        }
         if self.has_volume() {
             let failover = if self == Self::Queue { "20s" } else { "manual" };
             file["volumes"]["data"]["x-raptor"] = json!({"every": "10s", "failover": failover});
@@ -84,7 +95,30 @@ impl App {
 }
 
 pub fn version_of(task: &TaskSpec) -> &str {
-    &task.environment["VERSION"]
+    task.environment.get("VERSION").map_or("", String::as_str)
+}
+
+pub fn crashes(service: &ServiceSpec) -> bool {
+    service.command.iter().flatten().eq(["false"])
+}
+
+/// Applies a JSON merge patch (RFC 7396).
+pub fn merge(target: &mut Value, patch: &Value) {
+    let Value::Object(fields) = patch else { return target.clone_from(patch) };
+    for (key, value) in fields {
+        match target.as_object_mut() {
+            Some(target) if value.is_null() => drop(target.remove(key)),
+            _ => merge(&mut target[key], value),
+        }
+    }
+}
+
+/// The ways to take a member out of the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Removal {
+    Evict,
+    ForceEvict,
+    Destroy,
 }
 
 /// A command of raptor. Machines are identified by their index.
@@ -95,6 +129,8 @@ pub enum Operation {
         app: App,
         version: String,
         crashes: bool,
+        /// Changes the Compose file: see [`merge`].
+        patch: Option<Value>,
     },
     Scale {
         app: App,
@@ -112,11 +148,20 @@ pub enum Operation {
     Recover(App),
     Drain(usize),
     Undrain(usize),
-    Evict(usize),
+    Evict(usize, Removal),
+    /// Sets the number of members that a rule keeps.
+    Resize(usize),
+    Spawn,
+    Prune,
+    SetSecret {
+        value: String,
+    },
     SetConfig {
         key: String,
     },
     Status,
+    /// Any other arguments that change nothing.
+    Query(String),
     /// Any other arguments. The invariants expect nothing of such a command.
     Other(String),
 }
@@ -124,10 +169,12 @@ pub enum Operation {
 impl Operation {
     pub fn parse(words: &[&str], find: &dyn Fn(&str) -> usize) -> Self {
         match *words {
-            [verb @ ("deploy" | "deploy-crashing"), app, version] => Self::Deploy {
+            [verb @ ("deploy" | "deploy-crashing"), app, version, ref patch @ ..] => Self::Deploy {
                 app: App::parse(app),
                 version: version.to_owned(),
                 crashes: verb != "deploy",
+                patch: (!patch.is_empty())
+                    .then(|| patch.join(" ").parse().expect("the patch must be JSON")),
             },
             ["scale", app, count] => {
                 Self::Scale { app: App::parse(app), replicas: count.parse().unwrap() }
@@ -141,18 +188,25 @@ impl Operation {
             ["recover", app] => Self::Recover(App::parse(app)),
             ["drain", machine] => Self::Drain(find(machine)),
             ["undrain", machine] => Self::Undrain(find(machine)),
-            ["evict", machine] => Self::Evict(find(machine)),
+            ["evict", machine] => Self::Evict(find(machine), Removal::Evict),
+            ["force-evict", machine] => Self::Evict(find(machine), Removal::ForceEvict),
+            ["destroy", machine] => Self::Evict(find(machine), Removal::Destroy),
+            ["resize", count] => Self::Resize(count.parse().unwrap()),
+            ["spawn"] => Self::Spawn,
+            ["prune"] => Self::Prune,
+            ["set-secret", value] => Self::SetSecret { value: value.to_owned() },
             ["set-config", key] => Self::SetConfig { key: key.to_owned() },
             ["status"] => Self::Status,
+            ["query", ref arguments @ ..] => Self::Query(arguments.join(" ")),
             ["raptor", ref arguments @ ..] => Self::Other(arguments.join(" ")),
             _ => panic!("unknown operation: {}", words.join(" ")),
         }
     }
 
-    /// Returns the arguments of `raptor`. A deploy also needs its file.
+    /// Returns the arguments of `raptor`, with machines in braces. A deploy also needs its file.
     pub fn arguments(&self) -> String {
         let server = |app: &App| format!("{}/{SERVER}", app.name());
-        let member = |index: &usize| format!("m{}", index + 1);
+        let member = |index: &usize| format!("{{m{}}}", index + 1);
         match self {
             Self::Deploy { app, .. } => format!("deploy --app {}", app.name()),
             Self::Scale { app, replicas } => format!("service scale {}={replicas}", server(app)),
@@ -167,10 +221,18 @@ impl Operation {
             Self::Recover(app) => format!("volume recover {}", app.volume()),
             Self::Drain(machine) => format!("drain {}", member(machine)),
             Self::Undrain(machine) => format!("drain {} --undo", member(machine)),
-            Self::Evict(machine) => format!("evict {}", member(machine)),
+            Self::Evict(machine, Removal::Evict) => format!("evict {}", member(machine)),
+            Self::Evict(machine, Removal::ForceEvict) => {
+                format!("evict --force {}", member(machine))
+            }
+            Self::Evict(machine, Removal::Destroy) => format!("destroy {}", member(machine)),
+            Self::Resize(count) => format!("scale {count} --compute-type {COMPUTE_TYPE}"),
+            Self::Spawn => format!("spawn --compute-type {COMPUTE_TYPE}"),
+            Self::Prune => "prune".to_owned(),
+            Self::SetSecret { .. } => format!("secret set {SECRET} --select name!={OUTSIDER}"),
             Self::SetConfig { key } => format!("config set user.{key} true"),
             Self::Status => "status -o json".to_owned(),
-            Self::Other(arguments) => arguments.clone(),
+            Self::Query(arguments) | Self::Other(arguments) => arguments.clone(),
         }
     }
 
@@ -193,6 +255,9 @@ impl Operation {
     /// Whether the command may start or stop tasks of `app`.
     pub fn affects(&self, app: App) -> bool {
         self.app() == Some(app)
-            || matches!(self, Self::Drain(_) | Self::Undrain(_) | Self::Evict(_) | Self::Other(_))
+            || matches!(
+                self,
+                Self::Drain(_) | Self::Undrain(_) | Self::Evict(..) | Self::Prune | Self::Other(_)
+            )
     }
 }

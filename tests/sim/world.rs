@@ -1,7 +1,7 @@
 //! The cluster and its scheduler. Time passes in rounds. In each round, the network delivers its datagrams, every
 //! process runs once, and the invariants are checked.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -10,28 +10,33 @@ use std::time::Duration;
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
-use raptor::cli::embedded::{self, Output};
+use raptor::cli::embedded::{self, Environment, Output};
 use raptor_agent::AgentFailure;
 use raptor_agent::host::HostEvent;
 use raptor_api::{AdmitRequest, ApiClient};
-use raptor_machines::initialise::{adopt, initialise};
+use raptor_machines::initialise::{adopt, initialise, load};
 use raptor_machines::machine_file::{InitRequest, MachineDescription, NewCluster};
 use raptor_model::{NodeId, Role, TaskSpec};
 use raptor_sys::simulation::run_with;
 
 use crate::agent::Agent;
+use crate::cloud::Cloud;
 use crate::history::{FOREVER, Fault, History, Step};
-use crate::invariants::{Checker, Invariant, Verdict};
-use crate::machine::Machine;
+use crate::invariants::{Checker, Invariant, Verdict, check_condition};
+use crate::machine::engine::TaskEventKind;
+use crate::machine::{Machine, Stage, Stall};
 use crate::network::Network;
 use crate::process::Process;
 use crate::timeline::Timeline;
-use crate::workload::{App, Operation, SERVER};
+use crate::workload::{App, Operation, SERVER, merge};
 
 /// How long the init system waits before it starts an agent again.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// An operator gives up on a command after this time.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
+/// The limits of the steps `wait-for` and `await`.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(4);
+const CONDITION_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub struct World {
     pub now: Duration,
@@ -47,12 +52,20 @@ pub struct World {
     pub network: Network,
     pub timeline: Timeline,
     directory: PathBuf,
+    /// The names that `let` steps have given to machines.
+    pub aliases: BTreeMap<String, usize>,
+    /// The machine of the event that the last `wait-for` step has seen.
+    pub last_event_on: Option<usize>,
+    pub cloud: Arc<Cloud>,
 }
 
+#[derive(Default)]
 pub struct Member {
-    pub id: NodeId,
+    /// `None` until raptor is installed.
+    pub id: Option<NodeId>,
     pub agent: Option<Agent>,
     restarts_at: Duration,
+    stall: Option<Stall>,
     /// Whether the agent has learned of its eviction, and has exited for good.
     pub has_retired: bool,
 }
@@ -107,23 +120,26 @@ impl World {
             network: Network::new(rng.random()),
             timeline,
             directory: directory.to_owned(),
+            aliases: BTreeMap::new(),
+            last_event_on: None,
+            cloud: Cloud::new(directory, rng.random()),
         };
 
         for number in 1..=history.members {
-            world.add_member(Machine::new(directory, number, rng.random()))?;
+            world.add_member(&world.cloud.add_machine(format!("m{number}")))?;
         }
         world.wait(Duration::from_secs(2))?;
 
         for app in &history.apps {
             world.perform(&format!("on m1 deploy {} v0", app.name()))?;
-            world.perform("expect-success")?;
+            world.perform("expect success")?;
         }
         // The volumes get their first copies and leases meanwhile.
         world.wait(Duration::from_secs(8))?;
         Ok(world)
     }
 
-    fn add_member(&mut self, machine: Arc<Machine>) -> Verdict {
+    fn add_member(&mut self, machine: &Arc<Machine>) -> Verdict {
         let is_founder = self.machines.is_empty();
         let request = InitRequest {
             description: MachineDescription {
@@ -157,10 +173,7 @@ impl World {
             run_with(machine.clone(), || adopt(&machine.home, &bootstrap, false)).unwrap();
         }
 
-        // Commands use the agent of their home if this file exists.
-        fs::write(machine.home.socket_file(), "").unwrap();
-        self.machines.push(machine);
-        self.members.push(Member { id, agent: None, restarts_at: self.now, has_retired: false });
+        machine.install();
         self.wait(Duration::from_millis(200))
     }
 
@@ -169,47 +182,91 @@ impl World {
         match Step::parse(line, &|word| self.find(word)) {
             Step::Wait(duration) => self.wait(duration)?,
             Step::AwaitCommands => self.await_commands()?,
-            Step::ExpectSuccess => {
+            Step::WaitFor(kind) => self.wait_for(kind)?,
+            Step::Expect(condition) => {
                 self.await_commands()?;
-                if !self.commands.last().is_some_and(Command::has_succeeded) {
-                    return Invariant::Expectation.violated("the last command has failed");
-                }
+                self.await_condition(&condition, Duration::ZERO)?;
             }
+            Step::Await(condition) => self.await_condition(&condition, CONDITION_TIMEOUT)?,
+            Step::Let { alias, machine } => drop(self.aliases.insert(alias, machine)),
+            Step::Heal => self.heal(),
+            Step::SetWriting(is_writing) => self.checker.writes.is_paused = !is_writing,
             Step::Run { machine, operation } => self.start_command(machine, operation),
             Step::KillCommands => self.kill_commands(|_| true),
-            Step::Inject { machine, fault, duration } => {
-                self.faults.push(InjectedFault {
-                    machine,
-                    fault,
-                    time: self.now..self.now + duration,
-                });
-                self.apply_faults(machine);
-            }
+            Step::Inject { machine, fault, duration } => self.inject(machine, fault, duration),
             Step::RestartAgent { machine } => {
-                self.timeline.record(Some(machine), "fault: the agent gets SIGTERM");
                 self.machines[machine].notify(HostEvent::Terminate);
+                self.inject(machine, Fault::RestartAgent, 3 * RESTART_DELAY);
             }
             Step::CrashTasks { machine } => self.machines[machine].engine().kill_if(|_| true),
         }
         Ok(())
     }
 
-    /// Finds the machine that a word of a history means. If no machine has the role, it is the first machine.
-    pub fn find(&self, word: &str) -> usize {
-        if let Some(word) = word.strip_prefix("after-") {
-            return (self.find(word) + 1) % self.machines.len();
+    fn inject(&mut self, machine: usize, fault: Fault, duration: Duration) {
+        let end = self.now + duration;
+        if fault == Fault::StallAgent {
+            self.members[machine].stall =
+                Some(Stall { readings_left: self.machines[machine].random(0..30), until: end });
         }
-        if let Some(app) = word.strip_prefix("host-of-") {
-            return self.servers(App::parse(app)).first().map_or(0, |server| server.machine);
+        self.faults.push(InjectedFault { machine, fault, time: self.now..end });
+        self.apply_faults(machine);
+    }
+
+    fn wait_for(&mut self, kind: TaskEventKind) -> Verdict {
+        let deadline = self.now + EVENT_TIMEOUT;
+        self.last_event_on = None;
+        while self.now < deadline && self.last_event_on.is_none() {
+            self.run_round()?;
+            let mut events =
+                App::ALL.into_iter().flat_map(|app| self.checker.tasks.events_since(self.now, app));
+            self.last_event_on =
+                events.find(|logged| logged.event.kind == kind).map(|logged| logged.machine);
         }
-        match word {
-            "coordinator" => self.coordinators().first().copied().unwrap_or(0),
-            "victim" => self.faults.last().map_or(0, |injected| injected.machine),
-            _ => {
-                let found = self.machines.iter().position(|machine| machine.name == word);
-                found.unwrap_or_else(|| panic!("unknown machine: {word}"))
+        Ok(())
+    }
+
+    fn await_condition(&mut self, condition: &str, timeout: Duration) -> Verdict {
+        let deadline = self.now + timeout;
+        while let Err(found) = check_condition(self, condition) {
+            if self.now >= deadline {
+                return Invariant::Expectation
+                    .violated(format!("expected {condition}, but found {found}"));
             }
+            self.run_round()?;
         }
+        Ok(())
+    }
+
+    pub fn id(&self, machine: usize) -> NodeId {
+        self.members[machine].id.expect("raptor is not installed there")
+    }
+
+    /// The machines that have power, and whose agent takes itself for a member.
+    pub fn survivors(&self) -> Vec<usize> {
+        let survives = |index: &usize| {
+            let member = &self.members[*index];
+            member.id.is_some() && !member.has_retired && !self.machines[*index].is_off()
+        };
+        (0..self.members.len()).filter(survives).collect()
+    }
+
+    /// Whether a history has changed the usual Compose file of `app`.
+    pub fn has_patched(&self, app: App) -> bool {
+        self.commands.iter().any(|command| matches!(command.operation, Operation::Deploy { app: deployed, patch: Some(_), .. } if deployed == app))
+    }
+
+    pub fn has_rule(&self) -> bool {
+        self.commands.iter().any(|command| matches!(command.operation, Operation::Resize(_)))
+    }
+
+    /// Whether a command or a rule may have evicted the member of `machine`.
+    pub fn may_be_evicted(&self, machine: usize) -> bool {
+        self.commands.iter().any(|command| match command.operation {
+            Operation::Evict(target, _) => target == machine,
+            Operation::Resize(_) | Operation::Prune | Operation::Other(_) => true,
+            _ => false,
+        })
     }
 
     pub fn coordinators(&self) -> Vec<usize> {
@@ -247,9 +304,10 @@ impl World {
     pub fn heal(&mut self) {
         // After an eviction, no third member may be left to relay around a cut link.
         let may_lack_relay =
-            self.commands.iter().any(|command| matches!(command.operation, Operation::Evict(_)));
+            self.commands.iter().any(|command| matches!(command.operation, Operation::Evict(..)));
         for injected in &mut self.faults {
-            if injected.time.end < FOREVER
+            if (injected.time.end < FOREVER
+                && !matches!(injected.fault, Fault::StallAgent | Fault::RestartAgent))
                 || (may_lack_relay && matches!(injected.fault, Fault::CutLinkTo(_)))
             {
                 injected.time.end = injected.time.end.min(self.now);
@@ -259,24 +317,34 @@ impl World {
 
     pub fn start_command(&mut self, index: usize, operation: Operation) {
         let machine = &self.machines[index];
-        if machine.has(Fault::PowerCut) {
+        if machine.is_off() {
             return;
         }
 
-        let mut line = format!("raptor {} --yes", operation.arguments());
+        let mut line = format!("raptor {} --yes", self.with_names(&operation.arguments()));
         let mut words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         words.push(format!("--home={}", machine.home.root().display()));
-        if let Operation::Deploy { app, version, crashes } = &operation {
+        if let Operation::Deploy { app, version, crashes, patch } = &operation {
             let project = self.directory.join(app.name());
             let file = project.join(format!("{version}.yaml"));
             fs::create_dir_all(project).unwrap();
-            fs::write(&file, app.compose_file(version, *crashes).to_string()).unwrap();
+            let mut content = app.compose_file(version, *crashes);
+            if let Some(patch) = patch {
+                merge(&mut content, patch);
+            }
+            fs::write(&file, content.to_string()).unwrap();
             words.push(format!("--file={}", file.display()));
             line = format!("{line} --file={version}.yaml");
         }
 
         self.timeline.record(Some(index), format!("$ {line}"));
-        let process = Some(Process::spawn(machine, embedded::run(words, machine.clone())));
+        let input = if let Operation::SetSecret { value } = &operation { value } else { "text" };
+        let environment = Environment {
+            agent: machine.clone(),
+            infrastructure: machine.clone(),
+            input: input.to_owned(),
+        };
+        let process = Some(Process::spawn(machine, embedded::run(words, environment)));
         self.commands.push(Command {
             machine: index,
             operation,
@@ -335,6 +403,7 @@ impl World {
         let previous = self.now;
         self.now += self.round;
         self.timeline.set_time(self.now);
+        self.follow_cloud();
         self.network.transfer(self.now, &self.machines);
 
         let has_fault_ended =
@@ -356,6 +425,26 @@ impl World {
         verdict
     }
 
+    /// Notices the machines that were created, installed or destroyed in the last round.
+    fn follow_cloud(&mut self) {
+        while let Some(machine) = self.cloud.machine(self.machines.len()) {
+            self.timeline
+                .record(Some(self.machines.len()), format!("is created as {}", machine.name));
+            self.machines.push(machine);
+            self.members.push(Member::default());
+        }
+
+        for index in 0..self.machines.len() {
+            let machine = &self.machines[index];
+            let stage = machine.state().stage;
+            if stage == Stage::Installed && self.members[index].id.is_none() {
+                self.members[index].id = Some(load(&machine.home).unwrap().0.node_id());
+            } else if stage == Stage::Destroyed && !machine.has(Fault::Destroyed) {
+                self.inject(index, Fault::Destroyed, FOREVER);
+            }
+        }
+    }
+
     fn apply_faults(&mut self, index: usize) {
         let machine = Arc::clone(&self.machines[index]);
         let own = self.faults_since(self.now).filter(|injected| injected.machine == index);
@@ -375,7 +464,7 @@ impl World {
             self.timeline.record(Some(index), format!("fault: {fault:?}"));
             match fault {
                 Fault::KillAgent => self.members[index].agent = None,
-                Fault::PowerCut => {
+                Fault::PowerCut | Fault::Destroyed => {
                     self.members[index].agent = None;
                     self.kill_commands(|command| command.machine == index);
                     machine.power_off();
@@ -390,9 +479,10 @@ impl World {
         let machine = &self.machines[index];
         let member = &mut self.members[index];
         let halts = |fault: &Fault| {
-            matches!(fault, Fault::KillAgent | Fault::SuspendAgent | Fault::PowerCut)
+            matches!(fault, Fault::KillAgent | Fault::SuspendAgent) || fault.stops_machine()
         };
-        if member.has_retired
+        if member.id.is_none()
+            || member.has_retired
             || self.now < member.restarts_at
             || machine.faults.borrow().iter().any(halts)
         {
@@ -401,7 +491,11 @@ impl World {
 
         self.timeline.set_running(index);
         let agent = member.agent.get_or_insert_with(|| Agent::start(machine));
-        if let Some(result) = agent.process.run(self.round) {
+        machine.state().stall = member.stall.take();
+        let exit = agent.process.run(self.round);
+        member.stall = machine.state().stall.take();
+
+        if let Some(result) = exit {
             member.agent = None;
             member.restarts_at = self.now + RESTART_DELAY;
             member.has_retired = matches!(result, Err(AgentFailure::Evicted(_)));

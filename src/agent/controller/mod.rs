@@ -16,9 +16,13 @@ use std::time::Duration;
 
 use raptor_api::ApiClient;
 use raptor_machines::config::{Home, LoadedConfig, load};
-use raptor_machines::executor::MachineExecutor;
 use raptor_machines::executor::create::sibling_home;
-use raptor_model::{ClusterId, EventKind, Genesis, Moment, NodeId, Problem, ProblemKind};
+use raptor_machines::executor::{ExecutorContext, ExecutorSettings, MachineExecutor};
+use raptor_machines::infrastructure::Infrastructure;
+use raptor_machines::ssh::SudoAuth;
+use raptor_model::{
+    ClusterId, EventKind, Genesis, Moment, NoProgress, NodeId, Problem, ProblemKind,
+};
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::{BlockReason, FleetExecutor, FleetView, OperationId, StepOutcome};
 use raptor_planner::upgrade::Upgrade;
@@ -26,6 +30,7 @@ use raptor_sys::clock::{Clock, wall_clock};
 use raptor_sys::task::spawn;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
+use crate::AgentContext;
 use crate::artefact_fetcher::RequiredArtefacts;
 use crate::certificates::CertificatesHandle;
 use crate::configuration_problems::{is_of_absent_module, to_cluster_problem};
@@ -55,6 +60,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 const CONCURRENT: usize = 8;
 
 pub struct FleetController {
+    infrastructure: Arc<dyn Infrastructure>,
     home: Home,
     genesis: Genesis,
     handle: AgentHandle,
@@ -66,14 +72,21 @@ pub struct FleetController {
 
 impl FleetController {
     pub fn new(
-        home: Home,
+        agent: &AgentContext,
         genesis: Genesis,
-        handle: AgentHandle,
-        client: ApiClient,
         controller: ControllerHandle,
         queue: ControllerQueue,
     ) -> Self {
-        Self { home, genesis, handle, client, controller, queue, clock: Clock::start() }
+        Self {
+            infrastructure: agent.host().infrastructure(),
+            home: agent.home().clone(),
+            genesis,
+            handle: agent.handle().clone(),
+            client: agent.api_of(agent.me()),
+            controller,
+            queue,
+            clock: Clock::start(),
+        }
     }
 
     pub async fn run(self) {
@@ -106,6 +119,7 @@ impl FleetController {
         };
         let (changed, mut queue) = (Arc::clone(&self.controller.changed), self.queue.0);
         let shared = ControllerContext {
+            infrastructure: self.infrastructure,
             home: self.home,
             genesis: self.genesis,
             handle: self.handle,
@@ -134,6 +148,7 @@ impl FleetController {
 
 /// Values that stay the same while an agent runs.
 struct ControllerContext {
+    infrastructure: Arc<dyn Infrastructure>,
     home: Home,
     genesis: Genesis,
     handle: AgentHandle,
@@ -242,21 +257,27 @@ impl ControllerState {
             config.default_compute_type = applied.config.default_compute_type;
         }
         self.observer.set_defaults(&config, &modules);
-        let (genesis, client) = (shared.genesis.clone(), shared.client.clone());
-        let (secrets, interrupt) = (shared.vault.source(), self.interrupt.clone());
-        let hook_queue = Arc::clone(&self.hook_queue);
-        Some(StepRunner::new(
-            &shared_home,
-            &shared.home,
-            genesis,
-            me,
+
+        let settings = ExecutorSettings {
+            concurrent: usize::from(config.spawn.concurrent),
+            identity_file: None,
+            sudo: SudoAuth::default(),
+            force: false,
+            confirm: None,
+            member: Some(me),
+        };
+        let executor = MachineExecutor::new(ExecutorContext {
+            infrastructure: Arc::clone(&shared.infrastructure),
+            home: shared_home,
+            cluster: shared.genesis.name.clone(),
             config,
             modules,
-            client,
-            secrets,
-            hook_queue,
-            interrupt,
-        ))
+            secrets: shared.vault.source(),
+            settings,
+            progress: Arc::new(NoProgress),
+            interrupt: self.interrupt.clone(),
+        });
+        Some(StepRunner::new(executor, shared, Arc::clone(&self.hook_queue)))
     }
 
     fn report(&mut self, now: Moment, id: OperationId, done: StepResult) {

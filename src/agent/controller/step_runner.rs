@@ -13,26 +13,26 @@ use raptor_api::snapshots::PlanEvacuation;
 use raptor_api::{
     AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientError, DocumentChange, WriteRequest,
 };
+use raptor_machines::compute::ComputeCause;
 use raptor_machines::compute::pool::PoolError;
-use raptor_machines::compute::{ComputeCause, SecretLookup};
-use raptor_machines::config::{Config, Home, Modules};
+use raptor_machines::config::Home;
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::executor::{
-    self, AgentLocation, DestroyResult, ExecutorContext, ExecutorSettings, MachineExecutor,
-    MachineSource, MachineToAdd, create, destroy_instance, may_have_data, open_agent,
+    self, AgentLocation, DestroyResult, MachineExecutor, MachineSource, MachineToAdd, create,
+    destroy_instance, may_have_data, open_agent,
 };
-use raptor_machines::ssh::SudoAuth;
 use raptor_machines::ssh::{Host, InstallPaths, OpenSshHost, SshTarget};
 use raptor_model::pool::POOL;
 use raptor_model::{
     FieldPath, Genesis, HookEvent, Machine, MachineAccess, MachineRecord, MachineSpec, Member,
-    Name, NoProgress, NodeId, RequestId, Status,
+    Name, NodeId, RequestId, Status,
 };
 use raptor_planner::machines::{ChangeSet, EvictionCheck, FleetStep, StepOutcome};
 use raptor_planner::services::evacuation::{DiskCheck, Loss, LossReason};
 use serde_json::json;
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::OnceCell;
 
+use crate::controller::ControllerContext;
 use crate::controller::hooks::HookQueue;
 
 /// Time limit for one check: a login over a slow network and two answers.
@@ -62,38 +62,18 @@ pub(super) struct StepRunner {
 }
 
 impl StepRunner {
-    #[allow(clippy::too_many_arguments)] // Each is one thing the work needs, and given once.
     pub(super) fn new(
-        home: &Home,
-        own: &Home,
-        genesis: Genesis,
-        me: NodeId,
-        config: Config,
-        modules: Modules,
-        client: ApiClient,
-        secrets: SecretLookup,
+        executor: MachineExecutor,
+        shared: &ControllerContext,
         hook_queue: Arc<HookQueue>,
-        interrupt: watch::Receiver<bool>,
     ) -> Self {
-        let settings = ExecutorSettings {
-            concurrent: usize::from(config.spawn.concurrent),
-            identity_file: None,
-            sudo: SudoAuth::default(),
-            force: false,
-            confirm: None,
-            member: Some(me),
-        };
-        let executor = MachineExecutor::new(ExecutorContext {
-            home: home.clone(),
-            cluster: genesis.name.clone(),
-            config,
-            modules,
-            secrets,
-            settings,
-            progress: Arc::new(NoProgress),
-            interrupt,
-        });
-        Self { executor, genesis, client, own: own.clone(), hook_queue }
+        Self {
+            executor,
+            genesis: shared.genesis.clone(),
+            client: shared.client.clone(),
+            own: shared.home.clone(),
+            hook_queue,
+        }
     }
 
     pub(super) fn executor(&self) -> &MachineExecutor {
@@ -362,8 +342,8 @@ impl StepRunner {
     async fn introduce_local(&self, home: Home, bootstrap: BootstrapInfo) -> Result<()> {
         // Ignore older messages in the log.
         let log_start = std::fs::metadata(home.log_file()).map_or(0, |metadata| metadata.len());
-        let way = AgentLocation::Local { home, log_start };
-        let client = open_agent(way).await?;
+        let infrastructure = Arc::clone(self.executor.infrastructure());
+        let client = open_agent(AgentLocation::Local { infrastructure, home, log_start }).await?;
         // An agent of another cluster refuses this.
         Ok(client.call(&bootstrap).await?)
     }

@@ -234,7 +234,7 @@ impl Core {
     pub(super) fn committed_members(&self) -> &DocumentMembers {
         self.committed_members.get_or_init(|| {
             if self.parts.document.is_staged() {
-                Arc::new(DocumentMembers::read(&self.parts.document.committed()))
+                Arc::new(DocumentMembers::read(self.committed_document()))
             } else {
                 Arc::clone(self.shared_members())
             }
@@ -244,14 +244,16 @@ impl Core {
     /// The machines, apps, rules and backups that are on disk. Controllers act on these records, so they must not
     /// see a write that the disk may still reject.
     pub(super) fn fleet_records(&self) -> &FleetRecords {
+        self.fleet_records.get_or_init(|| FleetRecords::read(self.committed_document()))
+    }
+
+    fn committed_document(&self) -> &Document {
         let document = &self.parts.document;
-        self.fleet_records.get_or_init(|| {
-            if document.is_staged() {
-                FleetRecords::read(&document.committed())
-            } else {
-                FleetRecords::read(document)
-            }
-        })
+        if document.is_staged() {
+            self.committed_document.get_or_init(|| document.committed())
+        } else {
+            document
+        }
     }
 
     /// Passes the document's apps, artefacts, certificates and settings for backups to their controllers.
@@ -279,6 +281,7 @@ impl Core {
     }
 
     fn note_committed_change(&mut self) {
+        self.committed_document.take();
         self.committed_members.take();
         self.fleet_records.take();
         self.refresh_soon();
@@ -596,10 +599,7 @@ impl Core {
     }
 
     pub(super) fn export_document(&mut self) {
-        let document = &self.parts.document;
-        let text =
-            || if document.is_staged() { document.committed().text() } else { document.text() };
-        if self.parts.storage.export(text) {
+        if self.parts.storage.export(|| self.committed_document().text()) {
             self.exported_config = Arc::clone(&self.fleet_records().config);
         } else {
             self.export_within(CONFIG_EXPORT_DELAY);

@@ -169,6 +169,8 @@ pub struct Core {
     module_reports: Vec<ModuleReport>,
     document_members: OnceCell<Arc<DocumentMembers>>,
     committed_members: OnceCell<Arc<DocumentMembers>>,
+    /// A copy without the writes that wait for the disk. It is only built while there are such writes.
+    committed_document: OnceCell<Document>,
     fleet_records: OnceCell<FleetRecords>,
     /// Callers that wait for the next refresh.
     awaiting_publication: Vec<ReplySender<()>>,
@@ -264,6 +266,7 @@ impl Core {
             module_reports: Vec::new(),
             document_members: OnceCell::new(),
             committed_members: OnceCell::new(),
+            committed_document: OnceCell::new(),
             fleet_records: OnceCell::new(),
             awaiting_publication: Vec::new(),
             pending_pings: BTreeMap::new(),

@@ -16,6 +16,7 @@ use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use raptor_api::AgentError;
 use raptor_machines::config::Home;
+use raptor_machines::infrastructure::Infrastructure;
 use raptor_mesh::Endpoint;
 use raptor_mesh::interfaces::{InterfacesError, LocalEndpoints};
 use raptor_mesh::socket::data_socket::DataSocket;
@@ -25,9 +26,11 @@ use raptor_planner::services::survey::Found;
 use raptor_runtime::{TaskError, TaskRuntime};
 use raptor_snapshots::SnapshotError;
 use serde_json::Value;
+use tokio::sync::mpsc;
 
-pub use crate::services::copies::copier::{Answer, CopierHandler, CopierRequest, Job};
-pub use crate::services::gateway::{Gateway, Table};
+use crate::exec::ProcessEvent;
+pub use crate::services::copies::copier::{Answer, CopierHandler, CopierJob, CopierRequest};
+pub use crate::services::gateway::{Gateway, GatewayTable};
 pub use system::System;
 
 #[async_trait]
@@ -70,6 +73,19 @@ pub trait Host: Send + Sync {
     /// Returns the gateway through which the member `me` publishes its ports.
     fn gateway(&self, home: &Home, cluster: ClusterId, me: NodeId) -> Arc<dyn Gateway>;
 
+    /// Returns the drivers with which this member creates and destroys machines.
+    fn infrastructure(&self) -> Arc<dyn Infrastructure>;
+
+    /// Runs a program for `raptor exec`. [`crate::exec::process::run`] describes the arguments.
+    async fn run_program(
+        &self,
+        home: &Home,
+        argv: &[String],
+        input: &[u8],
+        limit: Duration,
+        events: mpsc::Sender<ProcessEvent>,
+    );
+
     /// Tells which of `paths` exist, and whether they contain data.
     ///
     /// # Errors
@@ -87,7 +103,7 @@ pub trait Host: Send + Sync {
     /// Fails if the job fails, or if the copier exits early.
     async fn run_copier(
         &self,
-        job: Job,
+        job: CopierJob,
         handler: &mut dyn CopierHandler,
     ) -> Result<Value, SnapshotError>;
 

@@ -5,12 +5,14 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::unfold;
 use raptor_api::AgentError;
 use raptor_machines::config::Home;
+use raptor_machines::infrastructure::{Infrastructure, RealInfrastructure};
 use raptor_mesh::Endpoint;
 use raptor_mesh::interfaces::{self, AddressWatch, InterfacesError, LocalEndpoints};
 use raptor_mesh::socket::data_socket::DataSocket;
@@ -22,12 +24,12 @@ use raptor_runtime::{ProcessRuntime, ProcessSettings, TaskError, TaskRuntime};
 use raptor_snapshots::SnapshotError;
 use raptor_sys::clock::ClockWatch;
 use raptor_sys::files::OWN_PROGRAM;
-
 use serde_json::Value;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::mpsc;
 
-use super::{CopierHandler, Gateway, Host, HostEvent, Job, Socket, Subscription};
-use crate::exec::is_systemd_unit;
+use super::{CopierHandler, CopierJob, Gateway, Host, HostEvent, Socket, Subscription};
+use crate::exec::{ProcessEvent, is_systemd_unit, process};
 use crate::services::gateway::LocalGateway;
 use crate::services::{copies, survey};
 
@@ -82,6 +84,21 @@ impl Host for System {
         Arc::new(LocalGateway::new(home, cluster, me))
     }
 
+    fn infrastructure(&self) -> Arc<dyn Infrastructure> {
+        Arc::new(RealInfrastructure)
+    }
+
+    async fn run_program(
+        &self,
+        home: &Home,
+        argv: &[String],
+        input: &[u8],
+        limit: Duration,
+        events: mpsc::Sender<ProcessEvent>,
+    ) {
+        process::run(home, argv, input, limit, events).await;
+    }
+
     async fn inspect_paths(
         &self,
         paths: BTreeSet<String>,
@@ -91,10 +108,10 @@ impl Host for System {
 
     async fn run_copier(
         &self,
-        job: Job,
+        job: CopierJob,
         handler: &mut dyn CopierHandler,
     ) -> Result<Value, SnapshotError> {
-        job.run_in_child(handler).await
+        job.run_in_child(OWN_PROGRAM, handler).await
     }
 
     fn start_fence(&self, home: &Home, lease: &Path) -> io::Result<()> {

@@ -28,7 +28,7 @@ use raptor_model::service::FailureAction;
 use raptor_model::snapshot::CopyStatus;
 use raptor_model::{
     AppRecord, AppRecords, Attempt, ClusterId, EventKind, HookEvent, Moment, NodeId, Problem,
-    Revision, Stamp, Status, Timestamp,
+    ProblemKind, Revision, Stamp, Status, Timestamp,
 };
 use raptor_planner::services::copies::keep_tasks_until_release;
 use raptor_planner::services::desired::owning_service;
@@ -82,6 +82,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time between two pulls from one member. A worker could report a new stamp at every moment.
 const PULL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long the start of a job waits until all full members know of its run.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// After a member was lost, no deploy is called failed for this long: what it needs may be away.
 const LOSS_GRACE: Duration = Duration::from_secs(60);
 
@@ -125,6 +129,8 @@ struct Term {
     /// By app, when its last plan had steps.
     busy_at: BTreeMap<String, Moment>,
     recoveries: Recoveries,
+    /// The jobs that are about to start, each with the first round in which the document had its run.
+    pending_jobs: BTreeMap<JobSlot, Moment>,
     /// By member that does not answer.
     silent_since: BTreeMap<NodeId, Timestamp>,
     futures: JoinSet<()>,
@@ -132,18 +138,40 @@ struct Term {
     news_queue: mpsc::Receiver<News>,
 }
 
-/// When services were recorded as ready again, by app, service and attempt: a deploy begins anew.
-#[derive(Clone, Default)]
-struct Recoveries(Vec<(Moment, (String, String, Attempt))>);
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct JobSlot {
+    app: String,
+    service: String,
+    slot: u32,
+}
+
+/// One service in one deploy.
+#[derive(Clone, PartialEq)]
+struct Rollout {
+    app: String,
+    service: String,
+    attempt: Attempt,
+}
+
+/// Limits how often a service is recorded as ready again.
+#[derive(Default)]
+struct Recoveries {
+    recent: Vec<Recovery>,
+}
+
+struct Recovery {
+    at: Moment,
+    rollout: Rollout,
+}
 
 impl Recoveries {
-    /// Counts one, unless there were too many.
-    fn admit(&mut self, now: Moment, (app, service, attempt): (&str, &str, &Attempt)) -> bool {
-        self.0.retain(|(at, _)| now.since(*at) < RECOVERIES_WINDOW);
-        let key = (app.to_owned(), service.to_owned(), attempt.clone());
-        let has_room = self.0.iter().filter(|(_, other)| *other == key).count() < RECOVERIES_MAX;
-        self.0.extend(has_room.then_some((now, key)));
-        has_room
+    fn allows(&mut self, now: Moment, rollout: &Rollout) -> bool {
+        self.recent.retain(|recovery| now.since(recovery.at) < RECOVERIES_WINDOW);
+        self.recent.iter().filter(|recovery| recovery.rollout == *rollout).count() < RECOVERIES_MAX
+    }
+
+    fn record(&mut self, now: Moment, rollouts: Vec<Rollout>) {
+        self.recent.extend(rollouts.into_iter().map(|rollout| Recovery { at: now, rollout }));
     }
 }
 
@@ -205,6 +233,8 @@ struct Decisions {
     events: Vec<(EventKind, String, String, Option<String>)>,
     /// The hooks to run once the changes are written, each with its details.
     hooks: Vec<(HookEvent, Value)>,
+    /// The services that the changes record as ready again.
+    recovered: Vec<Rollout>,
 }
 
 enum WriteOutcome {
@@ -314,17 +344,11 @@ impl Coordinator {
             return BUSY_INTERVAL;
         }
 
-        // A member's tasks would be started a second time if it were taken for empty.
-        // A worker without slots has none, and must not hold up all plans by coming and going.
-        let may_have_tasks = |node: &NodeId| {
-            seen.members.get(node).is_some_and(|member| !member.role.is_worker())
-                || records.values().any(|record| record.worker_slots.contains_key(node))
-        };
-        let awaited = term.unreported(now, FIRST_REPORT_TIMEOUT).filter(|it| may_have_tasks(it));
-        let awaited: Vec<&ClusterMember> = awaited.filter_map(|it| seen.members.get(it)).collect();
+        let awaited = term.awaited_members(now, seen, records);
         if awaited.iter().any(|member| !member.is_suspect) {
             return BUSY_INTERVAL;
         }
+
         let mut reports = term.known_reports(now, seen);
         let grants = Arc::clone(&self.apps.grants.borrow());
         for (node, known) in reports.iter_mut().filter(|it| seen.members[it.0].role.is_worker()) {
@@ -342,8 +366,8 @@ impl Coordinator {
             self.start_spares(term, &views, plans).await;
             return BUSY_INTERVAL;
         }
+
         let mut decisions = Decisions::default();
-        let recoveries_before = term.recoveries.clone();
         let is_in_doubt = |it: &ClusterMember| it.status == Status::Suspect && !it.is_suspect;
         let is_unsettled = seen.members.values().any(is_in_doubt)
             || term.members.values().any(|member| member.stamps.holds_up_plans(now));
@@ -371,24 +395,14 @@ impl Coordinator {
             }
             self.decide(term, view, plan, &reports, &mut decisions);
         }
+
         self.report(term, seen, &plans, &reports);
         match self.write(term, decisions).await {
             WriteOutcome::Stored => {}
-            WriteOutcome::Outdated => {
-                term.recoveries = recoveries_before;
-                return BUSY_INTERVAL;
-            }
-            // The place of data and a worker's slot must be known before their task starts.
-            WriteOutcome::Failed => {
-                for plan in plans.values_mut() {
-                    let is_free = plan.volumes.is_empty();
-                    plan.steps.retain(|step| match step {
-                        Step::Start { node, .. } => is_free && !grants.contains_key(node),
-                        _ => true,
-                    });
-                }
-            }
+            WriteOutcome::Outdated => return BUSY_INTERVAL,
+            WriteOutcome::Failed => drop_unrecorded_starts(&mut plans, &grants),
         }
+
         term.hold_back_jobs(now, seen, &mut plans);
         self.order(term, &plans).await;
         for (name, _) in plans.iter().filter(|(_, plan)| plan.is_complete) {
@@ -466,8 +480,18 @@ impl Coordinator {
         let known = &term.known[app];
         let mut placed = placed(app, &known.record, &plan.volumes, &nodes(view));
         placed.extend(changed_slots(known, view));
-        let (now, attempt) = (self.apps.clock.now(), &known.record.desired);
-        let may_recover = |service: &str| term.recoveries.admit(now, (app, service, attempt));
+        let may_recover = |service: &str| {
+            let rollout = Rollout {
+                app: app.clone(),
+                service: service.to_owned(),
+                attempt: known.record.desired.clone(),
+            };
+            let is_allowed = term.recoveries.allows(self.apps.clock.now(), &rollout);
+            if is_allowed {
+                decisions.recovered.push(rollout);
+            }
+            is_allowed
+        };
         placed.extend(changed_unready(&known.record, view, may_recover));
         placed.extend(changed_data(app, known, reports));
         let (grants, steps) = (Arc::clone(&self.apps.grants.borrow()), &plan.steps);
@@ -589,7 +613,7 @@ impl Coordinator {
     }
 
     async fn write(&self, term: &mut Term, decisions: Decisions) -> WriteOutcome {
-        let Decisions { notes, changes, events, hooks } = decisions;
+        let Decisions { notes, changes, events, hooks, recovered } = decisions;
         if changes.is_empty() {
             return WriteOutcome::Stored;
         }
@@ -605,6 +629,7 @@ impl Coordinator {
         };
         // This write may reach a member before the orders of the same round.
         term.stamps.push(stamp);
+        term.recoveries.record(self.apps.clock.now(), recovered);
 
         for (kind, app, text, error) in events {
             self.link.record(kind, &app, text, error);
@@ -656,6 +681,7 @@ impl Term {
             prefetches: BTreeMap::new(),
             busy_at: BTreeMap::new(),
             recoveries: Recoveries::default(),
+            pending_jobs: BTreeMap::new(),
             silent_since: BTreeMap::new(),
             futures: JoinSet::new(),
             news,
@@ -667,6 +693,26 @@ impl Term {
     fn unreported(&self, now: Moment, limit: Duration) -> impl Iterator<Item = &NodeId> {
         let is_new = move |it: &WatchedMember| it.report.is_none() && now.since(it.since) < limit;
         self.members.iter().filter(move |(_, member)| is_new(member)).map(|(node, _)| node)
+    }
+
+    /// The members whose first report is due. Their tasks would start a second time if they were taken for empty.
+    fn awaited_members<'a>(
+        &self,
+        now: Moment,
+        seen: &'a Membership,
+        records: &AppRecords,
+    ) -> Vec<&'a ClusterMember> {
+        let mut awaited = Vec::new();
+        for node in self.unreported(now, FIRST_REPORT_TIMEOUT) {
+            let Some(member) = seen.members.get(node) else { continue };
+            // A worker without slots has no tasks, and must not hold up all plans by coming and going.
+            if !member.role.is_worker()
+                || records.values().any(|record| record.worker_slots.contains_key(node))
+            {
+                awaited.push(member);
+            }
+        }
+        awaited
     }
 
     /// What the planner gets.
@@ -711,14 +757,20 @@ impl Term {
                 None => now.since(member.since) > FIRST_REPORT_TIMEOUT,
             };
 
-            let cause = if is_silent {
-                "it does not report them"
+            if is_silent {
+                problems.push(unknown(&format!("the tasks on {name}"), "it does not report them"));
             } else if member.stamps.stays_ahead(now) {
-                "it has changes that the coordinator cannot get"
-            } else {
-                continue;
-            };
-            problems.push(unknown(&format!("the tasks on {name}"), cause));
+                let message = format!(
+                    "{name} takes no orders, because the coordinator cannot get its changes"
+                );
+                let effect = "checks the clocks, disks and links of the members";
+                problems.push(Problem::with_command(
+                    ProblemKind::Unknown,
+                    message,
+                    "doctor",
+                    effect,
+                ));
+            }
         }
         problems
     }
@@ -831,7 +883,7 @@ impl Term {
         }
     }
 
-    /// The reachable members that could become the coordinator. A worker must not hold anything up with false stamps.
+    /// The reachable full members. Only their stamps may delay the coordinator, because a worker could lie.
     fn full_members(&self, seen: &Membership) -> impl Iterator<Item = &WatchedMember> {
         let full = seen
             .members
@@ -843,20 +895,30 @@ impl Term {
     /// Lets a job start only when the other members know of its run. Otherwise the next coordinator would run the job
     /// again if this member died now. The planner repeats the step for as long as the run is pending.
     fn hold_back_jobs(
-        &self,
+        &mut self,
         now: Moment,
         seen: &Membership,
         plans: &mut BTreeMap<String, ServicePlan>,
     ) {
-        let is_replicated = !self.full_members(seen).any(|member| member.stamps.holds_up_jobs(now));
+        let earlier = std::mem::take(&mut self.pending_jobs);
         for (app, plan) in plans {
-            plan.steps.retain(|step| match step {
-                Step::Start { service, slot, revision, .. }
-                    if self.known[app].is_job(revision, service) =>
-                {
-                    is_replicated && !plan.job_runs.contains_key(&(service.clone(), *slot))
+            plan.steps.retain(|step| {
+                let Step::Start { service, slot, revision, .. } = step else { return true };
+                if !self.known[app].is_job(revision, service) {
+                    return true;
                 }
-                _ => true,
+                // The run was only written in this round.
+                if plan.job_runs.contains_key(&(service.clone(), *slot)) {
+                    return false;
+                }
+
+                let job = JobSlot { app: app.clone(), service: service.clone(), slot: *slot };
+                let recorded_at = earlier.get(&job).copied().unwrap_or(now);
+                self.pending_jobs.insert(job, recorded_at);
+                now.since(recorded_at) >= REPLICATION_TIMEOUT
+                    || self
+                        .full_members(seen)
+                        .all(|member| member.stamps.has_writes_until(recorded_at))
             });
         }
     }
@@ -956,6 +1018,19 @@ impl Term {
                 Prefetch { revision, members: open, nodes, standbys, spares },
             );
         }
+    }
+}
+
+/// The owner of a volume and the slot of a worker must be in the document before their task starts.
+fn drop_unrecorded_starts(
+    plans: &mut BTreeMap<String, ServicePlan>,
+    grants: &BTreeMap<NodeId, Grant>,
+) {
+    for plan in plans.values_mut() {
+        plan.steps.retain(|step| match step {
+            Step::Start { node, .. } => plan.volumes.is_empty() && !grants.contains_key(node),
+            _ => true,
+        });
     }
 }
 
@@ -1145,9 +1220,17 @@ mod tests {
             AppRecord { unready: [("web".to_owned(), true)].into(), ..AppRecord::default() };
         let mut recoveries = Recoveries::default();
         let mut writes = |seconds: u64, attempt: &str| {
-            let (now, attempt) = (Moment::at(Duration::from_secs(seconds)), attempt.into());
-            let may_recover = |service: &str| recoveries.admit(now, ("shop", service, &attempt));
-            changed_unready(&record, &AppView::default(), may_recover).len()
+            let now = Moment::at(Duration::from_secs(seconds));
+            let rollout = Rollout {
+                app: "shop".to_owned(),
+                service: "web".to_owned(),
+                attempt: attempt.into(),
+            };
+            let count =
+                changed_unready(&record, &AppView::default(), |_| recoveries.allows(now, &rollout))
+                    .len();
+            recoveries.record(now, vec![rollout; count]);
+            count
         };
         assert_eq!((0..7200).map(|second| writes(second, "a")).sum::<usize>(), 2 * RECOVERIES_MAX);
         assert_eq!(writes(7199, "b"), 1);

@@ -61,7 +61,7 @@ const UNIT: &str = "raptor-gateway";
 
 /// What this member asks of the gateway.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Table {
+pub struct GatewayTable {
     pub listeners: Vec<Listener>,
     /// What is open to these members ends.
     pub dead: BTreeSet<NodeId>,
@@ -80,7 +80,7 @@ pub(super) struct Published {
     /// Its number.
     pub(super) table: u64,
     pub(super) listeners: Vec<Listener>,
-    /// See [`Table::port_owners`].
+    /// See [`GatewayTable::port_owners`].
     pub(super) port_owners: BTreeSet<TaskId>,
     /// One for each listener. None if the gateway has not taken the table.
     pub(super) reports: Option<Vec<ListenerReport>>,
@@ -97,7 +97,7 @@ impl Published {
 #[async_trait]
 pub trait Gateway: Send + Sync {
     /// Replaces all that this member publishes.
-    async fn put(&self, table: &Table) -> Result<Vec<ListenerReport>, GatewayClientError>;
+    async fn put(&self, table: &GatewayTable) -> Result<Vec<ListenerReport>, GatewayClientError>;
 
     async fn status(&self) -> Result<GatewayStatus, GatewayClientError>;
 
@@ -109,7 +109,7 @@ pub trait Gateway: Send + Sync {
 pub(super) struct GatewayLink {
     gateway: Arc<dyn Gateway>,
     /// The latest table and its number, from 1.
-    wanted: watch::Sender<(u64, Table)>,
+    wanted: watch::Sender<(u64, GatewayTable)>,
     published: watch::Sender<Arc<Published>>,
     problem: watch::Sender<Option<String>>,
     is_root: watch::Sender<bool>,
@@ -148,7 +148,7 @@ impl GatewayLink {
     }
 
     /// Returns the table's number at once. An equal table keeps its number.
-    pub(super) fn publish(&self, next: Table) -> u64 {
+    pub(super) fn publish(&self, next: GatewayTable) -> u64 {
         self.wanted.send_if_modified(|(number, table)| {
             let is_new = *number == 0 || *table != next;
             if is_new {
@@ -283,7 +283,7 @@ impl LocalGateway {
 
 #[async_trait]
 impl Gateway for LocalGateway {
-    async fn put(&self, table: &Table) -> Result<Vec<ListenerReport>, GatewayClientError> {
+    async fn put(&self, table: &GatewayTable) -> Result<Vec<ListenerReport>, GatewayClientError> {
         let running = self.client.status().await;
         let is_checked = self.is_checked.swap(true, Ordering::Relaxed);
         if table.listeners.is_empty()
@@ -301,7 +301,8 @@ impl Gateway for LocalGateway {
         {
             tracing::warn!(%error, "the gateway cannot be started");
         }
-        let Table { listeners, dead, machine, config, containers, workers, .. } = table.clone();
+        let GatewayTable { listeners, dead, machine, config, containers, workers, .. } =
+            table.clone();
         let GatewayConfig { trusted_proxies, proxy_protocol_ports } = config;
         let (owner, part) = (
             self.me.to_string(),

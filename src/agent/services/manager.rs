@@ -34,7 +34,7 @@ use crate::services::cloud_metadata::MetadataGuard;
 use crate::services::data_guard::DataGuard;
 use crate::services::fetches::{FETCH_SERIAL, Fetches};
 use crate::services::firewall::Firewall;
-use crate::services::gateway::{GatewayLink, Table};
+use crate::services::gateway::{GatewayLink, GatewayTable};
 use crate::services::handle::{AppsHandle, LocalTasks, Orders};
 use crate::services::held_tasks;
 use crate::services::hooks::AppHooks;
@@ -674,7 +674,7 @@ impl TaskManager {
             task.known.borrow().service().is_some_and(ServiceSpec::may_open_host_ports)
         };
         let port_owners = self.tasks.iter().filter(|(_, task)| owns_ports(task));
-        self.context.gateway.publish(Table {
+        self.context.gateway.publish(GatewayTable {
             port_owners: port_owners.map(|(id, _)| id.clone()).collect(),
             listeners: table,
             workers: self

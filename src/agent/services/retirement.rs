@@ -16,7 +16,7 @@ use raptor_sys::pinned_mounts::MountPins;
 use tokio::time::{sleep, timeout};
 
 use crate::host::Host;
-use crate::services::gateway::Table;
+use crate::services::gateway::GatewayTable;
 use crate::services::nested_mounts::MountClaims;
 use crate::services::runtime_watch::{had_tasks, listing_file};
 use crate::services::{docker_settings, nested_mounts};
@@ -48,7 +48,7 @@ pub(crate) async fn retire_tasks(
         return Ok(());
     }
 
-    if let Err(error) = host.gateway(home, cluster, me).put(&Table::default()).await {
+    if let Err(error) = host.gateway(home, cluster, me).put(&GatewayTable::default()).await {
         tracing::warn!(error = %chain(&error), "the published ports could not be closed");
     }
 

@@ -14,10 +14,9 @@ const HISTORY_LENGTH: usize = 16;
 const PUSH_TIME: Duration = Duration::from_millis(200);
 /// A member that is ahead for this long is a problem for `status`.
 const PROBLEM_TIME: Duration = Duration::from_secs(5);
-/// How long planning waits for the writes of one member. After that, the member rejects its orders.
+/// How long all planning waits for the writes of one member. Afterwards planning resumes, and that member rejects
+/// its orders until the coordinator has those writes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a job waits until one member knows of its run.
-const REPLICATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The latest stamps of this member's document.
 #[derive(Debug, Clone, Default)]
@@ -51,8 +50,8 @@ pub(super) struct MemberStamps {
     pulled: Option<Stamp>,
     /// Since when the member reports stamps that are not covered.
     ahead_since: Option<Moment>,
-    /// Since when the two documents have had different stamps.
-    differs_since: Option<Moment>,
+    /// When the two documents last had the same stamp.
+    in_sync_at: Option<Moment>,
 }
 
 impl MemberStamps {
@@ -71,9 +70,7 @@ impl MemberStamps {
         }
 
         if reported == own.current() {
-            self.differs_since = None;
-        } else {
-            self.differs_since.get_or_insert(now);
+            self.in_sync_at = Some(now);
         }
     }
 
@@ -98,8 +95,9 @@ impl MemberStamps {
         self.ahead_since.is_some_and(|since| now.since(since) < CATCH_UP_TIMEOUT)
     }
 
-    pub(super) fn holds_up_jobs(&self, now: Moment) -> bool {
-        self.differs_since.is_some_and(|since| now.since(since) < REPLICATION_TIMEOUT)
+    /// Whether the member has all that the coordinator had at `moment`.
+    pub(super) fn has_writes_until(&self, moment: Moment) -> bool {
+        self.in_sync_at >= Some(moment)
     }
 
     /// The stamps with which the member may obey an order.
@@ -117,17 +115,17 @@ mod tests {
     }
 
     #[test]
-    fn member_that_stays_behind_stays_covered_and_delays_jobs_only_for_a_while() {
+    fn member_that_stays_behind_stays_covered_but_lacks_later_writes() {
         let mut own = StampHistory::default();
         let mut member = MemberStamps::default();
         for number in 0..100 {
             own.push(stamp(number));
-            member.compare(Moment::START, stamp(0), &own);
+            member.compare(Moment::at(Duration::from_secs(number)), stamp(0), &own);
         }
 
         assert!(!member.may_be_ahead() && member.covered_by(&own).contains(&stamp(0)));
-        assert!(member.holds_up_jobs(Moment::START));
-        assert!(!member.holds_up_jobs(Moment::at(REPLICATION_TIMEOUT)));
+        assert!(member.has_writes_until(Moment::START));
+        assert!(!member.has_writes_until(Moment::at(Duration::from_secs(1))));
     }
 
     #[test]

@@ -35,7 +35,7 @@ use tokio::time::sleep;
 use crate::secrets::Vault;
 use crate::services::coordinator::Coordinator;
 use crate::services::data_guard::DataGuard;
-use crate::services::gateway::{Gateway, Table};
+use crate::services::gateway::{Gateway, GatewayTable};
 use crate::services::handle::{AppsHandle, LocalTasks};
 use crate::services::hooks::AppHooks;
 use crate::services::logs::PreviousLogs;
@@ -311,7 +311,7 @@ pub(super) fn exited(code: i32) -> TaskPhase {
 
 #[derive(Default)]
 pub(super) struct FakeGateway {
-    pub(super) table: watch::Sender<Table>,
+    pub(super) table: watch::Sender<GatewayTable>,
     pub(super) hangs: watch::Sender<bool>,
     /// While it is set, it does not tell its status.
     pub(super) is_silent: AtomicBool,
@@ -341,7 +341,7 @@ impl FakeGateway {
 
 #[async_trait]
 impl Gateway for FakeGateway {
-    async fn put(&self, table: &Table) -> Result<Vec<ListenerReport>, GatewayClientError> {
+    async fn put(&self, table: &GatewayTable) -> Result<Vec<ListenerReport>, GatewayClientError> {
         drop(self.hangs.subscribe().wait_for(|hangs| !hangs).await);
         self.table.send_replace(table.clone());
         let names = table.listeners.iter().map(|listener| listener.name.clone());

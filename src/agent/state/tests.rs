@@ -102,7 +102,8 @@ fn what_builds_on_a_refused_change_is_refused_until_the_agent_goes_on() {
 #[test]
 fn one_export_and_one_rewrite_wait_at_most() {
     let (jobs, queue) = mpsc::unbounded_channel();
-    let storage = Storage { jobs, attempt: 0, waiting: Arc::default(), _worker: Worker::default() };
+    let storage =
+        Storage { jobs, attempt: 0, waiting: Arc::default(), _worker: QueueThread::default() };
     let document = Document::new(genesis(&key(1)), key(1).node_id());
     assert!(storage.export(|| document.text()));
     assert!(!storage.export(|| unreachable!("it is not asked for")));

@@ -567,10 +567,14 @@ impl Changer {
             stopped.map_err(|error| with_left_volumes(error, &app, &deleted))?;
 
             let services = before.as_ref().map_or(&[][..], |status| &status.services);
-            let unconfirmed = Unconfirmed::after_change(&client, &app, services)
+            let unconfirmed = Unconfirmed::after_stop(&client, &app, services)
                 .await
                 .map_err(|error| with_left_volumes(error, &app, &deleted))?;
 
+            if unconfirmed.has_running_tasks() && !deleted.is_empty() {
+                let error = CliError::remote(format!("some tasks of {app} are still running"));
+                return Err(with_left_volumes(error, &app, &deleted));
+            }
             delete_volumes(&client, &app, &deleted).await?;
             Ok(AppRemoved { removed: app, volumes, copied, unconfirmed }.into())
         }))

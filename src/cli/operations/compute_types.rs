@@ -19,7 +19,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::confirm::{confirm, on_terminal};
 use crate::cli::operations::{check_known, needs, secrets, user};
-use crate::cli::{configuration, trust};
+use crate::cli::{configuration, embedded, trust};
 
 #[derive(Debug, Serialize)]
 pub struct ComputeTypeSummary {
@@ -76,7 +76,9 @@ async fn open(
     let name = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
     let folder = Home::new(&globals.home).new_machines_folder();
     let settings = driver_settings(&config, &name)?;
-    compute::open_with(&name, &settings, &folder, secrets).map_err(|error| to_error(&error))
+    embedded::infrastructure()
+        .open_driver(&name, &settings, &folder, secrets)
+        .map_err(|error| to_error(&error))
 }
 
 /// The configuration and the secrets: those of the cluster, if there is one, and those of this home.
@@ -179,6 +181,7 @@ fn executor(
     interrupt: Interrupt,
 ) -> MachineExecutor {
     MachineExecutor::new(ExecutorContext {
+        infrastructure: embedded::infrastructure(),
         home: Home::new(&globals.home),
         cluster: config.cluster.name.clone(),
         config,

@@ -31,6 +31,7 @@ use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
 use crate::cli::connect::endpoint;
+use crate::cli::embedded;
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::machines::MachineResult;
@@ -193,7 +194,11 @@ pub async fn wait_until_inside(
     log_start: u64,
     progress: &dyn Progress,
 ) -> Result<(), CliError> {
-    let endpoint = AgentLocation::Local { home: home.clone(), log_start };
+    let endpoint = AgentLocation::Local {
+        infrastructure: embedded::infrastructure(),
+        home: home.clone(),
+        log_start,
+    };
     let opened = open_agent(endpoint).await;
     let client = opened.map_err(|error| {
         let log = home.log_file();

@@ -9,6 +9,7 @@ use raptor_model::{EventKind, Member, Plan};
 use serde::Serialize;
 
 use crate::cli::connect::agent;
+use crate::cli::embedded;
 use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
@@ -101,6 +102,7 @@ pub fn executor(
     interrupt: Interrupt,
 ) -> Result<MachineExecutor, CliError> {
     Ok(MachineExecutor::new(ExecutorContext {
+        infrastructure: embedded::infrastructure(),
         home: Home::new(&globals.home),
         cluster: known.cluster.clone(),
         config: known.config.clone(),

@@ -274,6 +274,7 @@ impl BackupLogin {
             member: None,
         };
         let executor = MachineExecutor::new(ExecutorContext {
+            infrastructure: crate::cli::embedded::infrastructure(),
             home: Home::new(folder.path()),
             cluster: config.cluster.name.clone(),
             config: config.clone(),

@@ -303,10 +303,14 @@ impl BatchContext {
             }
         }
         progress.stage(name, "starting its agent");
-        let processes = LocalProcessWatch::start(&home)?;
+        let infrastructure = Arc::clone(self.executor.infrastructure());
+        let processes = LocalProcessWatch::start(&*infrastructure, &home)?;
         let entered = async {
-            let location =
-                AgentLocation::Local { home: home.clone(), log_start: processes.log_start };
+            let location = AgentLocation::Local {
+                infrastructure,
+                home: home.clone(),
+                log_start: processes.log_start,
+            };
             let opened = open_agent(location).await;
             let client = opened.context("reach its agent")?;
             if let Some(bootstrap) = undelivered {

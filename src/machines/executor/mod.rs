@@ -51,6 +51,7 @@ use crate::compute::{
 };
 use crate::config::schema::SshConfig;
 use crate::config::{Config, Home, Modules};
+use crate::infrastructure::Infrastructure;
 use crate::provision::{ProvisionCause, ProvisionError};
 use crate::recovery_key;
 use crate::ssh::{HostError, SecretFile, SshTarget, SudoAuth};
@@ -91,6 +92,7 @@ struct Inner {
 }
 
 pub struct ExecutorContext {
+    pub infrastructure: Arc<dyn Infrastructure>,
     pub home: Home,
     pub cluster: Name,
     pub config: Config,
@@ -111,6 +113,10 @@ impl MachineExecutor {
     /// Caches the program's checksum.
     fn program_sha256(&self) -> &OnceLock<String> {
         &self.inner.program_sha256
+    }
+
+    pub fn infrastructure(&self) -> &Arc<dyn Infrastructure> {
+        &self.inner.parts.infrastructure
     }
 
     pub fn home(&self) -> &Home {
@@ -159,8 +165,12 @@ impl MachineExecutor {
         }
 
         let secrets = Arc::clone(&self.inner.parts.secrets);
-        let opened =
-            compute::open_with(name, &settings, &self.home().new_machines_folder(), secrets);
+        let opened = self.infrastructure().open_driver(
+            name,
+            &settings,
+            &self.home().new_machines_folder(),
+            secrets,
+        );
         let driver: Arc<dyn Driver> = Arc::from(opened.context(OPEN_STEP)?);
         if self.settings().member.is_none() {
             lock(&self.inner.drivers).insert(name.to_owned(), Arc::clone(&driver));

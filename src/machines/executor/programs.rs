@@ -232,6 +232,7 @@ mod tests {
 
     fn executor(home: &Home, config: Config, confirm: Option<Confirm>) -> MachineExecutor {
         MachineExecutor::new(ExecutorContext {
+            infrastructure: Arc::new(crate::infrastructure::RealInfrastructure),
             home: home.clone(),
             cluster: "default".parse().unwrap(),
             config,

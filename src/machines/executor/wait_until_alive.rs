@@ -15,8 +15,9 @@ use crate::compute::SupervisorRecord;
 use crate::config::Home;
 use crate::executor::WithHint;
 use crate::executor::batch::{BatchContext, MachineToAdd};
-use crate::executor::create::{self, startup_error_in};
+use crate::executor::create::startup_error_in;
 use crate::executor::ssh_tunnel::{SshTunnel, TunnelError};
+use crate::infrastructure::Infrastructure;
 use crate::ssh::{Command, Host};
 
 /// How long the members may take to see one more machine. The time starts again whenever another member
@@ -105,9 +106,9 @@ pub(super) struct LocalProcessWatch<'a> {
 }
 
 impl<'a> LocalProcessWatch<'a> {
-    pub(super) fn start(home: &'a Home) -> Result<Self> {
+    pub(super) fn start(infrastructure: &dyn Infrastructure, home: &'a Home) -> Result<Self> {
         let before = SupervisorRecord::read(home.root());
-        Ok(Self { home, before, log_start: create::start_local(home)? })
+        Ok(Self { home, before, log_start: infrastructure.start_agent(home)? })
     }
 
     /// Waits until all processes of the machine have ended. If only the agent dies, its supervisor restarts
@@ -157,6 +158,7 @@ const OPEN_INTERVAL: Duration = Duration::from_millis(10);
 
 pub enum AgentLocation {
     Local {
+        infrastructure: Arc<dyn Infrastructure>,
         home: Home,
         /// Offset in its log, in bytes, at which this start begins.
         log_start: u64,
@@ -181,8 +183,8 @@ pub enum OpenAgentError {
 
 pub async fn open_agent(location: AgentLocation) -> Result<ApiClient, OpenAgentError> {
     match location {
-        AgentLocation::Local { home, log_start } => {
-            let client = ApiClient::new(&home.socket_file())?;
+        AgentLocation::Local { infrastructure, home, log_start } => {
+            let client = infrastructure.agent_client(&home)?;
             wait_until_ready(&client, Some((home.log_file(), log_start)), || None).await?;
             Ok(client)
         }

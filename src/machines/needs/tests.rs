@@ -21,6 +21,7 @@ fn loaded(home: &Home) -> LoadedConfig {
 fn open(home: &Home, member: Option<NodeId>) -> MachineExecutor {
     let LoadedConfig { config, modules, .. } = loaded(home);
     MachineExecutor::new(ExecutorContext {
+        infrastructure: Arc::new(crate::infrastructure::RealInfrastructure),
         home: home.clone(),
         cluster: config.cluster.name.clone(),
         config,

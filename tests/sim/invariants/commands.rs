@@ -4,18 +4,22 @@ use std::time::Duration;
 
 use super::tasks::{DETECTION_TIME, TaskLog};
 use super::{Invariant, Verdict};
-use crate::history::Fault;
+use crate::history::{FOREVER, Fault};
 use crate::machine::engine::TaskEventKind;
 use crate::workload::{App, Operation, version_of};
-use crate::world::{Command, Server, World};
+use crate::world::{Command, InjectedFault, Server, World};
 
 /// How an agent says that its disk has rejected a write.
 pub const REJECTED: &str = "cannot save the change";
+/// How long a new agent may take to find the other members.
+const RECONNECT_TIME: Duration = Duration::from_secs(3);
 
 pub fn check_exit(world: &World, tasks: &TaskLog, command: &Command) -> Verdict {
     if command.operation == Operation::Status && command.has_succeeded() {
         return check_healthy(world, tasks, command);
     }
+
+    check_reachability(world, command)?;
 
     for app in App::ALL {
         if !command.operation.affects(app) || has_rival(world, command, app) {
@@ -30,22 +34,53 @@ pub fn check_exit(world: &World, tasks: &TaskLog, command: &Command) -> Verdict 
     Ok(())
 }
 
+/// A command must reach a member whose agent has been back for some seconds, even through a relay.
+fn check_reachability(world: &World, command: &Command) -> Verdict {
+    let is_recent = |injected: &InjectedFault| match injected.fault {
+        Fault::CutLinkTo(_) if injected.time.end >= FOREVER => {
+            injected.time.start + DETECTION_TIME > command.time.start
+        }
+        Fault::KillAgent | Fault::RestartAgent => {
+            injected.time.end + RECONNECT_TIME > command.time.start
+        }
+        fault => {
+            fault.may_delay_writes() && injected.time.end + 2 * DETECTION_TIME > command.time.start
+        }
+    };
+    let may_have_left = (0..world.machines.len()).any(|machine| world.may_be_evicted(machine));
+
+    if command.has_printed("raptor cannot reach")
+        && !may_have_left
+        && !world.faults.iter().any(is_recent)
+    {
+        return Invariant::Responsiveness.violated("a healthy member was unreachable");
+    }
+    Ok(())
+}
+
 /// Whether another command may have changed `app` while `command` was running.
 fn has_rival(world: &World, command: &Command, app: App) -> bool {
     let others = world.commands.iter().filter(|other| !std::ptr::eq(*other, command));
     others.filter(|other| other.operation.affects(app)).any(|other| {
         // A fault can hold back the write of an earlier command.
         let mut visible_at = other.time.end;
+        if other.machine == command.machine
+            && other.has_succeeded()
+            && visible_at <= command.time.start
+        {
+            return false;
+        }
         for injected in &world.faults {
-            let is_local = matches!(
-                injected.fault,
-                Fault::HangEngine | Fault::HangGateway | Fault::KillCopiers
-            );
-            if !is_local && injected.time.start <= visible_at + Duration::from_secs(1) {
-                visible_at = visible_at.max(injected.time.end + DETECTION_TIME);
+            // The mesh routes around a link that stays cut, and a dead machine never delivers its write.
+            let end =
+                if injected.time.end < FOREVER { injected.time.end } else { injected.time.start };
+            if injected.fault.may_delay_writes()
+                && injected.time.start <= visible_at + Duration::from_secs(1)
+            {
+                visible_at = visible_at.max(end + DETECTION_TIME);
             }
         }
-        visible_at >= command.time.start
+        visible_at > command.time.start
     })
 }
 
@@ -113,16 +148,12 @@ fn check_no_effect(tasks: &TaskLog, command: &Command, app: App) -> Verdict {
 fn check_healthy(world: &World, tasks: &TaskLog, command: &Command) -> Verdict {
     let since = command.time.start.saturating_sub(DETECTION_TIME);
 
-    let may_have_evicted = world
-        .commands
-        .iter()
-        .any(|other| matches!(other.operation, Operation::Evict(_) | Operation::Other(_)));
     for injected in world.faults_since(world.now) {
         let is_problem = matches!(
             injected.fault,
             Fault::PowerCut | Fault::KillAgent | Fault::SuspendAgent | Fault::FullDisk
         );
-        if is_problem && injected.time.start < since && !may_have_evicted {
+        if is_problem && injected.time.start < since && !world.may_be_evicted(injected.machine) {
             return Invariant::HonestStatus
                 .violated(format!("no problems despite {:?}", injected.fault));
         }

@@ -11,15 +11,18 @@ use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
 use serde::Deserialize;
 
 use super::commands::describe;
+use super::tasks::DETECTION_TIME;
 use super::{Invariant, Verdict};
 use crate::history::Fault;
 use crate::machine::Machine;
 use crate::machine::copier::{Archive, DATA_FILE, read_volume};
 use crate::machine::engine::{TaskEvent, TaskEventKind};
-use crate::workload::{App, Operation};
+use crate::workload::{App, Operation, Removal, SERVER};
 use crate::world::World;
 
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+/// The apps ask for a copy every ten seconds.
+const UNCOPIED_WRITES_MAX: usize = 30;
 
 /// The numbers of writes.
 type Writes = BTreeSet<u64>;
@@ -30,6 +33,7 @@ pub struct Ledger {
     acknowledged: BTreeMap<App, Writes>,
     count: u64,
     next_at: Duration,
+    pub is_paused: bool,
 }
 
 impl Ledger {
@@ -40,14 +44,14 @@ impl Ledger {
 
         self.next_at = world.now + WRITE_INTERVAL;
         for machine in &world.machines {
-            for task in machine.engine().running() {
+            for task in machine.engine().running().filter(|task| task.spec.id.service() == SERVER) {
                 self.write(machine, App::of(&task.spec));
             }
         }
     }
 
     fn write(&mut self, machine: &Machine, app: App) {
-        if !app.has_volume() {
+        if !app.has_volume() || self.is_paused {
             return;
         }
 
@@ -62,17 +66,20 @@ impl Ledger {
     pub fn check_event(&mut self, world: &World, index: usize, event: &TaskEvent) -> Verdict {
         let app = App::of(&event.spec);
         let machine = &world.machines[index];
-        if !app.has_volume() || event.kind != TaskEventKind::Started {
+        if !app.has_volume()
+            || event.spec.id.service() != SERVER
+            || event.kind != TaskEventKind::Started
+        {
             return Ok(());
         }
 
         let servers = world.servers(app);
         let on_machine = servers.iter().filter(|server| server.machine == index).count();
         let with_lease = servers.iter().filter(|server| server.spec.lease.is_some()).count();
-        // An operator's recovery or eviction does not wait for the lease.
+        // An operator's recovery or forced eviction does not wait for the lease.
         let was_overruled = world.commands.iter().any(|command| {
-            command.operation == Operation::Recover(app)
-                || matches!(command.operation, Operation::Evict(_))
+            command.operation.arguments().starts_with("volume recover")
+                || matches!(command.operation, Operation::Evict(_, Removal::ForceEvict))
         });
         if on_machine > 1 || (with_lease > 1 && !was_overruled) {
             return Invariant::SingleWriter.violated(describe(&servers));
@@ -90,14 +97,19 @@ impl Ledger {
                 .violated(format!("{} has started on an empty volume", event.spec.id));
         }
 
+        check_recovered(world, index, app)?;
         self.write(machine, app);
         Ok(())
     }
 
-    /// Returns the writes that the running server of `app` lacks, except those that a lost machine has.
+    pub fn has_writes(&self, app: App) -> bool {
+        self.acknowledged.contains_key(&app)
+    }
+
+    /// Returns the writes that the running server of `app` lacks.
     pub fn missing_from_server(&self, world: &World, app: App) -> Writes {
         let Some(server) = world.servers(app).pop() else { return Writes::new() };
-        &self.expected(world, app)
+        &self.acknowledged.get(&app).cloned().unwrap_or_default()
             - &parse(&read_volume(&volume(&world.machines[server.machine], app)))
     }
 
@@ -118,11 +130,15 @@ impl Ledger {
         Ok(())
     }
 
-    /// Replication is asynchronous, so a machine that never returns may take writes with it.
-    fn expected(&self, world: &World, app: App) -> Writes {
+    /// Replication is asynchronous, so a machine that never returns, or that is given up, may take writes with it.
+    pub fn expected(&self, world: &World, app: App) -> Writes {
         let mut expected = self.acknowledged.get(&app).cloned().unwrap_or_default();
-        for machine in world.machines.iter().filter(|machine| machine.has(Fault::PowerCut)) {
-            expected = &expected - &writes_on(machine);
+        for (index, machine) in world.machines.iter().enumerate() {
+            if machine.has(Fault::PowerCut)
+                || world.has_run(&Operation::Evict(index, Removal::ForceEvict))
+            {
+                expected = &expected - &writes_on(machine);
+            }
         }
         expected
     }
@@ -138,11 +154,6 @@ pub fn copy_by_hand(machine: &Machine, volume: &str) {
 }
 
 fn writes_on(machine: &Machine) -> Writes {
-    #[derive(Deserialize)]
-    struct Catalog {
-        snapshots: Vec<Snapshot>,
-    }
-
     let mut writes = Writes::new();
     for directory in entries(&machine.home.volumes_folder()) {
         // The agent deletes these by itself.
@@ -151,18 +162,84 @@ fn writes_on(machine: &Machine) -> Writes {
         }
     }
 
+    for copy in copies_on(machine).into_iter().filter(|copy| !copy.expires) {
+        writes.extend(copy.writes);
+    }
+    writes
+}
+
+/// One volume in one snapshot.
+struct StoredCopy {
+    volume: String,
+    writes: Writes,
+    expires: bool,
+}
+
+fn copies_on(machine: &Machine) -> Vec<StoredCopy> {
+    #[derive(Deserialize)]
+    struct Catalog {
+        snapshots: Vec<Snapshot>,
+    }
+
+    let mut copies = Vec::new();
     for store in entries(&machine.home.snapshots_folder()) {
         let Ok(catalog) = fs::read(store.join("catalog.json")) else { continue };
         let catalog: Catalog = serde_json::from_slice(&catalog).unwrap();
-        for snapshot in catalog.snapshots.iter().filter(|snapshot| !snapshot.kind.expires()) {
+        for snapshot in catalog.snapshots {
             let archive =
                 StoreFolder(store.join("repository")).read(FileKind::Snapshot, &snapshot.id);
             let archive: Archive =
                 serde_json::from_slice(&archive.expect("a listed snapshot is gone")).unwrap();
-            writes.extend(archive.volumes.values().flat_map(|text| parse(text)));
+            for (volume, text) in archive.volumes {
+                copies.push(StoredCopy {
+                    volume,
+                    writes: parse(&text),
+                    expires: snapshot.kind.expires(),
+                });
+            }
         }
     }
-    writes
+    copies
+}
+
+/// The recovery of a volume must take the newest copy that a healthy member has.
+fn check_recovered(world: &World, index: usize, app: App) -> Verdict {
+    let mut recoveries =
+        world.commands.iter().filter(|command| command.operation == Operation::Recover(app));
+    let Some(recovery) = recoveries.find(|command| command.time.end > world.now) else {
+        return Ok(());
+    };
+    let since = recovery.time.start.saturating_sub(DETECTION_TIME);
+    let is_healthy =
+        |machine: &usize| world.faults_since(since).all(|injected| injected.machine != *machine);
+    if !is_healthy(&recovery.machine) || !is_healthy(&index) {
+        return Ok(());
+    }
+
+    let recovered = parse(&read_volume(&volume(&world.machines[index], app)));
+    for holder in world.survivors().into_iter().filter(is_healthy) {
+        let is_newer = |copy: &StoredCopy| {
+            copy.expires
+                && copy.writes.len() > recovered.len()
+                && copy.writes.is_superset(&recovered)
+        };
+        if copies_on(&world.machines[holder]).iter().any(is_newer) {
+            return Invariant::NoLostWrite
+                .violated(format!("the recovery ignores a newer copy on m{}", holder + 1));
+        }
+    }
+    Ok(())
+}
+
+/// Whether another member has a recent copy of the volume on `owner`.
+pub fn is_copied(world: &World, app: App, owner: usize) -> bool {
+    let writes = parse(&read_volume(&volume(&world.machines[owner], app)));
+    let others = world.survivors().into_iter().filter(|index| *index != owner);
+    let mut copies = others.flat_map(|index| copies_on(&world.machines[index]));
+    copies.any(|copy| {
+        copy.volume == app.volume()
+            && writes.difference(&copy.writes).count() <= UNCOPIED_WRITES_MAX
+    })
 }
 
 fn volume(machine: &Machine, app: App) -> PathBuf {

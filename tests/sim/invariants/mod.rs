@@ -4,15 +4,19 @@
 //! what the operators have asked for, and never believe raptor's reports.
 
 mod commands;
+mod conditions;
 mod data;
+mod fleet;
 mod recovery;
 mod tasks;
 
 use std::fmt;
+use std::sync::atomic::Ordering;
 
 use crate::workload::version_of;
 use crate::world::World;
 
+pub use conditions::check_condition;
 pub use recovery::check_recovery;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,12 +26,15 @@ pub enum Invariant {
     JobRunsOnce,
     NoStaleOrder,
     CommandKeepsPromise,
+    GoodRevisionSurvives,
     DurableDocument,
+    SecretsReachReaders,
     Convergence,
+    Responsiveness,
     HonestStatus,
     RemediesWork,
     NoPanic,
-    /// An `expect-success` step of the history.
+    /// An `expect` or `await` step of the history.
     Expectation,
 }
 
@@ -54,14 +61,15 @@ pub type Verdict<T = ()> = Result<T, Violation>;
 /// What the invariants remember of the past.
 #[derive(Default)]
 pub struct Checker {
-    tasks: tasks::TaskLog,
-    writes: data::Ledger,
+    pub tasks: tasks::TaskLog,
+    pub writes: data::Ledger,
 }
 
 impl Checker {
     /// `exited` are the indices of the commands that have exited in this round.
     pub fn check_round(&mut self, world: &World, exited: &[usize]) -> Verdict {
-        self.tasks.observe_wishes(world);
+        self.tasks.observe_wishes(world)?;
+        check_lag(world)?;
 
         for (index, machine) in world.machines.iter().enumerate() {
             let events = std::mem::take(&mut machine.engine().events);
@@ -83,4 +91,19 @@ impl Checker {
             .iter()
             .try_for_each(|index| commands::check_exit(world, &self.tasks, &world.commands[*index]))
     }
+}
+
+/// Three samples span four seconds, and a busy agent may delay its records by two seconds.
+fn check_lag(world: &World) -> Verdict {
+    for (machine, member) in world.machines.iter().zip(&world.members) {
+        if member
+            .agent
+            .as_ref()
+            .is_some_and(|agent| agent.lagging_samples.load(Ordering::Relaxed) >= 3)
+        {
+            return Invariant::Responsiveness
+                .violated(format!("the controllers of {} lag behind its document", machine.name));
+        }
+    }
+    Ok(())
 }

@@ -8,15 +8,18 @@ use raptor_model::{Problem, ProblemKind};
 use serde_json::Value;
 
 use super::commands::{REJECTED, describe};
-use super::data::copy_by_hand;
+use super::data::{copy_by_hand, is_copied};
+use super::fleet::{check_secret, fleet_discrepancy};
 use super::tasks::Wish;
 use super::{Invariant, Verdict};
 use crate::history::Fault;
-use crate::workload::{App, Operation, version_of};
+use crate::workload::{App, Operation, Removal, crashes, version_of};
 use crate::world::{Command, World};
 
 /// After the loss of a member, the coordinator waits for a minute before it lets a deploy fail.
 const CONVERGENCE_TIME: Duration = Duration::from_secs(90);
+/// A rule waits for ten minutes for a member that has announced a reboot, or for the machine of a killed `spawn`.
+const FLEET_CONVERGENCE_TIME: Duration = Duration::from_mins(15);
 /// The cluster has converged if all is well and nobody writes for this long.
 const QUIET_TIME: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -33,7 +36,7 @@ pub fn check_recovery(world: &mut World) -> Verdict {
     let mut has_applied_remedy = false;
     for _ in 0..REMEDY_ROUNDS_MAX {
         let document = converge(world)?;
-        let members = survivors(world);
+        let members = world.survivors();
         let Some(&operator) = members.first() else { return Ok(()) };
         world.checker.writes.check_kept(world, &members)?;
 
@@ -41,6 +44,7 @@ pub fn check_recovery(world: &mut World) -> Verdict {
         if !has_applied_remedy {
             check_commands_last(world, &document)?;
             check_gaps_are_announced(world, &problems)?;
+            check_secret(world, &document)?;
         }
 
         problems.retain(|problem| !problem.is_warning() && !is_lasting(world, problem));
@@ -63,22 +67,16 @@ pub fn check_recovery(world: &mut World) -> Verdict {
     Invariant::RemediesWork.violated(format!("this problem stays: {}", problems[0]))
 }
 
-fn survivors(world: &World) -> Vec<usize> {
-    let survives = |index: &usize| {
-        !world.members[*index].has_retired && !world.machines[*index].has(Fault::PowerCut)
-    };
-    (0..world.members.len()).filter(survives).collect()
-}
-
 /// Waits until the cluster has converged, and returns its document.
 fn converge(world: &mut World) -> Verdict<Value> {
-    let deadline = world.now + CONVERGENCE_TIME;
+    let deadline =
+        world.now + if world.has_rule() { FLEET_CONVERGENCE_TIME } else { CONVERGENCE_TIME };
     let mut last = Value::Null;
     let mut quiet_since = world.now;
 
     while world.now < quiet_since + QUIET_TIME {
         let mut documents = Vec::new();
-        for index in survivors(world) {
+        for index in world.survivors() {
             documents.push(world.ask(index, async |api| api.document().await)?.ok());
         }
 
@@ -88,7 +86,8 @@ fn converge(world: &mut World) -> Verdict<Value> {
                 if documents.iter().all(|other| other.as_ref() == Some(document)) =>
             {
                 let has_changed = std::mem::replace(&mut last, document.clone()) != *document;
-                discrepancy(world, document)
+                fleet_discrepancy(world, document)
+                    .or_else(|| discrepancy(world, document))
                     .or(has_changed.then(|| "the document keeps changing".to_owned()))
             }
             Some(_) => Some("the documents differ, or an agent is unreachable".to_owned()),
@@ -97,7 +96,7 @@ fn converge(world: &mut World) -> Verdict<Value> {
             if world.now > deadline {
                 world.perform(&format!(
                     "on m{} raptor status",
-                    survivors(world).first().unwrap_or(&0) + 1
+                    world.survivors().first().unwrap_or(&0) + 1
                 ))?;
                 world.await_commands()?;
                 return Invariant::Convergence.violated(unrest);
@@ -117,9 +116,9 @@ fn discrepancy(world: &World, document: &Value) -> Option<String> {
         return Some(format!("{coordinators} members coordinate"));
     }
 
-    let members: Vec<_> =
-        survivors(world).into_iter().map(|index| world.members[index].id).collect();
-    let are_all_drained = members.iter().all(|id| !document["drained"][id.to_string()].is_null());
+    let members: Vec<_> = world.survivors().into_iter().map(|index| world.id(index)).collect();
+    let undrained: Vec<_> =
+        members.iter().filter(|id| document["drained"][id.to_string()].is_null()).collect();
     for app in App::ALL {
         let record = records.get(app.name());
         let wish = Wish::of(app, record);
@@ -131,8 +130,10 @@ fn discrepancy(world: &World, document: &Value) -> Option<String> {
         let has_never_worked =
             record.is_some_and(|record| record.last_good.is_none() && !record.failed.is_empty());
         let may_lack_lease = app == App::Queue && members.len() == 1;
+        let lacks_member =
+            undrained.is_empty() || (app == App::Tool && !undrained.contains(&&world.id(0)));
         if has_never_worked
-            || are_all_drained
+            || lacks_member
             || ((is_stranded || may_lack_lease) && servers.is_empty())
             || runs_crashing_version(world, app, &wish)
         {
@@ -150,6 +151,19 @@ fn discrepancy(world: &World, document: &Value) -> Option<String> {
                 describe(&servers)
             ));
         }
+
+        for server in servers.iter().filter(|_| app.has_volume()) {
+            let host = world.id(server.machine);
+            if wish.owner != Some(host) {
+                return Some(format!("{} does not run on the owner of its volume", app.name()));
+            }
+            if undrained.iter().any(|id| **id != host)
+                && !world.has_patched(app)
+                && !is_copied(world, app, server.machine)
+            {
+                return Some(format!("{} is not copied", app.volume()));
+            }
+        }
     }
     None
 }
@@ -161,21 +175,19 @@ fn runs_crashing_version(world: &World, app: App, wish: &Wish) -> bool {
     let may_be_unwatched =
         world.has_run(&Operation::Stop(app)) || world.has_run(&Operation::Remove(app));
     may_be_unwatched
-        && tasks.any(|spec| {
-            wish.revision.as_ref() == Some(&spec.revision)
-                && spec.service.command.iter().flatten().eq(["false"])
-        })
+        && tasks
+            .any(|spec| wish.revision.as_ref() == Some(&spec.revision) && crashes(&spec.service))
 }
 
 /// Checks that acknowledged writes have survived, and that the last command for each app has won.
 fn check_commands_last(world: &World, document: &Value) -> Verdict {
-    let members = survivors(world);
+    let members = world.survivors();
     for command in &world.commands {
         // A member that evicts itself exits, so the eviction must not depend on that member.
-        if command.operation == Operation::Evict(command.machine)
+        if command.operation == Operation::Evict(command.machine, Removal::Evict)
             && command.has_succeeded()
             && members.len() + 1 == world.members.len()
-            && document["members"][world.members[command.machine].id.to_string()]["evicted"] != true
+            && document["members"][world.id(command.machine).to_string()]["evicted"] != true
         {
             return Invariant::DurableDocument.violated("an acknowledged eviction is lost");
         }
@@ -201,7 +213,7 @@ fn check_commands_last(world: &World, document: &Value) -> Verdict {
             world.commands.iter().filter(|command| command.operation.app() == Some(app)).collect();
         let Some(last) = earlier.pop() else { continue };
         let is_contested = earlier.iter().any(|other| {
-            other.time.end >= last.time.start || other.operation == Operation::Remove(app)
+            other.time.end > last.time.start || other.operation == Operation::Remove(app)
         });
         if is_contested || !last.has_succeeded() || !members.contains(&last.machine) {
             continue;
@@ -228,7 +240,8 @@ fn check_commands_last(world: &World, document: &Value) -> Verdict {
 
 fn check_gaps_are_announced(world: &World, problems: &[Problem]) -> Verdict {
     for app in App::ALL {
-        let missing = world.checker.writes.missing_from_server(world, app);
+        let ledger = &world.checker.writes;
+        let missing = &ledger.missing_from_server(world, app) & &ledger.expected(world, app);
         let is_announced = problems
             .iter()
             .any(|problem| !problem.is_warning() && problem.message.contains(&app.volume()));
@@ -277,7 +290,7 @@ fn remedy(world: &World, problem: &Problem) -> Vec<Operation> {
     let printed = commands_in(&text);
     let find = |part: &str| printed.iter().find(|command| command.contains(part));
     let paste = |command: &&str| {
-        let member = &world.machines[survivors(world)[0]].name;
+        let member = &world.machines[world.survivors()[0]].name;
         Operation::Other(
             command
                 .replace("NEW", &format!("kept{serial}"))
@@ -321,6 +334,7 @@ fn remedy(world: &World, problem: &Problem) -> Vec<Operation> {
         app,
         version: format!("fix{serial}"),
         crashes: false,
+        patch: None,
     }))
 }
 

@@ -1,22 +1,24 @@
 //! Checks each start and stop of a task.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_model::{AppRecord, AppRecords, Revision};
+use raptor_model::{AppRecord, AppRecords, Attempt, NodeId, Revision};
 
 use super::{Invariant, Verdict};
 use crate::agent::Agent;
 use crate::history::Fault;
 use crate::machine::engine::{TaskEvent, TaskEventKind};
-use crate::workload::{App, JOB, Operation, SERVER, version_of};
+use crate::workload::{App, JOB, Operation, SERVER, crashes, version_of};
 use crate::world::World;
 
 /// How long a healthy member may take to carry out an order that was right when it arrived.
 const ORDER_TIME: Duration = Duration::from_secs(4);
 /// How long members may take to notice that a fault has begun or ended.
 pub const DETECTION_TIME: Duration = Duration::from_secs(15);
+/// A deploy waits for a slow or lost member for a minute, including the time that it takes to notice its return.
+const DEPLOY_PATIENCE: Duration = Duration::from_secs(45);
 
 /// What a document asks of an app's main service.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -25,6 +27,8 @@ pub struct Wish {
     pub replicas: usize,
     /// `None` while a deploy is under way, or if the app has never been ready.
     pub revision: Option<Revision>,
+    /// The member that has the volume. `None` without a volume, and during a move.
+    pub owner: Option<NodeId>,
 }
 
 impl Wish {
@@ -39,7 +43,8 @@ impl Wish {
 
         let is_decided = record.failed.contains_key(&record.desired)
             || record.last_good.as_ref() == Some(record.desired.revision());
-        Self { replicas, revision: if is_decided { record.last_good.clone() } else { None } }
+        let owner = record.volumes.get(&app.volume()).copied().filter(|_| record.moves.is_empty());
+        Self { replicas, owner, revision: if is_decided { record.last_good.clone() } else { None } }
     }
 }
 
@@ -68,6 +73,7 @@ pub struct TaskLog {
     events: Vec<LoggedEvent>,
     /// By machine.
     knowledge: BTreeMap<usize, Knowledge>,
+    failures: BTreeSet<Attempt>,
 }
 
 impl TaskLog {
@@ -89,7 +95,7 @@ impl TaskLog {
         (*knowledge.changed_at.get(&app)? < since).then(|| knowledge.wish(app))
     }
 
-    pub fn observe_wishes(&mut self, world: &World) {
+    pub fn observe_wishes(&mut self, world: &World) -> Verdict {
         for (index, member) in world.members.iter().enumerate() {
             let Some(records) = member.agent.as_ref().and_then(Agent::apps) else { continue };
             let knowledge = self.knowledge.entry(index).or_default();
@@ -103,14 +109,61 @@ impl TaskLog {
                     knowledge.changed_at.insert(app, world.now);
                 }
             }
-            knowledge.records = records;
+            knowledge.records = Arc::clone(&records);
+            self.check_failures(world, &records)?;
         }
+        Ok(())
+    }
+
+    /// Checks each failed deploy when the first member records it.
+    fn check_failures(&mut self, world: &World, records: &AppRecords) -> Verdict {
+        for (name, record) in records {
+            let app = App::parse(name);
+            for (attempt, reason) in &record.failed {
+                if !self.failures.insert(attempt.clone()) {
+                    continue;
+                }
+
+                let is_good = record.all_specs().any(|spec| {
+                    spec.revision() == *attempt.revision() && !spec.services.values().any(crashes)
+                });
+                if is_good && !self.may_fail_good_revision(world, app) {
+                    return Invariant::GoodRevisionSurvives
+                        .violated(format!("{name} has failed: {reason}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// A revision may fail if it has no member, if its tasks are killed, or if faults use up its time.
+    fn may_fail_good_revision(&self, world: &World, app: App) -> bool {
+        let since = world.now.saturating_sub(2 * DEPLOY_PATIENCE);
+        let faults: Vec<_> = world.faults_since(since).collect();
+        let faulty_time: Duration = faults
+            .iter()
+            .map(|injected| injected.time.end.min(world.now).saturating_sub(injected.time.start))
+            .sum();
+        let may_lack_member = world.commands.iter().any(|command| {
+            matches!(
+                command.operation,
+                Operation::Drain(_) | Operation::Evict(..) | Operation::Prune | Operation::Other(_)
+            )
+        });
+
+        may_lack_member
+            || world.has_patched(app)
+            || faulty_time >= DEPLOY_PATIENCE
+            || faults.iter().any(|injected| injected.fault == Fault::FullDisk)
+            || self
+                .events_since(since, app)
+                .any(|logged| logged.event.kind == TaskEventKind::Killed)
     }
 
     pub fn check_event(&mut self, world: &World, machine: usize, event: TaskEvent) -> Verdict {
         if event.spec.id.service() == JOB {
             self.check_job(world, &event)?;
-        } else {
+        } else if event.spec.id.service() == SERVER {
             self.check_order(world, machine, &event)?;
         }
         self.events.push(LoggedEvent { at: world.now, machine, event });
@@ -132,12 +185,8 @@ impl TaskLog {
         let was_split = world
             .faults_since(first_start.at.saturating_sub(DETECTION_TIME))
             .any(|injected| injected.fault.may_split_cluster());
-        let was_asked = world.commands.iter().any(|command| {
-            matches!(
-                command.operation,
-                Operation::Remove(App::Shop) | Operation::Evict(_) | Operation::Other(_)
-            )
-        });
+        let was_asked =
+            world.has_run(&Operation::Remove(app)) || world.may_be_evicted(first_start.machine);
         match event.kind {
             _ if was_split || was_asked => Ok(()),
             TaskEventKind::Started => {
@@ -183,6 +232,18 @@ impl TaskLog {
                 .violated(format!("{} is started despite {wish:?}", spec.id));
         }
 
+        let may_be_leaving = world.may_be_evicted(machine);
+        if *kind == TaskEventKind::Stopping
+            && wish.owner == Some(world.id(machine))
+            && wish.replicas > 0
+            && wish.revision.as_ref() == Some(&spec.revision)
+            && !may_be_leaving
+            && !world.has_run(&Operation::Restart(app))
+        {
+            return Invariant::NoStaleOrder
+                .violated(format!("{} is stopped on the owner of its volume", spec.id));
+        }
+
         // Without data, a successor starts first, so nothing justifies a stop that leaves too few replicas.
         if *kind == TaskEventKind::Stopping
             && !app.has_volume()
@@ -190,14 +251,13 @@ impl TaskLog {
             && !is_outdated
         {
             let remaining = world.servers(app).iter().filter(|server| !server.is_stopping).count();
-            let is_leaving = world
-                .commands
-                .iter()
-                .any(|command| matches!(command.operation, Operation::Evict(_)));
             let has_lost_machine =
-                world.faults_since(ordered_at).any(|injected| injected.fault == Fault::PowerCut);
+                world.faults_since(ordered_at).any(|injected| injected.fault.stops_machine())
+                    || self
+                        .events_since(ordered_at, app)
+                        .any(|logged| world.may_be_evicted(logged.machine));
             if remaining < wish.replicas
-                && !is_leaving
+                && !may_be_leaving
                 && !has_lost_machine
                 && !self.has_recent_kill(world, app)
             {

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use axum::body::Bytes;
 use rand::RngExt as _;
-use raptor_agent::host::{CopierHandler, CopierRequest, Job};
+use raptor_agent::host::{CopierHandler, CopierJob, CopierRequest};
 use raptor_model::snapshot::{Snapshot, SnapshotVolume};
 use raptor_snapshots::{
     Consistency, FileKind, SnapshotError, SnapshotRequest, StoreFiles as _, StoreFolder,
@@ -39,10 +39,10 @@ pub struct Copier<'a> {
 }
 
 impl Copier<'_> {
-    pub async fn run(mut self, job: Job) -> Result<Value, SnapshotError> {
+    pub async fn run(mut self, job: CopierJob) -> Result<Value, SnapshotError> {
         let result = match job {
-            Job::Take { request, .. } => json!(self.take(request).await?),
-            Job::Unpack { snapshot, volume, folder, .. } => {
+            CopierJob::Take { request, .. } => json!(self.take(request).await?),
+            CopierJob::Unpack { snapshot, volume, folder, .. } => {
                 let bytes = self
                     .call(CopierRequest::Read(FileKind::Snapshot, snapshot), Bytes::new())
                     .await?;
@@ -54,8 +54,8 @@ impl Copier<'_> {
                 fs::write(folder.join(DATA_FILE), text).map_err(failed)?;
                 json!([])
             }
-            Job::Create { folder, .. } => json!(fs::create_dir_all(folder).map_err(failed)?),
-            Job::Prune { folder, kept, .. } => {
+            CopierJob::Create { folder, .. } => json!(fs::create_dir_all(folder).map_err(failed)?),
+            CopierJob::Prune { folder, kept, .. } => {
                 let store = StoreFolder(folder);
                 for (id, _) in store.list(FileKind::Snapshot).map_err(failed)? {
                     if !kept.contains(&id) {
@@ -64,9 +64,11 @@ impl Copier<'_> {
                 }
                 Value::Null
             }
-            Job::Check { .. } => json!({}),
-            Job::Untrusted(job) => return Box::pin(self.run(*job)).await,
-            Job::Resume { .. } | Job::Rekey { .. } => panic!("this job is not simulated"),
+            CopierJob::Check { .. } => json!({}),
+            CopierJob::Untrusted(job) => return Box::pin(self.run(*job)).await,
+            CopierJob::Resume { .. } | CopierJob::Rekey { .. } => {
+                panic!("this job is not simulated")
+            }
         };
 
         self.work().await?;

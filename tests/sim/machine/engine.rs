@@ -56,6 +56,7 @@ pub enum TaskEventKind {
     /// The agent has asked for a new task.
     Created,
     Started,
+    Ready,
     /// The agent has asked a running program to stop.
     Stopping,
     Exited,
@@ -84,6 +85,8 @@ impl Engine {
             if task.is_running() != was_running {
                 let kind = if was_running { TaskEventKind::Exited } else { TaskEventKind::Started };
                 self.events.push(task.event(kind));
+            } else if task.status.health == Health::Healthy {
+                self.events.push(task.event(TaskEventKind::Ready));
             }
         }
     }

@@ -1,12 +1,14 @@
 //! The fake gateway. It keeps the agent's last table, and has no open connections.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use async_trait::async_trait;
-use raptor_agent::host::{Gateway, Table};
+use raptor_agent::host::{Gateway, GatewayTable};
 use raptor_gateway::client::GatewayClientError;
 use raptor_model::TaskId;
 use raptor_model::gateway::{BackendState, GatewayStatus, Listener, ListenerReport};
+use tokio::time::sleep;
 
 use super::Machine;
 use crate::history::Fault;
@@ -27,8 +29,11 @@ impl Machine {
 
 #[async_trait]
 impl Gateway for Machine {
-    async fn put(&self, table: &Table) -> Result<Vec<ListenerReport>, GatewayClientError> {
+    async fn put(&self, table: &GatewayTable) -> Result<Vec<ListenerReport>, GatewayClientError> {
         self.call_delay(Fault::HangGateway).await;
+        if self.has(Fault::SlowGateway) {
+            sleep(Duration::from_millis(self.random(500..4000))).await;
+        }
         self.state().gateway_table = table.clone();
 
         let report = |listener: &Listener| ListenerReport {

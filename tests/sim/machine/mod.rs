@@ -9,21 +9,25 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::{MetadataExt as _, symlink};
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use futures_util::StreamExt as _;
 use futures_util::stream::poll_fn;
+use futures_util::{FutureExt as _, StreamExt as _};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
+use raptor_agent::exec::ProcessEvent;
 use raptor_agent::host::{
-    CopierHandler, Gateway, Host, HostEvent, Job, Socket, Subscription, Table,
+    CopierHandler, CopierJob, Gateway, GatewayTable, Host, HostEvent, Socket, Subscription,
 };
 use raptor_api::AgentError;
 use raptor_machines::config::Home;
+use raptor_machines::executor::spawned_key_file;
+use raptor_machines::infrastructure::Infrastructure;
 use raptor_mesh::SocketError;
 use raptor_model::{ClusterId, Moment, NodeId, TaskSpec, Timestamp};
 use raptor_planner::services::survey::Found;
@@ -35,9 +39,10 @@ use raptor_sys::sync::lock;
 use raptor_sys::{lease_file, memory_folder};
 use serde_json::Value;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::time::sleep;
+use tokio::time::{advance, sleep};
 
 use crate::agent::Call;
+use crate::cloud::Cloud;
 use crate::history::Fault;
 use engine::Engine;
 use socket::{Datagram, FakeSocket};
@@ -47,6 +52,7 @@ const EPOCH: Duration = Duration::from_secs(1_893_456_000);
 const DISK_BYTES: u64 = 100 << 30;
 
 pub struct Machine {
+    /// The name of its member.
     pub name: String,
     pub address: SocketAddr,
     pub home: Home,
@@ -58,9 +64,28 @@ pub struct Machine {
     engine: Mutex<Engine>,
     datagram_arrived: Notify,
     this: Weak<Self>,
+    cloud: Weak<Cloud>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    Blank,
+    /// The init system runs an agent.
+    Installed,
+    Destroyed,
+}
+
+/// A suspension that begins in the middle of a computation.
+pub struct Stall {
+    /// How often the agent reads the wall clock before it is suspended.
+    pub readings_left: u64,
+    pub until: Duration,
 }
 
 pub struct State {
+    pub stage: Stage,
+    /// It is only set while the agent runs.
+    pub stall: Option<Stall>,
     /// The true time since the start of the history.
     now: Duration,
     booted_at: Duration,
@@ -70,23 +95,30 @@ pub struct State {
     pub outbox: Vec<Datagram>,
     pub listener: Option<mpsc::Sender<Call>>,
     subscriber: Option<mpsc::UnboundedSender<HostEvent>>,
-    gateway_table: Table,
+    gateway_table: GatewayTable,
     /// The locked file of each lease that a fence watches.
     fences: BTreeMap<PathBuf, File>,
 }
 
 impl Machine {
     /// `number` counts from 1. The machine keeps its files below `directory`.
-    pub fn new(directory: &Path, number: u8, seed: u64) -> Arc<Self> {
-        let name = format!("m{number}");
+    pub fn new(
+        cloud: &Arc<Cloud>,
+        name: String,
+        directory: &Path,
+        number: u8,
+        seed: u64,
+    ) -> Arc<Self> {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         Arc::new_cyclic(|this| Self {
             address: ([10, 0, 0, number], 7000).into(),
-            home: Home::new(directory.join(&name)),
+            home: Home::new(directory.join(format!("m{number}"))),
             name,
             faults: watch::Sender::default(),
             clock_speed: rng.random_range(98..=103),
             state: Mutex::new(State {
+                stage: Stage::Blank,
+                stall: None,
                 now: Duration::ZERO,
                 booted_at: Duration::ZERO,
                 clock_offset_seconds: 0,
@@ -95,12 +127,13 @@ impl Machine {
                 outbox: Vec::new(),
                 listener: None,
                 subscriber: None,
-                gateway_table: Table::default(),
+                gateway_table: GatewayTable::default(),
                 fences: BTreeMap::new(),
             }),
             engine: Mutex::default(),
             datagram_arrived: Notify::new(),
             this: this.clone(),
+            cloud: Arc::downgrade(cloud),
         })
     }
 
@@ -114,6 +147,37 @@ impl Machine {
 
     pub fn has(&self, fault: Fault) -> bool {
         self.faults.borrow().contains(&fault)
+    }
+
+    pub fn is_off(&self) -> bool {
+        self.faults.borrow().iter().any(|fault| fault.stops_machine())
+    }
+
+    pub fn cloud(&self) -> Arc<Cloud> {
+        self.cloud.upgrade().unwrap()
+    }
+
+    pub fn random(&self, range: Range<u64>) -> u64 {
+        self.state().rng.random_range(range)
+    }
+
+    /// Lets the agent start. The home must already belong to a cluster.
+    pub fn install(&self) {
+        if self.state().stage != Stage::Blank {
+            return;
+        }
+        self.state().stage = Stage::Installed;
+
+        // Commands use the agent of their home if this file exists.
+        fs::write(self.home.socket_file(), "").unwrap();
+        // Without this file, raptor would run `ssh-keygen`.
+        let key = spawned_key_file(&self.home).with_extension("pub");
+        fs::create_dir_all(key.parent().unwrap()).unwrap();
+        fs::write(
+            key,
+            format!("ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI{:043} raptor", self.random(0..u64::MAX)),
+        )
+        .unwrap();
     }
 
     pub fn set_time(&self, now: Duration) {
@@ -141,7 +205,7 @@ impl Machine {
 
         let mut state = self.state();
         state.fences.clear();
-        state.gateway_table = Table::default();
+        state.gateway_table = GatewayTable::default();
     }
 
     pub fn boot(&self) {
@@ -165,15 +229,30 @@ impl Machine {
         }
     }
 
-    fn shared(&self) -> Arc<Self> {
+    pub fn shared(&self) -> Arc<Self> {
         self.this.upgrade().unwrap()
     }
 
     /// Takes as long as a call to another program, which hangs while `fault` is in effect.
     async fn call_delay(&self, fault: Fault) {
-        let millis = self.state().rng.random_range(1..40);
-        sleep(Duration::from_millis(millis)).await;
+        sleep(Duration::from_millis(self.random(1..40))).await;
         drop(self.faults.subscribe().wait_for(|faults| !faults.contains(&fault)).await);
+    }
+
+    /// Makes the clock of the running process jump if its [`Stall`] is due. The process is then ahead of the machine,
+    /// and does not run again until the machine has caught up.
+    fn stall_if_due(&self) {
+        let mut state = self.state();
+        let now = state.now;
+        let Some(stall) = &mut state.stall else { return };
+        if stall.readings_left > 0 {
+            stall.readings_left -= 1;
+            return;
+        }
+
+        // The first poll moves the clock.
+        advance(stall.until.saturating_sub(now) * self.clock_speed / 100).now_or_never();
+        state.stall = None;
     }
 
     fn system_time(&self) -> SystemTime {
@@ -185,6 +264,7 @@ impl Machine {
 
 impl Kernel for Machine {
     fn wall_clock(&self) -> Timestamp {
+        self.stall_if_due();
         self.system_time().into()
     }
 
@@ -203,7 +283,7 @@ impl Kernel for Machine {
 
     fn disk_latency(&self) -> Duration {
         let millis = if self.has(Fault::SlowDisk) { 200..1500 } else { 0..8 };
-        Duration::from_millis(self.state().rng.random_range(millis))
+        Duration::from_millis(self.random(millis))
     }
 
     fn disk_space(&self) -> DiskSpace {
@@ -243,13 +323,7 @@ impl Host for Machine {
     }
 
     fn open_process_runtime(&self, home: &Home) -> Result<Arc<dyn TaskRuntime>, TaskError> {
-        // The agent would otherwise create this directory in the real `/run`.
-        if memory_folder::find(&home.memory_link()).is_none() {
-            let memory = home.services_folder().join("raptor-secrets-simulated");
-            fs::create_dir_all(&memory).unwrap();
-            symlink(memory, home.memory_link()).unwrap();
-        }
-
+        fs::create_dir_all(home.services_folder()).unwrap();
         self.engine().resume_supervisors();
         Ok(self.shared())
     }
@@ -260,6 +334,23 @@ impl Host for Machine {
 
     fn gateway(&self, _home: &Home, _cluster: ClusterId, _me: NodeId) -> Arc<dyn Gateway> {
         self.shared()
+    }
+
+    fn infrastructure(&self) -> Arc<dyn Infrastructure> {
+        self.shared()
+    }
+
+    async fn run_program(
+        &self,
+        _home: &Home,
+        _argv: &[String],
+        _input: &[u8],
+        _limit: Duration,
+        events: mpsc::Sender<ProcessEvent>,
+    ) {
+        let _ = events
+            .send(ProcessEvent::Failed("a simulated machine has no programs".to_owned()))
+            .await;
     }
 
     async fn inspect_paths(
@@ -276,7 +367,7 @@ impl Host for Machine {
 
     async fn run_copier(
         &self,
-        job: Job,
+        job: CopierJob,
         handler: &mut dyn CopierHandler,
     ) -> Result<Value, SnapshotError> {
         copier::Copier { machine: self, handler }.run(job).await

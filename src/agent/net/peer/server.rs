@@ -64,7 +64,6 @@ pub struct PeerServer {
     handle: AgentHandle,
     directory: Arc<PeerTable>,
     agent: AgentContext,
-
     requests: Arc<Semaphore>,
     /// Number of open requests, by member.
     counts: Arc<Mutex<BTreeMap<NodeId, usize>>>,
@@ -120,7 +119,6 @@ impl PeerServer {
             journal: agent.journal().clone(),
             agent,
             directory,
-
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             counts: Arc::default(),
             connects: Arc::default(),
@@ -201,7 +199,7 @@ impl PeerServer {
                     Bytes::new()
                 };
                 let limit = Duration::from_millis(timeout_ms);
-                exec(self.agent.home().clone(), argv, input, limit, &mut send, &mut receive).await
+                exec(self.agent.clone(), argv, input, limit, &mut send, &mut receive).await
             }
             PeerRequest::Terminal(request) => {
                 terminal::serve(join(receive, send), request, self.agent.home().clone()).await;
@@ -437,7 +435,7 @@ async fn within<T>(
 }
 
 async fn exec(
-    home: Home,
+    agent: AgentContext,
     argv: Vec<String>,
     input: Bytes,
     limit: Duration,
@@ -446,7 +444,9 @@ async fn exec(
 ) -> Result<(), AgentError> {
     let (sender, mut events) = mpsc::channel(process::EVENT_QUEUE);
     // A separate task, so that the program is stopped cleanly when the caller is gone.
-    spawn(async move { process::run(&home, &argv, &input, limit, sender).await });
+    spawn(
+        async move { agent.host().run_program(agent.home(), &argv, &input, limit, sender).await },
+    );
     let forwarding = async {
         while let Some(event) = events.recv().await {
             write(send, &encode_event(&event)).await?;

@@ -1,7 +1,7 @@
 //! The copier is the process `raptor agent task copy`. The agent's sandbox hides the volumes, and a panic
 //! or a large index must not take the agent along.
 //!
-//! It gets one [`Job`] on standard input, and then sends [`CopierRequest`]s, which the agent answers one at a
+//! It gets one [`CopierJob`] on standard input, and then sends [`CopierRequest`]s, which the agent answers one at a
 //! time. So the agent alone decides which store it reaches, and how fast. Each message is a line of JSON with
 //! a length, and so many bytes.
 
@@ -20,7 +20,6 @@ use raptor_snapshots::{
     Writers, take,
 };
 use raptor_sys::file_lock::wait_for_folder;
-use raptor_sys::files::OWN_PROGRAM;
 use raptor_sys::process::{last_bytes, last_lines};
 use raptor_sys::sync::lock;
 use serde::de::DeserializeOwned;
@@ -37,7 +36,7 @@ use crate::services::file_work::end_with_agent;
 /// `perform` shows the answer to each. It has no `Debug`, so that no log gets a password.
 #[derive(Serialize, Deserialize)]
 #[allow(clippy::unsafe_derive_deserialize)] // It sees the inside of `join!`.
-pub enum Job {
+pub enum CopierJob {
     Take {
         password: String,
         request: SnapshotRequest,
@@ -80,7 +79,7 @@ pub enum Job {
         kept: BTreeSet<String>,
     },
     /// A job on a store that a worker may have forged. Its memory is limited.
-    Untrusted(Box<Job>),
+    Untrusted(Box<CopierJob>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -123,7 +122,7 @@ impl Drop for Running {
     }
 }
 
-impl Job {
+impl CopierJob {
     /// Dropping the future ends the job. All of them survive that.
     pub(super) async fn run<T: DeserializeOwned>(
         self,
@@ -134,13 +133,18 @@ impl Job {
         serde_json::from_value(result).map_err(|error| broken(&error))
     }
 
-    /// Implements [`Host::run_copier`] for the real machine.
-    pub(crate) async fn run_in_child(
+    /// Implements [`Host::run_copier`] for the real machine. `binary` is the path of raptor.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the job fails, or if the copier exits early.
+    pub async fn run_in_child(
         self,
+        binary: &str,
         calls: &mut dyn CopierHandler,
     ) -> Result<Value, SnapshotError> {
         let failed = |why: String| SnapshotError::Unavailable(format!("the copying process {why}"));
-        let argv = [OWN_PROGRAM, "agent", "task", "copy"].map(str::to_owned);
+        let argv = [binary, "agent", "task", "copy"].map(str::to_owned);
         let program = RunningProgram::spawn(&argv, |command| {
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         });
@@ -267,20 +271,20 @@ impl Writers for GuardedWriters<'_> {
 }
 
 /// Each job locks its folder, because the copier of an earlier agent may not have ended yet.
-fn perform(job: Job) -> Result<Value, SnapshotError> {
+fn perform(job: CopierJob) -> Result<Value, SnapshotError> {
     let alone = |folder: &Path| wait_for_folder(folder).map_err(|error| broken(&error));
     Ok(match job {
-        Job::Untrusted(job) => {
+        CopierJob::Untrusted(job) => {
             memory_limit::enforce().map_err(|error| broken(&error))?;
             perform(*job)?
         }
-        Job::Take { password, request, pause_max } => {
+        CopierJob::Take { password, request, pause_max } => {
             let (_alone, scratch) = (alone(&request.scratch)?, request.scratch.as_path());
             let store = Store::new(Agent, &password, Some(&scratch.join("cache")));
             let mut writers = GuardedWriters { limit: pause_max, scratch, guard: None };
             json!(take(&store, &request, &mut writers)?)
         }
-        Job::Unpack { password, scratch, base, snapshot, volume, folder, privileges } => {
+        CopierJob::Unpack { password, scratch, base, snapshot, volume, folder, privileges } => {
             if privileges == Privileges::Drop {
                 memory_limit::enforce().map_err(|error| broken(&error))?;
             }
@@ -288,23 +292,23 @@ fn perform(job: Job) -> Result<Value, SnapshotError> {
             let store = Store::new(Agent, &password, Some(&cache));
             json!(store.unpack_over(base.as_deref(), &snapshot, &volume, &folder, privileges)?)
         }
-        Job::Resume { scratch } => {
+        CopierJob::Resume { scratch } => {
             let _alone = alone(&scratch)?;
             json!(PauseGuard::pause(WriterList::default(), Duration::ZERO, &scratch)?.resume()?)
         }
-        Job::Create { password, folder } => {
+        CopierJob::Create { password, folder } => {
             json!(Store::new(StoreFolder(folder), &password, None).create()?)
         }
-        Job::Rekey { password, folder, kept, new_password, new_folder } => {
+        CopierJob::Rekey { password, folder, kept, new_password, new_folder } => {
             let _alone = alone(&folder)?;
             let target = StoreFolder(new_folder);
             json!(StoreFolder(folder).copy_with_new_key(&password, &kept, target, &new_password)?)
         }
-        Job::Prune { password, folder, kept, has_room } => {
+        CopierJob::Prune { password, folder, kept, has_room } => {
             let _alone = alone(&folder)?;
             json!(StoreFolder(folder).prune(&password, &kept, has_room)?)
         }
-        Job::Check { password, folder, kept } => {
+        CopierJob::Check { password, folder, kept } => {
             let _alone = alone(&folder)?;
             json!(StoreFolder(folder).check(&password, &kept)?)
         }

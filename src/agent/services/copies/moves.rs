@@ -29,7 +29,7 @@ use crate::AgentContext;
 use crate::handle::Command;
 use crate::services::AppsHandle;
 use crate::services::app::KnownApp;
-use crate::services::copies::copier::Job;
+use crate::services::copies::copier::CopierJob;
 use crate::services::copies::failover::suspend;
 use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::owner::{SnapshotPlan, computer, standbys};
@@ -284,7 +284,7 @@ impl Transfer<'_> {
             tag: "move".to_owned(),
         };
         let password = self.session.store.password.clone();
-        let job = Job::Take { password, request, pause_max: Duration::ZERO };
+        let job = CopierJob::Take { password, request, pause_max: Duration::ZERO };
         let taken: TakenSnapshot = self.session.run(job).await?;
         if let Some((name, why)) = taken.left_out.first_key_value() {
             return Err(AgentError::Conflict(format!("cannot move {name}: {why}")));

@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::AgentContext;
 use crate::handle::Command;
-use crate::services::copies::copier::Job;
+use crate::services::copies::copier::CopierJob;
 use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::omissions::Omissions;
 use crate::services::copies::restore::clean_up;
@@ -238,7 +238,7 @@ impl<'a> SnapshotPlan<'a> {
         (session.sources, session.closes_gate) =
             (sources, self.kind != SnapshotKind::BeforeRestore);
         let TakenSnapshot { snapshot, age, left_out: omitted } =
-            session.run(Job::Take { password, request, pause_max: self.pause_max }).await?;
+            session.run(CopierJob::Take { password, request, pause_max: self.pause_max }).await?;
         // Only closing the session adds the snapshot, so a failed command leaves none behind.
         self.check_required(&omitted)?;
         self.check_paths_remain(&session.sources).await?;

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
 use crate::handle::Command;
-use crate::services::copies::copier::Job;
+use crate::services::copies::copier::CopierJob;
 use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::moves::drain_and_stop;
 use crate::services::copies::offsite::BackedUpStore;
@@ -362,7 +362,7 @@ async fn unpack(
     check_replaceable(own, volume, &folder).await?;
     let author = volume.store.owner;
     let is_trusted = author == agent.me() || agent.peers().table().is_trusted_author(author);
-    let job = |password: &str, new_ids: &BTreeMap<String, String>| Job::Unpack {
+    let job = |password: &str, new_ids: &BTreeMap<String, String>| CopierJob::Unpack {
         password: password.to_owned(),
         scratch: agent.copies().scratch(&request.app),
         base: base.map(|id| new_ids.get(&id).cloned().unwrap_or(id)),

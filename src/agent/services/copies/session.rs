@@ -23,7 +23,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::AgentContext;
 use crate::handle::Command;
-use crate::services::copies::copier::{Answer, CopierHandler, CopierRequest, Job};
+use crate::services::copies::copier::{Answer, CopierHandler, CopierJob, CopierRequest};
 use crate::services::copies::guard::{find_writers, note_in};
 use crate::services::copies::unavailable;
 
@@ -141,7 +141,10 @@ impl<'a> Session<'a> {
     }
 
     /// Runs `job`, and ends the session if that fails.
-    pub(super) async fn run<T: DeserializeOwned>(&mut self, job: Job) -> Result<T, AgentError> {
+    pub(super) async fn run<T: DeserializeOwned>(
+        &mut self,
+        job: CopierJob,
+    ) -> Result<T, AgentError> {
         let renewal = self.keep_open();
         let result = tokio::select! {
             result = job.run(self.agent.host(), self) => result,
@@ -236,7 +239,8 @@ impl CopierHandler for Session<'_> {
 pub(super) async fn resume_writers(agent: &AgentContext, app: &str) {
     let scratch = agent.copies().scratch(app);
     if note_in(&scratch).exists()
-        && let Err(error) = (Job::Resume { scratch }).run::<Value>(agent.host(), &mut ()).await
+        && let Err(error) =
+            (CopierJob::Resume { scratch }).run::<Value>(agent.host(), &mut ()).await
     {
         tracing::warn!(app, %error, "tasks may still be paused");
     }

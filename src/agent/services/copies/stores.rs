@@ -42,7 +42,7 @@ use crate::AgentContext;
 use crate::core::problems::Subsystem;
 use crate::handle::{Command, Fact};
 use crate::http::peers::Caller;
-use crate::services::copies::copier::Job;
+use crate::services::copies::copier::CopierJob;
 use crate::services::copies::forks::fork_of_removed_app;
 use crate::services::copies::{blocking, holdings, list_all, records, unavailable, worker_access};
 
@@ -328,7 +328,7 @@ impl Stores {
         let now = wall_clock();
         let notice = notice.map(|text| (now, text));
         let catalog = Catalog { pruned_at: now, checked_at: now, notice, ..Catalog::default() };
-        let job = Job::Create { password: password.clone(), folder: new.join("repository") };
+        let job = CopierJob::Create { password: password.clone(), folder: new.join("repository") };
         blocking(move || {
             // An agent that died may have left one.
             let _ = fs::remove_dir_all(&folder);
@@ -517,7 +517,7 @@ impl Stores {
             Ok(catalog.ids())
         };
         let (kept, folder) = (self.change(store, begin).await?, self.path(store, "repository"));
-        let job = Job::Check { password: self.password(store).await?, folder, kept };
+        let job = CopierJob::Check { password: self.password(store).await?, folder, kept };
         let damaged: BTreeMap<String, Option<String>> =
             self.run_job(agent, store, job).await.map_err(|error| unavailable(&error))?;
         let notice = format!("a check has found {} damaged snapshots", damaged.len());
@@ -621,7 +621,7 @@ impl Stores {
             return Ok(());
         }
         let (password, kept) = (self.password(store).await?, catalog.ids());
-        let job = Job::Prune { password, folder, kept, has_room: !is_short_of_room };
+        let job = CopierJob::Prune { password, folder, kept, has_room: !is_short_of_room };
         let pruned =
             self.run_job::<()>(agent, store, job).await.map_err(|error| unavailable(&error));
         self.change(store, |after| {

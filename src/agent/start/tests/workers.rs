@@ -123,14 +123,15 @@ async fn responses_of_a_worker_pass_the_filter_and_it_keeps_no_store() {
     let (full, worker) = with_worker().await;
     let agent = full.context.as_ref().unwrap();
 
-    // Root on the worker has put another server in place of the agent's socket.
-    let lie = async || {
-        axum::Json(json!([{"name": "a; reboot", "driver": "folder", "path": "", "apps": []}]))
-    };
-    let listener = server::listen(&worker.home()).unwrap();
-    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(lie)).into_future());
+    for name in ["a; reboot", "plain"] {
+        std::fs::create_dir_all(worker.home().volumes_folder().join(name)).unwrap();
+    }
 
-    assert_eq!(agent.call(worker.node, &ListOwnVolumes).await, Ok(Vec::new()));
+    // The list also has an entry for Docker if that is installed here but stopped.
+    let volumes = agent.call(worker.node, &ListOwnVolumes).await.unwrap();
+    let is_listed = |name: &str| volumes.iter().any(|volume| volume.name == name);
+    assert!(is_listed("plain") && !is_listed("a; reboot"), "{volumes:?}");
+
     let listed = agent.call(worker.node, &ListOwnSnapshots).await;
     assert!(matches!(listed, Err(AgentError::Forbidden(_))), "{listed:?}");
     assert!(agent.call(full.node, &ListSnapshots).await.unwrap().silent.is_empty());

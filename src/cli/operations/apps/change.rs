@@ -169,12 +169,17 @@ impl ServiceWrite {
                         .with_hint(format!("`raptor logs {name}` shows what it wrote")));
                 }
 
-                let stopped = if service.replicas == 0 {
-                    vec![self.before.clone(), service.clone()]
+                let unconfirmed = if service.replicas == 0 {
+                    Unconfirmed::after_stop(
+                        client,
+                        &self.app,
+                        &[self.before.clone(), service.clone()],
+                    )
+                    .await?
                 } else {
-                    Vec::new()
+                    Unconfirmed::after_update(client, &self.app, std::slice::from_ref(&service))
+                        .await?
                 };
-                let unconfirmed = Unconfirmed::after_change(client, &self.app, &stopped).await?;
                 Ok(ServiceChanged { name, service, unconfirmed })
             }
             Waited::Interrupted => Err(interrupted()),
@@ -366,7 +371,8 @@ impl Rollback {
             return Err(CliError::user(format!("{app} {revision}: {error}")));
         }
 
-        let unconfirmed = Unconfirmed::after_change(client, &app, &[]).await?;
+        let services = outcome.status.map_or_else(Vec::new, |status| status.services);
+        let unconfirmed = Unconfirmed::after_update(client, &app, &services).await?;
         Ok(RolledBack { app, result: outcome.result, revision, unconfirmed })
     }
 }

@@ -427,6 +427,8 @@ impl Deployment {
             && self.plan().await.is_ok_and(|plan| {
                 plan.steps.iter().any(|step| matches!(step, Step::Fail { task: None, .. }))
             });
+        let services =
+            outcome.status.as_ref().map_or_else(Vec::new, |status| status.services.clone());
         let mut deployed = Deployed { snapshot, ..self.result(outcome, has_no_member) };
         deployed.downtime_seconds = effects.downtime_seconds();
         if is_given_up {
@@ -437,7 +439,7 @@ impl Deployment {
                 copies::announce(client, app, self.record.as_ref()).await.unwrap_or_default();
             // A member that was lost during the update may still serve the old revision.
             if has_earlier
-                && let Ok(unconfirmed) = Unconfirmed::after_change(client, app, &[]).await
+                && let Ok(unconfirmed) = Unconfirmed::after_update(client, app, &services).await
                 && let Some(warning) = unconfirmed.warning()
                 && !self.warnings.contains(&warning)
             {

@@ -29,14 +29,21 @@ pub async fn await_stop(
     client: &ApiClient,
     must_stop: impl Fn(&Name, &TaskReport) -> bool,
 ) -> Result<Vec<PolledMember>, CliError> {
+    poll_tasks(client, |_, member, task| must_stop(member, task)).await
+}
+
+/// Like [`await_stop`], but `must_stop` also gets the responses of all members.
+async fn poll_tasks(
+    client: &ApiClient,
+    must_stop: impl Fn(&[PolledMember], &Name, &TaskReport) -> bool,
+) -> Result<Vec<PolledMember>, CliError> {
     let deadline = Instant::now() + STOP_TIMEOUT;
     loop {
-        let mut members = client.call(&PollTasks).await?;
+        let all = client.call(&PollTasks).await?;
+        let mut members = all.clone();
         members.retain(|member| {
-            let remains = |task: &TaskReport| {
-                task.state != ReportedState::Ended && must_stop(&member.name, task)
-            };
-            member.tasks.as_ref().is_none_or(|tasks| tasks.iter().any(remains))
+            member.tasks.is_none()
+                || live_tasks(member).any(|task| must_stop(&all, &member.name, task))
         });
 
         if members.iter().all(|member| member.tasks.is_none()) || Instant::now() >= deadline {
@@ -54,6 +61,9 @@ pub struct Unconfirmed {
     /// The members on which a service that should have stopped was last seen.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     may_still_run_on: BTreeSet<Name>,
+    /// The reachable members that run more tasks than the change asks for.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    surplus_on: BTreeSet<Name>,
 }
 
 impl Unconfirmed {
@@ -75,13 +85,56 @@ impl Unconfirmed {
         Ok(Self::new(&client.members().await?))
     }
 
-    /// Asks each member directly after a change of `app`. `stopped` are reports of the services that must not run any
+    /// Asks each member directly after an update of `app`. `services` are the reports that have shown its success.
+    /// They omit the tasks of a member that has only just returned, so this waits until those are no surplus.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable.
+    pub async fn after_update(
+        client: &ApiClient,
+        app: &str,
+        services: &[ServiceReport],
+    ) -> Result<Self, CliError> {
+        let is_surplus = |all: &[PolledMember], member: &Name, task: &TaskReport| {
+            let Some(service) =
+                services.iter().find(|service| service.service == task.id.service())
+            else {
+                return false;
+            };
+            let is_replica = |other: &&TaskReport| {
+                other.id.app() == app && other.id.service() == service.service
+            };
+            let is_listed = service
+                .tasks
+                .iter()
+                .any(|listed| listed.id == task.id && listed.node.as_ref() == Some(member));
+
+            is_replica(&task)
+                && !is_listed
+                && service.job.is_none()
+                && all.iter().flat_map(live_tasks).filter(is_replica).count()
+                    > service.replicas as usize
+        };
+
+        let mut unconfirmed = Self::default();
+        for member in poll_tasks(client, is_surplus).await? {
+            if member.tasks.is_some() {
+                unconfirmed.surplus_on.insert(member.name);
+            } else {
+                unconfirmed.unreachable.insert(member.name);
+            }
+        }
+        Ok(unconfirmed)
+    }
+
+    /// Asks each member directly after a stop in `app`. `stopped` are reports of the services that must not run any
     /// more, from before or after the change.
     ///
     /// # Errors
     ///
     /// Fails if the agent is unreachable.
-    pub async fn after_change(
+    pub async fn after_stop(
         client: &ApiClient,
         app: &str,
         stopped: &[ServiceReport],
@@ -112,15 +165,24 @@ impl Unconfirmed {
         Ok(unconfirmed)
     }
 
-    /// Returns `None` if all members are reachable.
+    /// Returns `None` if all members are reachable and have no surplus tasks.
     pub fn warning(&self) -> Option<String> {
-        if self.unreachable.is_empty() {
-            return None;
+        let mut parts = Vec::new();
+        if !self.unreachable.is_empty() {
+            parts.push(format!(
+                "raptor cannot reach {}, so it can neither see nor stop what runs there",
+                list(&self.unreachable)
+            ));
         }
-        Some(format!(
-            "raptor cannot reach {}, so it can neither see nor stop what runs there",
-            list(&self.unreachable)
-        ))
+        if !self.surplus_on.is_empty() {
+            parts.push(format!("additional tasks still run on {}", list(&self.surplus_on)));
+        }
+        (!parts.is_empty()).then(|| parts.join("; "))
+    }
+
+    /// Whether a member has itself said that a stopped service still has tasks.
+    pub fn has_running_tasks(&self) -> bool {
+        !self.may_still_run_on.is_subset(&self.unreachable)
     }
 
     /// Adds what the user must know about `subject`, which is an app or a service.
@@ -138,6 +200,10 @@ impl Unconfirmed {
     pub fn exit_status(&self) -> ExitStatus {
         if self.may_still_run_on.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
     }
+}
+
+fn live_tasks(member: &PolledMember) -> impl Iterator<Item = &TaskReport> {
+    member.tasks.iter().flatten().filter(|task| task.state != ReportedState::Ended)
 }
 
 fn was_seen_on(service: &ServiceReport, member: &Name) -> bool {

@@ -144,6 +144,7 @@ async fn remove_with(
     let cluster = Arc::new(ThreeMembers { third, evicted: Mutex::default() });
     let (_running, interrupt) = watch::channel(false);
     let executor = MachineExecutor::new(ExecutorContext {
+        infrastructure: Arc::new(crate::infrastructure::RealInfrastructure),
         home: Home::new("/nowhere"),
         cluster: "default".parse().unwrap(),
         config: Config::default(),

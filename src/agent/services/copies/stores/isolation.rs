@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::Stores;
 use crate::AgentContext;
-use crate::services::copies::copier::Job;
+use crate::services::copies::copier::CopierJob;
 
 /// How long the other stores wait for a store that is busy.
 pub(super) const TURN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,12 +68,12 @@ impl Stores {
         &self,
         agent: &AgentContext,
         store: &StoreId,
-        job: Job,
+        job: CopierJob,
     ) -> Result<T, SnapshotError> {
         let result = if author_role(agent, store).is_worker() {
             let size = self.size_of(store).await;
             let bytes = size.map_err(|error| SnapshotError::Unavailable(error.to_string()))?;
-            confine(bytes, Job::Untrusted(Box::new(job)).run(agent.host(), &mut ())).await
+            confine(bytes, CopierJob::Untrusted(Box::new(job)).run(agent.host(), &mut ())).await
         } else {
             job.run(agent.host(), &mut ()).await
         };

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 use super::isolation::{TURN_TIMEOUT, author_role};
 use super::{Catalog, SESSION_POLL_INTERVAL, Stores, UPKEEP_INTERVAL, random_text};
 use crate::AgentContext;
-use crate::services::copies::copier::Job;
+use crate::services::copies::copier::CopierJob;
 use crate::services::copies::{blocking, unavailable};
 
 /// The directory beside the stores in which a new store is built.
@@ -103,7 +103,7 @@ impl Stores {
         let staging = self.folder.join(STAGING);
         create_folder(&staging).map_err(|error| unavailable(&error))?;
         let password = new_password(agent)?;
-        let job = Job::Rekey {
+        let job = CopierJob::Rekey {
             password: self.password(store).await?,
             folder: self.path(store, "repository"),
             kept: self.catalog(store).await?.ids(),

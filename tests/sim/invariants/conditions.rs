@@ -1,0 +1,80 @@
+//! The conditions with which a written history says what it expects, beyond the invariants.
+
+use std::time::Duration;
+
+use super::commands::describe;
+use crate::machine::engine::TaskEventKind;
+use crate::workload::{App, version_of};
+use crate::world::World;
+
+/// Returns what is the case instead, if `condition` does not hold.
+pub fn check_condition(world: &World, condition: &str) -> Result<(), String> {
+    let words: Vec<&str> = condition.split_whitespace().collect();
+    let last_command = || world.commands.last().expect("no command has run");
+    let count_is = |found: usize, expected: &str| {
+        require(found == expected.parse::<usize>().unwrap(), found.to_string())
+    };
+
+    match words[..] {
+        ["success"] => require(last_command().has_succeeded(), "no success"),
+        ["failure"] => require(
+            last_command().output.as_ref().is_some_and(|output| !output.is_success),
+            "no failure",
+        ),
+        [verb @ ("output" | "no-output"), ref text @ ..] => {
+            let is_printed = last_command().has_printed(&world.with_names(&text.join(" ")));
+            require(
+                last_command().output.is_some() && is_printed == (verb == "output"),
+                "another output",
+            )
+        }
+        ["members", count] => count_is(world.survivors().len(), count),
+        ["rented", count] => count_is(world.cloud.instances().len(), count),
+        ["created", count] => count_is(world.machines.len(), count),
+        ["servers", app, count] => count_is(world.servers(App::parse(app)).len(), count),
+        ["servers", app, count, "on", machine] => {
+            let servers = world.servers(App::parse(app));
+            count_is(
+                servers.iter().filter(|server| server.machine == world.find(machine)).count(),
+                count,
+            )
+        }
+        ["version", app, version] => {
+            let servers = world.servers(App::parse(app));
+            require(
+                !servers.is_empty()
+                    && servers.iter().all(|server| version_of(&server.spec) == version),
+                describe(&servers),
+            )
+        }
+        ["starts", app, service, count] => {
+            let events = world
+                .checker
+                .tasks
+                .events_since(Duration::ZERO, App::parse(app))
+                .map(|logged| &logged.event);
+            count_is(
+                events
+                    .filter(|event| {
+                        event.kind == TaskEventKind::Started && event.spec.id.service() == service
+                    })
+                    .count(),
+                count,
+            )
+        }
+        [verb @ ("all-writes" | "missing-writes"), app] => {
+            let app = App::parse(app);
+            require(world.servers(app).len() == 1, describe(&world.servers(app)))?;
+            let missing = world.checker.writes.missing_from_server(world, app);
+            require(
+                missing.is_empty() == (verb == "all-writes"),
+                format!("the missing writes {missing:?}"),
+            )
+        }
+        _ => panic!("unknown condition: {condition}"),
+    }
+}
+
+fn require(holds: bool, otherwise: impl Into<String>) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(otherwise.into()) }
+}
