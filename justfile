@@ -67,10 +67,12 @@ bench name="":
 simulate-agents seeds="0..5000":
     SEEDS={{seeds}} cargo test --locked --profile simulation --test sim random
 
-# the long runs of simulations: fleets from many seeds, and a thousand members for an hour
+# puts old bugs back, and prints the seed with which the simulation finds each
+mutants *patches:
+    tests/sim/mutants/run.sh {{patches}}
+
+# the long runs of the smaller simulations: many histories of the document, and a thousand members for an hour
 simulate seeds="100000":
-    RAPTOR_SIM_SEEDS={{seeds}} cargo test --locked --profile simulation --test it -- \
-        sim::the_fleet_comes_back_and_keeps_its_secrets_after_random_faults
     RAPTOR_DOCUMENT_HISTORIES={{seeds}} cargo test --locked --profile simulation -p raptor-store -- document::convergence_tests
     cargo test --locked --profile simulation -p raptor-mesh -- --ignored a_thousand_members
     cargo bench --locked --profile simulation --bench members

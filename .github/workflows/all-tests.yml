@@ -32,3 +32,16 @@ jobs:
         with:
           name: junit-all
           path: target/nextest/default/junit.xml
+
+  new-seeds:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    env:
+      RUSTUP_TOOLCHAIN: "1.95"
+    steps:
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - name: Simulate 5,000 seeds that no earlier run has used
+        run: |
+          first=$((GITHUB_RUN_NUMBER * 5000))
+          SEEDS=$first..$((first + 5000)) cargo test --locked --profile simulation --test sim random

@@ -184,7 +184,7 @@ pub fn change(
 
 /// A value's key, encrypted for each new recipient.
 #[derive(Debug, Clone, Default)]
-pub struct RewrappedKeys {
+pub(crate) struct RewrappedKeys {
     pub members: BTreeMap<NodeId, String>,
     /// By public half of the recovery key.
     pub recovery: BTreeMap<String, String>,
@@ -194,7 +194,7 @@ pub struct RewrappedKeys {
 ///
 /// An evicted member is recorded with the value that it knows. In a split network, both parts may evict a
 /// member that knows different values. Both records then stay true when the parts merge.
-pub fn rewrap_changes(
+pub(crate) fn rewrap_changes(
     rewrap: &Rewrap,
     rewrapped: RewrappedKeys,
     now: Timestamp,

@@ -18,7 +18,6 @@ mod dependencies;
 mod e2e;
 mod firewall_guard;
 mod purity;
-mod sim;
 mod source;
 mod style;
 mod support;

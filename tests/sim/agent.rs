@@ -18,6 +18,7 @@ use raptor_sys::task::spawn;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
+use crate::invariants::secret_keys;
 use crate::machine::Machine;
 use crate::process::Process;
 
@@ -79,17 +80,23 @@ async fn run(
         }
     });
 
-    spawn(sample_lag(agent.context.clone(), lagging_samples));
+    spawn(sample_document(machine, agent.context.clone(), lagging_samples));
     Box::pin(agent.run(true)).await.1
 }
 
 /// This runs inside the agent, so a suspension counts as one sample at most.
-async fn sample_lag(agent: AgentContext, lagging_samples: Arc<AtomicU32>) {
+async fn sample_document(
+    machine: Arc<Machine>,
+    agent: AgentContext,
+    lagging_samples: Arc<AtomicU32>,
+) {
     let api = ApiClient::over(agent.transport());
     let mut published = agent.apps().records.subscribe();
     loop {
         sleep(SAMPLE_INTERVAL).await;
         let Ok(document) = api.document().await else { continue };
+
+        machine.state().secret_keys.extend(secret_keys(&document));
 
         let known = published.borrow_and_update();
         if !known.has_changed()

@@ -1,7 +1,7 @@
 //! Runs whole agents and real commands on fake machines, in simulated time, from a seed. `docs/simulation.md`
 //! explains how to use it.
 
-#![allow(clippy::print_stdout, reason = "the tests print timelines")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the tests print timelines")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -26,94 +26,96 @@ mod world;
 
 use std::ops::Range;
 use std::process::Command;
+use std::sync::Mutex;
 use std::time::Instant;
-use std::{env, fs};
+use std::{env, fs, thread};
 
 use generator::generate;
 use history::History;
+use raptor_sys::sync::lock;
 use run::{run, shrink};
 
-/// How many seeds run if `SEEDS` names none.
-const DEFAULT_SEEDS: Range<u64> = 0..16;
-/// The seeds are divided among this many tests, which run in parallel.
-const SHARDS: u64 = 4;
-
-/// Reads `SEEDS=100..200`.
-fn seeds() -> Range<u64> {
-    let Ok(text) = env::var("SEEDS") else { return DEFAULT_SEEDS };
+/// Reads a range such as `100..200` from an environment variable.
+fn seeds(variable: &str, default: Range<u64>) -> Range<u64> {
+    let Ok(text) = env::var(variable) else { return default };
     let range =
         text.split_once("..").and_then(|(start, end)| Some(start.parse().ok()?..end.parse().ok()?));
-    range.filter(|range| !range.is_empty()).expect("SEEDS must be a range such as 0..100")
+    range
+        .filter(|range| !range.is_empty())
+        .unwrap_or_else(|| panic!("{variable} must be a range such as 0..100"))
 }
 
-fn check_shard(shard: u64) {
-    let mut failed = Vec::new();
-    for seed in seeds().filter(|seed| seed % SHARDS == shard) {
-        if let Err(violation) = run(&generate(seed)).verdict {
-            println!("seed {seed}: {violation}");
-            failed.push(seed);
-        }
-    }
+/// Runs a history in a process of its own. Returns its timeline, or else its violation.
+///
+/// Threads would disturb each other: a test that starts a program holds the file locks of all threads for a moment.
+fn run_in_child(history: &str) -> Result<String, String> {
+    let child = Command::new(env::current_exe().unwrap())
+        .args(["--exact", "replay", "--nocapture"])
+        .env("HISTORY", history)
+        .env("SHRINK", "0")
+        .output()
+        .unwrap();
 
-    if let Some(seed) = failed.first() {
+    if !child.status.success() {
+        let stderr = String::from_utf8_lossy(&child.stderr);
+        let first_panic = stderr.lines().skip_while(|line| !line.contains("panicked at")).nth(1);
+        return Err(first_panic.map_or_else(|| child.status.to_string(), str::to_owned));
+    }
+    let stdout = String::from_utf8(child.stdout).unwrap();
+    Ok(stdout.split_once("\nseed ").expect("the child has printed no history").0.to_owned())
+}
+
+/// Checks `histories` on all CPUs, and fails afterwards if any of them has failed.
+fn check_all<T>(
+    histories: impl Iterator<Item = impl ToString> + Send,
+    check: impl Fn(&str) -> Result<T, String> + Sync,
+) {
+    let queue = Mutex::new(histories);
+    let next = || lock(&queue).next().map(|history| history.to_string());
+    let failed = Mutex::new(Vec::new());
+
+    thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(|| {
+                while let Some(history) = next() {
+                    if let Err(violation) = check(&history) {
+                        println!("history {history}: {violation}");
+                        lock(&failed).push(history);
+                    }
+                }
+            });
+        }
+    });
+
+    let failed = failed.into_inner().unwrap();
+    if let Some(first) = failed.first() {
         panic!(
-            "the seeds {failed:?} fail. To study one, run:\nHISTORY={seed} cargo test --test sim replay"
+            "{failed:?} fail. To study the first, run:\nHISTORY={first} cargo test --test sim replay"
         );
     }
 }
 
 #[test]
-fn random_histories_keep_the_invariants_0() {
-    check_shard(0);
+fn random_histories_keep_the_invariants() {
+    check_all(seeds("SEEDS", 0..8), run_in_child);
 }
 
-#[test]
-fn random_histories_keep_the_invariants_1() {
-    check_shard(1);
-}
-
-#[test]
-fn random_histories_keep_the_invariants_2() {
-    check_shard(2);
-}
-
-#[test]
-fn random_histories_keep_the_invariants_3() {
-    check_shard(3);
-}
-
-/// Each file has once violated an invariant.
 #[test]
 fn named_histories_keep_the_invariants() {
-    let mut failed = Vec::new();
-    for entry in fs::read_dir("tests/sim/histories").unwrap() {
-        let path = entry.unwrap().path();
-        if let Err(violation) = run(&History::parse(&fs::read_to_string(&path).unwrap())).verdict {
-            failed.push(format!(
-                "{violation}\nHISTORY={} cargo test --test sim replay",
-                path.display()
-            ));
-        }
-    }
-    assert!(failed.is_empty(), "{}", failed.join("\n\n"));
+    let files = fs::read_dir("tests/sim/histories").unwrap();
+    check_all(files.map(|file| file.unwrap().path().display().to_string()), run_in_child);
 }
 
 #[test]
-fn another_process_replays_a_seed_exactly() {
-    let seeds = if env::var_os("SEEDS").is_some() { seeds() } else { 0..2 };
-    for seed in seeds {
-        let child = Command::new(env::current_exe().unwrap())
-            .args(["--exact", "replay", "--nocapture"])
-            .env("HISTORY", seed.to_string())
-            .env("SHRINK", "0")
-            .output()
-            .unwrap();
-
-        let theirs = String::from_utf8(child.stdout).unwrap();
-        let ours = run(&generate(seed)).timeline;
-        let difference = ours.lines().find(|line| !theirs.contains(line));
-        assert!(theirs.contains(&ours), "seed {seed} diverges at {difference:?}");
-    }
+fn two_processes_print_the_same_timeline() {
+    check_all(seeds("COMPARED_SEEDS", 0..2), |seed| {
+        let first = run_in_child(seed)?;
+        let second = run_in_child(seed)?;
+        match first.lines().zip(second.lines()).find(|(left, right)| left != right) {
+            Some(lines) => Err(format!("the runs diverge at {lines:?}")),
+            None => Ok(()),
+        }
+    });
 }
 
 /// Prints the timeline of `HISTORY`, which is a seed or a file. A failing history is shortened first, unless
@@ -130,7 +132,7 @@ fn replay() {
 
     let started_at = Instant::now();
     let mut result = run(&history);
-    println!("one run takes {:.1?}", started_at.elapsed());
+    eprintln!("one run takes {:.1?}", started_at.elapsed());
 
     if let Err(violation) = &result.verdict
         && env::var("SHRINK").as_deref() != Ok("0")

@@ -5,7 +5,7 @@
 pub(crate) mod backup_scheduler;
 pub(crate) mod fingerprint;
 pub(crate) mod hooks;
-pub mod observer;
+pub(crate) mod observer;
 mod spare_hosts;
 mod step_events;
 pub(crate) mod step_runner;

@@ -107,7 +107,7 @@ struct InstanceList {
     machines: BTreeMap<RequestId, (Name, bool, Moment)>,
 }
 
-/// Everything that was observed. It uses no clock and no files, so that the simulation can use it, too.
+/// Everything that was observed. It uses no clock and no files.
 pub struct FleetObserver {
     leases: UnchangedSince<CreationLease>,
     marks: UnchangedSince<RemovalMark>,

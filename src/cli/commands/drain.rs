@@ -21,6 +21,7 @@ use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::moves::{DataMoves, SizedMove, list};
+use crate::cli::operations::apps::readiness::keeps_crashing;
 use crate::cli::operations::apps::unreachable::await_stop;
 use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, wait_until};
 use crate::cli::operations::cordon::{begin_drain, end_drain};
@@ -29,9 +30,6 @@ use crate::cli::output::{Report, Text, printable};
 
 /// How often a drain asks whether the remaining services can still move.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-
-/// A moved task that has been restarted more often than this has failed.
-const RESTARTS_MAX: u32 = 2;
 
 /// Move the services of a member to others, such as before a reboot
 ///
@@ -452,10 +450,7 @@ async fn wait_until_ready(
             let Some(before) = ready_before.get(&name) else { continue };
             if service.ready < service.replicas.min(*before) {
                 unready.insert(format!("{name} ({})", printable(&service.note)));
-                is_settled &= service
-                    .tasks
-                    .iter()
-                    .any(|task| task.state != ReportedState::Ready && task.restarts > RESTARTS_MAX);
+                is_settled &= service.tasks.iter().any(keeps_crashing);
             }
         }
         is_settled.then_some(())

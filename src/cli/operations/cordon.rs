@@ -28,7 +28,7 @@ pub fn end_drain(node: NodeId) -> DocumentChange {
 /// where no member could ever remove it.
 pub(super) struct Cordon {
     client: ApiClient,
-    /// The members that were not drained before.
+    /// The members that this cordon has marked. An operator's own drain must outlast the cordon.
     nodes: BTreeSet<NodeId>,
 }
 
@@ -66,7 +66,7 @@ impl Cordon {
         if let Err(error) =
             self.client.write(&WriteRequest { note: note.to_owned(), changes }).await
         {
-            tracing::warn!(%error, "cannot {note}; run `raptor drain NODE --undo` for each that stays");
+            tracing::warn!(%error, "cannot {note}; `raptor members` shows which members are drained");
         }
     }
 }

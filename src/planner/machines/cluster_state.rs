@@ -103,7 +103,7 @@ impl ClusterState {
         subjects
     }
 
-    /// The running member inside which `subject` is a stand-in. An ambiguous name counts as unknown.
+    /// Returns the host of the stand-in `subject`, unless that host is down or its name is ambiguous.
     pub(super) fn stand_in_host(&self, subject: &MachineRef) -> Option<MachineRef> {
         let name = self.members.get(&subject.node?)?.stand_in_host.as_ref()?;
         let host = self.resolve(name.as_str()).ok()?;

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use raptor_machines::executor::machine_records::machines;
+use raptor_model::NodeId;
+use raptor_model::secret::SecretRecord;
 use serde_json::Value;
 
 use super::{Invariant, Verdict};
@@ -36,16 +38,57 @@ pub fn fleet_discrepancy(world: &World, document: &Value) -> Option<String> {
     None
 }
 
+/// The key of one value of the secret, encrypted for one member.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct SecretKey {
+    value: String,
+    reader: NodeId,
+}
+
+pub fn secret_keys(document: &Value) -> BTreeSet<SecretKey> {
+    let mut keys = BTreeSet::new();
+    for (id, value) in secret(document).into_iter().flat_map(|record| record.values) {
+        keys.extend(value.keys.into_keys().map(|reader| SecretKey { value: id.clone(), reader }));
+    }
+    keys
+}
+
+fn secret(document: &Value) -> Option<SecretRecord> {
+    serde_json::from_value(document["secrets"][SECRET].clone()).expect("the secret is unreadable")
+}
+
+/// Checks that the outsider never had a key, and that a value must be rotated if an evicted member had its key.
+fn check_former_readers(world: &World, document: &Value, record: &SecretRecord) -> Verdict {
+    for (machine, member) in world.machines.iter().zip(&world.members) {
+        let state = machine.state();
+        for key in state.secret_keys.iter().filter(|key| Some(key.reader) == member.id) {
+            if machine.name == OUTSIDER {
+                return Invariant::SecretsReachReaders.violated("the outsider had a key");
+            }
+
+            let is_evicted = document["members"][key.reader.to_string()]["evicted"] == true;
+            if is_evicted
+                && record.values.contains_key(&key.value)
+                && !record.to_rotate().contains_key(&key.reader)
+            {
+                return Invariant::SecretsReachReaders.violated(format!(
+                    "nothing says that the evicted {} knows the secret",
+                    machine.name
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Checks that exactly the selected members can read the secret, and that they read the same value.
 pub fn check_secret(world: &mut World, document: &Value) -> Verdict {
-    let Some(values) = document["secrets"][SECRET]["values"].as_object() else { return Ok(()) };
-    let readers: BTreeSet<&String> = values
-        .values()
-        .filter_map(|value| value["keys"].as_object())
-        .flat_map(|keys| keys.keys())
-        .collect();
+    let Some(record) = secret(document) else { return Ok(()) };
+    check_former_readers(world, document, &record)?;
+    let readers: BTreeSet<NodeId> =
+        secret_keys(document).into_iter().map(|key| key.reader).collect();
     if let Some(evicted) =
-        readers.iter().find(|id| document["members"][id.as_str()]["evicted"] == true)
+        readers.iter().find(|id| document["members"][id.to_string()]["evicted"] == true)
     {
         return Invariant::SecretsReachReaders
             .violated(format!("the evicted {evicted} is still a reader"));
@@ -53,7 +96,7 @@ pub fn check_secret(world: &mut World, document: &Value) -> Verdict {
 
     // The secret is lost if all of its readers are.
     let members = world.survivors();
-    let has_reader = members.iter().any(|index| readers.contains(&world.id(*index).to_string()));
+    let has_reader = members.iter().any(|index| readers.contains(&world.id(*index)));
 
     let mut texts = BTreeSet::new();
     for index in members {

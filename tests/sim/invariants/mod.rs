@@ -17,6 +17,7 @@ use crate::workload::version_of;
 use crate::world::World;
 
 pub use conditions::check_condition;
+pub use fleet::{SecretKey, secret_keys};
 pub use recovery::check_recovery;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

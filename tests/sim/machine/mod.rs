@@ -44,6 +44,7 @@ use tokio::time::{advance, sleep};
 use crate::agent::Call;
 use crate::cloud::Cloud;
 use crate::history::Fault;
+use crate::invariants::SecretKey;
 use engine::Engine;
 use socket::{Datagram, FakeSocket};
 
@@ -96,6 +97,8 @@ pub struct State {
     pub listener: Option<mpsc::Sender<Call>>,
     subscriber: Option<mpsc::UnboundedSender<HostEvent>>,
     gateway_table: GatewayTable,
+    /// What the agents of this machine have ever had in their documents.
+    pub secret_keys: BTreeSet<SecretKey>,
     /// The locked file of each lease that a fence watches.
     fences: BTreeMap<PathBuf, File>,
 }
@@ -128,6 +131,7 @@ impl Machine {
                 listener: None,
                 subscriber: None,
                 gateway_table: GatewayTable::default(),
+                secret_keys: BTreeSet::new(),
                 fences: BTreeMap::new(),
             }),
             engine: Mutex::default(),

@@ -32,7 +32,7 @@ first_violation() {
     simulate --no-run >&2 || return
     for ((start = 0; start < SEEDS_MAX; start += BATCH)); do
         if ! output=$(SEEDS=$start..$((start + BATCH)) simulate random_histories 2>&1); then
-            grep '^seed ' <<<"$output" | sort -k2n | sed -n 1p
+            grep '^history ' <<<"$output" | sort -k2n | sed -n 1p
             return
         fi
     done

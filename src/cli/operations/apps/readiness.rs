@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raptor_api::{ApiClient, AppStatus, ReportedState, ServiceReport};
+use raptor_api::{ApiClient, AppStatus, ReportedState, ServiceReport, TaskReport};
 use raptor_model::{Name, Status};
 use tokio::time::sleep;
 
@@ -12,6 +12,12 @@ use crate::cli::operations::apps::{Waited, wait_until};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RESTARTS_MAX: u32 = 2;
+
+/// Whether a new task has been restarted so often that a command stops waiting for it.
+pub fn keeps_crashing(task: &TaskReport) -> bool {
+    task.state != ReportedState::Ready && task.restarts > RESTARTS_MAX
+}
 
 /// `services` are pairs of app and name. Returns a sentence for each that does not become ready on `node`.
 pub async fn unready_services(
@@ -23,7 +29,7 @@ pub async fn unready_services(
         let mut here = report.tasks.iter().filter(|task| task.node.as_ref() == Some(node));
         report.replicas == 0
             || report.job.is_some()
-            || here.any(|task| task.state == ReportedState::Ready || task.restarts > 2)
+            || here.any(|task| task.state == ReportedState::Ready || keeps_crashing(task))
     };
     let mut unready = Vec::new();
     let waited = wait_until(client, interrupt, READY_TIMEOUT, |apps: &[AppStatus]| {

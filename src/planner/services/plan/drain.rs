@@ -88,7 +88,7 @@ fn reason(
         return format!("it uses the network of {leader}, which stays");
     }
     if view.network_group(service).any(ServiceTarget::is_bound) {
-        return "a service that uses its network stays with its data".to_owned();
+        return "it shares its network with a service whose data stays here".to_owned();
     }
     if let Err(why) = Placer::new(view, others).best(service, target, &[]) {
         return format!("apart from this one, {why}");

@@ -89,8 +89,7 @@ impl<'a> MovePlanner<'a> {
         let (view, mut units) = (self.view, Vec::<Unit<'a>>::new());
         let services = view.revisions.get(view.target()).into_iter().flatten();
         for (name, target) in services.filter(|(_, target)| !target.is_global) {
-            let data = target.binds.iter().chain(target.slot_binds.values().flatten());
-            let data: Vec<String> = data.map(super::HostResource::key).collect();
+            let data: Vec<String> = target.all_binds().map(super::HostResource::key).collect();
             let is_used =
                 |key: &&String| data.iter().any(|it| it == *key || paths_overlap(it, key));
             let owned = view.volumes.iter().filter(|(_, node)| **node == source).map(|it| it.0);

@@ -103,8 +103,7 @@ impl AppView {
     /// Whether `node` has data of `service`, or of a service that shares its network.
     pub(super) fn has_data_on(&self, service: &str, node: NodeId) -> bool {
         self.network_group(service).any(|target| {
-            let mut data = target.binds.iter().chain(target.slot_binds.values().flatten());
-            data.any(|resource| self.volumes.get(&resource.key()) == Some(&node))
+            target.all_binds().any(|resource| self.volumes.get(&resource.key()) == Some(&node))
         })
     }
 
@@ -243,6 +242,11 @@ pub struct ServiceTarget {
 }
 
 impl ServiceTarget {
+    /// The resources that tie any replica of the service to a member.
+    pub(super) fn all_binds(&self) -> impl Iterator<Item = &HostResource> {
+        self.binds.iter().chain(self.slot_binds.values().flatten())
+    }
+
     /// All that binds the task of a slot to a member.
     pub(super) fn binds_of(&self, slot: u32) -> impl Iterator<Item = &HostResource> {
         self.binds.iter().chain(self.slot_binds.get(&slot).into_iter().flatten())

@@ -554,7 +554,7 @@ fn drain_leaves_a_service_beside_the_data_of_its_sidecar() {
         ..view(&[("db", database), ("vpn", target(1))])
     };
 
-    assert!(immovable_on_first_member(vec![view])["shop/vpn"].contains("stays with its data"));
+    assert!(immovable_on_first_member(vec![view])["shop/vpn"].contains("whose data stays"));
 }
 
 #[test]
