@@ -4,6 +4,8 @@
 //! faults and victims. Each history uses only some apps and operations, so that those meet each other often (Groce et
 //! al., "Swarm Testing", 2012).
 
+use std::collections::BTreeSet;
+
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -28,13 +30,15 @@ const DATA_OPERATIONS: &[&str] = &[
     "move drain undrain evict evict force-evict",
     "deploy deploy-crashing stop start restart rollback remove move recover drain evict set-config status",
 ];
+const ROLLOUTS: &str = "deploy deploy deploy deploy-crashing deploy-crashing remove";
 const FLEET_OPERATIONS: &str = "resize resize spawn destroy destroy prune move set-secret status";
 
 /// The faults during which a member misses what the others do.
 const ABSENCES: &str =
     "kill-agent suspend-agent suspend-agent power-cut partition partition partition";
 /// The faults that delay or break a step in the life of a task.
-const HICCUPS: &str = "hang-engine hang-engine hang-gateway slow-gateway slow-streams slow-disk stall-agent kill-agent restart-agent";
+const HICCUPS: &str = "hang-engine hang-engine hang-engine hang-gateway slow-gateway slow-streams slow-disk stall-agent stall-agent";
+const RESTARTS: &str = "kill-agent restart-agent";
 const OTHER_FAULTS: &str =
     "cut-link flaky-network full-disk kill-copiers wrong-clock crash-tasks kill-commands";
 const FLEET_FAULTS: &str = "flaky-cloud flaky-cloud power-cut power-cut kill-commands";
@@ -46,6 +50,10 @@ struct Generator {
     app: App,
     stateless_operations: &'static str,
     data_operations: &'static str,
+    /// The apps that were removed, and not deployed again.
+    removed: BTreeSet<App>,
+    /// The two members that need a relay.
+    unlinked: Option<&'static str>,
     /// Whether a rule keeps the size of the cluster.
     has_rule: bool,
     /// If every fault healed, a cluster that merely waits for that would pass.
@@ -54,26 +62,33 @@ struct Generator {
 
 pub fn generate(seed: u64) -> History {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-    let has_rule = rng.random_ratio(1, 5);
-    let members =
-        if has_rule { rng.random_range(1..=2) } else { [3, 3, 3, 4, 5][rng.random_range(0..5)] };
     let app_count = if rng.random_ratio(1, 5) { 2 } else { 1 };
     let weighted =
         [App::Web, App::Web, App::Shop, App::Tool, App::Db, App::Db, App::Db, App::Queue];
     let mut apps: Vec<App> = weighted.sample(&mut rng, app_count).copied().collect();
     apps.dedup();
 
+    // `failover` needs three members from the start.
+    let has_rule = rng.random_ratio(1, 5) && !apps.contains(&App::Queue);
+    let members = if has_rule {
+        rng.random_range(1..=2)
+    } else {
+        [3, 3, 3, 3, 3, 4, 4, 5][rng.random_range(0..8)]
+    };
+
     let mut generator = Generator {
         app: apps[0],
         stateless_operations: STATELESS_OPERATIONS.choose(&mut rng).unwrap(),
         data_operations: DATA_OPERATIONS.choose(&mut rng).unwrap(),
+        removed: BTreeSet::new(),
+        unlinked: None,
         has_rule,
         lasting_faults_left: if has_rule { 2 } else { 1 },
         history: History { seed, members, apps, steps: Vec::new() },
         rng,
     };
     generator.prepare();
-    for _ in 0..generator.rng.random_range(3..=5) {
+    for _ in 0..generator.rng.random_range(3..=4) {
         generator.episode();
     }
     generator.history
@@ -86,21 +101,30 @@ impl Generator {
             self.push(format!("on m1 resize {size}"));
             self.push(format!("await members {size}"));
         } else if self.rng.random_ratio(1, 5) {
-            // These two members need a relay.
+            let pair = self.choose(&["m1 m2", "m2 m3", "m2 m3"]);
+            let (left, right) = pair.split_once(' ').unwrap();
+            self.unlinked = Some(pair);
             self.lasting_faults_left = 0;
-            self.push("cut-link m1 to m2 for ever");
-            self.push("cut-link m2 to m1 for ever");
+            self.push(format!("cut-link {left} to {right} for ever"));
+            self.push(format!("cut-link {right} to {left} for ever"));
             self.push("wait 15s");
         }
     }
 
     fn episode(&mut self) {
         self.app = *self.history.apps.choose(&mut self.rng).unwrap();
-        match self.rng.random_range(0..8) {
+        if self.removed.contains(&self.app) {
+            self.command("deploy", "any");
+            self.push("await-commands");
+        }
+
+        match self.rng.random_range(0..10) {
             0..2 => self.turmoil(),
             2..4 => self.disturbed_command(),
             4..7 => self.absence(),
-            _ => self.loss(),
+            7 => self.loss(),
+            8 if self.app.has_volume() => self.loss(),
+            _ => self.restart(),
         }
     }
 
@@ -113,6 +137,7 @@ impl Generator {
                 let group = self.choose(&[
                     ABSENCES,
                     HICCUPS,
+                    RESTARTS,
                     OTHER_FAULTS,
                     if self.has_rule { FLEET_FAULTS } else { OTHER_FAULTS },
                 ]);
@@ -123,28 +148,54 @@ impl Generator {
         }
     }
 
-    /// A fault hits a command at the moment when one of its tasks changes.
+    /// Faults hit a command at the moment when one of its tasks changes.
     fn disturbed_command(&mut self) {
         for _ in 0..2 {
             if self.rng.random() {
-                self.fault(HICCUPS, "host coordinator", 20);
+                self.fault(HICCUPS, "host host coordinator", 20);
             }
-            self.operation("any after-coordinator");
-            let event = self.word("created ready ready stopping");
+            self.rollout_or_operation("any after-coordinator");
+
+            let event = self.word("created ready ready ready stopping");
             self.push(format!("wait-for {event}"));
             self.wait(200);
-            self.fault(HICCUPS, "there there host coordinator", 20);
+            self.fault(HICCUPS, "there there there coordinator", 20);
+            if self.rng.random_ratio(1, 3) {
+                self.fault(RESTARTS, "there coordinator coordinator", 10);
+            }
+
             self.push("await-commands");
             self.push("heal");
         }
     }
 
+    /// A command meets an agent that has only just started.
+    fn restart(&mut self) {
+        if self.rng.random() && self.unlinked.is_none() {
+            self.fault("slow-streams slow-streams slow-disk hang-engine", "host", 30);
+        }
+        self.fault(RESTARTS, self.unlinked.unwrap_or("host coordinator"), 3);
+        self.wait(8000);
+
+        self.rollout_or_operation(self.unlinked.unwrap_or("after-victim"));
+        self.push("await-commands");
+        self.push("heal");
+    }
+
     /// A member is away while commands complete, and returns with an outdated document.
     fn absence(&mut self) {
         let name = self.word(ABSENCES);
-        let victim = self.machine("coordinator coordinator host standby standby any");
+        let victim = self.machine(if self.app.has_volume() {
+            "coordinator host standby standby"
+        } else {
+            "coordinator coordinator host any"
+        });
         self.push(format!("{name} {victim} for 2m"));
         self.wait(10_000);
+        // An idle volume has the same content in several places.
+        if self.app.has_volume() && self.rng.random() {
+            self.push("pause-writes");
+        }
 
         if name == "partition" && self.rng.random_ratio(2, 3) {
             self.operation("victim");
@@ -155,6 +206,11 @@ impl Generator {
             self.push("await-commands");
         }
 
+        if name == "partition" && self.app.has_volume() && self.rng.random() {
+            self.command("recover", "victim");
+            self.push("await-commands");
+        }
+
         self.wait(12_000);
         self.push("heal");
         if self.rng.random() {
@@ -162,31 +218,45 @@ impl Generator {
             self.push("slow-disk victim for 10s");
         }
         self.wait(12_000);
+        if self.app.has_volume() {
+            self.push("resume-writes");
+        }
     }
 
     /// A machine is lost just after some commands, before the cluster has come to rest.
     fn loss(&mut self) {
         for _ in 0..self.rng.random_range(1..=3) {
             self.pause();
-            self.operation("any");
+            if self.rng.random() {
+                self.command("move", "any");
+            } else {
+                self.operation("any");
+            }
             self.push("await-commands");
         }
 
         self.fault("power-cut power-cut kill-agent partition", "host", 120);
         self.push("wait 8s");
         if self.app.has_volume() {
-            self.push(format!("on after-victim recover {}", self.app.name()));
+            self.command("recover", "after-victim");
+            self.push("await-commands");
+        }
+        if self.rng.random_ratio(1, 4) {
+            self.push("on after-victim force-evict victim");
             self.push("await-commands");
         }
     }
 
-    /// Starts a command on one of `operators`.
-    fn operation(&mut self, operators: &'static str) {
-        if self.app.has_volume() && self.rng.random_ratio(1, 5) {
-            let step = self.word("pause-writes resume-writes");
-            self.push(step);
+    fn rollout_or_operation(&mut self, operators: &'static str) {
+        if self.rng.random() && !self.has_rule {
+            self.command(ROLLOUTS, operators);
+        } else {
+            self.operation(operators);
         }
+    }
 
+    /// Starts one of the commands that this history has chosen.
+    fn operation(&mut self, operators: &'static str) {
         let names = if self.has_rule && self.rng.random_ratio(3, 4) {
             FLEET_OPERATIONS
         } else if self.app.has_volume() {
@@ -194,14 +264,25 @@ impl Generator {
         } else {
             self.stateless_operations
         };
+        self.command(names, operators);
+    }
+
+    /// Starts one of the commands `names` on one of `operators`.
+    fn command(&mut self, names: &'static str, operators: &'static str) {
         let name = self.word(names);
+        if name == "remove" {
+            self.removed.insert(self.app);
+        } else if name == "deploy" {
+            self.removed.remove(&self.app);
+        }
+
         let app = self.app.name();
         let number = self.history.steps.len() + 1;
 
         let arguments = match name {
             "deploy" | "deploy-crashing" => format!("{app} v{number}"),
             "scale" => format!("{app} {}", self.rng.random_range(1..=4)),
-            "move" => format!("{app} {}", self.machine("any after-host former-host")),
+            "move" => format!("{app} {}", self.machine("any after-host former-host former-host")),
             "drain" | "undrain" | "evict" | "force-evict" => self.machine("any victim host host"),
             "destroy" => self.machine("any any host"),
             "resize" => self.rng.random_range(2..=5).to_string(),

@@ -66,7 +66,10 @@ impl World {
                     .tasks
                     .events_since(Duration::ZERO, app)
                     .map(|logged| logged.machine);
-                hosts.filter(|machine| *machine != host).last()
+                hosts
+                    .filter(|machine| *machine != host)
+                    .last()
+                    .or_else(|| self.find_role(&format!("after-m{}", host + 1)))
             }
             "standby" => {
                 let records = self.members[host].agent.as_ref().and_then(Agent::apps)?;

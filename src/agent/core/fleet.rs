@@ -290,24 +290,29 @@ impl Core {
         let rules =
             rules.map(|_| of_document(config, &["rules", "fleet"]).rules).unwrap_or_default();
         let statuses = self.parts.gossip.statuses();
-        let has_replaced = |rule: &ScalingRule, member: &Member| {
+        let is_short = |rule: &ScalingRule| {
+            alive.iter().filter(|other| rule.counts(*other)).count() < rule.min as usize
+        };
+        let has_successor = |rule: &ScalingRule, member: &Member| {
             let since = statuses.get(&member.id).map_or(self.now(), |(_, since)| *since);
             let lost_for = self.now().since(since) + REPLACEMENT_LEAD;
-            let mut others = alive.iter().filter(|other| rule.counts(*other));
-            others.clone().count() >= rule.min as usize
-                && others.any(|other| {
-                    other.joined_at > member.joined_at
-                        && wall_clock().since(other.joined_at) < lost_for
-                })
+            alive.iter().any(|other| {
+                rule.counts(other)
+                    && other.joined_at > member.joined_at
+                    && wall_clock().since(other.joined_at) < lost_for
+            })
         };
+
         let forecast = |member: &Member| {
-            let mut own_rules = rules.values().filter(|rule| rule.counts(member)).peekable();
-            let has_rules = own_rules.peek().is_some();
-            let is_replaced = has_rules && own_rules.all(|rule| has_replaced(rule, member));
+            let own_rules: Vec<_> = rules.values().filter(|rule| rule.counts(member)).collect();
+            let is_needed = own_rules.iter().any(|rule| is_short(rule));
+            let is_replaced = !own_rules.is_empty()
+                && !is_needed
+                && own_rules.iter().all(|rule| has_successor(rule, member));
             match self.parts.gossip.facts(member.id) {
                 _ if is_replaced => RecoveryForecast::Replaced,
                 Some(facts) if is_restarting(facts) => RecoveryForecast::Restarts,
-                _ if has_rules => RecoveryForecast::WillBeReplaced,
+                _ if is_needed => RecoveryForecast::WillBeReplaced,
                 _ => RecoveryForecast::Unknown,
             }
         };

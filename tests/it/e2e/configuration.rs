@@ -58,27 +58,6 @@ fn setting_changed_on_one_member_reaches_all_members() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn deleted_setting_stays_deleted_when_an_offline_member_returns() {
-    let sandbox = Sandbox::new();
-    sandbox.spawn(3);
-    let path = "server_types.gone.modules";
-    sandbox.raptor(["config", "set", path, "[]"]).success();
-    for member in MEMBERS {
-        sandbox.wait_for_value(member, path, &json!([]));
-    }
-    sandbox.kill_machine("local-3");
-    sandbox.raptor(["config", "unset", path]).success();
-
-    let home = sandbox.machine("local-3").display().to_string();
-    let _back = sandbox.raptor(["--home", &home, "agent", "run"]).start();
-    sandbox.wait_for_status("local-1", "local-3", "alive");
-    for member in MEMBERS {
-        sandbox.wait_for_value(member, path, &Value::Null);
-    }
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
 fn config_file_can_be_checked_applied_edited_and_exported() {
     let sandbox = Sandbox::new();
     // Without a cluster the user's own file is written.

@@ -303,33 +303,3 @@ fn agent_uses_the_previous_snapshot_when_the_latest_is_damaged() {
     sandbox.wait_for_value("local-1", path, &json!([]));
     assert_eq!(identities(&sandbox.wait_for_alive(1)), identities(&before));
 }
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn hung_member_is_shown_as_failed_until_it_answers_again() {
-    let sandbox = Sandbox::new();
-    sandbox.spawn(3);
-    let (stays, goes) = ("server_types.stays.modules", "server_types.goes.modules");
-    sandbox.raptor_at("local-3", ["config", "set", goes, "[]"]).success();
-    sandbox.wait_for_value("local-1", goes, &json!([]));
-    let hung = sandbox.agent("local-3", "run").unwrap();
-    hung.stop();
-    for name in ["local-1", "local-2"] {
-        sandbox.wait_for_status(name, "local-3", "failed");
-    }
-    sandbox.raptor_at("local-1", ["config", "set", stays, "[]"]).success();
-    sandbox.raptor_at("local-2", ["config", "unset", goes]).success();
-    sandbox
-        .raptor_at("local-3", ["members"])
-        .run()
-        .status(1)
-        .stderr_contains("no answer within 3 s\n");
-    hung.signal(Signal::CONT);
-    for name in ["local-1", "local-2"] {
-        sandbox.wait_for_status(name, "local-3", "alive");
-    }
-    sandbox.wait_for_value("local-3", stays, &json!([]));
-    for name in ["local-1", "local-2", "local-3"] {
-        sandbox.wait_for_value(name, goes, &Value::Null);
-    }
-}

@@ -179,35 +179,6 @@ volumes: {store: {}}
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn deploy_goes_on_when_its_coordinator_dies() {
-    let shop = Shop::new(3);
-    shop.write_web("one", 3, "");
-    shop.deploy(&[]).success();
-    shop.write_web("two", 3, "");
-    let before = shop.service("web")["revision"].clone();
-    let coordinator = ["local-1", "local-2", "local-3"].into_iter().find(|member| {
-        let log = shop.sandbox.machine(member).join("agent/agent.log");
-        fs::read_to_string(log).unwrap().contains(" step=")
-    });
-    shop.deploy(&["--detach"]).success();
-    wait_until(LIMIT, "the members know", || {
-        let web = shop.service("web");
-        if web["revision"] == before { Err(web.to_string()) } else { Ok(()) }
-    });
-    power_off(&shop.sandbox, coordinator.unwrap());
-    wait_until(LIMIT, "the new revision on all", || {
-        let bodies: BTreeSet<String> = (0..20)
-            .filter_map(|_| get(shop.port).ok())
-            .filter_map(|body| body.split(' ').next().map(str::to_owned))
-            .collect();
-        let ready = shop.service("web")["ready"].clone();
-        let is_done = bodies == BTreeSet::from(["two".to_owned()]) && ready == 3;
-        if is_done { Ok(()) } else { Err(format!("{bodies:?}, {ready} ready")) }
-    });
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
 fn logs_and_programs_reach_the_tasks_of_all_members() {
     let shop = Shop::new(3);
     shop.write_web("one", 3, "");

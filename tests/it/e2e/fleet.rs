@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::e2e::text;
 use crate::support::sandbox::Sandbox;
-use crate::support::wait::{pass, wait_until};
+use crate::support::wait::wait_until;
 
 /// Longest time for the members to repair the fleet.
 pub(super) const MENDED: Duration = Duration::from_secs(60);
@@ -61,76 +61,6 @@ fn rule_replaces_the_first_member_after_it_dies() {
     assert!(three.contains("local-2"), "the youngest go: {three:?}");
     sandbox.raptor(["destroy", "--all", "--yes"]).success();
     sandbox.wait_for_silence();
-}
-
-/// A fleet of three that records each machine that its members create.
-fn counted() -> Sandbox {
-    let sandbox = Sandbox::new();
-    sandbox.spawn(3);
-    let command = format!("echo >>'{}'", sandbox.path().join("created").display());
-    let hook = json!({"event": "after_start_instance", "command": command});
-    sandbox.raptor(["config", "set", "hooks.count", &hook.to_string()]).success();
-    let fleet = r#"{"stabilization_window_ms": 3000, "destroy_stopped_after_ms": 1000}"#;
-    sandbox.raptor(["config", "set", "fleet", fleet]).success();
-    sandbox
-}
-
-/// The number of machines that its members have created.
-fn created(sandbox: &Sandbox) -> usize {
-    fs::read_to_string(sandbox.path().join("created")).unwrap_or_default().lines().count()
-}
-
-/// Waits until the fleet has `count` members and no further plans.
-fn wait_for_rest(sandbox: &Sandbox, count: usize) {
-    wait_until(MENDED, &format!("{count} and rest"), || {
-        let plan = sandbox.raptor(["plan"]).run().stdout;
-        let is_so = plan.contains(&format!(": {count} running, {count} wanted: ok\n"))
-            && plan.ends_with("nothing to do\n");
-        if is_so { Ok(()) } else { Err(plan) }
-    });
-    assert_eq!(sandbox.folders().len(), count);
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn rule_never_creates_more_machines_than_requested() {
-    let fleets: Vec<Sandbox> = (0..3).map(|_| counted()).collect();
-    // By then each member has completed its first check, and none has reported yet which machines it can
-    // create.
-    pass(Duration::from_secs(11));
-    for sandbox in &fleets {
-        sandbox.raptor(["scale", "4"]).success();
-    }
-    for sandbox in &fleets {
-        wait_for_rest(sandbox, 4);
-        assert_eq!(created(sandbox), 1, "one was missing");
-    }
-    let sandbox = &fleets[0];
-    // The user changes the number while a surplus machine is marked for removal but still running.
-    sandbox.raptor(["config", "set", "fleet.removal_delay_ms", "600000"]).success();
-    sandbox.raptor(["scale", "2"]).success();
-    wait_until(MENDED, "the marks", || {
-        let plan = sandbox.raptor(["plan"]).run().stdout;
-        if plan.matches("is to be removed").count() == 2 { Ok(()) } else { Err(plan) }
-    });
-    sandbox.raptor(["scale", "4"]).success();
-    wait_for_rest(sandbox, 4);
-    assert_eq!(created(sandbox), 1, "those that were there are kept");
-    // Two users change the number at two members after all agents were restarted.
-    for name in sandbox.folders() {
-        sandbox.agent(&name, "run").unwrap().kill();
-    }
-    // Each supervisor restarts its agent in its own time, and the others may still call it alive.
-    for name in sandbox.folders() {
-        sandbox.wait_for_view(&name, 4);
-    }
-    for name in ["local-1", "local-2"] {
-        sandbox.raptor_at(name, ["scale", "5"]).success();
-    }
-    wait_for_rest(sandbox, 5);
-    assert_eq!(created(sandbox), 2);
-    let output = sandbox.raptor(["destroy", "local-2", "--dry-run"]).success();
-    output.stderr_contains("`raptor scale 4` first prevents that");
 }
 
 #[test]

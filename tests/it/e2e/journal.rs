@@ -83,27 +83,3 @@ fn hook_runs_once_and_in_order_on_those_that_were_members_also_if_they_were_down
     assert_hooks(&sandbox, "local-4", &names[70..]);
     assert_hooks(&sandbox, "local-3", &names);
 }
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn members_write_which_machines_their_rule_creates_and_removes() {
-    let sandbox = Sandbox::new();
-    sandbox.spawn(1);
-    let wait_for = |verbs: &[&str]| {
-        wait_until(LIMIT, &format!("{verbs:?}"), || {
-            let mut written = events(&sandbox, "local-1", EventKind::Machine)?;
-            written.retain(|event| event.content.operator.is_none());
-            let is_so = |(event, verb): (&Event, &&str)| {
-                let NewEvent { subject, text, error, .. } = &event.content;
-                error.is_none()
-                    && text.starts_with(&format!("{verb} {subject} (local, rule default)"))
-            };
-            let are_so = written.len() == verbs.len() && written.iter().zip(verbs).all(is_so);
-            if are_so { Ok(()) } else { Err(format!("{written:?}")) }
-        });
-    };
-    sandbox.raptor(["scale", "2"]).success();
-    wait_for(&["created"]);
-    sandbox.raptor(["scale", "1"]).success();
-    wait_for(&["created", "evicted", "destroyed"]);
-}

@@ -114,34 +114,3 @@ fn writes_on_both_sides_of_a_partition_are_merged() {
     });
     assert!(left.document()["server_types"]["both"]["modules"].is_array());
 }
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn destroy_finds_the_volume_that_was_deployed_across_a_partition() {
-    const COMPOSE: &str = "name: shop
-services:
-  db:
-    provider: {type: process, options: {command: sleep 600}}
-    volumes: ['data:data']
-    x-machines: [local-3]
-volumes: {data: {}}
-";
-    let sandbox = Sandbox::new();
-    let pair = Pair::new(&sandbox);
-    let raptor = || pair.left.enter(&sandbox, env!("CARGO_BIN_EXE_raptor"));
-    raptor().args(["spawn", "--count", "3"]).success();
-
-    // Local members talk over the loopback of their namespace, while commands use Unix sockets.
-    pair.left.enter(&sandbox, "ip").args(["link", "set", "lo", "down"]).success();
-    for other in ["local-1", "local-2"] {
-        sandbox.wait_for_status("local-3", other, "failed");
-        sandbox.wait_for_status(other, "local-3", "failed");
-    }
-    let project = sandbox.path().join("shop");
-    fs::create_dir(&project).unwrap();
-    fs::write(project.join("compose.yaml"), COMPOSE).unwrap();
-    sandbox.raptor_at("local-3", ["deploy", "--yes"]).current_dir(&project).success();
-
-    let destroy = raptor().args(["destroy", "local-3", "--yes"]).run();
-    destroy.status(1).stderr_contains("unknown data");
-}

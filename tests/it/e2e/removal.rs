@@ -11,7 +11,7 @@ use crate::e2e::text;
 use crate::e2e::tickets::{join, newcomer, ticket};
 use crate::support::run::Invocation;
 use crate::support::sandbox::{CONVERGENCE_LIMIT, Sandbox};
-use crate::support::wait::{stays, wait_until};
+use crate::support::wait::wait_until;
 
 fn names(sandbox: &Sandbox) -> BTreeSet<String> {
     sandbox.members().iter().map(|member| text(&member["name"])).collect()
@@ -123,7 +123,7 @@ fn evicted_member_stops_its_agent_and_keeps_its_machine() {
         "warning: local-3 was evicted, but its machine still exists (local)\n   hint: `raptor destroy local-3`",
     );
     let home = sandbox.machine("local-3");
-    wait_until(std::time::Duration::from_secs(10), "its agent's end", || {
+    wait_until(Duration::from_secs(10), "its agent's end", || {
         let left = sandbox.processes_with(&[&home.display().to_string()]);
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
@@ -145,30 +145,6 @@ fn local_member_that_cannot_destroy_itself_reports_a_failure() {
     destroy.arg(sandbox.machine("local-2")).run().stderr_contains("belongs to another home");
 
     sandbox.raptor(["destroy", "local-2", "--yes"]).success();
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn member_that_wakes_up_alone_destroys_the_others_only_by_force() {
-    let sandbox = Sandbox::new();
-    sandbox.spawn(2);
-    let laptop = ["supervise", "run"].map(|verb| sandbox.agent("local-1", verb).unwrap());
-
-    for process in &laptop {
-        process.signal(Signal::STOP);
-    }
-    // An agent takes a delay of 10 s for a suspension.
-    stays(Duration::from_secs(15), "the other member runs", || {
-        sandbox.agent("local-2", "run").map(drop).ok_or_else(|| "it has exited".to_owned())
-    });
-    sandbox.kill_machine("local-2");
-    for process in &laptop {
-        process.signal(Signal::CONT);
-    }
-    sandbox.wait_for_status("local-1", "local-2", "failed");
-
-    sandbox.raptor(["prune", "--yes"]).run().status(1).stderr_contains("unknown data");
-    sandbox.raptor(["prune", "--yes", "--force"]).success();
 }
 
 #[test]

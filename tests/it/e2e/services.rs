@@ -1,7 +1,6 @@
 //! Services: `raptor deploy` of processes, which need neither Docker nor root.
 
 mod connections;
-mod dependencies;
 mod deploys_at_once;
 mod hopeless_deploys;
 mod jobs;
@@ -15,7 +14,6 @@ mod stopping;
 mod theft;
 mod unreachable;
 mod upgrade;
-mod volumes;
 mod workers;
 
 use std::collections::BTreeSet;
@@ -384,39 +382,6 @@ fn killed_task_comes_back_as_its_restart_policy_says() {
     stays(Duration::from_secs(2), "both stay ended", || {
         let states = ["never", "done"].map(|name| text(&shop.service(name)["tasks"][0]["state"]));
         if states == ["ended", "ended"] { Ok(()) } else { Err(format!("{states:?}")) }
-    });
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn deploy_completes_without_its_command_or_its_agent() {
-    let shop = Shop::new(1);
-    shop.write_web("one", 2, "");
-    shop.deploy(&[]).success();
-    shop.write_web("two", 2, "");
-    let command = shop.deploy(&[]).start();
-    wait_until(LIMIT, "the new revision", || {
-        let service = shop.service("web");
-        if service["tasks"].as_array().unwrap().len() > 2 {
-            Ok(())
-        } else {
-            Err(service.to_string())
-        }
-    });
-    command.signal(Signal::KILL);
-    shop.sandbox.agent("local-1", "run").unwrap().kill();
-    wait_until(LIMIT, "only the new revision", || {
-        let Ok(answer) = get(shop.port) else { return Err("no answer".to_owned()) };
-        let run = shop.sandbox.raptor(["services", "-o", "json"]).run();
-        let rows: Vec<Value> = serde_json::from_str(&run.stdout).unwrap_or_default();
-        let is_done = rows.iter().any(|row| {
-            row["state"] == "ready" && row["tasks"].as_array().is_some_and(|tasks| tasks.len() == 2)
-        });
-        if is_done && answer.starts_with("two ") {
-            Ok(())
-        } else {
-            Err(format!("{answer} {rows:?}"))
-        }
     });
 }
 

@@ -13,7 +13,7 @@ use super::fleet::{check_secret, fleet_discrepancy};
 use super::tasks::Wish;
 use super::{Invariant, Verdict};
 use crate::history::Fault;
-use crate::workload::{App, Operation, Removal, crashes, version_of};
+use crate::workload::{App, Operation, Removal, version_of};
 use crate::world::{Command, World};
 
 /// After the loss of a member, the coordinator waits for a minute before it lets a deploy fail.
@@ -24,7 +24,7 @@ const FLEET_CONVERGENCE_TIME: Duration = Duration::from_mins(15);
 const QUIET_TIME: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// One remedy can uncover another problem, and some problems pass by themselves.
-const REMEDY_ROUNDS_MAX: usize = 8;
+const REMEDY_ROUNDS_MAX: u32 = 8;
 
 pub fn check_recovery(world: &mut World) -> Verdict {
     world.timeline.record(None, "the faults heal");
@@ -55,7 +55,11 @@ pub fn check_recovery(world: &mut World) -> Verdict {
         // Data comes first, because a member with data cannot be removed.
         problems.sort_by_key(|problem| problem.kind != ProblemKind::Volume);
         let mut remedies = problems.iter().map(|problem| remedy(world, problem));
-        for operation in remedies.find(|operations| !operations.is_empty()).unwrap_or_default() {
+        let operations = remedies.find(|operations| !operations.is_empty()).unwrap_or_default();
+        if operations.is_empty() && world.has_rule() {
+            world.wait(FLEET_CONVERGENCE_TIME / REMEDY_ROUNDS_MAX)?;
+        }
+        for operation in operations {
             has_applied_remedy = true;
             world.start_command(operator, operation);
             world.perform("await-commands")?;
@@ -170,13 +174,13 @@ fn discrepancy(world: &World, document: &Value) -> Option<String> {
 
 /// A deploy cannot notice a crashing revision while its service is stopped, and does not watch a first revision.
 fn runs_crashing_version(world: &World, app: App, wish: &Wish) -> bool {
-    let mut tasks =
-        world.checker.tasks.events_since(Duration::ZERO, app).map(|logged| &logged.event.spec);
     let may_be_unwatched =
         world.has_run(&Operation::Stop(app)) || world.has_run(&Operation::Remove(app));
     may_be_unwatched
-        && tasks
-            .any(|spec| wish.revision.as_ref() == Some(&spec.revision) && crashes(&spec.service))
+        && wish
+            .revision
+            .as_ref()
+            .is_some_and(|revision| world.checker.tasks.has_crashed(app, revision))
 }
 
 /// Checks that acknowledged writes have survived, and that the last command for each app has won.
@@ -274,6 +278,11 @@ fn status(world: &mut World, machine: usize) -> Verdict<Vec<Problem>> {
 
 /// Whether a problem rightly stays, because its fault stays or because it reports the last minutes.
 fn is_lasting(world: &World, problem: &Problem) -> bool {
+    // Only another Compose file helps if the only member that an app allows is gone.
+    if problem.message.starts_with(App::Tool.name()) && !world.survivors().contains(&0) {
+        return true;
+    }
+
     match problem.kind {
         ProblemKind::Clock => {
             world.faults.iter().any(|injected| matches!(injected.fault, Fault::WrongClock(_)))

@@ -11,7 +11,7 @@ use crate::agent::Agent;
 use crate::history::Fault;
 use crate::machine::engine::{TaskEvent, TaskEventKind};
 use crate::workload::{App, JOB, Operation, SERVER, crashes, version_of};
-use crate::world::World;
+use crate::world::{Server, World};
 
 /// How long a healthy member may take to carry out an order that was right when it arrived.
 const ORDER_TIME: Duration = Duration::from_secs(4);
@@ -83,6 +83,12 @@ impl TaskLog {
             .filter(move |logged| logged.at >= since && App::of(&logged.event.spec) == app)
     }
 
+    /// Whether a task has shown that `revision` is from a `deploy-crashing` step.
+    pub fn has_crashed(&self, app: App, revision: &Revision) -> bool {
+        let mut tasks = self.events_since(Duration::ZERO, app).map(|logged| &logged.event.spec);
+        tasks.any(|task| task.revision == *revision && crashes(&task.service))
+    }
+
     /// Whether a fault has killed a task so recently that raptor cannot know it yet.
     pub fn has_recent_kill(&self, world: &World, app: App) -> bool {
         self.events_since(world.now.saturating_sub(DETECTION_TIME), app)
@@ -124,10 +130,9 @@ impl TaskLog {
                     continue;
                 }
 
-                let is_good = record.all_specs().any(|spec| {
-                    spec.revision() == *attempt.revision() && !spec.services.values().any(crashes)
-                });
-                if is_good && !self.may_fail_good_revision(world, app) {
+                if !self.has_crashed(app, attempt.revision())
+                    && !self.may_fail_good_revision(world, app)
+                {
                     return Invariant::GoodRevisionSurvives
                         .violated(format!("{name} has failed: {reason}"));
                 }
@@ -232,25 +237,27 @@ impl TaskLog {
                 .violated(format!("{} is started despite {wish:?}", spec.id));
         }
 
+        let is_retired = matches!(kind, TaskEventKind::Draining | TaskEventKind::Stopping);
         let may_be_leaving = world.may_be_evicted(machine);
-        if *kind == TaskEventKind::Stopping
+        if is_retired
             && wish.owner == Some(world.id(machine))
             && wish.replicas > 0
             && wish.revision.as_ref() == Some(&spec.revision)
             && !may_be_leaving
             && !world.has_run(&Operation::Restart(app))
+            && !may_be_moving(world, ordered_at)
         {
             return Invariant::NoStaleOrder
                 .violated(format!("{} is stopped on the owner of its volume", spec.id));
         }
 
         // Without data, a successor starts first, so nothing justifies a stop that leaves too few replicas.
-        if *kind == TaskEventKind::Stopping
-            && !app.has_volume()
-            && wish.revision.is_some()
-            && !is_outdated
-        {
-            let remaining = world.servers(app).iter().filter(|server| !server.is_stopping).count();
+        if is_retired && !app.has_volume() && wish.revision.is_some() && !is_outdated {
+            let remains = |server: &&Server| {
+                let is_this_task = server.machine == machine && server.spec.id == spec.id;
+                !is_this_task && !server.is_stopping && server.spec.revision == spec.revision
+            };
+            let remaining = world.servers(app).iter().filter(remains).count();
             let has_lost_machine =
                 world.faults_since(ordered_at).any(|injected| injected.fault.stops_machine())
                     || self
@@ -269,4 +276,14 @@ impl TaskLog {
         }
         Ok(())
     }
+}
+
+/// Whether data may have been moving since `since`. The owner stops its task for a move before it writes anything.
+fn may_be_moving(world: &World, since: Duration) -> bool {
+    world.commands.iter().any(|command| {
+        // The agent may continue the move of a command that has given up.
+        let aftermath = if command.has_succeeded() { Duration::ZERO } else { DETECTION_TIME };
+        matches!(command.operation, Operation::Move { .. } | Operation::Drain(_))
+            && command.time.end + aftermath > since
+    })
 }

@@ -57,6 +57,8 @@ pub enum TaskEventKind {
     Created,
     Started,
     Ready,
+    /// The gateway has been told to send no more requests to a running program.
+    Draining,
     /// The agent has asked a running program to stop.
     Stopping,
     Exited,
@@ -132,7 +134,7 @@ impl Task {
         self.stops_at.is_some()
     }
 
-    fn event(&self, kind: TaskEventKind) -> TaskEvent {
+    pub fn event(&self, kind: TaskEventKind) -> TaskEvent {
         TaskEvent { kind, spec: self.spec.clone() }
     }
 

@@ -11,6 +11,7 @@ use raptor_model::gateway::{BackendState, GatewayStatus, Listener, ListenerRepor
 use tokio::time::sleep;
 
 use super::Machine;
+use super::engine::TaskEventKind;
 use crate::history::Fault;
 
 /// Stands for the port that the real gateway chooses if a listener names none.
@@ -19,12 +20,26 @@ const ANY_PORT: u16 = 40_000;
 impl Machine {
     /// Whether the gateway would send a new request to this task of its machine.
     pub fn routes_to(&self, task: &TaskId) -> bool {
-        let state = self.state();
-        let routes = state.gateway_table.listeners.iter().flat_map(|listener| &listener.routes);
-        let mut backends = routes.flat_map(|route| &route.backends);
-        backends
-            .any(|backend| backend.state == BackendState::Ready && backend.task == task.to_string())
+        has_backend(&self.state().gateway_table, task, BackendState::Ready)
     }
+
+    fn apply_table(&self, table: &GatewayTable) {
+        let before = std::mem::replace(&mut self.state().gateway_table, table.clone());
+        let mut engine = self.engine();
+        let drained = engine.running().filter(|task| {
+            !task.is_stopping()
+                && has_backend(&before, &task.spec.id, BackendState::Ready)
+                && has_backend(table, &task.spec.id, BackendState::Draining)
+        });
+        let events: Vec<_> = drained.map(|task| task.event(TaskEventKind::Draining)).collect();
+        engine.events.extend(events);
+    }
+}
+
+fn has_backend(table: &GatewayTable, task: &TaskId, state: BackendState) -> bool {
+    let routes = table.listeners.iter().flat_map(|listener| &listener.routes);
+    let mut backends = routes.flat_map(|route| &route.backends);
+    backends.any(|backend| backend.state == state && backend.task == task.to_string())
 }
 
 #[async_trait]
@@ -34,7 +49,7 @@ impl Gateway for Machine {
         if self.has(Fault::SlowGateway) {
             sleep(Duration::from_millis(self.random(500..4000))).await;
         }
-        self.state().gateway_table = table.clone();
+        self.apply_table(table);
 
         let report = |listener: &Listener| ListenerReport {
             name: listener.name.clone(),

@@ -437,9 +437,8 @@ impl Deployment {
             // The deploy is done, whatever becomes of the connection.
             deployed.copies =
                 copies::announce(client, app, self.record.as_ref()).await.unwrap_or_default();
-            // A member that was lost during the update may still serve the old revision.
-            if has_earlier
-                && let Ok(unconfirmed) = Unconfirmed::after_update(client, app, &services).await
+            // An unreachable member may still serve an old revision, even if the app was removed in between.
+            if let Ok(unconfirmed) = Unconfirmed::after_update(client, app, &services).await
                 && let Some(warning) = unconfirmed.warning()
                 && !self.warnings.contains(&warning)
             {

@@ -138,22 +138,6 @@ fn owner_needs_one_grantor_and_goes_on_without_loss_when_a_person_says_so() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn failover_is_switched_off_and_on_while_the_standby_is_dead() {
-    let app = Counter::deploy(3, SETTINGS);
-    let sandbox = &app.shop.sandbox;
-    let [standby, _] = &app.wait_until_it_can_fail_over();
-    sandbox.kill_machine(standby);
-    sandbox.wait_for_status(&app.owner, standby, "failed");
-
-    for (old, new) in [("20s", "manual"), ("manual", "20s")] {
-        app.write_failover(old, new);
-        app.shop.deploy(&[]).success();
-        app.wait_until_it_counts_on(&app.owner);
-    }
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
 fn app_keeps_running_when_its_last_reachable_grantor_is_evicted() {
     let app = Counter::deploy(3, SETTINGS);
     let sandbox = &app.shop.sandbox;

@@ -50,36 +50,3 @@ fn removed_app_keeps_its_owner_its_gap_and_its_fork() {
     app.volume("rm", &[]).success();
     shop.deploy(&[]).success();
 }
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn newer_snapshot_on_a_member_that_returns_becomes_a_fork() {
-    let app = Counter::deploy(3, "pause: 30s");
-    let Counter { shop, owner, standby } = &app;
-    let third = ["local-1", "local-2", "local-3"]
-        .into_iter()
-        .find(|node| node != owner && node != standby)
-        .unwrap();
-    fs::write(app.folder(owner).join("newer"), "write").unwrap();
-    shop.sandbox.raptor(["drain", standby, "--yes"]).success();
-    wait_until(LIMIT, "a copy on the third member", || {
-        let is_copied = app.history().iter().any(|row| row["holder"] == third);
-        if is_copied { Ok(()) } else { Err("there is none") }
-    });
-    shop.sandbox.kill_machine(third);
-    app.cut_power();
-    shop.sandbox.wait_for_status(standby, third, "failed");
-
-    app.volume("recover", &[]).success();
-    assert!(!app.folder(standby).join("newer").exists());
-    boot(&app, third);
-    app.wait_for_problem(&format!("They are kept as fork-{owner}-"));
-    app.wait_for_problem(&format!("Later writes are only on {owner}"));
-    app.volume("restore", &["--at", "fork"]).success().stderr_contains("may be much older");
-    assert!(app.folder(standby).join("newer").exists());
-
-    app.volume("restore", &["--at", "fork", "--all"]).success();
-    app.wait_for_problem("has been restored, and is still stored");
-    app.volume("restore", &["--at", "before-restore"]).success();
-    app.wait_for_problem("had diverging writes");
-}

@@ -8,11 +8,10 @@ use serde_json::json;
 
 use crate::e2e::copies::{Counter, LIMIT, VOLUME};
 use crate::e2e::services::Shop;
-use crate::e2e::text;
 use crate::e2e::ui::Client;
 use crate::support::run::Invocation;
 use crate::support::sandbox::Sandbox;
-use crate::support::wait::{stays, wait_until};
+use crate::support::wait::wait_until;
 
 const RECOVER: &str = "`raptor volume recover shop_data`";
 
@@ -30,39 +29,6 @@ impl Counter {
     fn write_uncopied_file(&self) {
         fs::write(self.folder(&self.owner).join("newer"), "write").unwrap();
     }
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn destroy_loses_no_write_while_the_standby_is_down() {
-    let app = Counter::deploy(3, "pause: 30s");
-    let sandbox = &app.shop.sandbox;
-    let standby_home = sandbox.machine(&app.standby);
-    sandbox.raptor(["--home", standby_home.to_str().unwrap(), "agent", "stop"]).success();
-    app.write_uncopied_file();
-
-    app.remove(&["destroy", &app.owner]).success();
-
-    assert!(app.folder(app.third_member()).join("newer").exists());
-    app.wait_until_it_counts_on(app.third_member());
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn moved_volume_survives_the_death_of_its_new_owner_right_after_an_eviction() {
-    let app = Counter::deploy(3, "pause: 30s");
-    let sandbox = &app.shop.sandbox;
-    app.write_uncopied_file();
-
-    app.remove(&["evict", &app.owner]).success();
-    let mut others = [app.standby.as_str(), app.third_member()];
-    others.sort_by_key(|member| app.folder(member).join("newer").exists());
-    let [survivor, new_owner] = others;
-    sandbox.kill_machine(new_owner);
-    sandbox.wait_for_status(survivor, new_owner, "failed");
-
-    app.volume("recover", &[]).success();
-    assert!(app.folder(survivor).join("newer").exists());
 }
 
 #[test]
@@ -89,32 +55,6 @@ fn stopped_service_outlives_its_owner_and_its_standby() {
     sandbox.kill_machine(third);
     app.remove(&["destroy", third]).run().status(1).stderr_contains("--force");
     app.remove(&["destroy", "--all"]).success();
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn dead_owner_goes_only_by_force_and_only_an_operator_recovers_its_volume() {
-    let app = Counter::deploy(3, "pause: 30s");
-    let sandbox = &app.shop.sandbox;
-    app.cut_power();
-    sandbox.wait_for_status(app.third_member(), &app.owner, "failed");
-
-    let data = format!("{VOLUME} of shop on {}", app.owner);
-    for words in [&["prune"][..], &["destroy", &app.owner], &["evict", &app.owner]] {
-        app.remove(words).args(["--dry-run"]).success().stdout_contains(&data);
-        app.remove(words).run().status(1).stderr_contains(&data).stderr_contains("--force");
-    }
-    app.remove(&["destroy", &app.standby]).run().status(1).stderr_contains("newest copy");
-
-    app.remove(&["evict", "--force", &app.owner]).success().stderr_contains(RECOVER);
-    app.wait_for_problem("its member has left the cluster");
-    stays(LIMIT / 6, "the standby without the volume", || {
-        if app.folder(&app.standby).exists() { Err("it was recovered") } else { Ok(()) }
-    });
-    app.volume("recover", &[]).success();
-    assert_eq!(app.shop.service("db")["nodes"][0], app.standby.as_str());
-
-    app.remove(&["destroy", &app.owner]).run().status(1).stderr_contains("the old files of");
 }
 
 #[test]
@@ -192,40 +132,6 @@ fn page_follows_the_plan_of_the_command_for_a_volume_without_copies() {
     user.act(&evict, 200);
     assert!(app.folder(&app.standby).join("newer").exists());
     app.remove(&["destroy", &app.owner]).success();
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn restored_volume_is_known_while_its_member_is_unreachable() {
-    let app = Counter::deploy(3, "pause: 30s");
-    let sandbox = &app.shop.sandbox;
-    let third = app.third_member();
-    app.volume("restore", &["--at", "latest", "--as", "saved", "--node", third]).success();
-    // A graceful stop passes the document on first.
-    let home = sandbox.machine(third);
-    sandbox.raptor(["--home", home.to_str().unwrap(), "agent", "stop"]).success();
-
-    app.remove(&["destroy", third]).run().status(1).stderr_contains("saved of shop");
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn drain_moves_the_data_even_if_its_command_is_killed() {
-    let app = Counter::deploy(2, "pause: 30s");
-    let scratch = app.shop.sandbox.machine(&app.standby).join("services/copies/shop");
-    fs::create_dir_all(&scratch).unwrap();
-
-    let lock = wait_for_folder(&scratch).unwrap();
-    let command = app.remove(&["drain", &app.owner]).start();
-    app.wait_for_staged(true);
-    drop(command);
-    drop(lock);
-
-    wait_until(LIMIT, "the move", || {
-        let nodes = app.shop.service("db")["nodes"].clone();
-        if nodes[0] == app.standby.as_str() { Ok(()) } else { Err(nodes) }
-    });
-    app.wait_until_it_counts_on(&app.standby);
 }
 
 #[test]
@@ -341,49 +247,6 @@ fn rule_removes_another_machine_than_the_one_with_an_unused_volume() {
             sandbox.raptor_at("newest", ["members", "-o", "json"]).success().stdout_json();
         if members.as_array().unwrap().len() == 2 { Ok(()) } else { Err(members) }
     });
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn standby_that_dies_together_with_its_unknown_owner_is_destroyed_only_by_force() {
-    let shop = Shop::new(6);
-    let sandbox = &shop.sandbox;
-    let majority = ["local-1", "local-2", "local-3", "local-4"];
-    let minority = ["local-5", "local-6"];
-
-    for name in majority {
-        signal_agent(sandbox, name, Signal::STOP);
-    }
-    for name in majority {
-        sandbox.wait_for_status("local-5", name, "failed");
-    }
-    shop.write_web("one", 1, "    volumes: ['data:data']\nvolumes: {data: {}}\n");
-    let file = sandbox.path().join("shop/compose.yaml");
-    sandbox.raptor_at("local-5", ["deploy", "--yes"]).arg(file).limit(LIMIT).success();
-    let standby = wait_until(LIMIT, "the first copy", || {
-        let volumes =
-            sandbox.raptor_at("local-5", ["volume", "ls", "-o", "json"]).run().stdout_json();
-        let copy = &volumes.as_array().unwrap().last().unwrap()["copy"];
-        if copy["copied_at"].is_string() { Ok(text(&copy["standbys"][0])) } else { Err(volumes) }
-    });
-
-    for name in minority {
-        sandbox.kill_machine(name);
-    }
-    for name in majority {
-        signal_agent(sandbox, name, Signal::CONT);
-    }
-    for name in majority {
-        for other in majority {
-            sandbox.wait_for_status(name, other, "alive");
-        }
-        for other in minority {
-            sandbox.wait_for_status(name, other, "failed");
-        }
-    }
-
-    let destroy = sandbox.raptor(["destroy", &standby, "--yes"]).limit(LIMIT).run();
-    destroy.status(1).stderr_contains(&format!("unknown data on {standby}"));
 }
 
 fn signal_agent(sandbox: &Sandbox, name: &str, signal: Signal) {

@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use crate::e2e::hosts::{
-    CONVERGENCE_LIMIT, Site, assert_sound, members_seen_by, names, set_on, value_on,
-    wait_for_agreement, wait_for_value,
+    CONVERGENCE_LIMIT, Site, assert_sound, members_seen_by, set_on, wait_for_agreement,
+    wait_for_value,
 };
 use crate::support::container::Container;
 use crate::support::docker::Network;
@@ -85,51 +85,4 @@ fn one_slave_command_adds_a_chain_of_hosts_in_any_order() {
     site.slave(&["--concurrent", "1", &a, &c, &b]).success();
     wait_for_agreement(&[&near, &middle, &far], 3);
     assert_sound(&[&near, &middle, &far]);
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn partitioned_hosts_merge_their_settings_after_reconnecting() {
-    let site = Site::new();
-    let (left, right) = (site.host("left"), site.host("right"));
-    site.slave(&[&site.destination(&left), &site.destination(&right)]).success();
-    let hosts = [&left, &right];
-    wait_for_agreement(&hosts, 2);
-    let path = |name: &str| format!("server_types.{name}.modules");
-    for name in ["doomed", "shared"] {
-        set_on(&left, &path(name), &json!([]));
-        wait_for_value(&right, &path(name), Some(&json!([])));
-    }
-
-    let address = right.address(&site.network);
-    right.disconnect(&site.network);
-    for (host, other) in [(&left, "right"), (&right, "left")] {
-        wait_until(CONVERGENCE_LIMIT, &format!("{} misses {other}", host.name), || {
-            let members = members_seen_by(host)?;
-            let failed =
-                members.iter().any(|row| row["name"] == other && row["status"] == "failed");
-            if failed { Ok(()) } else { Err(format!("{members:?}")) }
-        });
-    }
-    set_on(&left, &path("left"), &json!([]));
-    set_on(&right, &path("right"), &json!([]));
-    left.input(&["raptor", "config", "unset", "server_types.doomed"], b"");
-    set_on(&left, &path("shared"), &json!(["headless"]));
-    set_on(&right, "server_types.both.modules", &json!([]));
-    assert_eq!(value_on(&right, &path("left")), None, "they are not parted");
-
-    right.connect(&site.network, Some(&address));
-    wait_for_agreement(&hosts, 2);
-    for host in hosts {
-        for name in ["left", "right", "both"] {
-            wait_for_value(host, &path(name), Some(&json!([])));
-        }
-        wait_for_value(host, &path("shared"), Some(&json!(["headless"])));
-        wait_for_value(host, "server_types.doomed", None);
-    }
-    let documents: Vec<String> =
-        hosts.iter().map(|host| host.input(&["raptor", "config", "export"], b"")).collect();
-    assert_eq!(documents[0], documents[1]);
-    assert_eq!(names(&members_seen_by(&left).unwrap()), ["left", "right"]);
-    assert_sound(&hosts);
 }

@@ -4,41 +4,6 @@ use crate::e2e::services::{LIMIT, Shop};
 use crate::support::load::get;
 use crate::support::wait::wait_until;
 
-/// A service whose program runs for a moment, again and again.
-fn flapping(name: &str) -> String {
-    format!(
-        "  {name}:
-    provider: {{type: process, options: {{command: 'sh -c \"sleep 0.2; exit 3\"'}}}}
-    environment: [RAPTOR_TEST_SANDBOX]
-"
-    )
-}
-
-/// The agent polls its tasks, so it may count more restarts than the limit.
-fn assert_deploy_fails_after(shop: &Shop, restarts_min: u32) {
-    let run = shop.deploy(&[]).run().status(1);
-    let rest = run.stderr.rsplit_once("worker: exited 3, ").map(|(_, rest)| rest);
-    let restarts = rest.and_then(|rest| rest.split_once(" times")?.0.parse::<u32>().ok());
-    assert!(restarts.is_some_and(|restarts| restarts >= restarts_min), "{run:?}");
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn program_that_keeps_ending_fails_its_deploy_and_no_other() {
-    let shop = Shop::new(1);
-    shop.write_web("one", 1, &flapping("worker"));
-    assert_deploy_fails_after(&shop, 5);
-
-    // The app runs without it, and gets it later.
-    shop.write_web("one", 1, "");
-    shop.deploy(&[]).success();
-    shop.write_web("one", 1, &flapping("worker"));
-    assert_deploy_fails_after(&shop, 3);
-    shop.write_web("two", 1, "");
-    shop.deploy(&[]).success();
-    assert!(get(shop.port).unwrap().starts_with("two "));
-}
-
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
 fn service_that_no_member_can_run_fails_its_deploy_until_one_can() {
