@@ -154,7 +154,10 @@ pub fn trouble(member: &Member, outlook: RecoveryForecast) -> Option<Problem> {
             Problem::new(kind, message, remedy).warning()
         }
         (_, RecoveryForecast::Restarts) => {
-            ping(format!("{name} was shut down or is restarting"), "shows when it is back")
+            let effect = format!(
+                "shows when it is back; if it will not return, `raptor prune {name}` removes it, unless it has data"
+            );
+            ping(format!("{name} was shut down or is restarting"), &effect)
         }
         (Status::Failed, RecoveryForecast::WillBeReplaced) => {
             Problem::with_command(kind, failed, "plan", "says when a rule replaces it")

@@ -98,8 +98,11 @@ async fn sample_document(
 
         machine.state().secret_keys.extend(secret_keys(&document));
 
+        // An agent publishes nothing after its own eviction.
+        let is_member = document["members"][agent.me().to_string()]["evicted"] != true;
         let known = published.borrow_and_update();
-        if !known.has_changed()
+        if is_member
+            && !known.has_changed()
             && known.as_deref().is_some_and(|known| *known != records(&document))
         {
             lagging_samples.fetch_add(1, Ordering::Relaxed);

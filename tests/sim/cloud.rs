@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -31,6 +32,8 @@ const MACHINES_MAX: u8 = 40;
 pub struct Cloud {
     directory: PathBuf,
     seed: u64,
+    /// Whether the driver can read the disk of a stopped machine, as Docker's driver can.
+    pub reads_disks: AtomicBool,
     /// In the order of their creation, including the operator's own machines and the destroyed machines.
     machines: Mutex<Vec<Arc<Machine>>>,
     /// The rented machines that exist.
@@ -49,6 +52,7 @@ impl Cloud {
         Arc::new(Self {
             directory: directory.to_owned(),
             seed,
+            reads_disks: AtomicBool::new(false),
             machines: Mutex::default(),
             instances: Mutex::default(),
         })
@@ -206,10 +210,9 @@ impl Driver for FakeDriver {
         .await
     }
 
-    /// In half of the runs, the driver can read a disk, as Docker's driver can.
     async fn data_notes(&self, listing: &Listing) -> Result<Option<Vec<DataNote>>, ComputeError> {
         let Some(MachineAccess::Local { home }) = &listing.access else { return Ok(None) };
         let read = || data_notes::list(&Home::new(home)).unwrap().into_iter().collect();
-        self.call(|cloud| cloud.seed.is_multiple_of(2).then(read)).await
+        self.call(|cloud| cloud.reads_disks.load(Ordering::Relaxed).then(read)).await
     }
 }

@@ -30,14 +30,15 @@ const DATA_OPERATIONS: &[&str] = &[
     "move drain undrain evict evict force-evict",
     "deploy deploy-crashing stop start restart rollback remove move recover drain evict set-config status",
 ];
-const ROLLOUTS: &str = "deploy deploy deploy deploy-crashing deploy-crashing remove";
+const ROLLOUTS: &str =
+    "deploy deploy deploy deploy deploy-crashing deploy-crashing deploy-crashing remove";
 const FLEET_OPERATIONS: &str = "resize resize spawn destroy destroy prune move set-secret status";
 
 /// The faults during which a member misses what the others do.
 const ABSENCES: &str =
     "kill-agent suspend-agent suspend-agent power-cut partition partition partition";
 /// The faults that delay or break a step in the life of a task.
-const HICCUPS: &str = "hang-engine hang-engine hang-engine hang-gateway slow-gateway slow-streams slow-disk stall-agent stall-agent";
+const HICCUPS: &str = "hang-engine hang-engine hang-engine hang-gateway slow-gateway slow-gateway slow-streams slow-disk stall-agent stall-agent";
 const RESTARTS: &str = "kill-agent restart-agent";
 const OTHER_FAULTS: &str =
     "cut-link flaky-network full-disk kill-copiers wrong-clock crash-tasks kill-commands";
@@ -50,6 +51,8 @@ struct Generator {
     app: App,
     stateless_operations: &'static str,
     data_operations: &'static str,
+    /// A history with a focus only disturbs commands, and always with this fault.
+    focus: Option<&'static str>,
     /// The apps that were removed, and not deployed again.
     removed: BTreeSet<App>,
     /// The two members that need a relay.
@@ -80,6 +83,7 @@ pub fn generate(seed: u64) -> History {
         app: apps[0],
         stateless_operations: STATELESS_OPERATIONS.choose(&mut rng).unwrap(),
         data_operations: DATA_OPERATIONS.choose(&mut rng).unwrap(),
+        focus: None,
         removed: BTreeSet::new(),
         unlinked: None,
         has_rule,
@@ -91,12 +95,19 @@ pub fn generate(seed: u64) -> History {
     for _ in 0..generator.rng.random_range(3..=4) {
         generator.episode();
     }
+    // This comes last, because a later command would hide which side has won.
+    if generator.rng.random_ratio(1, 4) {
+        generator.conflict();
+    }
     generator.history
 }
 
 impl Generator {
     fn prepare(&mut self) {
         if self.has_rule {
+            if self.history.seed.is_multiple_of(2) {
+                self.push("cloud-reads-disks");
+            }
             let size = self.rng.random_range(3..=4);
             self.push(format!("on m1 resize {size}"));
             self.push(format!("await members {size}"));
@@ -108,6 +119,8 @@ impl Generator {
             self.push(format!("cut-link {left} to {right} for ever"));
             self.push(format!("cut-link {right} to {left} for ever"));
             self.push("wait 15s");
+        } else if self.rng.random_ratio(1, 3) {
+            self.focus = Some(self.word(HICCUPS));
         }
     }
 
@@ -119,6 +132,8 @@ impl Generator {
         }
 
         match self.rng.random_range(0..10) {
+            _ if self.focus.is_some() => self.disturbed_command(),
+            0..4 if self.app == App::Tool => self.restart(),
             0..2 => self.turmoil(),
             2..4 => self.disturbed_command(),
             4..7 => self.absence(),
@@ -150,16 +165,17 @@ impl Generator {
 
     /// Faults hit a command at the moment when one of its tasks changes.
     fn disturbed_command(&mut self) {
+        let hiccups = self.focus.unwrap_or(HICCUPS);
         for _ in 0..2 {
             if self.rng.random() {
-                self.fault(HICCUPS, "host host coordinator", 20);
+                self.fault(hiccups, "host host coordinator", 20);
             }
             self.rollout_or_operation("any after-coordinator");
 
             let event = self.word("created ready ready ready stopping");
             self.push(format!("wait-for {event}"));
             self.wait(200);
-            self.fault(HICCUPS, "there there there coordinator", 20);
+            self.fault(hiccups, "there there there coordinator", 20);
             if self.rng.random_ratio(1, 3) {
                 self.fault(RESTARTS, "there coordinator coordinator", 10);
             }
@@ -171,8 +187,8 @@ impl Generator {
 
     /// A command meets an agent that has only just started.
     fn restart(&mut self) {
-        if self.rng.random() && self.unlinked.is_none() {
-            self.fault("slow-streams slow-streams slow-disk hang-engine", "host", 30);
+        if self.unlinked.is_none() {
+            self.fault("slow-streams slow-streams slow-disk hang-engine", "host", 60);
         }
         self.fault(RESTARTS, self.unlinked.unwrap_or("host coordinator"), 3);
         self.wait(8000);
@@ -193,7 +209,7 @@ impl Generator {
         self.push(format!("{name} {victim} for 2m"));
         self.wait(10_000);
         // An idle volume has the same content in several places.
-        if self.app.has_volume() && self.rng.random() {
+        if self.app.has_volume() && self.rng.random_ratio(2, 3) {
             self.push("pause-writes");
         }
 
@@ -202,11 +218,11 @@ impl Generator {
             self.push("await-commands");
         }
         for _ in 0..self.rng.random_range(1..=2) {
-            self.operation("after-victim");
+            self.move_or_operation("after-victim");
             self.push("await-commands");
         }
 
-        if name == "partition" && self.app.has_volume() && self.rng.random() {
+        if name == "partition" && self.app.has_volume() && self.rng.random_ratio(3, 4) {
             self.command("recover", "victim");
             self.push("await-commands");
         }
@@ -223,15 +239,32 @@ impl Generator {
         }
     }
 
+    /// Operators on both sides of a partition contradict each other.
+    fn conflict(&mut self) {
+        let [first, second] = self.choose(&[
+            ["stop", "start"],
+            ["stop", "start deploy"],
+            ["remove", "deploy"],
+            ["remove", "deploy rollback scale"],
+            ["deploy scale", "deploy scale"],
+        ]);
+        let victim = self.machine("any after-host");
+
+        self.push("heal");
+        self.push("await-commands");
+        self.push(format!("partition {victim} for 3m"));
+        self.wait(10_000);
+        self.command(first, "victim");
+        self.push("await-commands");
+        self.command(second, "after-victim");
+        self.push("await-commands");
+    }
+
     /// A machine is lost just after some commands, before the cluster has come to rest.
     fn loss(&mut self) {
         for _ in 0..self.rng.random_range(1..=3) {
             self.pause();
-            if self.rng.random() {
-                self.command("move", "any");
-            } else {
-                self.operation("any");
-            }
+            self.move_or_operation("any");
             self.push("await-commands");
         }
 
@@ -247,8 +280,16 @@ impl Generator {
         }
     }
 
+    fn move_or_operation(&mut self, operators: &'static str) {
+        if self.app.has_volume() && self.rng.random() {
+            self.command("move", operators);
+        } else {
+            self.operation(operators);
+        }
+    }
+
     fn rollout_or_operation(&mut self, operators: &'static str) {
-        if self.rng.random() && !self.has_rule {
+        if self.rng.random_ratio(3, 4) && !self.has_rule {
             self.command(ROLLOUTS, operators);
         } else {
             self.operation(operators);
@@ -281,6 +322,8 @@ impl Generator {
 
         let arguments = match name {
             "deploy" | "deploy-crashing" => format!("{app} v{number}"),
+            // As in Compose, several replicas would share one volume.
+            "scale" if self.app.has_volume() => format!("{app} 1"),
             "scale" => format!("{app} {}", self.rng.random_range(1..=4)),
             "move" => format!("{app} {}", self.machine("any after-host former-host former-host")),
             "drain" | "undrain" | "evict" | "force-evict" => self.machine("any victim host host"),

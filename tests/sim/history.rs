@@ -72,6 +72,7 @@ pub enum Step {
     Heal,
     /// Switches the clients of the apps with volumes on or off.
     SetWriting(bool),
+    LetCloudReadDisks,
     Run {
         machine: usize,
         operation: Operation,
@@ -165,6 +166,7 @@ impl Step {
                 Self::Let { alias: alias.to_owned(), machine: find(machine) }
             }
             ["heal"] => Self::Heal,
+            ["cloud-reads-disks"] => Self::LetCloudReadDisks,
             ["pause-writes"] => Self::SetWriting(false),
             ["resume-writes"] => Self::SetWriting(true),
             ["kill-commands"] => Self::KillCommands,

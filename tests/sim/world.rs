@@ -6,6 +6,7 @@ use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rand::rngs::Xoshiro256PlusPlus;
@@ -190,6 +191,7 @@ impl World {
             Step::Await(condition) => self.await_condition(&condition, CONDITION_TIMEOUT)?,
             Step::Let { alias, machine } => drop(self.aliases.insert(alias, machine)),
             Step::Heal => self.heal(),
+            Step::LetCloudReadDisks => self.cloud.reads_disks.store(true, Ordering::Relaxed),
             Step::SetWriting(is_writing) => self.checker.writes.is_paused = !is_writing,
             Step::Run { machine, operation } => self.start_command(machine, operation),
             Step::KillCommands => self.kill_commands(|_| true),

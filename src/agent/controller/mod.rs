@@ -180,7 +180,7 @@ impl ControllerState {
         };
         let plan = reconcile(&view);
         self.spare_hosts.update(&view, self.runner.as_ref(), &shared.handle);
-        let failing = self.step_events.failing(now);
+        let failing = self.step_events.failing(now, &view.machines);
         let _ = shared.handle.set_fact(Fact::Problem(Subsystem::Fleet, failing)).await;
         if view.has_nothing_to_tend() {
             return if self.membership.is_unsteady() { BUSY_INTERVAL } else { IDLE_INTERVAL };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_model::{MachineRecord, Moment};
+use raptor_model::{MachineRecord, MachineRecords, Moment, RequestId};
 use raptor_planner::machines::{FleetStep, FleetView, OperationId, StepOutcome};
 
 /// A step that keeps failing is written once in this time.
@@ -23,6 +23,17 @@ struct StepSummary {
     verbs: Verbs,
     /// What follows the machine's name.
     details: String,
+    /// The recorded machine that the step removes.
+    removes: Option<RequestId>,
+}
+
+/// The failures in a row of one kind of step. The other fields describe the last failure.
+#[derive(Debug)]
+struct Streak {
+    count: u32,
+    at: Moment,
+    reason: String,
+    removes: Option<RequestId>,
 }
 
 /// The subject, text and error of an event.
@@ -33,8 +44,8 @@ pub(super) struct StepEvents {
     running: BTreeMap<OperationId, StepSummary>,
     /// When a failure was last written, by verb and compute type: each attempt may have another name.
     failures: BTreeMap<(&'static str, String), Moment>,
-    /// By verbs and compute type: the failures in a row, and the time and reason of the last one.
-    streaks: BTreeMap<(Verbs, String), (u32, Moment, String)>,
+    /// By verbs and compute type.
+    streaks: BTreeMap<(Verbs, String), Streak>,
 }
 
 impl StepEvents {
@@ -50,16 +61,16 @@ impl StepEvents {
         outcome: &StepOutcome,
         was_needless: bool,
     ) -> Option<StepEvent> {
-        let StepSummary { machine, compute_type, verbs: (verb, done), details } =
+        let StepSummary { machine, compute_type, verbs: (verb, done), details, removes } =
             self.running.remove(&id)?;
-        self.streaks.retain(|_, (_, at, _)| now.since(*at) < FAILING_KEPT);
+        self.streaks.retain(|_, streak| now.since(streak.at) < FAILING_KEPT);
         let step = ((verb, done), compute_type.clone());
-        let streak = self.streaks.remove(&step).map_or(0, |(count, ..)| count);
+        let count = self.streaks.remove(&step).map_or(1, |streak| streak.count.saturating_add(1));
         let StepOutcome::Failed(why) = outcome else {
             let text = format!("{} {machine}{details}", done.filter(|_| !was_needless)?);
             return Some((machine, text, None));
         };
-        self.streaks.insert(step, (streak.saturating_add(1), now, why.clone()));
+        self.streaks.insert(step, Streak { count, at: now, reason: why.clone(), removes });
         self.failures.retain(|_, written| now.since(*written) < FAILURE_INTERVAL);
         let key = (verb, compute_type);
         if self.failures.contains_key(&key) {
@@ -70,38 +81,45 @@ impl StepEvents {
         Some((machine, text, Some(why.clone())))
     }
 
-    /// A step that keeps failing.
-    pub(super) fn failing(&self, now: Moment) -> Option<String> {
-        self.streaks.iter().find_map(|(((verb, _), compute_type), (count, at, why))| {
-            (*count >= FAILING_MIN && now.since(*at) < FAILING_KEPT).then(|| {
-                format!("every attempt to {verb} a machine of {compute_type} fails: {why}")
-            })
-        })
+    /// Describes a step that keeps failing, unless somebody else has removed its machine meanwhile.
+    pub(super) fn failing(&self, now: Moment, machines: &MachineRecords) -> Option<String> {
+        let (((verb, _), compute_type), streak) = self.streaks.iter().find(|(_, streak)| {
+            streak.count >= FAILING_MIN
+                && now.since(streak.at) < FAILING_KEPT
+                && streak.removes.is_none_or(|machine| machines.contains_key(&machine))
+        })?;
+        Some(format!(
+            "every attempt to {verb} a machine of {compute_type} fails: {}",
+            streak.reason
+        ))
     }
 }
 
 fn summarise(step: &FleetStep, view: &FleetView) -> Option<StepSummary> {
-    let of = |record: &MachineRecord, verbs| {
+    let of = |record: &MachineRecord, verbs, removes| {
         let (compute_type, lifecycle) = (record.compute_type.clone(), &record.lifecycle);
         let rule = lifecycle.rule.as_ref().map(|rule| format!(", rule {rule}")).unwrap_or_default();
         let reason = lifecycle.ending().map(|it| format!(": {}", it.reason)).unwrap_or_default();
         let details = format!(" ({compute_type}{rule}){reason}");
-        StepSummary { machine: record.name.to_string(), compute_type, verbs, details }
+        StepSummary { machine: record.name.to_string(), compute_type, verbs, details, removes }
     };
     let unrecorded = |machine: String, compute_type: &str, verbs| StepSummary {
         machine,
         compute_type: compute_type.to_owned(),
         verbs,
         details: format!(" ({compute_type})"),
+        removes: None,
     };
     Some(match step {
-        FleetStep::Create { record, .. } => of(record, ("create", None)),
-        FleetStep::Enter { record, .. } => of(record, ("create", Some("created"))),
-        FleetStep::CheckDisk { record, .. } => of(record, ("remove", None)),
+        FleetStep::Create { record, .. } => of(record, ("create", None), None),
+        FleetStep::Enter { record, .. } => of(record, ("create", Some("created")), None),
+        FleetStep::CheckDisk { record, request_id, .. } => {
+            of(record, ("remove", None), Some(*request_id))
+        }
         FleetStep::Evict { node, .. } => {
             let (member, verbs) = (view.members.get(node)?, ("evict", Some("evicted")));
-            match view.machines.values().find(|record| record.node == Some(*node)) {
-                Some(record) => of(record, verbs),
+            match view.machines.iter().find(|(_, record)| record.node == Some(*node)) {
+                Some((request_id, record)) => of(record, verbs, Some(*request_id)),
                 None => unrecorded(member.name.to_string(), &member.compute_type, verbs),
             }
         }
@@ -114,7 +132,7 @@ fn summarise(step: &FleetStep, view: &FleetView) -> Option<StepSummary> {
             // What a failed creation leaves is part of that failure.
             let has_existed =
                 record.node.is_some() || record.lifecycle.ending().is_some_and(|it| !it.failed);
-            of(record, ("destroy", has_existed.then_some("destroyed")))
+            of(record, ("destroy", has_existed.then_some("destroyed")), Some(*request_id))
         }
         _ => return None,
     })
@@ -127,9 +145,10 @@ mod tests {
     fn finish(events: &mut StepEvents, minute: u64, outcome: &StepOutcome) -> Option<StepEvent> {
         let (machine, compute_type) = (format!("web-{minute}"), "hetzner".to_owned());
         let verbs = ("create", Some("created"));
-        events
-            .running
-            .insert(1, StepSummary { machine, compute_type, verbs, details: String::new() });
+        events.running.insert(
+            1,
+            StepSummary { machine, compute_type, verbs, details: String::new(), removes: None },
+        );
         events.finished(Moment::at(Duration::from_secs(minute * 60)), 1, outcome, false)
     }
 
@@ -144,10 +163,10 @@ mod tests {
         assert_eq!(written[0].2.as_deref(), Some("no quota"));
         let at = |minute: u64| Moment::at(Duration::from_secs(minute * 60));
         let failing = "every attempt to create a machine of hetzner fails: no quota";
-        assert_eq!(events.failing(at(20)).as_deref(), Some(failing));
-        assert_eq!(events.failing(at(30)), None);
+        assert_eq!(events.failing(at(20), &MachineRecords::new()).as_deref(), Some(failing));
+        assert_eq!(events.failing(at(30), &MachineRecords::new()), None);
         let done = finish(&mut events, 20, &StepOutcome::Done);
-        assert_eq!(events.failing(at(20)), None);
+        assert_eq!(events.failing(at(20), &MachineRecords::new()), None);
         assert_eq!(done, Some(("web-20".to_owned(), "created web-20".to_owned(), None)));
     }
 }

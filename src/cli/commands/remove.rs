@@ -34,7 +34,7 @@ use crate::cli::output::{Report, Text, parse_duration, print_message};
 /// With --stolen, raptor also revokes tickets and SSH keys, and replaces its own keys and certificates. It offers
 /// to remove the members, hooks, modules, artefacts and backup targets that the member added or changed. --yes
 /// removes them all; but without --since, it keeps added machines and trusted settings if that member founded the
-/// cluster or admitted the member that this command uses.
+/// cluster or admitted the member that this command uses. Members that joined with a ticket are never kept.
 ///
 /// The member's other changes, such as deploys, stay in effect. They are listed, and are a
 /// problem in `raptor status` until you acknowledge them.

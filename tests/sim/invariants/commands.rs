@@ -85,8 +85,16 @@ fn has_rival(world: &World, command: &Command, app: App) -> bool {
 }
 
 fn check_promise(world: &World, tasks: &TaskLog, command: &Command, app: App) -> Verdict {
-    // A command may succeed without a member if it says so.
+    // A command may succeed without a member if it says so. It does not speak for former members.
     let is_vouched_for = |server: &&Server| {
+        let is_eviction = |other: &Command| {
+            matches!(other.operation, Operation::Evict(target, _) if target == server.machine)
+                && (other.has_succeeded() || other.has_printed("it is evicted"))
+        };
+        if world.commands.iter().any(is_eviction) {
+            return false;
+        }
+
         let name = &world.machines[server.machine].name;
         let stderr = command.output.iter().flat_map(|output| output.stderr.lines());
         !stderr.filter(|line| line.starts_with("warning")).any(|line| line.contains(name))
@@ -102,7 +110,7 @@ fn check_promise(world: &World, tasks: &TaskLog, command: &Command, app: App) ->
     let holds = match &command.operation {
         // Only an update is watched after it has become ready, and a deploy after a removal is no update.
         Operation::Deploy { crashes: true, .. } => {
-            is_stopped || world.has_run(&Operation::Remove(app))
+            is_stopped || follows_removal(world, command, app)
         }
         Operation::Deploy { version, .. } => {
             let is_new = |server: &Server| version_of(&server.spec) == version;
@@ -130,6 +138,24 @@ fn check_promise(world: &World, tasks: &TaskLog, command: &Command, app: App) ->
     let arguments = command.operation.arguments();
     Invariant::CommandKeepsPromise
         .violated(format!("`{arguments}` has succeeded, but these run: {}", describe(&all)))
+}
+
+/// Whether `app` was removed before `command`, and has had no working revision since.
+fn follows_removal(world: &World, command: &Command, app: App) -> bool {
+    let removal = Operation::Remove(app);
+    let is_good_deploy = |other: &Command| {
+        matches!(other.operation, Operation::Deploy { crashes: false, .. })
+            && other.operation.app() == Some(app)
+            && other.has_succeeded()
+    };
+
+    // A removal on the other side of a partition also beats later deploys.
+    let was_split = world.faults.iter().any(|injected| injected.fault.may_split_cluster());
+    let earlier =
+        world.commands.iter().rev().filter(|other| other.time.start <= command.time.start);
+    earlier
+        .take_while(|other| was_split || !is_good_deploy(other))
+        .any(|other| other.operation == removal)
 }
 
 fn check_no_effect(tasks: &TaskLog, command: &Command, app: App) -> Verdict {

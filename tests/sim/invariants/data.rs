@@ -18,7 +18,7 @@ use crate::machine::Machine;
 use crate::machine::copier::{Archive, DATA_FILE, read_volume};
 use crate::machine::engine::{TaskEvent, TaskEventKind};
 use crate::workload::{App, Operation, Removal, SERVER};
-use crate::world::World;
+use crate::world::{Command, World};
 
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// The apps ask for a copy every ten seconds.
@@ -136,12 +136,42 @@ impl Ledger {
         for (index, machine) in world.machines.iter().enumerate() {
             if machine.has(Fault::PowerCut)
                 || world.has_run(&Operation::Evict(index, Removal::ForceEvict))
+                || was_evicted_during_partition(world, index)
             {
                 expected = &expected - &writes_on(machine);
             }
         }
         expected
     }
+}
+
+/// An eviction cannot know what the other side of a partition has recovered. That data must stay on the
+/// disk of the evicted machine.
+fn was_evicted_during_partition(world: &World, machine: usize) -> bool {
+    let is_partitioned = |machine: usize, at: Duration| {
+        world.faults.iter().any(|injected| {
+            injected.fault == Fault::Partition
+                && injected.machine == machine
+                && injected.time.contains(&at)
+        })
+    };
+    let is_blind_eviction = |command: &Command| {
+        let may_evict = match command.operation {
+            Operation::Evict(target, _) => target == machine,
+            Operation::Prune => true,
+            _ => false,
+        };
+        may_evict
+            && is_partitioned(machine, command.time.start)
+                != is_partitioned(command.machine, command.time.start)
+    };
+
+    let has_recovered =
+        world.commands.iter().any(|command| matches!(command.operation, Operation::Recover(_)));
+    has_recovered
+        && world.members[machine].has_retired
+        && !world.machines[machine].has(Fault::Destroyed)
+        && world.commands.iter().any(is_blind_eviction)
 }
 
 /// Does what an operator does who is told to copy the files out of a volume.

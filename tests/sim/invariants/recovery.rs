@@ -40,6 +40,7 @@ pub fn check_recovery(world: &mut World) -> Verdict {
         let Some(&operator) = members.first() else { return Ok(()) };
         world.checker.writes.check_kept(world, &members)?;
 
+        check_apps_are_whole(&document)?;
         problems = status(world, operator)?;
         if !has_applied_remedy {
             check_commands_last(world, &document)?;
@@ -183,6 +184,16 @@ fn runs_crashing_version(world: &World, app: App, wish: &Wish) -> bool {
             .is_some_and(|revision| world.checker.tasks.has_crashed(app, revision))
 }
 
+/// A merge of a removal and a change must leave all of an app or nothing.
+fn check_apps_are_whole(document: &Value) -> Verdict {
+    for (name, record) in records(document) {
+        if record.unreadable.is_some() || document["apps"][&name]["created_at"].is_null() {
+            return Invariant::DurableDocument.violated(format!("only a part of {name} is left"));
+        }
+    }
+    Ok(())
+}
+
 /// Checks that acknowledged writes have survived, and that the last command for each app has won.
 fn check_commands_last(world: &World, document: &Value) -> Verdict {
     let members = world.survivors();
@@ -323,16 +334,26 @@ fn remedy(world: &World, problem: &Problem) -> Vec<Operation> {
     if let Some(removal) = find("volume rm")
         && let [_, _, volume, "--node", member] = removal.split(' ').collect::<Vec<_>>()[..]
     {
-        copy_by_hand(&world.machines[world.find(member)], volume);
+        copy_by_hand(
+            world.machines.iter().rfind(|machine| machine.name == member).unwrap(),
+            volume,
+        );
         return vec![paste(removal)];
     }
     if let Some(unpack) = find("--as NEW") {
         return [unpack].into_iter().chain(find("volume forget")).map(paste).collect();
     }
-    if let Some(command) =
-        ["volume recover", "volume create", "service restart", "--undo", "evict", "prune"]
-            .into_iter()
-            .find_map(find)
+    if let Some(command) = [
+        "volume recover",
+        "volume create",
+        "service restart",
+        "--undo",
+        "evict",
+        "prune",
+        "destroy --force",
+    ]
+    .into_iter()
+    .find_map(find)
     {
         return vec![paste(command)];
     }

@@ -218,11 +218,13 @@ impl TaskLog {
         let Some(wish) = self.steady_wish(machine, app, ordered_at) else { return Ok(()) };
         // A member that lacks the latest command rightly obeys a coordinator that has it.
         let learned_at = self.knowledge[&machine].changed_at.get(&app);
-        if self
-            .knowledge
-            .values()
-            .any(|other| other.changed_at.get(&app) > learned_at && other.wish(app) != wish)
-        {
+        // After a partition, an earlier command of the other side may win the merge.
+        let was_cut_off = world
+            .faults_since(ordered_at)
+            .any(|injected| injected.machine == machine && injected.fault.may_split_cluster());
+        if self.knowledge.values().any(|other| {
+            (was_cut_off || other.changed_at.get(&app) > learned_at) && other.wish(app) != wish
+        }) {
             return Ok(());
         }
 

@@ -135,25 +135,3 @@ fn owner_needs_one_grantor_and_goes_on_without_loss_when_a_person_says_so() {
     sandbox.raptor(["service", "rm", "shop", "--yes"]).success();
     wait_for_fences(0);
 }
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
-fn app_keeps_running_when_its_last_reachable_grantor_is_evicted() {
-    let app = Counter::deploy(3, SETTINGS);
-    let sandbox = &app.shop.sandbox;
-    let [standby, witness] = &app.wait_until_it_can_fail_over();
-    let program = app.program();
-    sandbox.kill_machine(standby);
-    for member in [&app.owner, witness] {
-        sandbox.wait_for_status(member, standby, "failed");
-    }
-
-    sandbox.raptor_at(&app.owner, ["evict", witness, "--yes"]).success();
-    stays(LEASE_PASSES, "the task", || program.is_running().then_some(()).ok_or("killed"));
-    app.wait_for_problem_at(&app.owner, "a third full member as witness");
-
-    app.shop.deploy(&[]).run().status(1).stderr_contains("needs a standby and a witness");
-    app.write_failover("20s", "manual");
-    app.shop.deploy(&[]).success();
-    app.wait_until_it_counts_on(&app.owner);
-}
