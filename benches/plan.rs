@@ -106,6 +106,7 @@ fn fleet(nodes: &[NodeId]) -> FleetView {
         sources: SourceSettings::default(),
         computers: Computers::default(),
         serving: BTreeSet::new(),
+        running_jobs: BTreeSet::new(),
         machines,
         tombstones: BTreeMap::new(),
         members,

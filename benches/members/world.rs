@@ -120,6 +120,7 @@ impl World {
             sources: SourceSettings::default(),
             computers: Computers::default(),
             serving: BTreeSet::new(),
+            running_jobs: BTreeSet::new(),
             machines: BTreeMap::new(),
             tombstones: BTreeMap::new(),
             members: members.collect(),

@@ -45,6 +45,8 @@ pub struct FleetObservation {
     pub drained: BTreeSet<NodeId>,
     /// See [`FleetView::serving`].
     pub serving: BTreeSet<NodeId>,
+    /// The members on which a job is running or about to start.
+    pub running_jobs: BTreeSet<NodeId>,
     /// See [`FleetView::data`].
     pub data: BTreeMap<NodeId, String>,
     /// The members that may have run while all reachable members were down.
@@ -222,6 +224,7 @@ impl FleetObserver {
             sources: self.sources.clone(),
             computers: inputs.computers,
             serving: inputs.serving,
+            running_jobs: inputs.running_jobs,
             lease_known_for: track_unchanged(
                 &mut self.leases,
                 now,
@@ -389,6 +392,7 @@ mod tests {
             refutation_time: Duration::ZERO,
             drained: BTreeSet::new(),
             serving: BTreeSet::new(),
+            running_jobs: BTreeSet::new(),
             data: BTreeMap::new(),
             unobserved: BTreeSet::new(),
             started_now: BTreeSet::new(),

@@ -13,8 +13,8 @@ use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::GatewayMachine;
 use raptor_model::pool::SpareState;
 use raptor_model::{
-    AppRecords, Facts, Member, Moment, NodeId, Problem, RequestId, Role, ScalingRule, Status,
-    Timestamp,
+    AppRecord, AppRecords, Facts, Member, Moment, NodeId, Problem, RequestId, Role, ScalingRule,
+    Status, Timestamp,
 };
 use raptor_planner::machines::{Capacity, SeenMember};
 use raptor_planner::services::copies::last_copies;
@@ -163,6 +163,7 @@ impl Core {
                 .flatten()
                 .copied()
                 .collect(),
+            running_jobs: records.apps.values().flat_map(members_running_jobs).collect(),
             data,
             unobserved,
             started_now,
@@ -393,6 +394,11 @@ impl Core {
             is_early.then(|| set_back_problem(self.started_at, self.parts.last_ran_at?)).flatten()
         })
     }
+}
+
+fn members_running_jobs(app: &AppRecord) -> impl Iterator<Item = NodeId> {
+    let runs = app.job_runs.values().flat_map(BTreeMap::values);
+    runs.filter(|run| run.state.is_active()).map(|run| run.node)
 }
 
 pub(super) fn is_restarting(facts: &Facts) -> bool {

@@ -157,7 +157,14 @@ impl KnownTask {
         task.begin_unless_cancelled();
         task.may_resume = true;
         task.observe(now, status);
+        // Its watch time is not known yet, and `status` may only be what the previous agent has seen.
+        task.confirmed_for = task.is_ready.then_some(Duration::ZERO);
         task
+    }
+
+    /// The task as it was just before it became ready.
+    pub(super) fn before_ready(&self) -> Self {
+        Self { is_ready: false, was_ready: false, confirmed_for: None, ..self.clone() }
     }
 
     pub(super) fn set_app(&mut self, app: &Arc<AppSpec>, is_job: bool) {

@@ -766,6 +766,13 @@ impl TaskManager {
             && (has_tasks(&self.tasks, app) || self.names.is_busy_with(app))
     }
 
+    fn is_being_deployed(&self, task: &KnownTask) -> bool {
+        self.known.get(task.id.app()).is_some_and(|app| {
+            *app.record.desired.revision() == task.revision
+                && app.record.last_good.as_ref() != Some(&task.revision)
+        })
+    }
+
     /// Shows the tasks to the coordinator and to this member's API.
     fn report(&self) {
         let (now, published) = (self.apps.clock.now(), self.context.gateway.published());
@@ -789,6 +796,10 @@ impl TaskManager {
                             && !matches!(last.state(now), TaskState::Ready { .. }) =>
                     {
                         last.clone()
+                    }
+                    // The previous agent may have exited before it told the gateway of a new task.
+                    None if is_unpublished && self.is_being_deployed(&task.known.borrow()) => {
+                        task.known.borrow().before_ready()
                     }
                     _ => task.known.borrow().clone(),
                 };

@@ -33,6 +33,8 @@ pub(super) fn remove_marked(builder: &mut PlanBuilder<'_>) {
         if unit.state != MachinePhase::Destroying {
             continue;
         }
+
+        let rule = unit.record.and_then(|record| record.lifecycle.rule.as_deref());
         match (unit.request_id, unit.node) {
             // The mark is older than the data, or comes from a member that did not know of it.
             (Some(request_id), _) if builder.view.data_to_keep(request_id).is_some() => {
@@ -56,13 +58,18 @@ pub(super) fn remove_marked(builder: &mut PlanBuilder<'_>) {
             {
                 let message =
                     format!("{} is to be removed, once the other members know of it", unit.name);
-                let rule = unit.record.and_then(|record| record.lifecycle.rule.as_deref());
                 builder.wait(rule, BlockReason::Stabilizing, message);
             }
             (Some(request_id), _) if is_draining(builder, &unit, request_id) => {
                 let message =
                     format!("{} is removed once its tasks run on other members", unit.name);
-                let rule = unit.record.and_then(|record| record.lifecycle.rule.as_deref());
+                builder.wait(rule, BlockReason::Stabilizing, message);
+            }
+            (Some(_), Some(node))
+                if is_undecided(builder, &unit) && builder.view.running_jobs.contains(&node) =>
+            {
+                // An interrupted migration may leave a database half changed.
+                let message = format!("{} is removed once its jobs have finished", unit.name);
                 builder.wait(rule, BlockReason::Stabilizing, message);
             }
             (None, Some(node)) => {

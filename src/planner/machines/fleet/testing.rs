@@ -49,6 +49,7 @@ impl FleetScenario {
             sources: SourceSettings::default(),
             computers: Computers::default(),
             serving: BTreeSet::new(),
+            running_jobs: BTreeSet::new(),
             machines: BTreeMap::new(),
             tombstones: BTreeMap::new(),
             members: BTreeMap::new(),

@@ -53,6 +53,8 @@ pub struct FleetView {
     pub data: BTreeMap<NodeId, String>,
     /// The members that run tasks.
     pub serving: BTreeSet<NodeId>,
+    /// The members on which a job is running or about to start.
+    pub running_jobs: BTreeSet<NodeId>,
     /// Time since the members last changed.
     pub settled_for: Duration,
     /// How long this member has known that there is something to manage.
