@@ -156,13 +156,7 @@ impl Core {
             is_settled,
             refutation_time: self.parts.gossip.refutation_time(),
             drained: records.drained.clone(),
-            serving: records
-                .apps
-                .values()
-                .flat_map(|app| app.nodes.values())
-                .flatten()
-                .copied()
-                .collect(),
+            serving: records.apps.values().flat_map(members_running_tasks).collect(),
             running_jobs: records.apps.values().flat_map(members_running_jobs).collect(),
             data,
             unobserved,
@@ -394,6 +388,10 @@ impl Core {
             is_early.then(|| set_back_problem(self.started_at, self.parts.last_ran_at?)).flatten()
         })
     }
+}
+
+fn members_running_tasks(app: &AppRecord) -> impl Iterator<Item = NodeId> {
+    app.nodes.values().flatten().copied()
 }
 
 fn members_running_jobs(app: &AppRecord) -> impl Iterator<Item = NodeId> {

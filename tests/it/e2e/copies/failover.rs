@@ -38,15 +38,6 @@ impl Counter {
         });
     }
 
-    fn write_failover(&self, old: &str, new: &str) {
-        let file =
-            std::fs::read_to_string(self.shop.sandbox.path().join("shop/compose.yaml")).unwrap();
-        self.shop.write(
-            "compose.yaml",
-            &file.replace(&format!("failover: {old}"), &format!("failover: {new}")),
-        );
-    }
-
     fn writers(&self) -> Vec<Process> {
         self.shop.sandbox.processes_with(&["perl counter.pl"])
     }
