@@ -22,7 +22,7 @@ pub struct Output {
 }
 
 /// What an embedded command gets instead of the real system.
-pub struct Environment {
+pub struct CommandHost {
     /// Receives every request for a unix socket.
     pub agent: Arc<dyn Transport>,
     pub infrastructure: Arc<dyn Infrastructure>,
@@ -31,7 +31,7 @@ pub struct Environment {
 }
 
 struct Embedding {
-    environment: Environment,
+    host: CommandHost,
     output: RefCell<Output>,
 }
 
@@ -40,7 +40,7 @@ tokio::task_local! {
 }
 
 /// Runs the command line `words`, which begins with the binary's name. Dropping the future acts like `SIGKILL`.
-pub async fn run(words: Vec<String>, environment: Environment) -> Output {
+pub async fn run(words: Vec<String>, host: CommandHost) -> Output {
     let command = async {
         let result = match Arguments::try_parse_from(words) {
             Ok(arguments) => commands::run_embedded(arguments).await,
@@ -54,23 +54,29 @@ pub async fn run(words: Vec<String>, environment: Environment) -> Output {
         }
         output
     };
-    EMBEDDING.scope(Embedding { environment, output: RefCell::default() }, command).await
+    EMBEDDING.scope(Embedding { host, output: RefCell::default() }, command).await
+}
+
+/// Returns why `words` is not a valid command line, without running it.
+pub fn syntax_error(words: &[String]) -> Option<String> {
+    let error = Arguments::try_parse_from(words).err()?;
+    Some(usage_error(&error).to_string())
 }
 
 /// Returns the agent of an embedded command, and `None` in any other command.
 pub(crate) fn client() -> Option<ApiClient> {
-    EMBEDDING.try_with(|embedding| ApiClient::over(Arc::clone(&embedding.environment.agent))).ok()
+    EMBEDDING.try_with(|embedding| ApiClient::over(Arc::clone(&embedding.host.agent))).ok()
 }
 
 /// Returns the real infrastructure unless the command is embedded.
 pub(crate) fn infrastructure() -> Arc<dyn Infrastructure> {
     EMBEDDING
-        .try_with(|embedding| Arc::clone(&embedding.environment.infrastructure))
+        .try_with(|embedding| Arc::clone(&embedding.host.infrastructure))
         .unwrap_or_else(|_| Arc::new(RealInfrastructure))
 }
 
 pub(crate) fn input() -> Option<String> {
-    EMBEDDING.try_with(|embedding| embedding.environment.input.clone()).ok()
+    EMBEDDING.try_with(|embedding| embedding.host.input.clone()).ok()
 }
 
 pub(crate) fn is_active() -> bool {

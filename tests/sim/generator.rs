@@ -98,12 +98,17 @@ pub fn generate(seed: u64) -> History {
     // This comes last, because a later command would hide which side has won.
     if generator.rng.random_ratio(1, 4) {
         generator.conflict();
+    } else if generator.app.has_volume() && generator.rng.random_ratio(1, 3) {
+        generator.volume_conflict();
+    } else if generator.rng.random_ratio(1, 8) {
+        generator.secret_conflict();
     }
     generator.history
 }
 
 impl Generator {
     fn prepare(&mut self) {
+        self.push("allow-misses");
         if self.has_rule {
             if self.history.seed.is_multiple_of(2) {
                 self.push("cloud-reads-disks");
@@ -248,16 +253,44 @@ impl Generator {
             ["remove", "deploy rollback scale"],
             ["deploy scale", "deploy scale"],
         ]);
-        let victim = self.machine("any after-host");
 
-        self.push("heal");
-        self.push("await-commands");
-        self.push(format!("partition {victim} for 3m"));
-        self.wait(10_000);
+        self.split("any after-host");
         self.command(first, "victim");
         self.push("await-commands");
         self.command(second, "after-victim");
         self.push("await-commands");
+    }
+
+    /// Each side of a partition gives a volume another owner.
+    fn volume_conflict(&mut self) {
+        self.split("standby standby standby host");
+        if self.rng.random_ratio(2, 3) {
+            self.push("pause-writes");
+        }
+
+        self.command("move move move recover drain", "after-victim");
+        self.push("await-commands");
+        self.command("recover", "victim");
+        self.push("await-commands");
+    }
+
+    /// One side of a partition replaces a secret, while the other side changes its readers.
+    fn secret_conflict(&mut self) {
+        self.command("set-secret", "any");
+        self.split("any");
+
+        self.command("set-secret", "victim");
+        self.command("spawn evict set-secret", "after-victim");
+        self.push("await-commands");
+    }
+
+    /// Ends all faults and commands, and then isolates one of `victims`.
+    fn split(&mut self, victims: &'static str) {
+        let victim = self.machine(victims);
+        self.push("heal");
+        self.push("await-commands");
+        self.push(format!("partition {victim} for 3m"));
+        self.wait(10_000);
     }
 
     /// A machine is lost just after some commands, before the cluster has come to rest.
@@ -318,14 +351,14 @@ impl Generator {
         }
 
         let app = self.app.name();
-        let number = self.history.steps.len() + 1;
+        let number = self.history.steps.len();
 
         let arguments = match name {
             "deploy" | "deploy-crashing" => format!("{app} v{number}"),
             // As in Compose, several replicas would share one volume.
             "scale" if self.app.has_volume() => format!("{app} 1"),
             "scale" => format!("{app} {}", self.rng.random_range(1..=4)),
-            "move" => format!("{app} {}", self.machine("any after-host former-host former-host")),
+            "move" => format!("{app} {}", self.machine("any bystander former-host former-host")),
             "drain" | "undrain" | "evict" | "force-evict" => self.machine("any victim host host"),
             "destroy" => self.machine("any any host"),
             "resize" => self.rng.random_range(2..=5).to_string(),
@@ -366,7 +399,7 @@ impl Generator {
     fn machine(&mut self, roles: &'static str) -> String {
         match self.word(roles) {
             "any" => format!("member-{}", self.rng.random_range(0..60)),
-            role if role.ends_with("host") || role == "standby" => {
+            role if role.ends_with("host") || matches!(role, "standby" | "bystander") => {
                 format!("{role}-of-{}", self.app.name())
             }
             role => role.to_owned(),

@@ -3,6 +3,7 @@
 //! Every fault names its own duration, so any step can be deleted without making the others invalid.
 
 use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
 
 use crate::machine::engine::TaskEventKind;
@@ -10,6 +11,18 @@ use crate::workload::{App, Operation};
 
 /// The duration of a fault that stays.
 pub const FOREVER: Duration = Duration::from_secs(1 << 32);
+
+/// The payload with which [`reject`] unwinds.
+pub struct Mistake(pub String);
+
+/// Ends the run because of a mistake in the history, which must not look like a panic of raptor.
+pub fn reject(reason: impl Into<String>) -> ! {
+    std::panic::resume_unwind(Box::new(Mistake(reason.into())))
+}
+
+pub fn parse_number<T: FromStr>(text: &str) -> T {
+    text.parse().unwrap_or_else(|_| reject(format!("`{text}` is not a number")))
+}
 
 #[derive(Debug, Clone)]
 pub struct History {
@@ -32,7 +45,10 @@ impl History {
         Self {
             seed: header("seed").parse().expect("the seed must be a number"),
             members: header("members").parse().expect("the members must be a number"),
-            apps: header("apps").split_whitespace().map(App::parse).collect(),
+            apps: header("apps")
+                .split_whitespace()
+                .map(|name| App::named(name).unwrap_or_else(|| panic!("unknown app: {name}")))
+                .collect(),
             steps: lines.map(str::to_owned).collect(),
         }
     }
@@ -73,6 +89,8 @@ pub enum Step {
     /// Switches the clients of the apps with volumes on or off.
     SetWriting(bool),
     LetCloudReadDisks,
+    /// Lets later steps miss their target. The generator cannot know the state in which its steps will run.
+    AllowMisses,
     Run {
         machine: usize,
         operation: Operation,
@@ -166,6 +184,7 @@ impl Step {
                 Self::Let { alias: alias.to_owned(), machine: find(machine) }
             }
             ["heal"] => Self::Heal,
+            ["allow-misses"] => Self::AllowMisses,
             ["cloud-reads-disks"] => Self::LetCloudReadDisks,
             ["pause-writes"] => Self::SetWriting(false),
             ["resume-writes"] => Self::SetWriting(true),
@@ -192,12 +211,12 @@ impl Step {
                     ("slow-gateway", []) => Fault::SlowGateway,
                     ("flaky-cloud", []) => Fault::FlakyCloud,
                     ("kill-copiers", []) => Fault::KillCopiers,
-                    ("wrong-clock", ["by", seconds]) => Fault::WrongClock(seconds.parse().unwrap()),
-                    _ => panic!("unknown fault: {line}"),
+                    ("wrong-clock", ["by", seconds]) => Fault::WrongClock(parse_number(seconds)),
+                    _ => reject("unknown fault"),
                 };
                 Self::Inject { machine: find(machine), fault, duration: parse_duration(duration) }
             }
-            _ => panic!("unknown step: {line}"),
+            _ => reject("unknown step"),
         }
     }
 }
@@ -206,5 +225,5 @@ fn parse_duration(text: &str) -> Duration {
     if text == "ever" {
         return FOREVER;
     }
-    humantime::parse_duration(text).unwrap_or_else(|error| panic!("{text}: {error}"))
+    humantime::parse_duration(text).unwrap_or_else(|error| reject(format!("{text}: {error}")))
 }

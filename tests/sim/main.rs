@@ -118,6 +118,25 @@ fn two_processes_print_the_same_timeline() {
     });
 }
 
+#[test]
+fn mistakes_in_a_history_are_rejected() {
+    for steps in [
+        "partiton m1 for 1s",
+        "partition m0 for 1s",
+        "partition host-of-db for 1s",
+        "wait-for stopping",
+        "power-cut m1 for ever\non m1 status",
+        "on m1 raptor servce ls\nexpect failure",
+        "expect starts web mian 0",
+    ] {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, format!("seed 1\nmembers 1\napps\n{steps}")).unwrap();
+
+        let violation = run_in_child(file.path().to_str().unwrap()).expect_err(steps);
+        assert!(violation.starts_with("ValidHistory"), "{steps}: {violation}");
+    }
+}
+
 /// Prints the timeline of `HISTORY`, which is a seed or a file. A failing history is shortened first, unless
 /// `SHRINK` is 0.
 #[test]
@@ -126,17 +145,31 @@ fn replay() {
     let mut history = match name.parse() {
         Ok(seed) => generate(seed),
         Err(_) => {
-            History::parse(&fs::read_to_string(&name).expect("HISTORY must be a seed or a file"))
+            let text = fs::read_to_string(&name).unwrap_or_else(|error| {
+                panic!("HISTORY must be a seed or a file: {name}: {error}")
+            });
+            History::parse(&text)
         }
+    };
+
+    let may_shrink = match env::var("SHRINK").as_deref() {
+        Ok("0") => false,
+        Ok("1") | Err(_) => true,
+        Ok(_) => panic!("SHRINK must be 0 or 1"),
     };
 
     let started_at = Instant::now();
     let mut result = run(&history);
-    eprintln!("one run takes {:.1?}", started_at.elapsed());
+    eprintln!("one run of HISTORY={name} takes {:.1?}", started_at.elapsed());
 
     if let Err(violation) = &result.verdict
-        && env::var("SHRINK").as_deref() != Ok("0")
+        && violation.invariant.is_universal()
+        && may_shrink
     {
+        eprintln!(
+            "{violation}\nlooking for a shorter history than these {} steps",
+            history.steps.len()
+        );
         history = shrink(history, |shorter| {
             run(shorter).verdict.is_err_and(|other| other.invariant == violation.invariant)
         });

@@ -2,7 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::history::History;
+use crate::history::{History, Mistake};
 use crate::invariants::{Invariant, Verdict, check_recovery};
 use crate::timeline::Timeline;
 use crate::world::World;
@@ -30,14 +30,21 @@ fn run_here(history: &History) -> Run {
 
     let result = catch_unwind(AssertUnwindSafe(|| {
         let mut world = World::start(history, directory.path(), timeline.clone())?;
-        history.steps.iter().try_for_each(|step| world.perform(step))?;
+        for step in &history.steps {
+            timeline.record(None, format!("> {step}"));
+            world.perform(step)?;
+        }
         check_recovery(&mut world)?;
         timeline.record(None, format!("the end, after {} datagrams", world.network.sent));
         Ok(())
     }));
 
-    let verdict = result
-        .unwrap_or_else(|_| Invariant::NoPanic.violated("see the message of the panic above"));
+    let verdict = result.unwrap_or_else(|payload| match payload.downcast_ref() {
+        Some(Mistake(reason)) => {
+            Invariant::ValidHistory.violated(format!("{reason}; see docs/simulation.md"))
+        }
+        None => Invariant::NoPanic.violated("see the message of the panic above"),
+    });
     if let Err(violation) = &verdict {
         timeline.record(None, violation);
     }

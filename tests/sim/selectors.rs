@@ -3,13 +3,19 @@
 use std::time::Duration;
 
 use crate::agent::Agent;
+use crate::history::{parse_number, reject};
 use crate::workload::App;
 use crate::world::World;
 
 impl World {
-    /// Returns the index of the machine that `word` means now. If no machine has that role, it is the first machine.
+    /// Returns the index of the machine that `word` means now. After `allow-misses`, the first machine fills any
+    /// vacant role.
     pub fn find(&self, word: &str) -> usize {
-        self.aliases.get(word).copied().or_else(|| self.find_role(word)).unwrap_or(0)
+        let machine = self.aliases.get(word).copied().or_else(|| self.find_role(word));
+        machine.unwrap_or_else(|| {
+            self.miss(format!("no machine is `{word}`"));
+            0
+        })
     }
 
     /// Replaces each `{word}` with the name of that machine's member.
@@ -37,7 +43,7 @@ impl World {
             return survivors.iter().find(|index| **index > before).or(survivors.first()).copied();
         }
         if let Some(number) = word.strip_prefix("member-") {
-            return survivors.into_iter().cycle().nth(number.parse().unwrap());
+            return survivors.into_iter().cycle().nth(parse_number(number));
         }
         if let Some((role, app)) = word.split_once("-of-") {
             return self.find_role_in(App::parse(app), role);
@@ -49,9 +55,10 @@ impl World {
             "there" => self.last_event_on,
             _ => {
                 let number = word.strip_prefix('m').and_then(|number| number.parse::<usize>().ok());
-                let index = number.unwrap_or_else(|| panic!("unknown machine: {word}")) - 1;
-                assert!(index < self.machines.len(), "{word} does not exist yet");
-                Some(index)
+                match number {
+                    Some(number) if (1..=self.machines.len()).contains(&number) => Some(number - 1),
+                    _ => reject(format!("unknown machine: {word}")),
+                }
             }
         }
     }
@@ -76,7 +83,11 @@ impl World {
                 let standby = *records.get(app.name())?.standbys.get(&self.id(host))?.first()?;
                 self.members.iter().position(|member| member.id == Some(standby))
             }
-            _ => panic!("unknown role: {role}"),
+            "bystander" => self
+                .survivors()
+                .into_iter()
+                .find(|index| *index != host && self.machines[*index].faults.borrow().is_empty()),
+            _ => reject(format!("unknown role: {role}")),
         }
     }
 }

@@ -48,8 +48,10 @@ impl Timeline {
 
     /// Adds the log lines that `RAPTOR_LOG` selects, until the guard is dropped.
     pub fn capture_logs(&self) -> Option<DefaultGuard> {
-        let filter: Targets =
-            std::env::var("RAPTOR_LOG").ok()?.parse().expect("RAPTOR_LOG is invalid");
+        let filter: Targets = std::env::var("RAPTOR_LOG")
+            .ok()?
+            .parse()
+            .unwrap_or_else(|error| panic!("RAPTOR_LOG is invalid: {error}"));
         let timeline = self.clone();
         let lines = tracing_subscriber::fmt::layer()
             .without_time()

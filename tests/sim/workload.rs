@@ -5,6 +5,8 @@ use serde_json::{Value, json};
 
 use crate::cloud::COMPUTE_TYPE;
 
+use crate::history::{parse_number, reject};
+
 /// The service that every app has.
 pub const SERVER: &str = "main";
 /// The job of [`App::Shop`].
@@ -30,11 +32,12 @@ pub enum App {
 impl App {
     pub const ALL: [Self; 5] = [Self::Web, Self::Shop, Self::Tool, Self::Db, Self::Queue];
 
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|app| app.name() == name)
+    }
+
     pub fn parse(name: &str) -> Self {
-        Self::ALL
-            .into_iter()
-            .find(|app| app.name() == name)
-            .unwrap_or_else(|| panic!("unknown app: {name}"))
+        Self::named(name).unwrap_or_else(|| reject(format!("unknown app: {name}")))
     }
 
     pub fn of(task: &TaskSpec) -> Self {
@@ -177,7 +180,7 @@ impl Operation {
                     .then(|| patch.join(" ").parse().expect("the patch must be JSON")),
             },
             ["scale", app, count] => {
-                Self::Scale { app: App::parse(app), replicas: count.parse().unwrap() }
+                Self::Scale { app: App::parse(app), replicas: parse_number(count) }
             }
             ["stop", app] => Self::Stop(App::parse(app)),
             ["start", app] => Self::Start(App::parse(app)),
@@ -191,7 +194,7 @@ impl Operation {
             ["evict", machine] => Self::Evict(find(machine), Removal::Evict),
             ["force-evict", machine] => Self::Evict(find(machine), Removal::ForceEvict),
             ["destroy", machine] => Self::Evict(find(machine), Removal::Destroy),
-            ["resize", count] => Self::Resize(count.parse().unwrap()),
+            ["resize", count] => Self::Resize(parse_number(count)),
             ["spawn"] => Self::Spawn,
             ["prune"] => Self::Prune,
             ["set-secret", value] => Self::SetSecret { value: value.to_owned() },
@@ -199,7 +202,7 @@ impl Operation {
             ["status"] => Self::Status,
             ["query", ref arguments @ ..] => Self::Query(arguments.join(" ")),
             ["raptor", ref arguments @ ..] => Self::Other(arguments.join(" ")),
-            _ => panic!("unknown operation: {}", words.join(" ")),
+            _ => reject("unknown operation"),
         }
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
-use raptor::cli::embedded::{self, Environment, Output};
+use raptor::cli::embedded::{self, CommandHost, Output};
 use raptor_agent::AgentFailure;
 use raptor_agent::host::HostEvent;
 use raptor_api::{AdmitRequest, ApiClient};
@@ -22,7 +22,7 @@ use raptor_sys::simulation::run_with;
 
 use crate::agent::Agent;
 use crate::cloud::Cloud;
-use crate::history::{FOREVER, Fault, History, Step};
+use crate::history::{FOREVER, Fault, History, Step, reject};
 use crate::invariants::{Checker, Invariant, Verdict, check_condition};
 use crate::machine::engine::TaskEventKind;
 use crate::machine::{Machine, Stage, Stall};
@@ -57,6 +57,8 @@ pub struct World {
     pub aliases: BTreeMap<String, usize>,
     /// The machine of the event that the last `wait-for` step has seen.
     pub last_event_on: Option<usize>,
+    /// See [`Step::AllowMisses`].
+    pub allows_misses: bool,
     pub cloud: Arc<Cloud>,
 }
 
@@ -123,6 +125,7 @@ impl World {
             directory: directory.to_owned(),
             aliases: BTreeMap::new(),
             last_event_on: None,
+            allows_misses: false,
             cloud: Cloud::new(directory, rng.random()),
         };
 
@@ -191,6 +194,7 @@ impl World {
             Step::Await(condition) => self.await_condition(&condition, CONDITION_TIMEOUT)?,
             Step::Let { alias, machine } => drop(self.aliases.insert(alias, machine)),
             Step::Heal => self.heal(),
+            Step::AllowMisses => self.allows_misses = true,
             Step::LetCloudReadDisks => self.cloud.reads_disks.store(true, Ordering::Relaxed),
             Step::SetWriting(is_writing) => self.checker.writes.is_paused = !is_writing,
             Step::Run { machine, operation } => self.start_command(machine, operation),
@@ -203,6 +207,14 @@ impl World {
             Step::CrashTasks { machine } => self.machines[machine].engine().kill_if(|_| true),
         }
         Ok(())
+    }
+
+    /// Handles a step without a target. A written history would otherwise pass without testing its race.
+    pub fn miss(&self, reason: String) {
+        if !self.allows_misses {
+            reject(reason);
+        }
+        self.timeline.record(None, format!("missed: {reason}"));
     }
 
     fn inject(&mut self, machine: usize, fault: Fault, duration: Duration) {
@@ -224,6 +236,10 @@ impl World {
                 App::ALL.into_iter().flat_map(|app| self.checker.tasks.events_since(self.now, app));
             self.last_event_on =
                 events.find(|logged| logged.event.kind == kind).map(|logged| logged.machine);
+        }
+
+        if self.last_event_on.is_none() {
+            self.miss(format!("no task had the event {kind:?}"));
         }
         Ok(())
     }
@@ -264,9 +280,13 @@ impl World {
 
     /// Whether a command or a rule may have evicted the member of `machine`.
     pub fn may_be_evicted(&self, machine: usize) -> bool {
+        self.has_rule() || self.may_be_evicted_by_command(machine)
+    }
+
+    pub fn may_be_evicted_by_command(&self, machine: usize) -> bool {
         self.commands.iter().any(|command| match command.operation {
             Operation::Evict(target, _) => target == machine,
-            Operation::Resize(_) | Operation::Prune | Operation::Other(_) => true,
+            Operation::Prune | Operation::Other(_) => true,
             _ => false,
         })
     }
@@ -320,6 +340,7 @@ impl World {
     pub fn start_command(&mut self, index: usize, operation: Operation) {
         let machine = &self.machines[index];
         if machine.is_off() {
+            self.miss(format!("{} is off", machine.name));
             return;
         }
 
@@ -340,13 +361,17 @@ impl World {
         }
 
         self.timeline.record(Some(index), format!("$ {line}"));
+        if let Some(error) = embedded::syntax_error(&words) {
+            reject(error);
+        }
+
         let input = if let Operation::SetSecret { value } = &operation { value } else { "text" };
-        let environment = Environment {
+        let host = CommandHost {
             agent: machine.clone(),
             infrastructure: machine.clone(),
             input: input.to_owned(),
         };
-        let process = Some(Process::spawn(machine, embedded::run(words, environment)));
+        let process = Some(Process::spawn(machine, embedded::run(words, host)));
         self.commands.push(Command {
             machine: index,
             operation,

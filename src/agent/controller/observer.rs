@@ -109,7 +109,8 @@ struct InstanceList {
     machines: BTreeMap<RequestId, (Name, bool, Moment)>,
 }
 
-/// Everything that was observed. It uses no clock and no files.
+/// Remembers how long leases, removal marks and machines have been seen, and builds the planner's [`FleetView`].
+/// The caller passes in the time, so it needs no clock.
 pub struct FleetObserver {
     leases: UnchangedSince<CreationLease>,
     marks: UnchangedSince<RemovalMark>,

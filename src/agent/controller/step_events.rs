@@ -44,7 +44,7 @@ pub(super) struct StepEvents {
     running: BTreeMap<OperationId, StepSummary>,
     /// When a failure was last written, by verb and compute type: each attempt may have another name.
     failures: BTreeMap<(&'static str, String), Moment>,
-    /// By verbs and compute type.
+    /// The consecutive failures of each kind of step, for each compute type.
     streaks: BTreeMap<(Verbs, String), Streak>,
 }
 

@@ -106,7 +106,7 @@ pub(super) struct FleetRecords {
     pub(super) apps: Arc<AppRecords>,
     /// The apps of which only the data is left.
     pub(super) removed_apps: AppRecords,
-    /// The members whose tasks must go to others.
+    /// The members whose tasks must move, because of `raptor drain` or because they are marked for removal.
     pub(super) drained: BTreeSet<NodeId>,
     pub(super) stand_ins: BTreeSet<NodeId>,
     /// The members that have data of services, and the name of some of it.
@@ -150,8 +150,10 @@ impl FleetRecords {
         let (machines, tombstones) = (document.machines(), document.retired());
         let mut drained = document.drained();
         let mut stand_ins = BTreeSet::new();
-        for machine in machines.values().filter(|machine| machine.lifecycle.stand_in) {
-            stand_ins.extend(machine.node);
+        for machine in machines.values() {
+            if machine.lifecycle.stand_in {
+                stand_ins.extend(machine.node);
+            }
             if machine.lifecycle.removal.is_some() {
                 drained.extend(machine.node);
             }

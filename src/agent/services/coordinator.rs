@@ -147,7 +147,7 @@ struct JobSlot {
 
 /// One service in one deploy.
 #[derive(Clone, PartialEq)]
-struct Rollout {
+struct RolloutId {
     app: String,
     service: String,
     attempt: Attempt,
@@ -161,16 +161,16 @@ struct Recoveries {
 
 struct Recovery {
     at: Moment,
-    rollout: Rollout,
+    rollout: RolloutId,
 }
 
 impl Recoveries {
-    fn allows(&mut self, now: Moment, rollout: &Rollout) -> bool {
+    fn allows(&mut self, now: Moment, rollout: &RolloutId) -> bool {
         self.recent.retain(|recovery| now.since(recovery.at) < RECOVERIES_WINDOW);
         self.recent.iter().filter(|recovery| recovery.rollout == *rollout).count() < RECOVERIES_MAX
     }
 
-    fn record(&mut self, now: Moment, rollouts: Vec<Rollout>) {
+    fn record(&mut self, now: Moment, rollouts: Vec<RolloutId>) {
         self.recent.extend(rollouts.into_iter().map(|rollout| Recovery { at: now, rollout }));
     }
 }
@@ -233,8 +233,8 @@ struct Decisions {
     events: Vec<(EventKind, String, String, Option<String>)>,
     /// The hooks to run once the changes are written, each with its details.
     hooks: Vec<(HookEvent, Value)>,
-    /// The services that the changes record as ready again.
-    recovered: Vec<Rollout>,
+    /// The services that were failing and are now ready. [`Recoveries`] counts them once the changes are written.
+    recovered: Vec<RolloutId>,
 }
 
 enum WriteOutcome {
@@ -481,7 +481,7 @@ impl Coordinator {
         let mut placed = placed(app, &known.record, &plan.volumes, &nodes(view));
         placed.extend(changed_slots(known, view));
         let may_recover = |service: &str| {
-            let rollout = Rollout {
+            let rollout = RolloutId {
                 app: app.clone(),
                 service: service.to_owned(),
                 attempt: known.record.desired.clone(),
@@ -695,7 +695,7 @@ impl Term {
         self.members.iter().filter(move |(_, member)| is_new(member)).map(|(node, _)| node)
     }
 
-    /// The members whose first report is due. Their tasks would start a second time if they were taken for empty.
+    /// The members whose first report the coordinator waits for. Planning without it would start their tasks twice.
     fn awaited_members<'a>(
         &self,
         now: Moment,
@@ -1221,7 +1221,7 @@ mod tests {
         let mut recoveries = Recoveries::default();
         let mut writes = |seconds: u64, attempt: &str| {
             let now = Moment::at(Duration::from_secs(seconds));
-            let rollout = Rollout {
+            let rollout = RolloutId {
                 app: "shop".to_owned(),
                 service: "web".to_owned(),
                 attempt: attempt.into(),

@@ -157,8 +157,6 @@ impl KnownTask {
         task.begin_unless_cancelled();
         task.may_resume = true;
         task.observe(now, status);
-        // Its watch time is not known yet, and `status` may only be what the previous agent has seen.
-        task.confirmed_for = task.is_ready.then_some(Duration::ZERO);
         task
     }
 
@@ -252,7 +250,8 @@ impl KnownTask {
             self.since = now;
         }
         self.is_ready = is_ready;
-        let watch_time = self.service().map(watch_time).unwrap_or_default().min(SETTLING_TIME);
+        // The service of an adopted task is unknown at first, so it is watched for the longest time.
+        let watch_time = self.service().map_or(SETTLING_TIME, watch_time).min(SETTLING_TIME);
         let lasted = now.since(self.since);
         self.confirmed_for =
             (is_ready && lasted < watch_time).then(|| Duration::from_secs(lasted.as_secs()));

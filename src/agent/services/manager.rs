@@ -766,11 +766,18 @@ impl TaskManager {
             && (has_tasks(&self.tasks, app) || self.names.is_busy_with(app))
     }
 
-    fn is_being_deployed(&self, task: &KnownTask) -> bool {
-        self.known.get(task.id.app()).is_some_and(|app| {
+    /// The state of a ready task in the last report, which may have come from the previous agent.
+    fn previously_reported(&self, own: &OwnTasks, task: &KnownTask) -> KnownTask {
+        if let Some(reported) = own.tasks.get(&task.id) {
+            return reported.clone();
+        }
+
+        // The previous agent may have exited before it told the gateway of a new task.
+        let is_being_deployed = self.known.get(task.id.app()).is_some_and(|app| {
             *app.record.desired.revision() == task.revision
                 && app.record.last_good.as_ref() != Some(&task.revision)
-        })
+        });
+        if is_being_deployed { task.before_ready() } else { task.clone() }
     }
 
     /// Shows the tasks to the coordinator and to this member's API.
@@ -788,21 +795,16 @@ impl TaskManager {
                     // Only its client knows of it, until `service rm` must wait for its end.
                     continue;
                 }
-                // A task counts as ready only when the gateway leads to it: its predecessor is drained then.
-                let is_unpublished = task.ready_table.is_some_and(|table| table > published.table);
-                let mut known = match own.tasks.get(id) {
-                    Some(last)
-                        if is_unpublished
-                            && !matches!(last.state(now), TaskState::Ready { .. }) =>
-                    {
-                        last.clone()
+
+                // A task counts as ready only when the gateway has its route, because its predecessor is drained then.
+                let mut known = task.known.borrow().clone();
+                if task.ready_table.is_some_and(|table| table > published.table) {
+                    let previous = self.previously_reported(own, &known);
+                    if !matches!(previous.state(now), TaskState::Ready { .. }) {
+                        known = previous;
                     }
-                    // The previous agent may have exited before it told the gateway of a new task.
-                    None if is_unpublished && self.is_being_deployed(&task.known.borrow()) => {
-                        task.known.borrow().before_ready()
-                    }
-                    _ => task.known.borrow().clone(),
-                };
+                }
+
                 // A deploy ends when its old tasks get no new requests.
                 if known.traffic == Traffic::Draining
                     && known.drain_table.is_none_or(|table| table > published.table)

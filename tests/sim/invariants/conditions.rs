@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use super::commands::describe;
+use crate::history::{parse_number, reject};
 use crate::machine::engine::TaskEventKind;
-use crate::workload::{App, version_of};
+use crate::workload::{App, JOB, SERVER, version_of};
 use crate::world::World;
 
 /// Returns what is the case instead, if `condition` does not hold.
 pub fn check_condition(world: &World, condition: &str) -> Result<(), String> {
     let words: Vec<&str> = condition.split_whitespace().collect();
-    let last_command = || world.commands.last().expect("no command has run");
+    let last_command = || world.commands.last().unwrap_or_else(|| reject("no command has run"));
     let count_is = |found: usize, expected: &str| {
-        require(found == expected.parse::<usize>().unwrap(), found.to_string())
+        require(found == parse_number::<usize>(expected), found.to_string())
     };
 
     match words[..] {
@@ -47,7 +48,7 @@ pub fn check_condition(world: &World, condition: &str) -> Result<(), String> {
                 describe(&servers),
             )
         }
-        ["starts", app, service, count] => {
+        ["starts", app, service @ (JOB | SERVER), count] => {
             let events = world
                 .checker
                 .tasks
@@ -71,7 +72,7 @@ pub fn check_condition(world: &World, condition: &str) -> Result<(), String> {
                 format!("the missing writes {missing:?}"),
             )
         }
-        _ => panic!("unknown condition: {condition}"),
+        _ => reject("unknown condition"),
     }
 }
 

@@ -40,15 +40,15 @@ pub fn fleet_discrepancy(world: &World, document: &Value) -> Option<String> {
 
 /// The key of one value of the secret, encrypted for one member.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub struct SecretKey {
+pub struct WrappedKey {
     value: String,
     reader: NodeId,
 }
 
-pub fn secret_keys(document: &Value) -> BTreeSet<SecretKey> {
+pub fn secret_keys(document: &Value) -> BTreeSet<WrappedKey> {
     let mut keys = BTreeSet::new();
     for (id, value) in secret(document).into_iter().flat_map(|record| record.values) {
-        keys.extend(value.keys.into_keys().map(|reader| SecretKey { value: id.clone(), reader }));
+        keys.extend(value.keys.into_keys().map(|reader| WrappedKey { value: id.clone(), reader }));
     }
     keys
 }

@@ -17,7 +17,7 @@ use crate::workload::version_of;
 use crate::world::World;
 
 pub use conditions::check_condition;
-pub use fleet::{SecretKey, secret_keys};
+pub use fleet::{WrappedKey, secret_keys};
 pub use recovery::check_recovery;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,9 +37,16 @@ pub enum Invariant {
     NoPanic,
     /// An `expect` or `await` step of the history.
     Expectation,
+    /// Each step is spelled correctly, and finds its target.
+    ValidHistory,
 }
 
 impl Invariant {
+    /// Whether the invariant holds for any steps. The others break when steps are deleted.
+    pub fn is_universal(self) -> bool {
+        !matches!(self, Self::Expectation | Self::ValidHistory)
+    }
+
     pub fn violated<T>(self, details: impl Into<String>) -> Verdict<T> {
         Err(Violation { invariant: self, details: details.into() })
     }

@@ -27,8 +27,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const REMEDY_ROUNDS_MAX: u32 = 8;
 
 pub fn check_recovery(world: &mut World) -> Verdict {
-    world.timeline.record(None, "the faults heal");
+    world.timeline.record(None, "the steps are over, and all temporary faults heal");
     world.heal();
+    // The cluster may destroy a machine while the operator is using it.
+    world.allows_misses = true;
     world.wait(POLL_INTERVAL)?;
     world.await_commands()?;
 

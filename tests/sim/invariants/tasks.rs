@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_model::{AppRecord, AppRecords, Attempt, NodeId, Revision};
+use raptor_model::{AppRecord, AppRecords, Attempt, NodeId, Revision, TaskSpec};
 
 use super::{Invariant, Verdict};
 use crate::agent::Agent;
 use crate::history::Fault;
 use crate::machine::engine::{TaskEvent, TaskEventKind};
 use crate::workload::{App, JOB, Operation, SERVER, crashes, version_of};
-use crate::world::{Server, World};
+use crate::world::World;
 
 /// How long a healthy member may take to carry out an order that was right when it arrived.
 const ORDER_TIME: Duration = Duration::from_secs(4);
@@ -190,8 +190,8 @@ impl TaskLog {
         let was_split = world
             .faults_since(first_start.at.saturating_sub(DETECTION_TIME))
             .any(|injected| injected.fault.may_split_cluster());
-        let was_asked =
-            world.has_run(&Operation::Remove(app)) || world.may_be_evicted(first_start.machine);
+        let was_asked = world.has_run(&Operation::Remove(app))
+            || world.may_be_evicted_by_command(first_start.machine);
         match event.kind {
             _ if was_split || was_asked => Ok(()),
             TaskEventKind::Started => {
@@ -255,11 +255,7 @@ impl TaskLog {
 
         // Without data, a successor starts first, so nothing justifies a stop that leaves too few replicas.
         if is_retired && !app.has_volume() && wish.revision.is_some() && !is_outdated {
-            let remains = |server: &&Server| {
-                let is_this_task = server.machine == machine && server.spec.id == spec.id;
-                !is_this_task && !server.is_stopping && server.spec.revision == spec.revision
-            };
-            let remaining = world.servers(app).iter().filter(remains).count();
+            let remaining = count_other_replicas(world, machine, spec);
             let has_lost_machine =
                 world.faults_since(ordered_at).any(|injected| injected.fault.stops_machine())
                     || self
@@ -288,4 +284,22 @@ fn may_be_moving(world: &World, since: Duration) -> bool {
         matches!(command.operation, Operation::Move { .. } | Operation::Drain(_))
             && command.time.end + aftermath > since
     })
+}
+
+/// Counts the other tasks with the service and revision of `spec`, including those that are between two restarts.
+fn count_other_replicas(world: &World, host: usize, spec: &TaskSpec) -> usize {
+    let mut count = 0;
+    for (index, machine) in
+        world.machines.iter().enumerate().filter(|(_, machine)| !machine.is_off())
+    {
+        for task in machine.engine().supervised() {
+            let is_replica =
+                task.spec.revision == spec.revision && task.spec.id.service() == SERVER;
+            let is_same_task = index == host && task.spec.id == spec.id;
+            if is_replica && !is_same_task && !task.is_stopping() {
+                count += 1;
+            }
+        }
+    }
+    count
 }

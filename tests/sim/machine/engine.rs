@@ -71,6 +71,13 @@ impl Engine {
         self.tasks.values().filter(|task| task.is_running())
     }
 
+    /// The tasks that are running, or that will be restarted.
+    pub fn supervised(&self) -> impl Iterator<Item = &Task> {
+        self.tasks.values().filter(|task| {
+            matches!(task.status.phase, TaskPhase::Running | TaskPhase::Restarting { .. })
+        })
+    }
+
     pub fn advance(&mut self, now: Duration) {
         self.now = now;
         if self.lacks_supervisors {

@@ -44,7 +44,7 @@ use tokio::time::{advance, sleep};
 use crate::agent::Call;
 use crate::cloud::Cloud;
 use crate::history::Fault;
-use crate::invariants::SecretKey;
+use crate::invariants::WrappedKey;
 use engine::Engine;
 use socket::{Datagram, FakeSocket};
 
@@ -98,7 +98,7 @@ pub struct State {
     subscriber: Option<mpsc::UnboundedSender<HostEvent>>,
     gateway_table: GatewayTable,
     /// What the agents of this machine have ever had in their documents.
-    pub secret_keys: BTreeSet<SecretKey>,
+    pub secret_keys: BTreeSet<WrappedKey>,
     /// The locked file of each lease that a fence watches.
     fences: BTreeMap<PathBuf, File>,
 }

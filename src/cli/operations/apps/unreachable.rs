@@ -175,7 +175,10 @@ impl Unconfirmed {
             ));
         }
         if !self.surplus_on.is_empty() {
-            parts.push(format!("additional tasks still run on {}", list(&self.surplus_on)));
+            parts.push(format!(
+                "additional tasks still run on {}; `raptor status` shows whether they stop",
+                list(&self.surplus_on)
+            ));
         }
         (!parts.is_empty()).then(|| parts.join("; "))
     }

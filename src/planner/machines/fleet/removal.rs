@@ -62,14 +62,7 @@ pub(super) fn remove_marked(builder: &mut PlanBuilder<'_>) {
             }
             (Some(request_id), _) if is_draining(builder, &unit, request_id) => {
                 let message =
-                    format!("{} is removed once its tasks run on other members", unit.name);
-                builder.wait(rule, BlockReason::Stabilizing, message);
-            }
-            (Some(_), Some(node))
-                if is_undecided(builder, &unit) && builder.view.running_jobs.contains(&node) =>
-            {
-                // An interrupted migration may leave a database half changed.
-                let message = format!("{} is removed once its jobs have finished", unit.name);
+                    format!("{} is removed once its tasks have moved or finished", unit.name);
                 builder.wait(rule, BlockReason::Stabilizing, message);
             }
             (None, Some(node)) => {
@@ -119,12 +112,21 @@ fn is_undecided(builder: &PlanBuilder<'_>, unit: &MachineState<'_>) -> bool {
         && !view.limits.paused
 }
 
-/// The coordinator treats a marked stand-in as drained, and moves its tasks away.
+/// Whether the removal waits for tasks. The coordinator treats a marked machine as drained, so it gets no new ones.
 fn is_draining(builder: &PlanBuilder<'_>, unit: &MachineState<'_>, request_id: RequestId) -> bool {
     let view = builder.view;
+    let Some(node) = unit.node else { return false };
+    if !is_undecided(builder, unit) {
+        return false;
+    }
+
+    // A job has no time limit, because an interrupted migration may leave a database half changed.
+    if view.running_jobs.contains(&node) {
+        return true;
+    }
+
     unit.is_stand_in()
-        && is_undecided(builder, unit)
-        && unit.node.is_some_and(|node| view.serving.contains(&node))
+        && view.serving.contains(&node)
         && view.mark_known_for.get(&request_id).is_none_or(|known_for| *known_for < DRAIN_TIMEOUT)
 }
 

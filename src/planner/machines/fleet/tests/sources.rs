@@ -179,7 +179,7 @@ fn stand_in_is_drained_and_removed_even_without_a_maximum() {
     fleet.0.mark_known_for.insert(request_id(4), Duration::from_secs(60));
     assert_eq!(
         unasked(&fleet),
-        ["waiting: local-4 is removed once its tasks run on other members (rule default)"]
+        ["waiting: local-4 is removed once its tasks have moved or finished (rule default)"]
     );
 
     fleet.0.serving.clear();
