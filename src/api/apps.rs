@@ -337,6 +337,7 @@ pub struct BlockedPort {
 /// same.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct MemberReport {
     /// A random number that is new at each start of the agent.
     pub instance: u32,
@@ -349,6 +350,9 @@ pub struct MemberReport {
     pub plugins: BTreeSet<Name>,
     /// Why its engine does not list its containers, with the remedy. Plans go by their last known state.
     pub docker_problem: Option<DockerProblem>,
+    /// Whether it cannot list its process tasks. The report then has their last known state.
+    #[serde(default)]
+    pub is_process_runtime_failing: bool,
     /// Why its gateway has not answered, or not taken its listeners, for a long time.
     pub gateway_problem: Option<String>,
     /// Its gateway may not change the machine's network: tasks do not see their clients' addresses.

@@ -1,6 +1,7 @@
 //! What a deploy writes into the document, and how the state of an app says that it has ended. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use raptor_model::gateway::ListenerError;
 use raptor_model::service::Replicas;
@@ -144,6 +145,18 @@ pub fn repeated_deploy_changes(record: &AppRecord, spec: &AppSpec) -> Vec<Docume
     changes
 }
 
+/// The change that records that `revision` has become ready.
+///
+/// Its key is the time of the command, so an isolated member that accepts an old deploy late does not displace newer
+/// deploys. The key also follows all known keys, because the command's clock may be wrong.
+pub fn accept(app: &str, record: &AppRecord, revision: &Revision) -> DocumentChange {
+    let mut at = record.deploys.get(&record.desired).map(|deploy| deploy.at).unwrap_or_default();
+    if let Some(latest) = record.accepted.keys().next_back() {
+        at = at.max(latest.after(Duration::from_millis(1)));
+    }
+    set(app, &["accepted", &at.to_string()], json!(revision))
+}
+
 /// Whether a deploy of `spec` discards the number of replicas that a user has set for `service`.
 pub fn resets_scale(spec: &AppSpec, service: &str) -> bool {
     spec.services.get(service).is_none_or(|service| service.replicas != Replicas::Unset)
@@ -176,6 +189,9 @@ pub fn prune_revisions(app: &str, record: &AppRecord, new: &Revision) -> Vec<Doc
     let mut changes = Vec::new();
     for revision in record.revisions.keys().filter(|revision| !kept.contains(revision)) {
         changes.push(unset(app, &["revisions", revision]));
+    }
+    for (at, _) in record.accepted.iter().filter(|(_, revision)| !kept.contains(revision)) {
+        changes.push(unset(app, &["accepted", &at.to_string()]));
     }
     for attempt in record.deploys.keys().filter(|attempt| !kept.contains(attempt.revision())) {
         changes.push(unset(app, &["deploys", attempt]));

@@ -60,7 +60,7 @@ pub async fn run(words: Vec<String>, host: CommandHost) -> Output {
 /// Returns why `words` is not a valid command line, without running it.
 pub fn syntax_error(words: &[String]) -> Option<String> {
     let error = Arguments::try_parse_from(words).err()?;
-    Some(usage_error(&error).to_string())
+    Some(usage_error(&error).render(false))
 }
 
 /// Returns the agent of an embedded command, and `None` in any other command.

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use crate::exposure::PortConsent;
 use crate::identity::NodeId;
-use crate::job::{JobRun, JobTrigger};
+use crate::job::{JobRun, JobTrigger, RunsByMember};
 use crate::lease::Grantors;
 use crate::service::{AppSpec, is_default};
 use crate::time::Timestamp;
@@ -80,6 +80,9 @@ pub struct AppRecord {
     pub job_triggers: BTreeMap<String, JobTrigger>,
     /// By service and slot.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub member_runs: BTreeMap<String, BTreeMap<String, RunsByMember>>,
+    /// The run that counts, by service and slot. [`Self::read`] derives this field from [`Self::member_runs`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub job_runs: BTreeMap<String, BTreeMap<String, JobRun>>,
     /// The services that have ended with status 0. They are jobs, although the file does not say so.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -90,6 +93,10 @@ pub struct AppRecord {
     /// The members to which a person moves services, while they move.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub moves: BTreeMap<String, NodeId>,
+    /// The revisions that have become ready, by the time of their deploy or rollback (decision 62).
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub accepted: BTreeMap<Timestamp, Revision>,
+    /// The last accepted revision. [`Self::read`] derives this field and the next from [`Self::accepted`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_good: Option<Revision>,
     /// The one before it, for a rollback.
@@ -129,15 +136,34 @@ impl AppRecord {
             Self { unreadable: Some(error.to_string()), ..record }
         });
 
-        // A concurrent deploy may have pruned the revision that the other side has rolled back to.
-        if record.last_good.as_ref().is_some_and(|good| !record.revisions.contains_key(good))
-            && let Some(Deploy { replaces: Some(replaced), .. }) =
-                record.deploys.get(&record.desired)
-            && record.revisions.contains_key(replaced)
-        {
-            record.last_good = Some(replaced.clone());
-        }
+        record.derive_good_revisions();
+        record.derive_job_runs();
         record
+    }
+
+    fn derive_good_revisions(&mut self) {
+        // A concurrent deploy may have pruned the revision that the other side has rolled back to.
+        let exists = |revision: &&Revision| {
+            self.unreadable.is_some() || self.revisions.contains_key(*revision)
+        };
+        let mut newest_first = self.accepted.values().rev().filter(exists);
+        let Some(last) = newest_first.next() else { return };
+
+        self.previous_good = newest_first.find(|revision| *revision != last).cloned();
+        self.last_good = Some(last.clone());
+        // An isolated member may have given up the revision while the others saw it become ready.
+        self.failed.retain(|attempt, _| attempt.revision() != last);
+    }
+
+    fn derive_job_runs(&mut self) {
+        for (service, slots) in &self.member_runs {
+            let trigger = self.job_triggers.get(service);
+            for (slot, runs) in slots {
+                if let Some(run) = runs.current(trigger) {
+                    self.job_runs.entry(service.clone()).or_default().insert(slot.clone(), run);
+                }
+            }
+        }
     }
 
     /// Reads all apps, including removed apps, from the sections `apps` and `volumes` of the document.

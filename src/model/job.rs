@@ -1,6 +1,8 @@
 //! Jobs: services that are meant to end. The document says when each must run and what became of its last
 //! run, so that neither depends on a container.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::app::Revision;
@@ -33,6 +35,35 @@ pub struct JobRun {
     pub trigger: Option<Timestamp>,
     pub node: NodeId,
     pub state: JobState,
+}
+
+/// The last run of one replica on each member. The two sides of a network partition run a job on different members,
+/// so they do not overwrite each other's runs (decision 62).
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RunsByMember(BTreeMap<NodeId, StoredRun>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredRun {
+    /// A Lamport clock. It is greater than that of every run which the author knew.
+    serial: u64,
+    trigger: Option<Timestamp>,
+    state: JobState,
+}
+
+impl RunsByMember {
+    /// Returns the latest run that answers `trigger`, or else the latest run.
+    pub fn current(&self, trigger: Option<&JobTrigger>) -> Option<JobRun> {
+        let answers =
+            |run: &StoredRun| trigger.is_some_and(|trigger| run.trigger == Some(trigger.at));
+        let (node, run) = self.0.iter().max_by_key(|(_, run)| (answers(run), run.serial))?;
+        Some(JobRun { trigger: run.trigger, node: *node, state: run.state })
+    }
+
+    /// Returns the entry for the member of `run` that makes `run` the latest.
+    pub fn entry_for(&self, run: &JobRun) -> StoredRun {
+        let latest = self.0.values().map(|stored| stored.serial).max().unwrap_or(0);
+        StoredRun { serial: latest.saturating_add(1), trigger: run.trigger, state: run.state }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -62,7 +62,7 @@ pub use hook::{Hook, HookEvent, Hooks};
 pub use identity::{Challenge, IdentityError, NodeId, SecretKey, Signature, SigningDomain};
 pub use image::ImageReference;
 pub use ipv4_range::Ipv4Range;
-pub use job::{JobRun, JobState, JobTrigger};
+pub use job::{JobRun, JobState, JobTrigger, RunsByMember, StoredRun};
 pub use json::Json;
 pub use label::{Label, Labels, Selectable, Selector};
 pub use machine::{

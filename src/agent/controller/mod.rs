@@ -180,6 +180,9 @@ impl ControllerState {
         };
         let plan = reconcile(&view);
         self.spare_hosts.update(&view, self.runner.as_ref(), &shared.handle);
+        if plan.rules.iter().all(|rule| rule.holds() && rule.stand_ins == 0) {
+            self.step_events.forget_failed_creations();
+        }
         let failing = self.step_events.failing(now, &view.machines);
         let _ = shared.handle.set_fact(Fact::Problem(Subsystem::Fleet, failing)).await;
         if view.has_nothing_to_tend() {

@@ -13,6 +13,8 @@ const FAILURE_INTERVAL: Duration = Duration::from_secs(15 * 60);
 const FAILING_MIN: u32 = 3;
 const FAILING_KEPT: Duration = Duration::from_secs(10 * 60);
 
+const CREATE: &str = "create";
+
 /// As in "could not create", and as in "created". None: its success is not worth an event.
 type Verbs = (&'static str, Option<&'static str>);
 
@@ -81,6 +83,11 @@ impl StepEvents {
         Some((machine, text, Some(why.clone())))
     }
 
+    /// Forgets the failed attempts to create a machine, because no machine is needed any more.
+    pub(super) fn forget_failed_creations(&mut self) {
+        self.streaks.retain(|((verb, _), _), _| *verb != CREATE);
+    }
+
     /// Describes a step that keeps failing, unless somebody else has removed its machine meanwhile.
     pub(super) fn failing(&self, now: Moment, machines: &MachineRecords) -> Option<String> {
         let (((verb, _), compute_type), streak) = self.streaks.iter().find(|(_, streak)| {
@@ -111,8 +118,8 @@ fn summarise(step: &FleetStep, view: &FleetView) -> Option<StepSummary> {
         removes: None,
     };
     Some(match step {
-        FleetStep::Create { record, .. } => of(record, ("create", None), None),
-        FleetStep::Enter { record, .. } => of(record, ("create", Some("created")), None),
+        FleetStep::Create { record, .. } => of(record, (CREATE, None), None),
+        FleetStep::Enter { record, .. } => of(record, (CREATE, Some("created")), None),
         FleetStep::CheckDisk { record, request_id, .. } => {
             of(record, ("remove", None), Some(*request_id))
         }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use raptor_api::deploy::{app_path, set, unset};
+use raptor_api::deploy::{accept, app_path, set, unset};
 use raptor_api::problems::unknown;
 use raptor_api::request::PerformActions;
 use raptor_api::volume_history::HistoryWriter;
@@ -56,7 +56,7 @@ use crate::services::known_task::Serials;
 use crate::services::member_link::{ClusterMember, MemberLink, Membership};
 use crate::services::member_trouble::{
     firewall_warning, gateway_problem, name_member, note_full_members, note_unreachable_members,
-    plugin_warnings, privilege_warnings, protection_warnings,
+    plugin_warnings, privilege_warnings, process_runtime_problem, protection_warnings,
 };
 use crate::services::spare_images::SpareImages;
 use crate::services::stamps::{MemberStamps, StampHistory};
@@ -563,6 +563,9 @@ impl Coordinator {
                 assess(app, (seen, members), &term.silent_since, wall_clock());
             self.notify_late(name, &volumes);
             let mut report = AppReport { log, volumes, ..report };
+            report.problems.extend(
+                members.values().filter_map(|member| process_runtime_problem(name, member)),
+            );
             report.problems.extend(problems);
             report.problems.extend(silent.iter().cloned().chain(gateways).chain(spares));
             report.problems.extend(members.values().flat_map(protection_warnings));
@@ -1182,9 +1185,7 @@ fn changed_slots(app: &KnownApp, view: &AppView) -> Vec<DocumentChange> {
 }
 
 pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Vec<DocumentChange> {
-    let mut changes = vec![set(app, &["last_good"], json!(revision))];
-    let previous = record.last_good.as_ref().filter(|last| *last != revision);
-    changes.extend(previous.map(|previous| set(app, &["previous_good"], json!(previous))));
+    let mut changes = vec![accept(app, record, revision)];
     let has_service = |name: &&String| {
         let service = owning_service(name);
         record.all_specs().any(|spec| spec.services.contains_key(service))
@@ -1192,7 +1193,7 @@ pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Ve
     for (job, runs) in record.job_runs.iter().filter(|(job, _)| !has_service(job)) {
         if !runs.values().any(|run| run.state.is_active()) {
             changes.extend(
-                ["job_runs", "job_triggers", "observed_jobs"]
+                ["member_runs", "job_triggers", "observed_jobs"]
                     .map(|field| unset(app, &[field, job])),
             );
         }

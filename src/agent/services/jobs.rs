@@ -40,7 +40,14 @@ pub(super) fn changes(
     let (name, record) = (&view.name, &app.record);
     let mut changes = Vec::new();
     for ((service, slot), run) in &plan.job_runs {
-        changes.push(set(name, &["job_runs", service, &slot.to_string()], json!(run)));
+        let slot = slot.to_string();
+        let known = record.member_runs.get(service).and_then(|slots| slots.get(&slot));
+        let entry = known.cloned().unwrap_or_default().entry_for(run);
+        changes.push(set(
+            name,
+            &["member_runs", service, &slot, &run.node.to_string()],
+            json!(entry),
+        ));
     }
     for service in &plan.observed_jobs {
         changes.push(set(name, &["observed_jobs", service], json!(true)));

@@ -483,6 +483,7 @@ fn explain(exit: &TaskExit) -> String {
 }
 
 #[derive(Debug, Clone, PartialEq, Default)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct OwnTasks {
     /// See [`MemberReport::instance`].
     pub(super) instance: u32,
@@ -491,6 +492,7 @@ pub(super) struct OwnTasks {
     pub(super) has_docker: bool,
     pub(super) plugins: BTreeSet<Name>,
     pub(super) docker_problem: Option<DockerProblem>,
+    pub(super) is_process_runtime_failing: bool,
     pub(super) gateway_problem: Option<String>,
     pub(super) is_unprivileged: bool,
     pub(super) is_gateway_root: bool,
@@ -531,6 +533,7 @@ impl OwnTasks {
             has_docker: self.has_docker,
             plugins: self.plugins.clone(),
             docker_problem: self.docker_problem.clone(),
+            is_process_runtime_failing: self.is_process_runtime_failing,
             gateway_problem: self.gateway_problem.clone(),
             is_unprivileged: self.is_unprivileged,
             is_gateway_root: self.is_gateway_root,

@@ -821,6 +821,10 @@ impl TaskManager {
                 plugins: self.plugins.borrow().clone(),
                 docker_problem,
                 blocked_ports: self.firewall.blocked(published.outcomes()),
+                is_process_runtime_failing: self.runtimes[&RuntimeKind::Process]
+                    .watch
+                    .problem()
+                    .is_some(),
                 gateway_problem: self.context.gateway.problem(),
                 is_unprivileged: !self.apps.machine.borrow().may_change_network,
                 is_gateway_root: self.context.gateway.is_root(),

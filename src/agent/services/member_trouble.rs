@@ -60,6 +60,21 @@ pub(super) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
     ))
 }
 
+/// Reports that `member` has process tasks of `app`, but does not know their state.
+pub(super) fn process_runtime_problem(app: &str, member: &KnownReport) -> Option<Problem> {
+    let mut tasks = member.report.tasks.iter().map(|task| &task.report);
+    let has_processes = tasks.any(|task| task.id.app() == app && !task.is_container);
+    if !has_processes || !member.report.is_process_runtime_failing {
+        return None;
+    }
+
+    Some(Problem::new(
+        ProblemKind::Task,
+        format!("{} cannot read the state of the processes of {app}", member.name),
+        "check the disk that holds raptor's home there",
+    ))
+}
+
 pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Problem> {
     let blocked = member.report.blocked_ports.iter();
     let own = blocked.filter(|it| it.service.split('/').next() == Some(&app.name));

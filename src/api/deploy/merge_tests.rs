@@ -112,7 +112,7 @@ fn writes(
         }
         Recover | Move => return Vec::new(),
         Accept => {
-            let mut changes = vec![set(APP, &["last_good"], json!(record.desired.revision()))];
+            let mut changes = vec![accept(APP, record, record.desired.revision())];
             changes.extend(history.set_owner(VOLUME, *owner.unwrap_or(&me)));
             changes
         }

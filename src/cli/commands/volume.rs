@@ -17,6 +17,7 @@ use raptor_model::lease::FailoverStatus;
 use raptor_model::snapshot::CopyStatus;
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecords, Member, Name, NodeId, Status};
+use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::volumes::{
     AppVolume, UnusedData, data_name, is_working_volume, unused_data,
 };
@@ -405,6 +406,14 @@ fn classify(apps: &AppRecords, members: &[Member], volume: &VolumeReport) -> Opt
     unused_data(apps, &volume.name, member_with(members, volume)?)
 }
 
+/// Whether `volume` is on a former owner that has not yet saved its diverging writes as a fork.
+fn is_unchecked(apps: &AppRecords, members: &[Member], volume: &VolumeReport) -> bool {
+    let holder = member_with(members, volume);
+    let mut unchecked = apps.iter().flat_map(|(app, record)| leftovers(app, record));
+    unchecked
+        .any(|leftover| leftover.name == volume.name && Some(leftover.generation.owner) == holder)
+}
+
 /// The names of the volumes whose current data removed apps have left on `node`.
 fn kept_volumes(apps: &AppRecords, node: NodeId) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
@@ -454,6 +463,9 @@ async fn remove(
     let members = client.members().await?;
     let remark = match classify(&apps, &members, &volume) {
         Some(UnusedData::Kept) => ", which is the current data of its app",
+        Some(UnusedData::Outdated) if is_unchecked(&apps, &members, &volume) => {
+            ", which may have writes that exist nowhere else"
+        }
         Some(UnusedData::Outdated) => ", which is from before another member took the volume over",
         None => "",
     };

@@ -170,6 +170,9 @@ fn check_no_effect(tasks: &TaskLog, command: &Command, app: App) -> Verdict {
     Ok(())
 }
 
+/// An idle runtime is listed once a minute, and gets 30 s to respond.
+const HANG_DETECTION_TIME: Duration = Duration::from_secs(90);
+
 /// `status` has said "no problems", so nothing may have been wrong for longer than it takes to notice.
 fn check_healthy(world: &World, tasks: &TaskLog, command: &Command) -> Verdict {
     let since = command.time.start.saturating_sub(DETECTION_TIME);
@@ -179,7 +182,12 @@ fn check_healthy(world: &World, tasks: &TaskLog, command: &Command) -> Verdict {
             injected.fault,
             Fault::PowerCut | Fault::KillAgent | Fault::SuspendAgent | Fault::FullDisk
         );
-        if is_problem && injected.time.start < since && !world.may_be_evicted(injected.machine) {
+        let hangs = matches!(injected.fault, Fault::HangEngine | Fault::HangGateway)
+            && injected.time.start + HANG_DETECTION_TIME < since
+            && world.machines[injected.machine].engine().running().next().is_some();
+        if (hangs || (is_problem && injected.time.start < since))
+            && !world.may_be_evicted(injected.machine)
+        {
             return Invariant::HonestStatus
                 .violated(format!("no problems despite {:?}", injected.fault));
         }

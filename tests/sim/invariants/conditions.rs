@@ -48,7 +48,11 @@ pub fn check_condition(world: &World, condition: &str) -> Result<(), String> {
                 describe(&servers),
             )
         }
-        ["starts", app, service @ (JOB | SERVER), count] => {
+        ["starts", app, service, count] => {
+            if ![JOB, SERVER].contains(&service) && !world.has_patched(App::parse(app)) {
+                reject(format!("unknown service: {service}"));
+            }
+
             let events = world
                 .checker
                 .tasks

@@ -18,7 +18,7 @@ use crate::machine::Machine;
 use crate::machine::copier::{Archive, DATA_FILE, read_volume};
 use crate::machine::engine::{TaskEvent, TaskEventKind};
 use crate::workload::{App, Operation, Removal, SERVER};
-use crate::world::{Command, World};
+use crate::world::{Command, Server, World};
 
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// The apps ask for a copy every ten seconds.
@@ -81,7 +81,9 @@ impl Ledger {
             command.operation.arguments().starts_with("volume recover")
                 || matches!(command.operation, Operation::Evict(_, Removal::ForceEvict))
         });
-        if on_machine > 1 || (with_lease > 1 && !was_overruled) {
+        if on_machine > 1
+            || (with_lease > 1 && !was_overruled && !is_created_twice(world, app, &servers))
+        {
             return Invariant::SingleWriter.violated(describe(&servers));
         }
 
@@ -282,4 +284,13 @@ fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 fn parse(text: &str) -> Writes {
     text.lines().map(|line| line.parse().unwrap()).collect()
+}
+
+/// Whether the two sides of a partition have each created `app`. A new app has no lease until it has grantors.
+fn is_created_twice(world: &World, app: App, servers: &[Server]) -> bool {
+    let created_at = |server: &Server| {
+        let records = world.members[server.machine].agent.as_ref()?.apps()?;
+        records.get(app.name())?.created_at
+    };
+    servers.iter().filter_map(created_at).collect::<BTreeSet<_>>().len() > 1
 }

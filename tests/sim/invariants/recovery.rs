@@ -228,6 +228,10 @@ fn check_commands_last(world: &World, document: &Value) -> Verdict {
     for app in App::ALL {
         let mut earlier: Vec<_> =
             world.commands.iter().filter(|command| command.operation.app() == Some(app)).collect();
+        // A crashing revision is rolled back, so the command before it still decides.
+        while earlier.last().is_some_and(|command| is_rolled_back(command)) {
+            earlier.pop();
+        }
         let Some(last) = earlier.pop() else { continue };
         let is_contested = earlier.iter().any(|other| {
             other.time.end > last.time.start || other.operation == Operation::Remove(app)
@@ -253,6 +257,11 @@ fn check_commands_last(world: &World, document: &Value) -> Verdict {
         }
     }
     Ok(())
+}
+
+fn is_rolled_back(command: &Command) -> bool {
+    matches!(command.operation, Operation::Deploy { crashes: true, .. })
+        && command.has_printed("runs as before")
 }
 
 fn check_gaps_are_announced(world: &World, problems: &[Problem]) -> Verdict {

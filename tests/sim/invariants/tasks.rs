@@ -167,7 +167,7 @@ impl TaskLog {
 
     pub fn check_event(&mut self, world: &World, machine: usize, event: TaskEvent) -> Verdict {
         if event.spec.id.service() == JOB {
-            self.check_job(world, &event)?;
+            self.check_job(world, machine, &event)?;
         } else if event.spec.id.service() == SERVER {
             self.check_order(world, machine, &event)?;
         }
@@ -175,7 +175,7 @@ impl TaskLog {
         Ok(())
     }
 
-    fn check_job(&self, world: &World, event: &TaskEvent) -> Verdict {
+    fn check_job(&self, world: &World, machine: usize, event: &TaskEvent) -> Verdict {
         let app = App::of(&event.spec);
         let version = version_of(&event.spec);
         let first_start = self.events_since(Duration::ZERO, app).find(|logged| {
@@ -193,11 +193,11 @@ impl TaskLog {
         let was_asked = world.has_run(&Operation::Remove(app))
             || world.may_be_evicted_by_command(first_start.machine);
         match event.kind {
-            _ if was_split || was_asked => Ok(()),
-            TaskEventKind::Started => {
+            _ if was_asked => Ok(()),
+            TaskEventKind::Started if !was_split || machine == first_start.machine => {
                 Invariant::JobRunsOnce.violated(format!("the job of {version} runs again"))
             }
-            TaskEventKind::Stopping => {
+            TaskEventKind::Stopping if !was_split => {
                 Invariant::JobRunsOnce.violated(format!("the job of {version} is interrupted"))
             }
             _ => Ok(()),
@@ -288,13 +288,18 @@ fn may_be_moving(world: &World, since: Duration) -> bool {
 
 /// Counts the other tasks with the service and revision of `spec`, including those that are between two restarts.
 fn count_other_replicas(world: &World, host: usize, spec: &TaskSpec) -> usize {
+    // A restart makes all tasks outdated, so a task of any revision may serve until its successor is ready.
+    let app = App::of(spec);
+    let was_restarted = world.has_run(&Operation::Restart(app));
+
     let mut count = 0;
     for (index, machine) in
         world.machines.iter().enumerate().filter(|(_, machine)| !machine.is_off())
     {
         for task in machine.engine().supervised() {
-            let is_replica =
-                task.spec.revision == spec.revision && task.spec.id.service() == SERVER;
+            let is_replica = App::of(&task.spec) == app
+                && task.spec.id.service() == SERVER
+                && (was_restarted || task.spec.revision == spec.revision);
             let is_same_task = index == host && task.spec.id == spec.id;
             if is_replica && !is_same_task && !task.is_stopping() {
                 count += 1;

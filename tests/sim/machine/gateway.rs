@@ -8,7 +8,7 @@ use raptor_agent::host::{Gateway, GatewayTable};
 use raptor_gateway::client::GatewayClientError;
 use raptor_model::TaskId;
 use raptor_model::gateway::{BackendState, GatewayStatus, Listener, ListenerReport};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::Machine;
 use super::engine::TaskEventKind;
@@ -16,6 +16,8 @@ use crate::history::Fault;
 
 /// Stands for the port that the real gateway chooses if a listener names none.
 const ANY_PORT: u16 = 40_000;
+/// The same limit as in the real client.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Machine {
     /// Whether the gateway would send a new request to this task of its machine.
@@ -60,7 +62,8 @@ impl Gateway for Machine {
     }
 
     async fn status(&self) -> Result<GatewayStatus, GatewayClientError> {
-        self.call_delay(Fault::HangGateway).await;
+        let response = timeout(RESPONSE_TIMEOUT, self.call_delay(Fault::HangGateway)).await;
+        response.map_err(|elapsed| GatewayClientError::BrokenOff(elapsed.into()))?;
         Ok(GatewayStatus::default())
     }
 

@@ -209,7 +209,7 @@ fn run_again(target @ (app, service): AppService<'_>) -> ServiceWrite {
     write.request.changes = trigger(&app.app, &service.service, &app.revision, at).into();
     // The person has decided not to wait for a member that may still run it.
     if service.job.as_ref().is_some_and(|job| job.state == Some(JobState::Unknown)) {
-        let path = app_path(&app.app, &["job_runs", &service.service]);
+        let path = app_path(&app.app, &["member_runs", &service.service]);
         write.request.changes.push(DocumentChange::Unset { path });
     }
     ServiceWrite { trigger: Some(at), ..write }

@@ -35,10 +35,13 @@ impl Contact<'_> {
             }
         }
 
-        // These two members suffice for a failover, however many others are reachable.
+        // These two members suffice for a failover, however many others are reachable. An evicted witness may not
+        // know of its eviction.
         let mut found = BTreeSet::new();
         for grantors in apps.values().flat_map(|record| record.grantors.values()) {
-            if unreachable.contains(&grantors.standby) && unreachable.contains(&grantors.witness) {
+            if unreachable.contains(&grantors.standby)
+                && !self.reachable.contains(&grantors.witness)
+            {
                 found.insert(grantors.standby);
             }
         }

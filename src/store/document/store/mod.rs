@@ -111,7 +111,8 @@ impl DocumentStore {
     }
 
     /// Starts a new generation with all of the document, and removes all but the last old one. This also
-    /// repairs the store after a failed write. After an error the store continues with the old file.
+    /// repairs the store after a failed write. After an error the store continues with the old file, unless the
+    /// new file is already in place.
     pub fn rewrite(&mut self, snapshot: &Snapshot) -> Result<(), DocumentStoreError> {
         let next = self.generation + 1;
         let path = path_of(&self.folder, next);
@@ -120,11 +121,13 @@ impl DocumentStore {
         for batch in &snapshot.batches {
             record::put_batches(&mut content, std::slice::from_ref(batch));
         }
-        write_atomic(&path, &content)?;
-        let mut file = open_or_create(&path).map_err(FileError::new("open", &path))?;
+
+        // After a restart only the newest generation counts, so the old file must get no more writes once it exists.
+        let written = write_generation(&path, &content);
+        self.is_broken |= path.exists();
+
+        self.file = written?;
         self.length = content.len() as u64;
-        file.cut(self.length).map_err(FileError::new("open", &path))?;
-        self.file = file;
         self.first_length = self.length;
         self.generation = next;
         self.is_broken = false;
@@ -180,6 +183,8 @@ impl<F: DiskFile> DocumentStore<F> {
         if let Err(error) = self.file.flush_to_disk() {
             // The system may forget what it could not write, and then report success: never ask it again.
             self.is_broken = true;
+            // The next agent would read the rejected batches. If this fails too, the rewrite drops them.
+            let _ = self.file.cut(self.length);
             return Err(FileError::new("write", &path)(error).into());
         }
         self.length += bytes.len() as u64;
@@ -196,6 +201,14 @@ impl<F: DiskFile> DocumentStore<F> {
 /// Writes a value as readable JSON with sorted keys. After an error an earlier export stays.
 pub fn export(json: &Json, path: &Path) -> Result<(), FileError> {
     write_atomic(path, format!("{json}\n").as_bytes())
+}
+
+/// Returns the new file, positioned at its end.
+fn write_generation(path: &Path, content: &[u8]) -> Result<File, FileError> {
+    write_atomic(path, content)?;
+    let mut file = open_or_create(path).map_err(FileError::new("open", path))?;
+    file.cut(content.len() as u64).map_err(FileError::new("open", path))?;
+    Ok(file)
 }
 
 fn header(cluster: ClusterId) -> Vec<u8> {

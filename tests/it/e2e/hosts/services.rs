@@ -118,7 +118,7 @@ fn secret_is_a_file_in_the_container_and_nowhere_else() {
     let export = sandbox.machine("local-1").join("agent/mutable_config.json");
     let document = wait_until(Duration::from_secs(60), "the app in the export", || {
         let text = fs::read_to_string(&export).unwrap();
-        if text.contains("last_good") { Ok(text) } else { Err("not yet") }
+        if text.contains("accepted") { Ok(text) } else { Err("not yet") }
     });
     for (place, text) in [
         ("inspect", docker(&["inspect", container])),

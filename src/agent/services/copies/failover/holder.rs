@@ -307,14 +307,19 @@ impl Keeper {
             || (own.version == 0 && self.path.exists())
     }
 
-    /// True while tasks that a fence has killed are still here, though another member has their data. They
-    /// would start again with the file.
+    /// Whether tasks that a fence has killed are still here, although another member has their data or their app
+    /// was removed. They would start again if the lease file came back.
     fn has_deposed_tasks(&self, record: &AppRecord) -> bool {
+        if self.path.exists() {
+            return false;
+        }
+        if record.is_removed() {
+            return true;
+        }
+
         let lost = lost_volumes(&self.app, record, self.agent.me());
         let are_unknown = self.agent.apps().own.borrow().version == 0;
-        !self.path.exists()
-            && !lost.is_empty()
-            && (are_unknown || !tasks_with(&self.agent, &lost).is_empty())
+        !lost.is_empty() && (are_unknown || !tasks_with(&self.agent, &lost).is_empty())
     }
 
     async fn tell_fence(&self, expiry: Moment) -> io::Result<()> {
