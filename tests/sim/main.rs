@@ -142,14 +142,12 @@ fn mistakes_in_a_history_are_rejected() {
 #[test]
 fn replay() {
     let name = env::var("HISTORY").unwrap_or_else(|_| "0".to_owned());
-    let mut history = match name.parse() {
-        Ok(seed) => generate(seed),
-        Err(_) => {
-            let text = fs::read_to_string(&name).unwrap_or_else(|error| {
-                panic!("HISTORY must be a seed or a file: {name}: {error}")
-            });
-            History::parse(&text)
-        }
+    let mut history = if let Ok(seed) = name.parse() {
+        generate(seed)
+    } else {
+        let text = fs::read_to_string(&name)
+            .unwrap_or_else(|error| panic!("HISTORY must be a seed or a file: {name}: {error}"));
+        History::parse(&text)
     };
 
     let may_shrink = match env::var("SHRINK").as_deref() {

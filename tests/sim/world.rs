@@ -105,7 +105,6 @@ pub struct InjectedFault {
 pub struct Server {
     pub machine: usize,
     pub spec: TaskSpec,
-    pub is_stopping: bool,
 }
 
 impl World {
@@ -302,11 +301,7 @@ impl World {
         for (index, machine) in self.machines.iter().enumerate() {
             for task in machine.engine().running() {
                 if App::of(&task.spec) == app && task.spec.id.service() == SERVER {
-                    servers.push(Server {
-                        machine: index,
-                        spec: task.spec.clone(),
-                        is_stopping: task.is_stopping(),
-                    });
+                    servers.push(Server { machine: index, spec: task.spec.clone() });
                 }
             }
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use raptor_api::DocumentChange;
 use raptor_api::deploy::{app_path, set};
 use raptor_api::volume_history::HistoryWriter;
+use raptor_model::lease::Grantors;
 use raptor_model::snapshot::CopyStatus;
 use raptor_model::{AppRecord, NodeId, Problem, Status, Timestamp};
 use raptor_planner::services::AppView;
@@ -64,8 +65,17 @@ pub(super) fn changed_standbys(
         if record.standbys.get(&group.owner) != Some(&chosen) {
             changes.push(set(app, &["standbys", &group.owner.to_string()], json!(chosen)));
         }
-        if may_fail_over(record) {
-            let current = record.grantors.get(&group.owner).copied();
+        let current = record.grantors.get(&group.owner).copied();
+        let lease = reports.get(&group.owner).and_then(|known| known.report.copies.leases.get(app));
+        // An agent that has just started has not reported its lease yet.
+        let may_have_lease = lease.map_or(may_fail_over(record), |lease| lease.grantors.is_some());
+        if let Some(current) = current
+            && may_have_lease
+            && are_cut_off(current, seen)
+        {
+            // They may have failed over. Their record keeps the standby from being evicted with that data.
+            grantors.insert(group.owner, current);
+        } else if may_fail_over(record) {
             let chosen = choose_grantors((group, &chosen, current), view, members, &absent);
             grantors.extend(chosen.map(|chosen| (group.owner, chosen)));
         }
@@ -80,6 +90,12 @@ pub(super) fn changed_standbys(
         changes.push(set(app, &["grantors", &owner.to_string()], json!(new)));
     }
     changes
+}
+
+/// Whether none of `grantors` is reachable, although at least one is still a member.
+fn are_cut_off(grantors: Grantors, seen: &Membership) -> bool {
+    let remaining: Vec<_> = grantors.all().filter_map(|node| seen.members.get(&node)).collect();
+    !remaining.is_empty() && remaining.iter().all(|member| !member.answers())
 }
 
 fn changed_holders(

@@ -84,15 +84,6 @@ pub fn choose_grantors(
     let Some(owner) = members.get(&group.owner).filter(|owner| owner.is_alive) else {
         return current;
     };
-
-    // Grantors that are all unreachable cannot release their lease, and may have failed over. The record of them
-    // keeps the standby from being evicted with that data.
-    let remaining: Vec<_> =
-        current.into_iter().flat_map(Grantors::all).filter_map(|node| members.get(&node)).collect();
-    if !remaining.is_empty() && remaining.iter().all(|member| !member.is_alive) {
-        return current;
-    }
-
     let targets = targets(group, view);
     let others = || members.iter().filter(|(node, _)| **node != group.owner);
     let is_current = |node: &NodeId| current.is_some_and(|it| it.standby == *node);
