@@ -6,8 +6,8 @@ use std::time::Duration;
 use raptor_model::gateway::ListenerError;
 use raptor_model::service::Replicas;
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, MachineRecords, Name, NodeId,
-    RequestId, Revision, Timestamp,
+    Acceptance, AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, MachineRecords, Name,
+    NodeId, RequestId, Revision, Timestamp,
 };
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::{data_name, outlives_app};
@@ -128,19 +128,25 @@ pub fn deploy_changes(
     if record.is_some_and(|record| !record.moved.is_empty() && record.desired != attempt) {
         changes.push(DocumentChange::Unset { path: app_path(app, &["moved"]) });
     }
+    changes.extend(record.and_then(|record| reaccept(app, record, &revision, deploy.at)));
     changes.extend(scale_changes(record, spec));
     (attempt, changes)
 }
 
 /// The changes for a deploy of the revision that is already desired. They change nothing here, but beat
 /// an earlier deploy on the other side of a network partition.
-pub fn repeated_deploy_changes(record: &AppRecord, spec: &AppSpec) -> Vec<DocumentChange> {
+pub fn repeated_deploy_changes(
+    record: &AppRecord,
+    spec: &AppSpec,
+    now: Timestamp,
+) -> Vec<DocumentChange> {
     let Some(deploy) = record.deploys.get(&record.desired) else { return Vec::new() };
     if *record.desired.revision() != spec.revision() {
         return Vec::new();
     }
 
     let mut changes = desire(&spec.name, &record.desired, &spec.to_canonical_json(), deploy);
+    changes.extend(reaccept(&spec.name, record, record.desired.revision(), now));
     changes.extend(scale_changes(Some(record), spec));
     changes
 }
@@ -148,13 +154,33 @@ pub fn repeated_deploy_changes(record: &AppRecord, spec: &AppSpec) -> Vec<Docume
 /// The change that records that `revision` has become ready.
 ///
 /// Its key is the time of the command, so an isolated member that accepts an old deploy late does not displace newer
-/// deploys. The key also follows all known keys, because the command's clock may be wrong.
+/// deploys.
 pub fn accept(app: &str, record: &AppRecord, revision: &Revision) -> DocumentChange {
-    let mut at = record.deploys.get(&record.desired).map(|deploy| deploy.at).unwrap_or_default();
-    if let Some(latest) = record.accepted.keys().next_back() {
-        at = at.max(latest.after(Duration::from_millis(1)));
+    let asked_at = record.deploys.get(&record.desired).map(|deploy| deploy.at).unwrap_or_default();
+    set(app, &["accepted", &acceptance_time(record, asked_at).to_string()], json!(revision))
+}
+
+/// Like [`accept`], for a command that asks for the last good revision, which no coordinator accepts again. Returns
+/// `None` for any other revision.
+pub fn reaccept(
+    app: &str,
+    record: &AppRecord,
+    revision: &Revision,
+    now: Timestamp,
+) -> Option<DocumentChange> {
+    if record.last_good.as_ref() != Some(revision) {
+        return None;
     }
-    set(app, &["accepted", &at.to_string()], json!(revision))
+    let acceptance = Acceptance { at: acceptance_time(record, now), revision: revision.clone() };
+    Some(set(app, &["reaccepted"], json!(acceptance)))
+}
+
+/// A new acceptance follows all known ones, even if the command's clock is wrong.
+fn acceptance_time(record: &AppRecord, asked_at: Timestamp) -> Timestamp {
+    match record.accepted.keys().next_back() {
+        Some(latest) => asked_at.max(latest.after(Duration::from_millis(1))),
+        None => asked_at,
+    }
 }
 
 /// Whether a deploy of `spec` discards the number of replicas that a user has set for `service`.

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use crate::exposure::PortConsent;
 use crate::identity::NodeId;
-use crate::job::{JobRun, JobTrigger, RunsByMember};
+use crate::job::{JobRun, JobTrigger, RecordedRuns};
 use crate::lease::Grantors;
 use crate::service::{AppSpec, is_default};
 use crate::time::Timestamp;
@@ -80,8 +80,8 @@ pub struct AppRecord {
     pub job_triggers: BTreeMap<String, JobTrigger>,
     /// By service and slot.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub member_runs: BTreeMap<String, BTreeMap<String, RunsByMember>>,
-    /// The run that counts, by service and slot. [`Self::read`] derives this field from [`Self::member_runs`].
+    pub recorded_runs: BTreeMap<String, BTreeMap<String, RecordedRuns>>,
+    /// The run that counts, by service and slot. [`Self::read`] derives this field from [`Self::recorded_runs`].
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub job_runs: BTreeMap<String, BTreeMap<String, JobRun>>,
     /// The services that have ended with status 0. They are jobs, although the file does not say so.
@@ -96,6 +96,10 @@ pub struct AppRecord {
     /// The revisions that have become ready, by the time of their deploy or rollback (decision 62).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub accepted: BTreeMap<Timestamp, Revision>,
+    /// The last command that has asked for the last good revision again. [`Self::read`] adds it to
+    /// [`Self::accepted`]. It is a single value, so that repeated deploys do not make the document grow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reaccepted: Option<Acceptance>,
     /// The last accepted revision. [`Self::read`] derives this field and the next from [`Self::accepted`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_good: Option<Revision>,
@@ -142,6 +146,10 @@ impl AppRecord {
     }
 
     fn derive_good_revisions(&mut self) {
+        if let Some(Acceptance { at, revision }) = self.reaccepted.clone() {
+            self.accepted.insert(at, revision);
+        }
+
         // A concurrent deploy may have pruned the revision that the other side has rolled back to.
         let exists = |revision: &&Revision| {
             self.unreadable.is_some() || self.revisions.contains_key(*revision)
@@ -151,12 +159,19 @@ impl AppRecord {
 
         self.previous_good = newest_first.find(|revision| *revision != last).cloned();
         self.last_good = Some(last.clone());
-        // An isolated member may have given up the revision while the others saw it become ready.
-        self.failed.retain(|attempt, _| attempt.revision() != last);
+
+        // An isolated member may have given up an attempt while the others saw it become ready.
+        self.failed.retain(|attempt, _| {
+            let was_accepted = self
+                .deploys
+                .get(attempt)
+                .is_some_and(|deploy| self.accepted.get(&deploy.at) == Some(attempt.revision()));
+            attempt.revision() != last && (*attempt == self.desired || !was_accepted)
+        });
     }
 
     fn derive_job_runs(&mut self) {
-        for (service, slots) in &self.member_runs {
+        for (service, slots) in &self.recorded_runs {
             let trigger = self.job_triggers.get(service);
             for (slot, runs) in slots {
                 if let Some(run) = runs.current(trigger) {
@@ -279,6 +294,13 @@ pub struct Deploy {
     /// The revision that ran then. The times do not tell: a rollback overwrites that of its attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<Revision>,
+}
+
+/// An entry of [`AppRecord::accepted`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Acceptance {
+    pub at: Timestamp,
+    pub revision: Revision,
 }
 
 /// A mount such as `/data` without a name, or a `VOLUME` of the image. Each replica has its own.

@@ -37,32 +37,36 @@ pub struct JobRun {
     pub state: JobState,
 }
 
-/// The last run of one replica on each member. The two sides of a network partition run a job on different members,
-/// so they do not overwrite each other's runs (decision 62).
+/// The last run of one replica that each coordinator has recorded. The two sides of a network partition have different
+/// coordinators, so they do not overwrite each other's runs (decision 62).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct RunsByMember(BTreeMap<NodeId, StoredRun>);
+pub struct RecordedRuns(BTreeMap<NodeId, RecordedRun>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredRun {
-    /// A Lamport clock. It is greater than that of every run which the author knew.
+pub struct RecordedRun {
+    /// A Lamport clock. It is greater than that of every entry which the coordinator knew.
     serial: u64,
-    trigger: Option<Timestamp>,
-    state: JobState,
+    run: JobRun,
 }
 
-impl RunsByMember {
-    /// Returns the latest run that answers `trigger`, or else the latest run.
+impl RecordedRuns {
+    /// Returns a run that answers `trigger`, preferably a successful one, or else the latest run.
     pub fn current(&self, trigger: Option<&JobTrigger>) -> Option<JobRun> {
-        let answers =
-            |run: &StoredRun| trigger.is_some_and(|trigger| run.trigger == Some(trigger.at));
-        let (node, run) = self.0.iter().max_by_key(|(_, run)| (answers(run), run.serial))?;
-        Some(JobRun { trigger: run.trigger, node: *node, state: run.state })
+        let rank = |RecordedRun { serial, run }: &RecordedRun| {
+            let answers = trigger.is_some_and(|trigger| run.trigger == Some(trigger.at));
+            (answers, answers && run.state == JobState::Succeeded, *serial)
+        };
+        Some(self.0.values().copied().max_by_key(rank)?.run)
     }
 
-    /// Returns the entry for the member of `run` that makes `run` the latest.
-    pub fn entry_for(&self, run: &JobRun) -> StoredRun {
-        let latest = self.0.values().map(|stored| stored.serial).max().unwrap_or(0);
-        StoredRun { serial: latest.saturating_add(1), trigger: run.trigger, state: run.state }
+    pub fn latest(&self) -> Option<JobRun> {
+        self.current(None)
+    }
+
+    /// Returns the entry that makes `run` the latest.
+    pub fn entry_for(&self, run: JobRun) -> RecordedRun {
+        let latest = self.0.values().map(|entry| entry.serial).max().unwrap_or(0);
+        RecordedRun { serial: latest.saturating_add(1), run }
     }
 }
 

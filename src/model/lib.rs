@@ -49,8 +49,8 @@ pub mod volume_history;
 
 pub use action::{Plan, PlanAction};
 pub use app::{
-    AppRecord, AppRecords, Attempt, Deploy, Fingerprint, HostPathRecord, Revision, Stamp,
-    StoredSpec, Takeover, UnnamedVolume,
+    Acceptance, AppRecord, AppRecords, Attempt, Deploy, Fingerprint, HostPathRecord, Revision,
+    Stamp, StoredSpec, Takeover, UnnamedVolume,
 };
 pub use certificate::{CertificateRecord, CertificateRecords};
 pub use cluster::{ClusterId, Genesis};
@@ -62,7 +62,7 @@ pub use hook::{Hook, HookEvent, Hooks};
 pub use identity::{Challenge, IdentityError, NodeId, SecretKey, Signature, SigningDomain};
 pub use image::ImageReference;
 pub use ipv4_range::Ipv4Range;
-pub use job::{JobRun, JobState, JobTrigger, RunsByMember, StoredRun};
+pub use job::{JobRun, JobState, JobTrigger, RecordedRun, RecordedRuns};
 pub use json::Json;
 pub use label::{Label, Labels, Selectable, Selector};
 pub use machine::{

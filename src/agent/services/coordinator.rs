@@ -497,7 +497,8 @@ impl Coordinator {
         let (grants, steps) = (Arc::clone(&self.apps.grants.borrow()), &plan.steps);
         placed.extend(worker_reports::changed_slots((app, &known.record), steps, &grants, reports));
         decisions.add(format!("place {app}"), placed);
-        decisions.add(format!("jobs of {app}"), jobs::changes(known, view, plan, wall_clock()));
+        decisions
+            .add(format!("jobs of {app}"), jobs::changes(known, view, plan, self.me, wall_clock()));
         for (service, outcome) in &plan.ended_moves {
             decisions.end_move(app, service, outcome);
         }
@@ -1193,7 +1194,7 @@ pub(super) fn accepted(app: &str, record: &AppRecord, revision: &Revision) -> Ve
     for (job, runs) in record.job_runs.iter().filter(|(job, _)| !has_service(job)) {
         if !runs.values().any(|run| run.state.is_active()) {
             changes.extend(
-                ["member_runs", "job_triggers", "observed_jobs"]
+                ["recorded_runs", "job_triggers", "observed_jobs"]
                     .map(|field| unset(app, &[field, job])),
             );
         }

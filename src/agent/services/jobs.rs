@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raptor_api::deploy::set;
 use raptor_api::{DocumentChange, JobReport};
-use raptor_model::{AppRecord, JobState, JobTrigger, ServiceSpec, Timestamp};
+use raptor_model::{AppRecord, JobState, JobTrigger, NodeId, ServiceSpec, Timestamp};
 use raptor_planner::services::plan::JobRuns;
 use raptor_planner::services::{AppView, ServicePlan};
 use serde_json::json;
@@ -35,20 +35,11 @@ pub(super) fn changes(
     app: &KnownApp,
     view: &AppView,
     plan: &ServicePlan,
+    coordinator: NodeId,
     now: Timestamp,
 ) -> Vec<DocumentChange> {
     let (name, record) = (&view.name, &app.record);
-    let mut changes = Vec::new();
-    for ((service, slot), run) in &plan.job_runs {
-        let slot = slot.to_string();
-        let known = record.member_runs.get(service).and_then(|slots| slots.get(&slot));
-        let entry = known.cloned().unwrap_or_default().entry_for(run);
-        changes.push(set(
-            name,
-            &["member_runs", service, &slot, &run.node.to_string()],
-            json!(entry),
-        ));
-    }
+    let mut changes = changed_runs(record, view, plan, coordinator);
     for service in &plan.observed_jobs {
         changes.push(set(name, &["observed_jobs", service], json!(true)));
     }
@@ -61,6 +52,30 @@ pub(super) fn changes(
         {
             let trigger = JobTrigger { at, revision: view.target().clone(), is_scheduled: true };
             changes.push(set(name, &["job_triggers", service], json!(trigger)));
+        }
+    }
+    changes
+}
+
+/// Records the runs that `plan` has changed. A run that has won a merge is recorded again, because the losing run
+/// would otherwise be the latest once the trigger changes.
+fn changed_runs(
+    record: &AppRecord,
+    view: &AppView,
+    plan: &ServicePlan,
+    coordinator: NodeId,
+) -> Vec<DocumentChange> {
+    let mut current = runs(record);
+    current.extend(plan.job_runs.clone());
+
+    let mut changes = Vec::new();
+    for ((service, slot), run) in current {
+        let slot = slot.to_string();
+        let recorded = record.recorded_runs.get(&service).and_then(|slots| slots.get(&slot));
+        let recorded = recorded.cloned().unwrap_or_default();
+        if recorded.latest() != Some(run) {
+            let keys = ["recorded_runs", &service, &slot, &coordinator.to_string()];
+            changes.push(set(&view.name, &keys, json!(recorded.entry_for(run))));
         }
     }
     changes

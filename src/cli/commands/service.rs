@@ -33,7 +33,7 @@ use crate::cli::operations::apps::change::{
     restart, scale, start, stop,
 };
 use crate::cli::operations::apps::moves::DataMoves;
-use crate::cli::operations::apps::unreachable::Unconfirmed;
+use crate::cli::operations::apps::unreachable::{Unconfirmed, require_grantor};
 use crate::cli::operations::apps::{
     CHANGE_TIMEOUT, CURRENT_APP, ServiceSelector, Waited, check_app, wait_until,
 };
@@ -508,6 +508,10 @@ impl Changer {
         let listed = client.call(&ListVolumes).await?;
         let members = client.members().await?;
         let all_apps = records_with_removed(&document);
+
+        if let Some(record) = all_apps.get(&app) {
+            require_grantor(&client, &app, record, &members).await?;
+        }
 
         let mut own = own_volumes(&document, &app, &listed, &members);
         own.extend(undeleted_volumes(&all_apps, &app, &listed, &members));

@@ -14,7 +14,7 @@ const ROUTINE: [&str; 9] = [
     "volumes * kept_snapshots",
     "apps * nodes|slots|worker_slots|servers|unready|global_volumes|host_paths",
     "apps * standbys|grantors|snapshot_holders",
-    "apps * job_triggers|member_runs|observed_jobs|accepted|failed|moved|moves|restarts",
+    "apps * job_triggers|recorded_runs|observed_jobs|accepted|reaccepted|failed|moved|moves|restarts",
     "secrets * values * keys|recovery|exposed",
     "members * endpoints|ipv4|former_ipv4",
     "machines * lease|driver_scope|answered_at|renewed_at|warned_at|guests",

@@ -209,7 +209,7 @@ fn run_again(target @ (app, service): AppService<'_>) -> ServiceWrite {
     write.request.changes = trigger(&app.app, &service.service, &app.revision, at).into();
     // The person has decided not to wait for a member that may still run it.
     if service.job.as_ref().is_some_and(|job| job.state == Some(JobState::Unknown)) {
-        let path = app_path(&app.app, &["member_runs", &service.service]);
+        let path = app_path(&app.app, &["recorded_runs", &service.service]);
         write.request.changes.push(DocumentChange::Unset { path });
     }
     ServiceWrite { trigger: Some(at), ..write }
@@ -327,6 +327,7 @@ impl Rollback {
                 .with_hint(format!("`raptor service history {app}` lists its revisions")));
         };
         let mut changes = deploy::desire(&app, &attempt, json, &by);
+        changes.extend(deploy::reaccept(&app, record, &revision, by.at));
         changes.push(deploy::unset(&app, &["job_triggers"]));
         let request = WriteRequest { note: format!("roll {app} back to {revision}"), changes };
         Ok(Self { app, revision, attempt, request })

@@ -364,7 +364,7 @@ impl Deployment {
     pub async fn repeat(&self) -> Result<(), CliError> {
         let mut changes = self.data_writes.clone();
         if let Some(record) = &self.record {
-            changes.extend(deploy::repeated_deploy_changes(record, &self.spec));
+            changes.extend(deploy::repeated_deploy_changes(record, &self.spec, wall_clock()));
         }
         if !changes.is_empty() {
             let note = format!("deploy {} {}", self.spec.name, self.attempt.revision());

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raptor_api::request::{PollTasks, PolledMember};
 use raptor_api::{ApiClient, ReportedState, ServiceReport, TaskReport};
-use raptor_model::{Member, Name, Status};
+use raptor_model::{AppRecord, Member, Name, Status};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
@@ -51,6 +51,44 @@ async fn poll_tasks(
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Rejects the removal of an app whose owner is cut off from its grantors. The removal would end the owner's lease
+/// without their consent, and would erase the record that the standby may have the newest data.
+///
+/// # Errors
+///
+/// Fails in that case, and if the agent is unreachable.
+pub async fn require_grantor(
+    client: &ApiClient,
+    app: &str,
+    record: &AppRecord,
+    members: &[Member],
+) -> Result<(), CliError> {
+    if record.grantors.is_empty() {
+        return Ok(());
+    }
+
+    let polled = client.call(&PollTasks).await?;
+    let name_of = |node| Some(members.iter().find(|member| member.id == node)?.name.clone());
+    let responds =
+        |name: &Name| polled.iter().any(|member| member.name == *name && member.tasks.is_some());
+
+    for (owner, grantors) in &record.grantors {
+        let names: Vec<Name> = grantors.all().filter_map(name_of).collect();
+        let is_owner_reachable = name_of(*owner).as_ref().is_some_and(responds);
+        if is_owner_reachable && !names.is_empty() && !names.iter().any(responds) {
+            let names = names.iter().map(Name::as_str).collect::<Vec<_>>().join(" and ");
+            let message = format!(
+                "cannot remove {app}: raptor cannot reach {names}, so the app may have failed over"
+            );
+            let hint = format!(
+                "`raptor service stop {app}` stops it here; to remove it, bring back or evict {names}"
+            );
+            return Err(CliError::remote(message).with_hint(hint));
+        }
+    }
+    Ok(())
 }
 
 /// The members that have not confirmed a change.
