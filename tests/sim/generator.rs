@@ -92,6 +92,13 @@ pub fn generate(seed: u64) -> History {
         rng,
     };
     generator.prepare();
+
+    // After several episodes, a volume rarely has the copy and the spare member that both sides need.
+    if generator.app.has_volume() && seed.is_multiple_of(5) {
+        generator.volume_conflict();
+        return generator.history;
+    }
+
     for _ in 0..generator.rng.random_range(3..=4) {
         generator.episode();
     }

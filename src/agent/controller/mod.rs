@@ -180,10 +180,8 @@ impl ControllerState {
         };
         let plan = reconcile(&view);
         self.spare_hosts.update(&view, self.runner.as_ref(), &shared.handle);
-        if plan.rules.iter().all(|rule| rule.holds() && rule.stand_ins == 0) {
-            self.step_events.forget_failed_creations();
-        }
-        let failing = self.step_events.failing(now, &view.machines);
+        self.step_events.forget_obsolete(&view, &plan.rules);
+        let failing = self.step_events.failing(now);
         let _ = shared.handle.set_fact(Fact::Problem(Subsystem::Fleet, failing)).await;
         if view.has_nothing_to_tend() {
             return if self.membership.is_unsteady() { BUSY_INTERVAL } else { IDLE_INTERVAL };

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_model::{MachineRecord, MachineRecords, Moment, RequestId};
-use raptor_planner::machines::{FleetStep, FleetView, OperationId, StepOutcome};
+use raptor_model::{MachineRecord, Moment, RequestId};
+use raptor_planner::machines::{FleetStep, FleetView, OperationId, RuleState, StepOutcome};
 
 /// A step that keeps failing is written once in this time.
 const FAILURE_INTERVAL: Duration = Duration::from_secs(15 * 60);
@@ -83,17 +83,25 @@ impl StepEvents {
         Some((machine, text, Some(why.clone())))
     }
 
-    /// Forgets the failed attempts to create a machine, because no machine is needed any more.
-    pub(super) fn forget_failed_creations(&mut self) {
-        self.streaks.retain(|((verb, _), _), _| *verb != CREATE);
+    /// Forgets the failures of steps that are no longer needed. Their remedies could do harm, such as destroying a
+    /// machine that has come back.
+    pub(super) fn forget_obsolete(&mut self, view: &FleetView, rules: &[RuleState]) {
+        let lacks_machine = rules.iter().any(|rule| rule.alive < rule.min || rule.stand_ins > 0);
+        let must_go = |id: RequestId| {
+            view.machines.get(&id).is_some_and(|machine| {
+                machine.lifecycle.ending().is_some() || view.tombstones.contains_key(&id)
+            })
+        };
+
+        self.streaks.retain(|((verb, _), _), streak| {
+            if *verb == CREATE { lacks_machine } else { streak.removes.is_none_or(must_go) }
+        });
     }
 
-    /// Describes a step that keeps failing, unless somebody else has removed its machine meanwhile.
-    pub(super) fn failing(&self, now: Moment, machines: &MachineRecords) -> Option<String> {
+    /// Describes a step that keeps failing.
+    pub(super) fn failing(&self, now: Moment) -> Option<String> {
         let (((verb, _), compute_type), streak) = self.streaks.iter().find(|(_, streak)| {
-            streak.count >= FAILING_MIN
-                && now.since(streak.at) < FAILING_KEPT
-                && streak.removes.is_none_or(|machine| machines.contains_key(&machine))
+            streak.count >= FAILING_MIN && now.since(streak.at) < FAILING_KEPT
         })?;
         Some(format!(
             "every attempt to {verb} a machine of {compute_type} fails: {}",
@@ -170,10 +178,10 @@ mod tests {
         assert_eq!(written[0].2.as_deref(), Some("no quota"));
         let at = |minute: u64| Moment::at(Duration::from_secs(minute * 60));
         let failing = "every attempt to create a machine of hetzner fails: no quota";
-        assert_eq!(events.failing(at(20), &MachineRecords::new()).as_deref(), Some(failing));
-        assert_eq!(events.failing(at(30), &MachineRecords::new()), None);
+        assert_eq!(events.failing(at(20)).as_deref(), Some(failing));
+        assert_eq!(events.failing(at(30)), None);
         let done = finish(&mut events, 20, &StepOutcome::Done);
-        assert_eq!(events.failing(at(20), &MachineRecords::new()), None);
+        assert_eq!(events.failing(at(20)), None);
         assert_eq!(done, Some(("web-20".to_owned(), "created web-20".to_owned(), None)));
     }
 }
