@@ -35,6 +35,8 @@ use history::History;
 use raptor_sys::sync::lock;
 use run::{run, shrink};
 
+const TIMELINE_HEADING: &str = " seconds     event";
+
 /// Reads a range such as `100..200` from an environment variable.
 fn seeds(variable: &str, default: Range<u64>) -> Range<u64> {
     let Ok(text) = env::var(variable) else { return default };
@@ -62,7 +64,9 @@ fn run_in_child(history: &str) -> Result<String, String> {
         return Err(first_panic.map_or_else(|| child.status.to_string(), str::to_owned));
     }
     let stdout = String::from_utf8(child.stdout).unwrap();
-    Ok(stdout.split_once("\nseed ").expect("the child has printed no history").0.to_owned())
+    // The test harness prints lines of its own around the timeline, for example if the run is slow.
+    let (_, rest) = stdout.split_once(TIMELINE_HEADING).expect("the child has printed no timeline");
+    Ok(rest.split_once("\nseed ").expect("the child has printed no history").0.to_owned())
 }
 
 /// Checks `histories` on all CPUs, and fails afterwards if any of them has failed.
@@ -174,7 +178,7 @@ fn replay() {
         result = run(&history);
     }
 
-    println!("{}\n{history}", result.timeline);
+    println!("{TIMELINE_HEADING}\n{}\n{history}", result.timeline);
     if let Err(violation) = result.verdict {
         panic!("{violation}");
     }

@@ -180,7 +180,7 @@ impl ControllerState {
         };
         let plan = reconcile(&view);
         self.spare_hosts.update(&view, self.runner.as_ref(), &shared.handle);
-        self.step_events.forget_obsolete(&view, &plan.rules);
+        self.step_events.forget_obsolete(&view, &plan);
         let failing = self.step_events.failing(now);
         let _ = shared.handle.set_fact(Fact::Problem(Subsystem::Fleet, failing)).await;
         if view.has_nothing_to_tend() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_model::{MachineRecord, Moment, RequestId};
-use raptor_planner::machines::{FleetStep, FleetView, OperationId, RuleState, StepOutcome};
+use raptor_planner::machines::{FleetPlan, FleetStep, FleetView, OperationId, StepOutcome};
 
 /// A step that keeps failing is written once in this time.
 const FAILURE_INTERVAL: Duration = Duration::from_secs(15 * 60);
@@ -85,8 +85,9 @@ impl StepEvents {
 
     /// Forgets the failures of steps that are no longer needed. Their remedies could do harm, such as destroying a
     /// machine that has come back.
-    pub(super) fn forget_obsolete(&mut self, view: &FleetView, rules: &[RuleState]) {
-        let lacks_machine = rules.iter().any(|rule| rule.alive < rule.min || rule.stand_ins > 0);
+    pub(super) fn forget_obsolete(&mut self, view: &FleetView, plan: &FleetPlan) {
+        let lacks_machine =
+            plan.rules.iter().any(|rule| rule.alive < rule.min || rule.stand_ins > 0);
         let must_go = |id: RequestId| {
             view.machines.get(&id).is_some_and(|machine| {
                 machine.lifecycle.ending().is_some() || view.tombstones.contains_key(&id)

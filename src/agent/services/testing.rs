@@ -18,9 +18,9 @@ use raptor_model::gateway::{
 };
 use raptor_model::identity::testing::key;
 use raptor_model::{
-    AppRecord, AppSpec, ClusterId, EventKind, Health, Labels, LogLine, LogQuery, LogStream,
-    MemberAttributes, NodeId, Role, ServiceSpec, Stamp, Status, TaskExit, TaskId, TaskPhase,
-    TaskSpec, TaskStatus, Timestamp,
+    AppRecord, AppSpec, ClusterId, EventKind, FieldPath, Health, Labels, LogLine, LogQuery,
+    LogStream, MemberAttributes, NodeId, Role, ServiceSpec, Stamp, Status, TaskExit, TaskId,
+    TaskPhase, TaskSpec, TaskStatus, Timestamp,
 };
 use raptor_planner::workers::Grant;
 use raptor_runtime::{Runtimes, Stage, TaskError, TaskRuntime};
@@ -648,9 +648,9 @@ impl MemberLink for Cluster {
                     DocumentChange::Unset { path } => (path, None),
                     DocumentChange::SetExact { .. } => unreachable!(),
                 };
-                let mut keys: Vec<&str> = path.split('.').collect();
-                let last = keys.pop().unwrap();
-                let parent = keys.into_iter().fold(&mut *document, |parent, key| &mut parent[key]);
+                let path: FieldPath = path.parse().unwrap();
+                let (last, keys) = path.keys().split_last().unwrap();
+                let parent = keys.iter().fold(&mut *document, |parent, key| &mut parent[key]);
                 match value {
                     Some(value) => parent[last] = value,
                     None => drop(parent.as_object_mut().unwrap().remove(last)),

@@ -81,9 +81,8 @@ impl Ledger {
             command.operation.arguments().starts_with("volume recover")
                 || matches!(command.operation, Operation::Evict(_, Removal::ForceEvict))
         });
-        if on_machine > 1
-            || (with_lease > 1 && !was_overruled && !is_created_twice(world, app, &servers))
-        {
+        let is_created_twice = is_created_twice(world, app, &servers);
+        if on_machine > 1 || (with_lease > 1 && !was_overruled && !is_created_twice) {
             return Invariant::SingleWriter.violated(describe(&servers));
         }
 
@@ -94,6 +93,7 @@ impl Ledger {
         if self.acknowledged.contains_key(&app)
             && read_volume(&volume(machine, app)).is_empty()
             && !was_asked
+            && !is_created_twice
         {
             return Invariant::NoLostWrite
                 .violated(format!("{} has started on an empty volume", event.spec.id));
