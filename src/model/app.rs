@@ -147,7 +147,7 @@ impl AppRecord {
 
     fn derive_good_revisions(&mut self) {
         if let Some(Acceptance { at, revision }) = self.reaccepted.clone() {
-            self.accepted.insert(at, revision);
+            self.accepted.entry(at).or_insert(revision);
         }
 
         // A concurrent deploy may have pruned the revision that the other side has rolled back to.
