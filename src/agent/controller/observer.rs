@@ -110,7 +110,7 @@ struct InstanceList {
 }
 
 /// Remembers how long leases, removal marks and machines have been seen, and builds the planner's [`FleetView`].
-/// The caller passes in the time, so it needs no clock.
+/// The observer reads no clock; its caller passes in the time.
 pub struct FleetObserver {
     leases: UnchangedSince<CreationLease>,
     marks: UnchangedSince<RemovalMark>,

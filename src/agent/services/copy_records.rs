@@ -92,7 +92,7 @@ pub(super) fn changed_standbys(
     changes
 }
 
-/// Whether none of `grantors` is reachable, although at least one is still a member.
+/// Whether neither the standby nor the witness is reachable. Returns false once both are evicted.
 fn are_cut_off(grantors: Grantors, seen: &Membership) -> bool {
     let remaining: Vec<_> = grantors.all().filter_map(|node| seen.members.get(&node)).collect();
     !remaining.is_empty() && remaining.iter().all(|member| !member.answers())

@@ -766,7 +766,8 @@ impl TaskManager {
             && (has_tasks(&self.tasks, app) || self.names.is_busy_with(app))
     }
 
-    /// The state of a ready task in the last report, which may have come from the previous agent.
+    /// Returns `task` as this agent last reported it. Before the first report, a task of an unfinished deploy counts
+    /// as not ready.
     fn previously_reported(&self, own: &OwnTasks, task: &KnownTask) -> KnownTask {
         if let Some(reported) = own.tasks.get(&task.id) {
             return reported.clone();

@@ -20,7 +20,7 @@ fn set_elsewhere(sandbox: &Sandbox, path: &str, value: &str) {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn setting_of_a_recorded_runs_nothing_here_until_the_owner_has_seen_that_value() {
+fn setting_of_a_member_runs_nothing_here_until_the_owner_has_seen_that_value() {
     let sandbox = Sandbox::new();
     sandbox.spawn(1);
     let mark = |name: &str| sandbox.path().join(name);

@@ -58,7 +58,7 @@ async fn poll_tasks(
 ///
 /// # Errors
 ///
-/// Fails in that case, and if the agent is unreachable.
+/// Fails if the owner responds but neither its standby nor its witness does, or if the agent is unreachable.
 pub async fn require_grantor(
     client: &ApiClient,
     app: &str,
