@@ -349,10 +349,9 @@ pub struct MemberReport {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub plugins: BTreeSet<Name>,
     /// Why its engine does not list its containers, with the remedy. Plans go by their last known state.
-    pub docker_problem: Option<DockerProblem>,
-    /// Whether it cannot list its process tasks. The report then has their last known state.
-    #[serde(default)]
-    pub is_process_runtime_failing: bool,
+    pub docker_problem: Option<RuntimeProblem>,
+    /// Why the member cannot list its process tasks. The report then has their last known state.
+    pub process_problem: Option<RuntimeProblem>,
     /// Why its gateway has not answered, or not taken its listeners, for a long time.
     pub gateway_problem: Option<String>,
     /// Its gateway may not change the machine's network: tasks do not see their clients' addresses.
@@ -384,10 +383,10 @@ pub struct MemberReport {
     pub stamp: Stamp,
 }
 
-/// Why an engine does not list its containers. In JSON it is a string: `hangs`, or the error.
+/// Why a runtime does not list its tasks. In JSON it is a string: `hangs`, or the error.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
-pub enum DockerProblem {
+pub enum RuntimeProblem {
     /// It is silent, but has not failed.
     #[error("it hangs; restart it there")]
     Hangs,

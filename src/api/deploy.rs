@@ -98,15 +98,24 @@ pub fn compose_secret_name(
 
 /// The changes that make `attempt` the desired one. `json` is its revision, which is written even if the
 /// document has it: another member may have pruned it.
-pub fn desire(app: &str, attempt: &Attempt, json: &str, deploy: &Deploy) -> Vec<DocumentChange> {
+pub fn desire(
+    app: &str,
+    record: Option<&AppRecord>,
+    attempt: &Attempt,
+    json: &str,
+    deploy: &Deploy,
+    now: Timestamp,
+) -> Vec<DocumentChange> {
     let replaces = deploy.replaces.clone().filter(|old| old != attempt.revision());
     let deploy = Deploy { replaces, ..deploy.clone() };
-    vec![
+    let mut changes = vec![
         set(app, &["revisions", attempt.revision()], json!(json)),
         set(app, &["deploys", attempt], json!(deploy)),
         unset(app, &["failed", attempt]),
         set(app, &["desired"], json!(attempt)),
-    ]
+    ];
+    changes.extend(record.and_then(|record| reaccept(app, record, attempt.revision(), now)));
+    changes
 }
 
 /// The changes that make `spec` the desired revision, and the name of the attempt. `node` runs a new app.
@@ -118,7 +127,7 @@ pub fn deploy_changes(
 ) -> (Attempt, Vec<DocumentChange>) {
     let (app, revision) = (spec.name.as_str(), spec.revision());
     let attempt = attempt_name(record, &revision);
-    let mut changes = desire(app, &attempt, &spec.to_canonical_json(), deploy);
+    let mut changes = desire(app, record, &attempt, &spec.to_canonical_json(), deploy, deploy.at);
     if record.is_none_or(|record| record.node != Some(node)) {
         changes.push(set(app, &["node"], json!(node)));
     }
@@ -128,7 +137,6 @@ pub fn deploy_changes(
     if record.is_some_and(|record| !record.moved.is_empty() && record.desired != attempt) {
         changes.push(DocumentChange::Unset { path: app_path(app, &["moved"]) });
     }
-    changes.extend(record.and_then(|record| reaccept(app, record, &revision, deploy.at)));
     changes.extend(scale_changes(record, spec));
     (attempt, changes)
 }
@@ -145,8 +153,8 @@ pub fn repeated_deploy_changes(
         return Vec::new();
     }
 
-    let mut changes = desire(&spec.name, &record.desired, &spec.to_canonical_json(), deploy);
-    changes.extend(reaccept(&spec.name, record, record.desired.revision(), now));
+    let mut changes =
+        desire(&spec.name, Some(record), &record.desired, &spec.to_canonical_json(), deploy, now);
     changes.extend(scale_changes(Some(record), spec));
     changes
 }
@@ -162,7 +170,7 @@ pub fn accept(app: &str, record: &AppRecord, revision: &Revision) -> DocumentCha
 
 /// Like [`accept`], for a command that asks for the last good revision, which no coordinator accepts again. Returns
 /// `None` for any other revision.
-pub fn reaccept(
+fn reaccept(
     app: &str,
     record: &AppRecord,
     revision: &Revision,

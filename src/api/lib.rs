@@ -30,9 +30,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use apps::{
     ANY_ADDRESS, AppReport, AppState, AppStatus, BlockedPort, CertificateStatus, CommandRequest,
-    DockerProblem, FetchOrder, FetchReport, JobReport, LogRecord, LogsRequest, MemberReport,
-    MemberTask, PlanRequest, ReportedState, ServiceKind, ServiceReport, TaskAction, TaskCommand,
-    TaskReport, UnpublishedPort, VolumeDriver, VolumeReport, VolumeRequest,
+    FetchOrder, FetchReport, JobReport, LogRecord, LogsRequest, MemberReport, MemberTask,
+    PlanRequest, ReportedState, RuntimeProblem, ServiceKind, ServiceReport, TaskAction,
+    TaskCommand, TaskReport, UnpublishedPort, VolumeDriver, VolumeReport, VolumeRequest,
 };
 pub use client::{ApiClient, UpgradedStream};
 pub use error::{AgentError, ClientError};

@@ -39,7 +39,7 @@ use crate::snapshots::{
     ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData, Moved, OpenStore, PlanEvacuation,
     PlanMoves, PutStoreFile, RecoverVolume, Recovery, RefuseData, RequestLease, RestoreSnapshots,
     RestoreVolumes, Restored, RevokeLease, SnapshotList, SnapshotReceipt, StoreCheck, StoreSession,
-    TakeSnapshot, VolumesBackedUp,
+    SuspendFailover, TakeSnapshot, VolumesBackedUp,
 };
 use crate::{
     AdmitRequest, AgentError, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo,
@@ -169,6 +169,7 @@ routes! {
     POST   "/v1/evacuations/refuse-data"      RefuseData => (), SLOW;
     GET    "/v1/evacuations/refusal"          GetDataRefusal => bool, QUICK;
     GET    "/v1/tasks"                        PollTasks => Vec<PolledMember>, SLOW;
+    POST   "/v1/leases/suspend"               SuspendFailover => (), SLOW;
     POST   "/v1/moves/plan"                   PlanMoves => MovePlan, SLOW;
     POST   "/v1/moves"                        MoveData => Moved, UNLIMITED;
     POST   "/v1/moves/drain"                  DrainMember => Vec<Result<Moved, AgentError>>, UNLIMITED;

@@ -244,6 +244,14 @@ pub struct RequestLease {
     pub action: LeaseAction,
 }
 
+/// Releases a lease before its app is removed, so that the app cannot fail over if a partition hides the removal.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SuspendFailover {
+    pub store: StoreId,
+    /// The member that acts. The owner also begins no new lease for a minute; a grantor only releases the current one.
+    pub node: NodeId,
+}
+
 /// The witness asks the standby to agree to a failover. A refusal says why for people.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RevokeLease {

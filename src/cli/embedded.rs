@@ -39,13 +39,21 @@ tokio::task_local! {
     static EMBEDDING: Embedding;
 }
 
-/// Runs the command line `words`, which begins with the binary's name. Dropping the future acts like `SIGKILL`.
-pub async fn run(words: Vec<String>, host: CommandHost) -> Output {
+/// Parses the command line `words`, which begins with the binary's name, and returns a future that runs it. Dropping
+/// the future acts like `SIGKILL`.
+///
+/// # Errors
+///
+/// Returns the message for the user if `words` is not a valid command line.
+pub fn command(
+    words: Vec<String>,
+    host: CommandHost,
+) -> Result<impl Future<Output = Output>, String> {
+    let arguments =
+        Arguments::try_parse_from(words).map_err(|error| usage_error(&error).render(false))?;
+
     let command = async {
-        let result = match Arguments::try_parse_from(words) {
-            Ok(arguments) => commands::run_embedded(arguments).await,
-            Err(error) => Err(usage_error(&error)),
-        };
+        let result = commands::run_embedded(arguments).await;
 
         let mut output = EMBEDDING.with(|embedding| embedding.output.take());
         match result {
@@ -54,13 +62,7 @@ pub async fn run(words: Vec<String>, host: CommandHost) -> Output {
         }
         output
     };
-    EMBEDDING.scope(Embedding { host, output: RefCell::default() }, command).await
-}
-
-/// Returns why `words` is not a valid command line, without running it.
-pub fn syntax_error(words: &[String]) -> Option<String> {
-    let error = Arguments::try_parse_from(words).err()?;
-    Some(usage_error(&error).render(false))
+    Ok(EMBEDDING.scope(Embedding { host, output: RefCell::default() }, command))
 }
 
 /// Returns the agent of an embedded command, and `None` in any other command.

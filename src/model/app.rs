@@ -61,6 +61,9 @@ pub struct AppRecord {
     /// By owner, the members that should grant its lease. Only for an app that fails over.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub grantors: BTreeMap<NodeId, Grantors>,
+    /// By owner, the grantors that have been replaced, but have not released its lease yet.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub outgoing_grantors: BTreeMap<NodeId, Grantors>,
     /// The members with snapshots of it that only a person may delete.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub snapshot_holders: BTreeSet<NodeId>,
@@ -234,6 +237,12 @@ impl AppRecord {
             }
         }
         Self { data, ..self }
+    }
+
+    /// Returns each owner with each pair of grantors that could start a failover from it.
+    pub fn possible_grantors(&self) -> impl Iterator<Item = (NodeId, Grantors)> {
+        let all = self.grantors.iter().chain(&self.outgoing_grantors);
+        all.map(|(owner, grantors)| (*owner, *grantors))
     }
 
     /// Whether only the data of the app is left.

@@ -98,6 +98,10 @@ pub fn generate(seed: u64) -> History {
         generator.volume_conflict();
         return generator.history;
     }
+    if generator.app == App::Queue && seed.is_multiple_of(2) {
+        generator.unshared_change();
+        return generator.history;
+    }
 
     for _ in 0..generator.rng.random_range(3..=4) {
         generator.episode();
@@ -278,6 +282,29 @@ impl Generator {
         self.command("move move move recover drain", "after-victim");
         self.push("await-commands");
         self.command("recover", "victim");
+        self.push("await-commands");
+    }
+
+    /// The owner is isolated between the checks of a command and its write. The others fail over without knowing
+    /// of that write, and the owner's operator then tries to evict the standby.
+    fn unshared_change(&mut self) {
+        self.push("wait 20s");
+        self.push("let owner = host-of-queue");
+        self.push("let successor = standby-of-queue");
+
+        let command = self.choose(&[
+            "remove queue",
+            "drain successor",
+            "evict successor",
+            "evict after-owner",
+            "move queue after-owner",
+        ]);
+        self.push(format!("on owner {command}"));
+        self.wait(1200);
+
+        self.push("partition owner for 2m");
+        self.push("wait 45s");
+        self.push("on owner evict successor");
         self.push("await-commands");
     }
 

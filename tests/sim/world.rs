@@ -356,9 +356,6 @@ impl World {
         }
 
         self.timeline.record(Some(index), format!("$ {line}"));
-        if let Some(error) = embedded::syntax_error(&words) {
-            reject(error);
-        }
 
         let input = if let Operation::SetSecret { value } = &operation { value } else { "text" };
         let host = CommandHost {
@@ -366,7 +363,8 @@ impl World {
             infrastructure: machine.clone(),
             input: input.to_owned(),
         };
-        let process = Some(Process::spawn(machine, embedded::run(words, host)));
+        let command = embedded::command(words, host).unwrap_or_else(|error| reject(error));
+        let process = Some(Process::spawn(machine, command));
         self.commands.push(Command {
             machine: index,
             operation,

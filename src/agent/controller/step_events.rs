@@ -13,16 +13,45 @@ const FAILURE_INTERVAL: Duration = Duration::from_secs(15 * 60);
 const FAILING_MIN: u32 = 3;
 const FAILING_KEPT: Duration = Duration::from_secs(10 * 60);
 
-const CREATE: &str = "create";
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum StepKind {
+    Create,
+    /// Sets up a machine that has been created.
+    Enter,
+    CheckDisk,
+    Evict,
+    Destroy,
+    /// Destroys what a failed creation has left.
+    CleanUp,
+}
 
-/// As in "could not create", and as in "created". None: its success is not worth an event.
-type Verbs = (&'static str, Option<&'static str>);
+impl StepKind {
+    /// Returns the verb that follows "could not".
+    fn verb(self) -> &'static str {
+        match self {
+            Self::Create | Self::Enter => "create",
+            Self::CheckDisk => "remove",
+            Self::Evict => "evict",
+            Self::Destroy | Self::CleanUp => "destroy",
+        }
+    }
+
+    /// Returns `None` if the success of the step is not worth an event.
+    fn past_tense(self) -> Option<&'static str> {
+        match self {
+            Self::Enter => Some("created"),
+            Self::Evict => Some("evicted"),
+            Self::Destroy => Some("destroyed"),
+            Self::Create | Self::CheckDisk | Self::CleanUp => None,
+        }
+    }
+}
 
 #[derive(Debug)]
 struct StepSummary {
     machine: String,
     compute_type: String,
-    verbs: Verbs,
+    kind: StepKind,
     /// What follows the machine's name.
     details: String,
     /// The recorded machine that the step removes.
@@ -47,7 +76,7 @@ pub(super) struct StepEvents {
     /// When a failure was last written, by verb and compute type: each attempt may have another name.
     failures: BTreeMap<(&'static str, String), Moment>,
     /// The consecutive failures of each kind of step, for each compute type.
-    streaks: BTreeMap<(Verbs, String), Streak>,
+    streaks: BTreeMap<(StepKind, String), Streak>,
 }
 
 impl StepEvents {
@@ -63,17 +92,19 @@ impl StepEvents {
         outcome: &StepOutcome,
         was_needless: bool,
     ) -> Option<StepEvent> {
-        let StepSummary { machine, compute_type, verbs: (verb, done), details, removes } =
+        let StepSummary { machine, compute_type, kind, details, removes } =
             self.running.remove(&id)?;
         self.streaks.retain(|_, streak| now.since(streak.at) < FAILING_KEPT);
-        let step = ((verb, done), compute_type.clone());
+        let step = (kind, compute_type.clone());
         let count = self.streaks.remove(&step).map_or(1, |streak| streak.count.saturating_add(1));
         let StepOutcome::Failed(why) = outcome else {
-            let text = format!("{} {machine}{details}", done.filter(|_| !was_needless)?);
+            let text =
+                format!("{} {machine}{details}", kind.past_tense().filter(|_| !was_needless)?);
             return Some((machine, text, None));
         };
         self.streaks.insert(step, Streak { count, at: now, reason: why.clone(), removes });
         self.failures.retain(|_, written| now.since(*written) < FAILURE_INTERVAL);
+        let verb = kind.verb();
         let key = (verb, compute_type);
         if self.failures.contains_key(&key) {
             return None;
@@ -94,61 +125,63 @@ impl StepEvents {
             })
         };
 
-        self.streaks.retain(|((verb, _), _), streak| {
-            if *verb == CREATE { lacks_machine } else { streak.removes.is_none_or(must_go) }
+        self.streaks.retain(|(kind, _), streak| match kind {
+            StepKind::Create | StepKind::Enter => lacks_machine,
+            _ => streak.removes.is_none_or(must_go),
         });
     }
 
     /// Describes a step that keeps failing.
     pub(super) fn failing(&self, now: Moment) -> Option<String> {
-        let (((verb, _), compute_type), streak) = self.streaks.iter().find(|(_, streak)| {
+        let ((kind, compute_type), streak) = self.streaks.iter().find(|(_, streak)| {
             streak.count >= FAILING_MIN && now.since(streak.at) < FAILING_KEPT
         })?;
         Some(format!(
-            "every attempt to {verb} a machine of {compute_type} fails: {}",
+            "every attempt to {} a machine of {compute_type} fails: {}",
+            kind.verb(),
             streak.reason
         ))
     }
 }
 
 fn summarise(step: &FleetStep, view: &FleetView) -> Option<StepSummary> {
-    let of = |record: &MachineRecord, verbs, removes| {
+    let of = |record: &MachineRecord, kind, removes| {
         let (compute_type, lifecycle) = (record.compute_type.clone(), &record.lifecycle);
         let rule = lifecycle.rule.as_ref().map(|rule| format!(", rule {rule}")).unwrap_or_default();
         let reason = lifecycle.ending().map(|it| format!(": {}", it.reason)).unwrap_or_default();
         let details = format!(" ({compute_type}{rule}){reason}");
-        StepSummary { machine: record.name.to_string(), compute_type, verbs, details, removes }
+        StepSummary { machine: record.name.to_string(), compute_type, kind, details, removes }
     };
-    let unrecorded = |machine: String, compute_type: &str, verbs| StepSummary {
+    let unrecorded = |machine: String, compute_type: &str, kind| StepSummary {
         machine,
         compute_type: compute_type.to_owned(),
-        verbs,
+        kind,
         details: format!(" ({compute_type})"),
         removes: None,
     };
     Some(match step {
-        FleetStep::Create { record, .. } => of(record, (CREATE, None), None),
-        FleetStep::Enter { record, .. } => of(record, (CREATE, Some("created")), None),
+        FleetStep::Create { record, .. } => of(record, StepKind::Create, None),
+        FleetStep::Enter { record, .. } => of(record, StepKind::Enter, None),
         FleetStep::CheckDisk { record, request_id, .. } => {
-            of(record, ("remove", None), Some(*request_id))
+            of(record, StepKind::CheckDisk, Some(*request_id))
         }
         FleetStep::Evict { node, .. } => {
-            let (member, verbs) = (view.members.get(node)?, ("evict", Some("evicted")));
+            let member = view.members.get(node)?;
             match view.machines.iter().find(|(_, record)| record.node == Some(*node)) {
-                Some((request_id, record)) => of(record, verbs, Some(*request_id)),
-                None => unrecorded(member.name.to_string(), &member.compute_type, verbs),
+                Some((request_id, record)) => of(record, StepKind::Evict, Some(*request_id)),
+                None => unrecorded(member.name.to_string(), &member.compute_type, StepKind::Evict),
             }
         }
         FleetStep::Destroy { request_id, compute_type } => {
             let Some(record) = view.machines.get(request_id) else {
                 let name = view.tombstones.get(request_id).map(|it| it.name.to_string());
                 let name = name.unwrap_or_else(|| request_id.to_string());
-                return Some(unrecorded(name, compute_type, ("destroy", Some("destroyed"))));
+                return Some(unrecorded(name, compute_type, StepKind::Destroy));
             };
-            // What a failed creation leaves is part of that failure.
             let has_existed =
                 record.node.is_some() || record.lifecycle.ending().is_some_and(|it| !it.failed);
-            of(record, ("destroy", has_existed.then_some("destroyed")), Some(*request_id))
+            let kind = if has_existed { StepKind::Destroy } else { StepKind::CleanUp };
+            of(record, kind, Some(*request_id))
         }
         _ => return None,
     })
@@ -160,10 +193,10 @@ mod tests {
 
     fn finish(events: &mut StepEvents, minute: u64, outcome: &StepOutcome) -> Option<StepEvent> {
         let (machine, compute_type) = (format!("web-{minute}"), "hetzner".to_owned());
-        let verbs = ("create", Some("created"));
+        let kind = StepKind::Enter;
         events.running.insert(
             1,
-            StepSummary { machine, compute_type, verbs, details: String::new(), removes: None },
+            StepSummary { machine, compute_type, kind, details: String::new(), removes: None },
         );
         events.finished(Moment::at(Duration::from_secs(minute * 60)), 1, outcome, false)
     }

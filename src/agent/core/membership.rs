@@ -11,8 +11,8 @@ use raptor_api::{AdmitRequest, AgentError, BootstrapInfo, MemberCount};
 use raptor_mesh::{JoinRequestId, Peer};
 use raptor_model::label::ID_PREFIX_LENGTH_MIN;
 use raptor_model::{
-    Facts, FieldChange, FieldPath, FleetLimits, Member, Moment, Name, NodeId, PROTOCOL, Role,
-    SignedFacts, Status, Timestamp,
+    AppRecord, Facts, FieldChange, FieldPath, FleetLimits, Member, Moment, Name, NodeId, PROTOCOL,
+    Role, SignedFacts, Status, Timestamp,
 };
 use raptor_planner::computers::GUESTS;
 use raptor_planner::services::evacuation::{UnreachableMember, may_run_unseen};
@@ -609,9 +609,9 @@ impl Core {
                 && self.status_of(node) != Some(Status::Alive)
         };
 
-        let mut leases = self.fleet_records().apps.values().flat_map(|app| &app.grantors);
+        let mut leases = self.fleet_records().apps.values().flat_map(AppRecord::possible_grantors);
         leases.any(|(owner, grantors)| {
-            neighbours.contains(owner)
+            neighbours.contains(&owner)
                 && grantors.all().any(|node| node == self.me())
                 && grantors.all().any(is_unreachable)
         })

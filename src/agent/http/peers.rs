@@ -13,7 +13,7 @@ use raptor_api::ring::{NextLap, OfferToken, PassToken};
 use raptor_api::snapshots::{
     CheckStore, CloseStore, ForgetSnapshot, GetDataRefusal, GetEngineId, GetStoreFile,
     ListOwnSnapshots, ListStoreFiles, MoveData, OpenStore, PlanMoves, PutStoreFile, RefuseData,
-    RequestLease, RestoreSnapshots, RevokeLease, TakeSnapshot,
+    RequestLease, RestoreSnapshots, RevokeLease, SuspendFailover, TakeSnapshot,
 };
 use raptor_api::{
     AgentError, BringImage, ExportImage, FindImages, FindLayers, PinImage, PlanRequest,
@@ -84,6 +84,7 @@ static OF_MEMBERS: RouteList = routes_of![
     ListOwnSnapshots,
     RequestLease,
     RevokeLease,
+    SuspendFailover,
     SurveyMember,
 ];
 

@@ -9,7 +9,8 @@ use axum::response::IntoResponse;
 use raptor_api::snapshots::{
     BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot,
     GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData,
-    Moved, PutStoreFile, RecoverVolume, RestoreSnapshots, RestoreVolumes, Restored, TakeSnapshot,
+    Moved, PutStoreFile, RecoverVolume, RestoreSnapshots, RestoreVolumes, Restored,
+    SuspendFailover, TakeSnapshot,
 };
 use raptor_api::volume_history::restore_changes;
 use raptor_api::{AgentError, WriteRequest};
@@ -20,7 +21,9 @@ use crate::AgentContext;
 use crate::handle::Command;
 use crate::http::files::detached;
 use crate::http::server::Routes;
-use crate::services::copies::{blocking, list_all, move_data, offsite, recover, restore, take_now};
+use crate::services::copies::{
+    blocking, list_all, move_data, offsite, recover, restore, suspend_for_removal, take_now,
+};
 
 /// The size of the pieces in which a worker receives a file, in bytes.
 const PIECE_SIZE: usize = 64 * 1024;
@@ -125,6 +128,16 @@ fn lease_routes(routes: Routes) -> Routes {
         })
         .json(|agent, request| {
             detached(async move { agent.copies().granted.revoke(&agent, request).await })
+        })
+        .json(|agent, request: SuspendFailover| async move {
+            if request.node != agent.me() {
+                return agent.call_member(request.node, &request).await;
+            }
+            if request.store.owner == agent.me() {
+                return suspend_for_removal(&agent, &request.store.app).await;
+            }
+            detached(async move { agent.copies().granted.release(&agent, &request.store).await })
+                .await
         })
 }
 

@@ -22,7 +22,7 @@ use raptor_api::problems::unknown;
 use raptor_api::request::PerformActions;
 use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{
-    AppReport, DockerProblem, DocumentChange, MemberReport, TaskAction, WriteRequest,
+    AppReport, DocumentChange, MemberReport, RuntimeProblem, TaskAction, WriteRequest,
 };
 use raptor_model::service::FailureAction;
 use raptor_model::snapshot::CopyStatus;
@@ -731,7 +731,8 @@ impl Term {
         for (node, member) in &seen.members {
             members.insert(*node, member.view(reports.get(node).map(|known| &known.report)));
         }
-        let hangs = |known: &KnownReport| known.report.docker_problem == Some(DockerProblem::Hangs);
+        let hangs =
+            |known: &KnownReport| known.report.docker_problem == Some(RuntimeProblem::Hangs);
         let awaits_engine = self.unreported(now, SLOW_REPORT_TIMEOUT).next().is_some()
             || reports.values().any(hangs);
         let mut views = BTreeMap::new();

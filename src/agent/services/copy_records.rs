@@ -50,6 +50,7 @@ pub(super) fn changed_standbys(
             .push(DocumentChange::Unset { path: app_path(app, &["standbys", &owner.to_string()]) });
     }
     let mut grantors = BTreeMap::new();
+    let mut outgoing = BTreeMap::new();
     for group in &groups {
         let current = record.standbys.get(&group.owner).cloned().unwrap_or_default();
         let mut unfit = unfit.clone();
@@ -65,37 +66,69 @@ pub(super) fn changed_standbys(
         if record.standbys.get(&group.owner) != Some(&chosen) {
             changes.push(set(app, &["standbys", &group.owner.to_string()], json!(chosen)));
         }
-        let current = record.grantors.get(&group.owner).copied();
-        let lease = reports.get(&group.owner).and_then(|known| known.report.copies.leases.get(app));
-        // An agent that has just started has not reported its lease yet.
-        let may_have_lease = lease.map_or(may_fail_over(record), |lease| lease.grantors.is_some());
-        if let Some(current) = current
-            && may_have_lease
-            && are_cut_off(current, seen)
-        {
-            // They may have failed over. Their record keeps the standby from being evicted with that data.
-            grantors.insert(group.owner, current);
-        } else if may_fail_over(record) {
+
+        if may_fail_over(record) {
+            let current = record.grantors.get(&group.owner).copied();
             let chosen = choose_grantors((group, &chosen, current), view, members, &absent);
             grantors.extend(chosen.map(|chosen| (group.owner, chosen)));
         }
+
+        // Replaced grantors may still fail over. Their record keeps the standby from being evicted with that data.
+        if let Some(held) = grantors_of_lease(app, record, group.owner, seen, reports)
+            && grantors.get(&group.owner) != Some(&held)
+        {
+            outgoing.insert(group.owner, held);
+        }
     }
-    for owner in record.grantors.keys().filter(|owner| !grantors.contains_key(owner)) {
-        changes
-            .push(DocumentChange::Unset { path: app_path(app, &["grantors", &owner.to_string()]) });
-    }
-    for (owner, new) in
-        grantors.iter().filter(|(owner, new)| record.grantors.get(owner) != Some(new))
-    {
-        changes.push(set(app, &["grantors", &owner.to_string()], json!(new)));
-    }
+
+    changes.extend(changed_grantors(app, "grantors", &record.grantors, &grantors));
+    changes.extend(changed_grantors(
+        app,
+        "outgoing_grantors",
+        &record.outgoing_grantors,
+        &outgoing,
+    ));
     changes
 }
 
-/// Whether neither the standby nor the witness is reachable. Returns false once both are evicted.
-fn are_cut_off(grantors: Grantors, seen: &Membership) -> bool {
-    let remaining: Vec<_> = grantors.all().filter_map(|node| seen.members.get(&node)).collect();
-    !remaining.is_empty() && remaining.iter().all(|member| !member.answers())
+/// Returns the grantors of the lease that `owner` holds, or may hold if it has not reported.
+fn grantors_of_lease(
+    app: &str,
+    record: &AppRecord,
+    owner: NodeId,
+    seen: &Membership,
+    reports: &KnownReports,
+) -> Option<Grantors> {
+    let Some(lease) = reports.get(&owner).and_then(|known| known.report.copies.leases.get(app))
+    else {
+        let recorded = record.outgoing_grantors.get(&owner).or(record.grantors.get(&owner));
+        return recorded.copied().filter(|_| may_fail_over(record));
+    };
+
+    // A worker must not be able to name members of its choice.
+    let reported = lease.grantors?;
+    let is_trusted = seen.members.get(&owner).is_some_and(|member| !member.role.is_worker());
+    let is_recorded = record.possible_grantors().any(|recorded| recorded == (owner, reported));
+    (is_trusted || is_recorded).then_some(reported)
+}
+
+/// Returns the changes that turn `old`, which is the value of `field`, into `new`.
+fn changed_grantors(
+    app: &str,
+    field: &str,
+    old: &BTreeMap<NodeId, Grantors>,
+    new: &BTreeMap<NodeId, Grantors>,
+) -> Vec<DocumentChange> {
+    let mut changes = Vec::new();
+    for owner in old.keys().filter(|owner| !new.contains_key(owner)) {
+        changes.push(DocumentChange::Unset { path: app_path(app, &[field, &owner.to_string()]) });
+    }
+    for (owner, grantors) in new {
+        if old.get(owner) != Some(grantors) {
+            changes.push(set(app, &[field, &owner.to_string()], json!(grantors)));
+        }
+    }
+    changes
 }
 
 fn changed_holders(

@@ -65,7 +65,7 @@ fn changed_runs(
     plan: &ServicePlan,
     coordinator: NodeId,
 ) -> Vec<DocumentChange> {
-    let mut current = runs(record);
+    let mut current = view.job_runs.clone();
     current.extend(plan.job_runs.clone());
 
     let mut changes = Vec::new();

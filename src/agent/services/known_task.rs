@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raptor_api::{
-    BlockedPort, DockerProblem, FetchReport, MemberReport, MemberTask, ReportedState, TaskReport,
+    BlockedPort, FetchReport, MemberReport, MemberTask, ReportedState, RuntimeProblem, TaskReport,
 };
 use raptor_model::exposure::MemberNetwork;
 use raptor_model::gateway::ListenerReport;
@@ -491,8 +491,8 @@ pub(super) struct OwnTasks {
     pub(super) version: u64,
     pub(super) has_docker: bool,
     pub(super) plugins: BTreeSet<Name>,
-    pub(super) docker_problem: Option<DockerProblem>,
-    pub(super) is_process_runtime_failing: bool,
+    pub(super) docker_problem: Option<RuntimeProblem>,
+    pub(super) process_problem: Option<RuntimeProblem>,
     pub(super) gateway_problem: Option<String>,
     pub(super) is_unprivileged: bool,
     pub(super) is_gateway_root: bool,
@@ -533,7 +533,7 @@ impl OwnTasks {
             has_docker: self.has_docker,
             plugins: self.plugins.clone(),
             docker_problem: self.docker_problem.clone(),
-            is_process_runtime_failing: self.is_process_runtime_failing,
+            process_problem: self.process_problem.clone(),
             gateway_problem: self.gateway_problem.clone(),
             is_unprivileged: self.is_unprivileged,
             is_gateway_root: self.is_gateway_root,

@@ -822,10 +822,7 @@ impl TaskManager {
                 plugins: self.plugins.borrow().clone(),
                 docker_problem,
                 blocked_ports: self.firewall.blocked(published.outcomes()),
-                is_process_runtime_failing: self.runtimes[&RuntimeKind::Process]
-                    .watch
-                    .problem()
-                    .is_some(),
+                process_problem: self.runtimes[&RuntimeKind::Process].watch.problem(),
                 gateway_problem: self.context.gateway.problem(),
                 is_unprivileged: !self.apps.machine.borrow().may_change_network,
                 is_gateway_root: self.context.gateway.is_root(),

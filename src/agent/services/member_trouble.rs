@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raptor_api::{AppReport, MemberReport, MemberTask, ReportedState};
+use raptor_api::{AppReport, MemberReport, MemberTask, ReportedState, RuntimeProblem};
 use raptor_model::exposure::Scope;
 use raptor_model::service::{PublishedPort, Runtime};
 use raptor_model::{AppRecord, AppSpec, Name, Problem, ProblemKind, Severity};
@@ -64,13 +64,17 @@ pub(super) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
 pub(super) fn process_runtime_problem(app: &str, member: &KnownReport) -> Option<Problem> {
     let mut tasks = member.report.tasks.iter().map(|task| &task.report);
     let has_processes = tasks.any(|task| task.id.app() == app && !task.is_container);
-    if !has_processes || !member.report.is_process_runtime_failing {
+    if !has_processes {
         return None;
     }
 
+    let cause = match member.report.process_problem.as_ref()? {
+        RuntimeProblem::Hangs => "the read does not finish",
+        RuntimeProblem::Failed(reason) => reason,
+    };
     Some(Problem::new(
         ProblemKind::Task,
-        format!("{} cannot read the state of the processes of {app}", member.name),
+        format!("{} cannot read the state of the processes of {app}: {cause}", member.name),
         "check the disk that holds raptor's home there",
     ))
 }

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::DockerProblem;
+use raptor_api::RuntimeProblem;
 use raptor_api::error::chain;
 use raptor_model::{Health, Name, TaskId, TaskStatus};
 use raptor_runtime::process::enabled_plugins;
@@ -75,12 +75,12 @@ impl RuntimeWatch {
     }
 
     /// Why the state of its tasks is not known, with the remedy. None if the runtime answers.
-    pub(super) fn problem(&self) -> Option<DockerProblem> {
+    pub(super) fn problem(&self) -> Option<RuntimeProblem> {
         if *self.hangs.borrow() {
-            return Some(DockerProblem::Hangs);
+            return Some(RuntimeProblem::Hangs);
         }
         match &*self.listing() {
-            Listing::Failed { reason, .. } => Some(DockerProblem::Failed(reason.clone())),
+            Listing::Failed { reason, .. } => Some(RuntimeProblem::Failed(reason.clone())),
             _ => None,
         }
     }

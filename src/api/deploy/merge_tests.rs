@@ -85,7 +85,8 @@ fn writes(
                 .filter(|(attempt, _)| record.revisions.contains_key(attempt.revision()));
             let (oldest, _) = kept.min_by_key(|(_, deploy)| deploy.at).unwrap();
             let attempt = attempt_name(Some(record), oldest.revision());
-            desire(APP, &attempt, &record.revisions[oldest.revision()], &deploy)
+            let json = &record.revisions[oldest.revision()];
+            desire(APP, Some(record), &attempt, json, &deploy, deploy.at)
         }
         Stop => vec![set(APP, &["stopped", "db"], json!(true))],
         Start => vec![unset(APP, &["stopped", "db"])],

@@ -33,7 +33,7 @@ use crate::cli::operations::apps::change::{
     restart, scale, start, stop,
 };
 use crate::cli::operations::apps::moves::DataMoves;
-use crate::cli::operations::apps::unreachable::{Unconfirmed, require_grantor};
+use crate::cli::operations::apps::unreachable::{Unconfirmed, suspend_failover};
 use crate::cli::operations::apps::{
     CHANGE_TIMEOUT, CURRENT_APP, ServiceSelector, Waited, check_app, wait_until,
 };
@@ -509,10 +509,6 @@ impl Changer {
         let members = client.members().await?;
         let all_apps = records_with_removed(&document);
 
-        if let Some(record) = all_apps.get(&app) {
-            require_grantor(&client, &app, record, &members).await?;
-        }
-
         let mut own = own_volumes(&document, &app, &listed, &members);
         own.extend(undeleted_volumes(&all_apps, &app, &listed, &members));
         let (deleted, volumes) = if with_volumes {
@@ -544,6 +540,8 @@ impl Changer {
                 let question = format!("remove {app} and delete its data: {}", describe(&deleted));
                 confirm(globals, &question).await?;
             }
+            suspend_failover(&client, &app).await?;
+
             let data = if deleted.is_empty() { "" } else { " with its data" };
             let event = AuditEvent::new(EventKind::Deploy, &app, &format!("removed {app}{data}"));
             journal::write_document(&client, &request, Some(event)).await?;

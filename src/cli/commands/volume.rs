@@ -461,11 +461,11 @@ async fn remove(
     let volume = find(&volumes, &name, node.as_ref())?.clone();
     let apps = records_with_removed(&client.document().await?);
     let members = client.members().await?;
+    if is_unchecked(&apps, &members, &volume) {
+        globals.note(&format!("warning: {name}{place} may have writes that exist nowhere else"));
+    }
     let remark = match classify(&apps, &members, &volume) {
         Some(UnusedData::Kept) => ", which is the current data of its app",
-        Some(UnusedData::Outdated) if is_unchecked(&apps, &members, &volume) => {
-            ", which may have writes that exist nowhere else"
-        }
         Some(UnusedData::Outdated) => ", which is from before another member took the volume over",
         None => "",
     };

@@ -13,7 +13,7 @@ use crate::document::{Document, Hlc, MEMBERS};
 const ROUTINE: [&str; 9] = [
     "volumes * kept_snapshots",
     "apps * nodes|slots|worker_slots|servers|unready|global_volumes|host_paths",
-    "apps * standbys|grantors|snapshot_holders",
+    "apps * standbys|grantors|outgoing_grantors|snapshot_holders",
     "apps * job_triggers|recorded_runs|observed_jobs|accepted|reaccepted|failed|moved|moves|restarts",
     "secrets * values * keys|recovery|exposed",
     "members * endpoints|ipv4|former_ipv4",

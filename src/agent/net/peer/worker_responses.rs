@@ -14,7 +14,9 @@ use raptor_api::request::{
     CreateVolume, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs, ListOwnVolumes,
     PerformActions, RemoveOwnVolume, SurveyMember,
 };
-use raptor_api::snapshots::{GetEngineId, RefuseData, RestoreSnapshots, Restored, TakeSnapshot};
+use raptor_api::snapshots::{
+    GetEngineId, RefuseData, RestoreSnapshots, Restored, SuspendFailover, TakeSnapshot,
+};
 use raptor_api::transport::{Body, RawRequest, RawResponse};
 use raptor_api::{
     AgentError, ClientError, FindImages, JsonLines, LogRecord, LogsRequest, MemberReport, MeshView,
@@ -49,7 +51,7 @@ impl ResponseFilter {
     ///
     /// # Errors
     ///
-    /// Fails if workers do not get such requests. This includes every request about stores and leases.
+    /// Fails if workers do not get such requests. This includes every request to a standby or a grantor.
     pub(super) fn new(worker: Arc<Worker>, request: &RawRequest) -> Result<Self, AgentError> {
         let path = request.path().to_owned();
         let Some(rule) = rule_for(request) else {
@@ -157,6 +159,7 @@ fn rule_for(request: &RawRequest) -> Option<Rule> {
         // The id is only compared, and a match can only stop the removal of the worker itself.
         verbatim::<GetEngineId, Option<String>>(request),
         verbatim::<RefuseData, ()>(request),
+        verbatim::<SuspendFailover, ()>(request),
         verbatim::<PushBans, ()>(request),
         verbatim::<CreateVolume, ()>(request),
         verbatim::<RemoveOwnVolume, ()>(request),

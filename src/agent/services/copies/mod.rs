@@ -42,7 +42,7 @@ use crate::AgentContext;
 pub use copier::serve_copier;
 pub(super) use failover::lease_path;
 pub use failover::serve_fence;
-pub(crate) use failover::start_fence;
+pub(crate) use failover::{start_fence, suspend_for_removal};
 pub(crate) use gate::Gates;
 pub use guard::serve_guard;
 pub(crate) use moves::move_data;

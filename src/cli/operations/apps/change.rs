@@ -326,8 +326,7 @@ impl Rollback {
             return Err(CliError::user(format!("{app} no longer has the revision {revision}"))
                 .with_hint(format!("`raptor service history {app}` lists its revisions")));
         };
-        let mut changes = deploy::desire(&app, &attempt, json, &by);
-        changes.extend(deploy::reaccept(&app, record, &revision, by.at));
+        let mut changes = deploy::desire(&app, Some(record), &attempt, json, &by, by.at);
         changes.push(deploy::unset(&app, &["job_triggers"]));
         let request = WriteRequest { note: format!("roll {app} back to {revision}"), changes };
         Ok(Self { app, revision, attempt, request })

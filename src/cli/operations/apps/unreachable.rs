@@ -6,9 +6,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raptor_api::deploy::records;
 use raptor_api::request::{PollTasks, PolledMember};
+use raptor_api::snapshots::SuspendFailover;
 use raptor_api::{ApiClient, ReportedState, ServiceReport, TaskReport};
-use raptor_model::{AppRecord, Member, Name, Status};
+use raptor_model::snapshot::StoreId;
+use raptor_model::{Member, Name, NodeId, Status};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
@@ -53,40 +56,49 @@ async fn poll_tasks(
     }
 }
 
-/// Rejects the removal of an app whose owner is cut off from its grantors. The removal would end the owner's lease
-/// without their consent, and would erase the record that the standby may have the newest data.
+/// Keeps `app` from failing over during its removal. The removal erases the record that the standby may have the
+/// newest data, and a partition may hide the removal from the standby and the witness.
 ///
 /// # Errors
 ///
-/// Fails if the owner responds but neither its standby nor its witness does, or if the agent is unreachable.
-pub async fn require_grantor(
-    client: &ApiClient,
-    app: &str,
-    record: &AppRecord,
-    members: &[Member],
-) -> Result<(), CliError> {
-    if record.grantors.is_empty() {
+/// Fails if neither the standby nor the witness releases the lease, or if the agent is unreachable.
+pub async fn suspend_failover(client: &ApiClient, app: &str) -> Result<(), CliError> {
+    let record = records(&client.document().await?).remove(app).unwrap_or_default();
+    if record.possible_grantors().next().is_none() {
         return Ok(());
     }
 
+    let members = client.members().await?;
     let polled = client.call(&PollTasks).await?;
     let name_of = |node| Some(members.iter().find(|member| member.id == node)?.name.clone());
-    let responds =
-        |name: &Name| polled.iter().any(|member| member.name == *name && member.tasks.is_some());
+    let responds = |node: &NodeId| {
+        let name = name_of(*node);
+        polled.iter().any(|member| Some(&member.name) == name.as_ref() && member.tasks.is_some())
+    };
 
-    for (owner, grantors) in &record.grantors {
-        let names: Vec<Name> = grantors.all().filter_map(name_of).collect();
-        let is_owner_reachable = name_of(*owner).as_ref().is_some_and(responds);
-        if is_owner_reachable && !names.is_empty() && !names.iter().any(responds) {
-            let names = names.iter().map(Name::as_str).collect::<Vec<_>>().join(" and ");
-            let message = format!(
-                "cannot remove {app}: raptor cannot reach {names}, so the app may have failed over"
-            );
-            let hint = format!(
-                "`raptor service stop {app}` stops it here; to remove it, bring back or evict {names}"
-            );
-            return Err(CliError::remote(message).with_hint(hint));
+    'leases: for (owner, grantors) in record.possible_grantors() {
+        let names: BTreeSet<Name> = grantors.all().filter_map(name_of).collect();
+        if names.is_empty() {
+            continue;
         }
+
+        let names = list(&names);
+        let mut cause = format!("raptor cannot reach {names}");
+        for node in [owner, grantors.witness, grantors.standby].into_iter().filter(responds) {
+            let store = StoreId { app: app.to_owned(), owner };
+            match client.call(&SuspendFailover { store, node }).await {
+                Ok(()) => continue 'leases,
+                // The owner fails because of its grantors, so their errors say more.
+                Err(_) if node == owner => {}
+                Err(error) => cause = error.to_string(),
+            }
+        }
+
+        let message = format!("cannot remove {app}, because it may have failed over: {cause}");
+        let hint = format!(
+            "`raptor service stop {app}` stops it meanwhile; the removal needs one of {names}, unless they are evicted"
+        );
+        return Err(CliError::remote(message).with_hint(hint));
     }
     Ok(())
 }

@@ -112,7 +112,8 @@ fn is_undecided(builder: &PlanBuilder<'_>, unit: &MachineState<'_>) -> bool {
         && !view.limits.paused
 }
 
-/// Whether the removal waits for tasks. The coordinator treats a marked machine as drained, so it gets no new ones.
+/// Returns whether the removal must wait for the machine's tasks. The coordinator places no new tasks on a machine
+/// that is marked for removal.
 fn is_draining(builder: &PlanBuilder<'_>, unit: &MachineState<'_>, request_id: RequestId) -> bool {
     let view = builder.view;
     let Some(node) = unit.node else { return false };

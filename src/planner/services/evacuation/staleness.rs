@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::{AppRecords, MachineRecords, NodeId, Role};
+use raptor_model::{AppRecord, AppRecords, MachineRecords, NodeId, Role};
 
 use crate::services::forks::leftovers;
 use crate::services::volumes::app_data;
@@ -38,7 +38,7 @@ impl Contact<'_> {
         // These two members suffice for a failover, however many others are reachable. An evicted witness may not
         // know of its eviction.
         let mut found = BTreeSet::new();
-        for grantors in apps.values().flat_map(|record| record.grantors.values()) {
+        for (_, grantors) in apps.values().flat_map(AppRecord::possible_grantors) {
             if unreachable.contains(&grantors.standby)
                 && !self.reachable.contains(&grantors.witness)
             {
@@ -49,7 +49,8 @@ impl Contact<'_> {
             return found;
         }
 
-        let mut lost_owners = BTreeSet::new();
+        // A standby that may have taken over may also have passed the data on.
+        let mut lost_owners = found.clone();
         for (app, record) in apps {
             let current = app_data(app, record).into_iter().map(|(owner, _)| owner);
             lost_owners.extend(current.filter(|owner| !self.reachable.contains(owner)));

@@ -441,6 +441,7 @@ fn unreachable_standby_and_witness_may_have_failed_over() {
     departure.shop().grantors.insert(node(OWNER), grantors);
 
     assert_eq!(unknown(&departure.apps, &[OWNER, 4, 5, 6, 7], &[]), [STANDBY]);
+    assert_eq!(unknown(&departure.apps, &[OWNER], &[]), [STANDBY, THIRD]);
     assert!(unknown(&departure.apps, &[OWNER, THIRD], &[]).is_empty());
 }
 

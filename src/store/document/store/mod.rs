@@ -203,7 +203,7 @@ pub fn export(json: &Json, path: &Path) -> Result<(), FileError> {
     write_atomic(path, format!("{json}\n").as_bytes())
 }
 
-/// Returns the new file, positioned at its end.
+/// Writes `content` to `path` atomically, and opens the file for appending.
 fn write_generation(path: &Path, content: &[u8]) -> Result<File, FileError> {
     write_atomic(path, content)?;
     let mut file = open_or_create(path).map_err(FileError::new("open", path))?;

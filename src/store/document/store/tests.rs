@@ -49,6 +49,21 @@ fn acknowledged_writes_are_kept_when_the_store_is_reopened() {
 }
 
 #[test]
+fn old_file_takes_no_writes_once_a_failed_rewrite_has_left_a_newer_one() {
+    let (folder, mut store, document) = store_of(1);
+
+    // A directory makes the rewrite fail while the path of the next generation exists.
+    let next = path_of(folder.path(), 2);
+    fs::create_dir(&next).unwrap();
+    assert!(store.rewrite(&document.snapshot()).is_err());
+    assert!(matches!(store.append(&[batches(&key(1))]), Err(DocumentStoreError::Broken { .. })));
+
+    fs::remove_dir(&next).unwrap();
+    store.rewrite(&document.snapshot()).unwrap();
+    assert!(!store.is_broken);
+}
+
+#[test]
 fn a_file_cut_at_any_byte_keeps_all_records_before_and_goes_on() {
     let (folder, store, document) = store_of(4);
     drop(store);

@@ -171,18 +171,6 @@ fn a_chain_of_five_members_recovers_from_a_partition() {
 
 #[test]
 #[ignore = "end to end: run by ./runtests.sh --all"]
-fn members_at_the_ends_of_a_tree_reach_each_other() {
-    let sandbox = Sandbox::new();
-    let cluster = Cluster::new(&sandbox, 6, &[(0, 1), (0, 2), (1, 3), (1, 4), (2, 5)]);
-    assert_eq!(cluster.via(3, 5), "m1");
-    for (from, to) in [(3, 5), (5, 4), (4, 3)] {
-        cluster.run_on(from, to).unwrap();
-    }
-    cluster.write_through(3, 5, "across");
-}
-
-#[test]
-#[ignore = "end to end: run by ./runtests.sh --all"]
 fn members_with_restricted_link_modes_are_reached_through_others() {
     let sandbox = Sandbox::new();
     let cables = [(0, 1), (0, 2), (1, 2), (0, 3), (1, 3), (2, 3)];

@@ -9,7 +9,7 @@ use futures_util::FutureExt as _;
 use raptor_api::AgentError;
 use raptor_api::snapshots::{RecoverVolume, RequestLease, RevokeLease};
 use raptor_machines::config::Home;
-use raptor_model::lease::{Lease, LeaseState};
+use raptor_model::lease::{Lease, LeaseAction, LeaseState};
 use raptor_model::snapshot::StoreId;
 use raptor_model::time::{backoff, millis};
 use raptor_model::{AppRecord, EventKind, NodeId, Status, Timestamp};
@@ -187,6 +187,31 @@ impl GrantedLeases {
             return Ok(());
         }
         refuse("its standby has renewed the lease lately, or has another")
+    }
+
+    /// Releases the lease without a request from its owner, so that this member agrees to no failover.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this member has already agreed to a failover, or cannot store the release.
+    pub(crate) async fn release(
+        &self,
+        agent: &AgentContext,
+        id: &StoreId,
+    ) -> Result<(), AgentError> {
+        let current = records(agent).get(&id.app).map(|record| tenure(record, id.owner));
+        let mut has_agreed = false;
+        self.change(id, |record, _| {
+            has_agreed =
+                record.state == LeaseState::Revoked && current == Some(record.lease.terms.tenure);
+            GrantorRecord::after(Some(record), record.lease, LeaseAction::Release)
+        })
+        .await?;
+
+        if has_agreed {
+            return Err(AgentError::Conflict("a failover has begun".to_owned()));
+        }
+        Ok(())
     }
 
     async fn forget(&self, id: &StoreId) {

@@ -44,13 +44,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The services of a move are down meanwhile.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long `service rm` has to store the removal. If the command is killed, failover resumes afterwards.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The file of [`lease_file`]. `services` is that folder of the home. The fence knows containers by its name,
 /// so no other member of this computer has the same.
 pub(in crate::services) fn lease_path(services: &Path, me: NodeId, app: &str) -> PathBuf {
     services.join("memory").join(format!("lease.{me}.{app}"))
 }
 
-/// By app, what its [`Keeper`] shares with a move.
+/// By app, what its [`Keeper`] shares with a move or a removal.
 #[derive(Default)]
 pub(in crate::services::copies) struct Holders(Mutex<BTreeMap<String, Arc<SharedHolder>>>);
 
@@ -58,7 +61,16 @@ struct SharedHolder {
     holder: tokio::sync::Mutex<LeaseHolder>,
     /// While it has clones, the lease is released and no other begins.
     suspensions: Arc<()>,
+    /// No lease begins before this time, because a command is about to remove the app.
+    removal_deadline: Mutex<Option<Instant>>,
     changed: Notify,
+}
+
+impl SharedHolder {
+    fn is_suspended(&self) -> bool {
+        Arc::strong_count(&self.suspensions) > 1
+            || lock(&self.removal_deadline).is_some_and(|deadline| Instant::now() < deadline)
+    }
 }
 
 fn record_path(agent: &AgentContext, app: &str) -> PathBuf {
@@ -83,6 +95,7 @@ fn shared_holder(agent: &AgentContext, app: &str) -> Arc<SharedHolder> {
         Arc::new(SharedHolder {
             holder: holder.into(),
             suspensions: Arc::default(),
+            removal_deadline: Mutex::default(),
             changed: Notify::new(),
         })
     };
@@ -108,6 +121,22 @@ pub(in crate::services::copies) async fn suspend(
     let released = retry_until(RELEASE_TIMEOUT, POLL_INTERVAL, is_released).await;
     released.ok_or_else(|| AgentError::Unavailable(why.to_owned()))?;
     Ok(suspension)
+}
+
+/// Like [`suspend`], but lasts until the app is removed, or for [`REMOVAL_TIMEOUT`].
+///
+/// # Errors
+///
+/// Fails if no grantor releases the lease.
+pub(crate) async fn suspend_for_removal(agent: &AgentContext, app: &str) -> Result<(), AgentError> {
+    // The name becomes part of a path.
+    if !records(agent).contains_key(app) {
+        return Ok(());
+    }
+
+    let _suspension = suspend(agent, app).await?;
+    *lock(&shared_holder(agent, app).removal_deadline) = Some(Instant::now() + REMOVAL_TIMEOUT);
+    Ok(())
 }
 
 /// Keeps a [`Keeper`] for each app that fails over, or has done so.
@@ -218,18 +247,23 @@ impl Keeper {
         let apps = apps.map_or_else(|_| records(&self.agent), Arc::new);
         self.stored.get_or_insert(holder.record());
         let is_removed = |node| seen.members.contains_key(&me) && !seen.members.contains_key(&node);
+        // The grantors may not know of a removal, so the fence stays armed until the tasks have stopped.
+        let is_stopping = record.is_removed() && self.is_needed(record);
         let is_over = |terms: LeaseTerms| {
-            terms.tenure != tenure(record, me) || terms.grantors.all().all(is_removed)
+            (terms.tenure != tenure(record, me) && !is_stopping)
+                || terms.grantors.all().all(is_removed)
         };
         if holder.record().terms.is_some_and(is_over) {
             holder.abandon();
         }
-        let is_suspended = Arc::strong_count(&self.shared.suspensions) > 1;
+        if record.is_removed() {
+            *lock(&self.shared.removal_deadline) = None;
+        }
         // Release the lease of an evicted grantor at once, without waiting for a coordinator.
         let wanted = lease_terms((&self.app, record), me)
             .filter(|terms| !terms.grantors.all().any(is_removed));
         let obstacle = if wanted.is_some() { self.obstacle(&apps) } else { None };
-        let wanted = wanted.filter(|_| !is_suspended && obstacle.is_none());
+        let wanted = wanted.filter(|_| !self.shared.is_suspended() && obstacle.is_none());
         let is_due = self.next_request_at <= Instant::now();
         // No more often, so that a grantor that revokes each new lease causes no flood.
         let next = wanted.filter(|terms| is_due && can_begin(terms, &seen));

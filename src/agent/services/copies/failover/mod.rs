@@ -12,6 +12,7 @@ pub use fence::serve_fence;
 pub(crate) use fence::start_fence;
 pub(crate) use grantor::GrantedLeases;
 pub(in crate::services) use holder::lease_path;
+pub(crate) use holder::suspend_for_removal;
 pub(super) use holder::{Holders, suspend};
 
 /// Runs as long as the agent.
