@@ -114,7 +114,19 @@ pub fn desire(
         unset(app, &["failed", attempt]),
         set(app, &["desired"], json!(attempt)),
     ];
-    changes.extend(record.and_then(|record| reaccept(app, record, attempt.revision(), now)));
+    let Some(record) = record else { return changes };
+    changes.extend(reaccept(app, record, attempt.revision(), now));
+
+    // The replaced attempt can no longer bring back the numbers of replicas that it has discarded.
+    if let Some(replaced) = record.deploys.get(&record.desired) {
+        for (service, count) in record.scale_of_last_good() {
+            if replaced.discarded_scale.contains_key(&service)
+                && !deploy.discarded_scale.contains_key(&service)
+            {
+                changes.push(set(app, &["scale", &service], json!(count)));
+            }
+        }
+    }
     changes
 }
 
@@ -127,7 +139,11 @@ pub fn deploy_changes(
 ) -> (Attempt, Vec<DocumentChange>) {
     let (app, revision) = (spec.name.as_str(), spec.revision());
     let attempt = attempt_name(record, &revision);
-    let mut changes = desire(app, record, &attempt, &spec.to_canonical_json(), deploy, deploy.at);
+    let mut discarded_scale = record.map(AppRecord::scale_of_last_good).unwrap_or_default();
+    discarded_scale.retain(|service, _| resets_scale(spec, service));
+    let deploy = Deploy { discarded_scale, ..deploy.clone() };
+
+    let mut changes = desire(app, record, &attempt, &spec.to_canonical_json(), &deploy, deploy.at);
     if record.is_none_or(|record| record.node != Some(node)) {
         changes.push(set(app, &["node"], json!(node)));
     }
@@ -547,11 +563,7 @@ mod tests {
         let scale = [("web".to_owned(), 3)].into();
         let record = AppRecord { node: Some(node), scale, ..AppRecord::default() };
         let unset = |spec: &AppSpec| {
-            let deploy = Deploy {
-                by: String::new(),
-                at: raptor_model::Timestamp::default(),
-                replaces: None,
-            };
+            let deploy = Deploy::new(String::new(), raptor_model::Timestamp::default(), None);
             let (_, changes) = deploy_changes(Some(&record), spec, node, &deploy);
             changes.contains(&unset("shop", &["scale", "web"]))
         };

@@ -325,7 +325,7 @@ impl Mesh {
                 if now.since(join_client.pinged_at) >= settings.ping_interval {
                     join_client.pinged_at = now;
                     let (token, observed) = (self.random.next_u32(), join_session.endpoint.remote);
-                    let probe = PingPayload { token, wanted: true, observed, padded: 0 };
+                    let probe = PingPayload { token, wanted: true, observed, padded: 0, clock: 0 };
                     join_session.send(&Frame::Ping(probe), &mut outputs);
                 }
             }

@@ -43,7 +43,7 @@ pub struct Neighbour {
     pub explored: bool,
     /// Highest timestamp of a handshake that it began. Older ones are refused as copies.
     pub timestamp: Option<u64>,
-    /// Its clock at the last handshake, in milliseconds since 1970, and when that was.
+    /// The neighbour's clock in its latest ping or response, in milliseconds since 1970, and when that arrived.
     pub clock: Option<(u64, Moment)>,
     /// The source address and time of an initiation that may be a copy. This machine answers with an
     /// initiation of its own.

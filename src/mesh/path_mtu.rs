@@ -293,7 +293,9 @@ impl Mesh {
             let Some(link) = self.links.get_mut(&peer) else { return };
             let Some(live) = &mut link.live else { return };
             live.padded = live.padded.wrapping_add(1);
-            let frame = Frame::Ping(PingPayload { token, wanted, observed, padded: live.padded });
+            let clock = self.clock.shows(now);
+            let frame =
+                Frame::Ping(PingPayload { token, wanted, observed, padded: live.padded, clock });
             let sealed = link.seal_padded(&frame, length);
             let Some((destination, datagram)) = sealed else { return };
             let destination = Endpoint { offload: is_pair, ..destination };

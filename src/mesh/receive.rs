@@ -127,7 +127,6 @@ impl Mesh {
             return self.call_back(now, peer, source.remote, hello.timestamp);
         }
         link.timestamp = Some(hello.timestamp);
-        link.clock = Some((hello.timestamp, now));
         if !self.admits_link(now, peer) {
             return;
         }
@@ -319,6 +318,9 @@ impl Mesh {
         live.quality.counted(opened.advance, u64::from(!is_padded));
         if let Some(Frame::Ping(probe) | Frame::Pong(probe)) = &frame {
             live.record_padded(probe.padded);
+            if probe.clock != 0 {
+                link.clock = Some((probe.clock, now));
+            }
         }
         let current =
             link.sessions.current.as_ref().is_some_and(|session| session.local_index == index);
@@ -345,7 +347,9 @@ impl Mesh {
                     return;
                 };
                 let token = probe.token;
-                self.transmit(peer, &Frame::Pong(PingPayload { token, wanted, observed, padded }));
+                let clock = self.clock.shows(now);
+                let pong = PingPayload { token, wanted, observed, padded, clock };
+                self.transmit(peer, &Frame::Pong(pong));
                 self.receive_probe(now, peer, probe);
             }
             Frame::Pong(probe) if self.mtu_answered(now, peer, probe.token) => {

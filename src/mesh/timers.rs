@@ -182,7 +182,8 @@ impl Mesh {
         live.quality.pinged(token, now);
         let observed = live.endpoint.remote;
         let (local, padded) = (live.endpoint.local.take_if(|_| is_free), live.padded);
-        self.transmit(peer, &Frame::Ping(PingPayload { token, wanted, observed, padded }));
+        let clock = self.clock.shows(now);
+        self.transmit(peer, &Frame::Ping(PingPayload { token, wanted, observed, padded, clock }));
         let live = self.links.active_mut(peer);
         if let (Some(live), true) = (live, is_free) {
             live.endpoint.local = local;

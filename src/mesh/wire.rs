@@ -202,6 +202,8 @@ pub struct PingPayload {
     /// Padded pings that the sender has sent over the link. If one is lost it was too long, so it does not
     /// count as loss.
     pub padded: u32,
+    /// The sender's clock, in milliseconds since 1970. It is 0 during a join.
+    pub clock: u64,
 }
 
 /// A payload that is forwarded.
@@ -303,6 +305,7 @@ fn write_probe(bytes: &mut Vec<u8>, kind: u8, probe: &PingPayload) {
     bytes.push(u8::from(probe.wanted));
     write_endpoint(bytes, probe.observed);
     bytes.extend_from_slice(&probe.padded.to_be_bytes());
+    bytes.extend_from_slice(&probe.clock.to_be_bytes());
 }
 
 /// Appends address (IPv4 as mapped IPv6) and port.
@@ -370,7 +373,9 @@ impl<'a> Reader<'a> {
 
     fn probe(&mut self) -> Option<PingPayload> {
         let (token, wanted, observed) = (self.u32()?, self.u8()? & 1 == 1, self.endpoint()?);
-        Some(PingPayload { token, wanted, observed, padded: self.u32().unwrap_or(0) })
+        let padded = self.u32().unwrap_or(0);
+        let clock = self.u64().unwrap_or(0);
+        Some(PingPayload { token, wanted, observed, padded, clock })
     }
 }
 

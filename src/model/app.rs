@@ -145,7 +145,22 @@ impl AppRecord {
 
         record.derive_good_revisions();
         record.derive_job_runs();
+
+        // This is derived, because a write of the coordinator could replace a newer command (decision 62).
+        if record.failed.contains_key(&record.desired) {
+            record.scale = record.scale_of_last_good();
+        }
         record
+    }
+
+    /// Returns [`Self::scale`], with the entries that a deploy has discarded if that deploy has not succeeded.
+    pub fn scale_of_last_good(&self) -> BTreeMap<String, u32> {
+        let is_update = self.last_good.as_ref().is_some_and(|good| good != self.desired.revision());
+        let update = self.deploys.get(&self.desired).filter(|_| is_update);
+
+        let mut scale = update.map(|deploy| deploy.discarded_scale.clone()).unwrap_or_default();
+        scale.extend(self.scale.clone());
+        scale
     }
 
     fn derive_good_revisions(&mut self) {
@@ -303,6 +318,15 @@ pub struct Deploy {
     /// The revision that ran then. The times do not tell: a rollback overwrites that of its attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<Revision>,
+    /// The entries of [`AppRecord::scale`] that the deploy has discarded. They apply again if it is rolled back.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub discarded_scale: BTreeMap<String, u32>,
+}
+
+impl Deploy {
+    pub fn new(by: String, at: Timestamp, replaces: Option<Revision>) -> Self {
+        Self { by, at, replaces, discarded_scale: BTreeMap::new() }
+    }
 }
 
 /// An entry of [`AppRecord::accepted`].

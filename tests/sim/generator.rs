@@ -127,6 +127,8 @@ impl Generator {
             let size = self.rng.random_range(3..=4);
             self.push(format!("on m1 resize {size}"));
             self.push(format!("await members {size}"));
+            // A new member can survive the others only once it has the document.
+            self.push("wait 1s");
         } else if self.rng.random_ratio(1, 5) {
             let pair = self.choose(&["m1 m2", "m2 m3", "m2 m3"]);
             let (left, right) = pair.split_once(' ').unwrap();

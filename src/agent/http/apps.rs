@@ -562,7 +562,7 @@ mod tests {
         let is_unattended = |age: Duration, planned: &str| {
             // The command began long ago, as after a slow upload.
             let at = raptor_model::Timestamp::default();
-            let deploy = raptor_model::Deploy { by: String::new(), at, replaces: None };
+            let deploy = raptor_model::Deploy::new(String::new(), at, None);
             let deploys = [("a".into(), deploy.clone()), ("b".into(), deploy)].into();
             let record = AppRecord { desired: "b".into(), deploys, ..AppRecord::default() };
             let report = AppReport { attempt: planned.into(), ..AppReport::default() };

@@ -167,6 +167,7 @@ impl KnownApp {
             is_member_missing,
             is_quiet: false,
             awaits_engine: false,
+            outdated_reports: BTreeSet::new(),
             takeover: self.record.pending_takeover().map(|takeover| takeover.node),
             stopped: self.record.stopped.iter().filter(|it| *it.1).map(|it| it.0.clone()).collect(),
             job_triggers: jobs::triggers(&self.record, wall_clock()),

@@ -738,12 +738,28 @@ impl Term {
         let mut views = BTreeMap::new();
         for (name, app) in &self.known {
             let mut view = app.view(name, reports, is_member_missing(app, seen));
+            view.outdated_reports = self.outdated_reports(now, seen);
             view.ignore_suspects(&members);
             view.ignore_earlier_start_errors(arrivals.age(name, &view.desired));
             let is_quiet = self.is_quiet(now, name, seen);
             views.insert(name.clone(), AppView { awaits_engine, is_quiet, ..view });
         }
         (views, members)
+    }
+
+    /// See [`AppView::outdated_reports`]. The stamp of a worker does not count, because a worker could lie.
+    fn outdated_reports(&self, now: Moment, seen: &Membership) -> BTreeSet<NodeId> {
+        let mut outdated: BTreeSet<NodeId> =
+            self.unreported(now, SLOW_REPORT_TIMEOUT).copied().collect();
+        for (node, member) in &self.members {
+            if let Some((report, _)) = &member.report
+                && report.stamp != self.stamps.current()
+                && seen.members.get(node).is_some_and(|member| !member.role.is_worker())
+            {
+                outdated.insert(*node);
+            }
+        }
+        outdated
     }
 
     fn is_quiet(&self, now: Moment, app: &str, seen: &Membership) -> bool {
@@ -1102,7 +1118,8 @@ fn nodes(view: &AppView) -> BTreeMap<String, BTreeSet<NodeId>> {
 /// True if the app may miss something that is away: a member was lost a moment ago, or one with its data is.
 fn is_member_missing(app: &KnownApp, seen: &Membership) -> bool {
     seen.members.iter().any(|(node, member)| {
-        member.status == Status::Failed
+        // An agent that has just started sees the others as booting until it hears of them.
+        matches!(member.status, Status::Failed | Status::Booting)
             && (member.status_for < LOSS_GRACE
                 || app.record.volumes.values().any(|owner| owner == node))
     })

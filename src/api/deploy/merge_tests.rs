@@ -55,7 +55,7 @@ fn writes(
     me: NodeId,
     now: Timestamp,
 ) -> Vec<Vec<DocumentChange>> {
-    let deploy = Deploy { by: "test".to_owned(), at: now, replaces: record.last_good.clone() };
+    let deploy = Deploy::new("test".to_owned(), now, record.last_good.clone());
     let history = HistoryWriter { app: APP, record };
     let parent = history.current_id(VOLUME);
     let content = now.to_string();

@@ -14,7 +14,7 @@ use raptor_api::{
     ApiClient, AppState, AppStatus, CertificateStatus, DocumentChange, ServiceReport, TaskReport,
     VolumeReport, WriteRequest,
 };
-use raptor_model::{EventKind, FieldPath, Name, Revision, SecretRecord, Timestamp};
+use raptor_model::{AppRecords, EventKind, FieldPath, Name, Revision, SecretRecord, Timestamp};
 use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
 use raptor_store::document::{CERTIFICATES, DRAINED, SECRETS};
 use raptor_sys::clock::wall_clock;
@@ -541,6 +541,7 @@ impl Changer {
                 confirm(globals, &question).await?;
             }
             suspend_failover(&client, &app).await?;
+            check_owners_unchanged(&client, &app, &all_apps).await?;
 
             let data = if deleted.is_empty() { "" } else { " with its data" };
             let event = AuditEvent::new(EventKind::Deploy, &app, &format!("removed {app}{data}"));
@@ -581,6 +582,25 @@ impl Changer {
             Ok(AppRemoved { removed: app, volumes, copied, unconfirmed }.into())
         }))
     }
+}
+
+/// Fails if data of `app` has moved since its removal was planned, because the plan names the former owner.
+async fn check_owners_unchanged(
+    client: &ApiClient,
+    app: &str,
+    planned: &AppRecords,
+) -> Result<(), CliError> {
+    let Some(planned) = planned.get(app) else { return Ok(()) };
+    let current = records_with_removed(&client.document().await?).remove(app).unwrap_or_default();
+
+    for (key, owner) in &current.volumes {
+        if planned.volumes.get(key).is_some_and(|former| former != owner) {
+            let message =
+                format!("{app} was not removed, because {key} has just moved to another member");
+            return Err(CliError::remote(message).with_hint("run the command again"));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if `service rm` has nothing to do for `app`.

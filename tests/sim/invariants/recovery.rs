@@ -20,6 +20,9 @@ use crate::world::{Command, World};
 const CONVERGENCE_TIME: Duration = Duration::from_secs(90);
 /// A rule waits for ten minutes for a member that has announced a reboot, or for the machine of a killed `spawn`.
 const FLEET_CONVERGENCE_TIME: Duration = Duration::from_mins(15);
+/// The coordinator replaces a standby that has been unreachable for this long.
+const STANDBY_REPLACEMENT_TIME: Duration = Duration::from_mins(10);
+const NOT_COPIED: &str = "is not copied";
 /// The cluster has converged if all is well and nobody writes for this long.
 const QUIET_TIME: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -33,6 +36,14 @@ pub fn check_recovery(world: &mut World) -> Verdict {
     world.allows_misses = true;
     world.wait(POLL_INTERVAL)?;
     world.await_commands()?;
+
+    if have_evicted_each_other(world) {
+        // A third member may still tell one of them.
+        world.wait(CONVERGENCE_TIME)?;
+        if have_evicted_each_other(world) {
+            return Ok(());
+        }
+    }
 
     let mut problems = Vec::new();
     let mut has_applied_remedy = false;
@@ -74,10 +85,29 @@ pub fn check_recovery(world: &mut World) -> Verdict {
     Invariant::RemediesWork.violated(format!("this problem stays: {}", problems[0]))
 }
 
+/// Returns whether two running members have evicted each other. They are separate clusters from then on.
+fn have_evicted_each_other(world: &World) -> bool {
+    let has_evicted = |operator: usize, victim: usize| {
+        world.commands.iter().any(|command| {
+            command.machine == operator
+                && command.has_succeeded()
+                && matches!(command.operation, Operation::Evict(target, _) if target == victim)
+        })
+    };
+
+    let members = world.survivors();
+    members.iter().any(|&left| {
+        members
+            .iter()
+            .any(|&right| left != right && has_evicted(left, right) && has_evicted(right, left))
+    })
+}
+
 /// Waits until the cluster has converged, and returns its document.
 fn converge(world: &mut World) -> Verdict<Value> {
-    let deadline =
-        world.now + if world.has_rule() { FLEET_CONVERGENCE_TIME } else { CONVERGENCE_TIME };
+    let start = world.now;
+    let mut deadline =
+        start + if world.has_rule() { FLEET_CONVERGENCE_TIME } else { CONVERGENCE_TIME };
     let mut last = Value::Null;
     let mut quiet_since = world.now;
 
@@ -100,6 +130,9 @@ fn converge(world: &mut World) -> Verdict<Value> {
             Some(_) => Some("the documents differ, or an agent is unreachable".to_owned()),
         };
         if let Some(unrest) = unrest {
+            if unrest.ends_with(NOT_COPIED) && has_dead_standby(world, &last) {
+                deadline = deadline.max(start + STANDBY_REPLACEMENT_TIME + CONVERGENCE_TIME);
+            }
             if world.now > deadline {
                 world.perform(&format!(
                     "on m{} raptor status",
@@ -113,6 +146,13 @@ fn converge(world: &mut World) -> Verdict<Value> {
         world.wait(POLL_INTERVAL)?;
     }
     Ok(last)
+}
+
+fn has_dead_standby(world: &World, document: &Value) -> bool {
+    let members: Vec<_> = world.survivors().into_iter().map(|index| world.id(index)).collect();
+    let records = records(document);
+    let mut standbys = records.values().flat_map(|record| record.standbys.values().flatten());
+    standbys.any(|standby| !members.contains(standby))
 }
 
 /// Describes how the machines differ from `document`.
@@ -168,7 +208,7 @@ fn discrepancy(world: &World, document: &Value) -> Option<String> {
                 && !world.has_patched(app)
                 && !is_copied(world, app, server.machine)
             {
-                return Some(format!("{} is not copied", app.volume()));
+                return Some(format!("{} {NOT_COPIED}", app.volume()));
             }
         }
     }

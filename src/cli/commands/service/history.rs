@@ -101,7 +101,7 @@ mod tests {
         let spec = AppSpec { services: services.into(), ..AppSpec::default() };
         record.revisions.insert(revision, spec.to_canonical_json().into());
         let (at, replaces) = (Timestamp::from_millis(millis), replaces.map(Into::into));
-        record.deploys.insert(attempt, Deploy { by: "ann@home".to_owned(), at, replaces });
+        record.deploys.insert(attempt, Deploy::new("ann@home".to_owned(), at, replaces));
     }
 
     #[test]

@@ -321,7 +321,7 @@ impl Rollback {
             exposure::refuse_taken_port(&apps, deploy::running_spec(record), spec)?;
         }
         let attempt = deploy::attempt_name(Some(record), &revision);
-        let by = Deploy { by: operator(), at: wall_clock(), replaces: record.last_good.clone() };
+        let by = Deploy::new(operator(), wall_clock(), record.last_good.clone());
         let Some(json) = record.revisions.get(&revision) else {
             return Err(CliError::user(format!("{app} no longer has the revision {revision}"))
                 .with_hint(format!("`raptor service history {app}` lists its revisions")));

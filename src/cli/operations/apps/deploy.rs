@@ -201,7 +201,7 @@ impl Deployment {
         }
         let node = home_member(record.as_ref(), &members).unwrap_or(connection.status.node);
         let replaces = surveyed.last_good.clone();
-        let by = Deploy { by: operator(), at: wall_clock(), replaces };
+        let by = Deploy::new(operator(), wall_clock(), replaces);
         let (attempt, own) = deploy::deploy_changes(record.as_ref(), &spec, node, &by);
         let selection = Selection { only, behind_profile: &reading.behind_profile };
         let jobs = due_jobs(record.as_ref(), &spec, &attempt, selection);

@@ -76,31 +76,54 @@ pub async fn suspend_failover(client: &ApiClient, app: &str) -> Result<(), CliEr
         polled.iter().any(|member| Some(&member.name) == name.as_ref() && member.tasks.is_some())
     };
 
-    'leases: for (owner, grantors) in record.possible_grantors() {
+    for (owner, grantors) in record.possible_grantors() {
         let names: BTreeSet<Name> = grantors.all().filter_map(name_of).collect();
         if names.is_empty() {
             continue;
         }
 
-        let names = list(&names);
-        let mut cause = format!("raptor cannot reach {names}");
-        for node in [owner, grantors.witness, grantors.standby].into_iter().filter(responds) {
-            let store = StoreId { app: app.to_owned(), owner };
-            match client.call(&SuspendFailover { store, node }).await {
-                Ok(()) => continue 'leases,
-                // The owner fails because of its grantors, so their errors say more.
-                Err(_) if node == owner => {}
-                Err(error) => cause = error.to_string(),
-            }
+        // The owner's word is not enough, because `volume recover` ends its lease without a release.
+        if !grantors.all().any(|node| responds(&node)) {
+            let names = list(&names);
+            let message = format!(
+                "cannot remove {app}: raptor cannot reach {names}, so the app may have failed over"
+            );
+            let hint = format!(
+                "`raptor service stop {app}` stops it here; to remove it, bring back or evict {names}"
+            );
+            return Err(CliError::remote(message).with_hint(hint));
         }
 
-        let message = format!("cannot remove {app}, because it may have failed over: {cause}");
-        let hint = format!(
-            "`raptor service stop {app}` stops it meanwhile; the removal needs one of {names}, unless they are evicted"
-        );
-        return Err(CliError::remote(message).with_hint(hint));
+        let mut nodes = vec![owner, grantors.witness, grantors.standby];
+        nodes.retain(responds);
+        release_lease(client, StoreId { app: app.to_owned(), owner }, nodes).await?;
     }
     Ok(())
+}
+
+/// Asks `nodes` in turn until one succeeds. Returns the last error otherwise.
+async fn release_lease(
+    client: &ApiClient,
+    store: StoreId,
+    nodes: Vec<NodeId>,
+) -> Result<(), CliError> {
+    let mut result = Ok(());
+    for node in nodes {
+        result = client.call(&SuspendFailover { store: store.clone(), node }).await;
+        if result.is_ok() {
+            break;
+        }
+    }
+
+    result.map_err(|error| {
+        CliError::remote(format!(
+            "cannot remove {}, because its lease was not released: {error}",
+            store.app
+        ))
+        .with_hint(
+            "try again in a minute; if the app stays down, `raptor volume recover` ends the lease",
+        )
+    })
 }
 
 /// The members that have not confirmed a change.

@@ -98,6 +98,8 @@ fn next_state(
     let (state, program) = match task {
         Some(task) => (task.state, task.program),
         None if !is_seen => return run.state,
+        // Another coordinator may have seen the job begin after this report was made.
+        None if view.outdated_reports.contains(&run.node) => return run.state,
         None if run.state == JobState::Running => return JobState::Unknown,
         None if is_withdrawn(view, service, run) => return JobState::Stopped,
         None => return run.state,
@@ -293,8 +295,9 @@ pub(super) fn failure<'a>(
     let trigger = trigger(view, name)?;
     runs_of(view, name).find_map(|(slot, run)| {
         let task = task_of(view, name, slot, run);
+        let is_lost = !answers(members, run) && !view.outdated_reports.contains(&run.node);
         let why = match run.state {
-            JobState::Pending | JobState::Running if !answers(members, run) => format!(
+            JobState::Pending | JobState::Running if is_lost => format!(
                 "the outcome of its last run is unknown: its member does not answer, and may still run it; \
                  `raptor service stop {}/{name}` gives that run up",
                 view.name

@@ -32,6 +32,8 @@ pub struct AppView {
     pub is_member_missing: bool,
     /// True if a member has not said yet whether it could run containers.
     pub awaits_engine: bool,
+    /// The reachable members whose report is on its way, or is older than the document and may lack a task.
+    pub outdated_reports: BTreeSet<NodeId>,
     /// True if neither the members nor the app's tasks have changed for a while.
     pub is_quiet: bool,
     /// The member whose Compose app it replaces, until its first revision is ready.

@@ -97,7 +97,7 @@ impl Assessment<'_> {
             );
             let command = format!("raptor volume recover {}", group.volumes.first()?.name);
             let remedy = format!(
-                "bring one back; if they are gone, `{command}` goes on with the data on {owner}"
+                "bring back the missing members; if they are gone, `{command}` goes on with the data on {owner}"
             );
             self.add(message, remedy, false);
         }
