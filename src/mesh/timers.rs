@@ -130,7 +130,7 @@ impl Mesh {
         let Some(link) = self.links.get_mut(&peer) else { return };
         let Some(live) = &mut link.live else { return };
         if live.is_dead(now, &self.settings) || link.sessions.current.is_none() {
-            self.take_down(now, peer);
+            self.take_down_dead(now, peer);
             return;
         }
         if self.is_surplus(peer) {
@@ -332,6 +332,22 @@ impl Mesh {
         self.choose(now);
         self.own_links_changed(now, self.settings.alarm_delay);
         self.schedule.set_by(Timer::Link(peer), now);
+    }
+
+    /// Like [`Self::take_down`], but keeps a session that this machine has just answered. The neighbour may have
+    /// noticed the failure first, and already uses that session. Without it, both sides would time out again.
+    fn take_down_dead(&mut self, now: Moment, peer: Ipv6Addr) {
+        let timeout = self.settings.link_timeout;
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        let answered =
+            link.sessions.next.take_if(|(session, _)| now.since(session.created_at) < timeout);
+
+        self.take_down(now, peer);
+
+        if let Some(link) = self.links.get_mut(&peer) {
+            link.sessions.next = answered;
+        }
+        self.publish_link(peer);
     }
 
     /// Updates the routes at once, and notifies the neighbours after `delay`.
