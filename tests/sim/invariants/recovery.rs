@@ -34,7 +34,11 @@ pub fn check_recovery(world: &mut World) -> Verdict {
     world.heal();
     // The cluster may destroy a machine while the operator is using it.
     world.allows_misses = true;
-    world.wait(POLL_INTERVAL)?;
+    // A stall cannot be healed early.
+    let stalls =
+        world.faults_since(world.now).filter(|injected| injected.fault == Fault::StallAgent);
+    let healed_at = stalls.map(|injected| injected.time.end).max().unwrap_or(world.now);
+    world.wait(POLL_INTERVAL.max(healed_at.saturating_sub(world.now)))?;
     world.await_commands()?;
 
     if have_evicted_each_other(world) {

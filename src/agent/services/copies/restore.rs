@@ -18,6 +18,7 @@ use raptor_model::snapshot::{BEFORE_RESTORE, DataName, LeftOut, REPLACED, Snapsh
 use raptor_model::{EventKind, TaskId};
 use raptor_planner::services::copies::superseded_contents;
 use raptor_planner::services::desired::owning_service;
+use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::volumes::{AppVolume, app_data, occupying_app};
 use raptor_snapshots::{Privileges, SourceVolume, is_exhausted};
 use raptor_sys::async_fs;
@@ -517,6 +518,22 @@ struct Saved {
     unsaved: BTreeMap<String, String>,
 }
 
+/// Returns whether `volumes` may have writes from before a recovery. `status` reports such writes only as a fork.
+fn must_become_fork(
+    own: &OwnVolumes,
+    app: &str,
+    volumes: &[VolumeRestore],
+    is_worker: bool,
+) -> bool {
+    let unchecked = own.apps.get(app).map(|record| leftovers(app, record)).unwrap_or_default();
+    let is_unchecked = |volume: &VolumeRestore| {
+        unchecked.iter().any(|old| old.name == volume.name && old.generation.owner == own.me)
+    };
+
+    // Full members reject a worker's fork if it includes any other volume.
+    volumes.iter().any(is_unchecked) && (!is_worker || volumes.iter().all(is_unchecked))
+}
+
 /// Takes a snapshot of volumes that are about to be replaced. Their size or content never makes this fail,
 /// because a broken or hacked app could then block its own restore.
 async fn save(
@@ -527,12 +544,24 @@ async fn save(
     known_contents: &BTreeSet<String>,
 ) -> Result<Saved, AgentError> {
     let app = request.app.as_str();
+    let is_restore = request.mode == RestoreMode::Replace;
+    let is_worker = agent.worker(agent.me()).is_some();
+    let is_fork = !is_restore && must_become_fork(own, app, volumes, is_worker);
+
     // `--at before-restore` must still undo the last restore after a move.
-    let prefix = if request.mode == RestoreMode::Replace { BEFORE_RESTORE } else { REPLACED };
-    let name = match agent.worker(agent.me()) {
-        // Full members accept this snapshot from a worker only under the worker's own name.
-        Some(worker) => format!("{prefix}-{}-{}", worker.member.name, wall_clock().compact()),
-        None => format!("{prefix}-{}", wall_clock().compact()),
+    let prefix = if is_restore {
+        BEFORE_RESTORE
+    } else if is_fork {
+        "fork"
+    } else {
+        REPLACED
+    };
+    // Full members accept this snapshot from a worker only under the worker's own name.
+    let name = if is_fork || is_worker {
+        let me = agent.handle().ask(Command::Status).await?.name;
+        format!("{prefix}-{me}-{}", wall_clock().compact())
+    } else {
+        format!("{prefix}-{}", wall_clock().compact())
     };
     let checked_name =
         DataName::try_from(name.clone()).map_err(|error| AgentError::Bug(error.to_string()))?;
@@ -549,7 +578,7 @@ async fn save(
     let (record, volumes): (_, Vec<_>) =
         (own.apps.get(app).cloned().unwrap_or_default(), volumes.iter().map(volume).collect());
     let plan = SnapshotPlan {
-        kind: SnapshotKind::BeforeRestore,
+        kind: if is_fork { SnapshotKind::Fork } else { SnapshotKind::BeforeRestore },
         name: &name,
         known_contents,
         ..SnapshotPlan::new(app, &record, &volumes)

@@ -455,7 +455,9 @@ impl<'a> Rollout<'a> {
         outdated.sort_by_key(|old| {
             let has_successor =
                 tasks.current.iter().any(|new| new.slot == old.slot && new.is_serving());
-            (!has_successor, Reverse(old.slot))
+            // A member that returns may bring a task of a revision that has been replaced.
+            let is_obsolete = self.is_accepted() && old.fingerprint != self.target.fingerprint;
+            (!has_successor, !is_obsolete, Reverse(old.slot))
         });
         let mut surplus = (tasks.working + serving).saturating_sub(tasks.places);
         let mut retired = Vec::new();
