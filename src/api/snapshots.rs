@@ -248,7 +248,7 @@ pub struct RequestLease {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SuspendFailover {
     pub store: StoreId,
-    /// The member that acts. The owner also begins no new lease for a minute; a grantor only releases the current one.
+    /// The member that releases the lease. If it is the owner, it also requests no new lease for a minute.
     pub node: NodeId,
 }
 

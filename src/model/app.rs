@@ -61,7 +61,7 @@ pub struct AppRecord {
     /// By owner, the members that should grant its lease. Only for an app that fails over.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub grantors: BTreeMap<NodeId, Grantors>,
-    /// By owner, the grantors that have been replaced, but have not released its lease yet.
+    /// The former grantors of each owner. They stay recorded until they have released the lease (decision 63).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub outgoing_grantors: BTreeMap<NodeId, Grantors>,
     /// The members with snapshots of it that only a person may delete.
@@ -153,12 +153,14 @@ impl AppRecord {
         record
     }
 
-    /// Returns [`Self::scale`], with the entries that a deploy has discarded if that deploy has not succeeded.
+    /// Returns the numbers of replicas that `service scale` has set for the last good revision. A deploy discards
+    /// them, but they apply again if it is rolled back.
     pub fn scale_of_last_good(&self) -> BTreeMap<String, u32> {
         let is_update = self.last_good.as_ref().is_some_and(|good| good != self.desired.revision());
-        let update = self.deploys.get(&self.desired).filter(|_| is_update);
-
-        let mut scale = update.map(|deploy| deploy.discarded_scale.clone()).unwrap_or_default();
+        let mut scale = match self.deploys.get(&self.desired) {
+            Some(deploy) if is_update => deploy.discarded_scale.clone(),
+            _ => BTreeMap::new(),
+        };
         scale.extend(self.scale.clone());
         scale
     }

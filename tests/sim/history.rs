@@ -132,6 +132,8 @@ pub enum Fault {
     SlowStreams,
     SlowDisk,
     FullDisk,
+    /// No snapshot of the volumes on this machine can be taken.
+    FailSnapshots,
     HangEngine,
     HangGateway,
     SlowGateway,
@@ -206,6 +208,7 @@ impl Step {
                     ("slow-streams", []) => Fault::SlowStreams,
                     ("slow-disk", []) => Fault::SlowDisk,
                     ("full-disk", []) => Fault::FullDisk,
+                    ("fail-snapshots", []) => Fault::FailSnapshots,
                     ("hang-engine", []) => Fault::HangEngine,
                     ("hang-gateway", []) => Fault::HangGateway,
                     ("slow-gateway", []) => Fault::SlowGateway,

@@ -98,8 +98,10 @@ impl StepEvents {
         let step = (kind, compute_type.clone());
         let count = self.streaks.remove(&step).map_or(1, |streak| streak.count.saturating_add(1));
         let StepOutcome::Failed(why) = outcome else {
-            let text =
-                format!("{} {machine}{details}", kind.past_tense().filter(|_| !was_needless)?);
+            if was_needless {
+                return None;
+            }
+            let text = format!("{} {machine}{details}", kind.past_tense()?);
             return Some((machine, text, None));
         };
         self.streaks.insert(step, Streak { count, at: now, reason: why.clone(), removes });

@@ -735,10 +735,12 @@ impl Term {
             |known: &KnownReport| known.report.docker_problem == Some(RuntimeProblem::Hangs);
         let awaits_engine = self.unreported(now, SLOW_REPORT_TIMEOUT).next().is_some()
             || reports.values().any(hangs);
+        let outdated_reports = self.outdated_reports(now, seen);
+
         let mut views = BTreeMap::new();
         for (name, app) in &self.known {
             let mut view = app.view(name, reports, is_member_missing(app, seen));
-            view.outdated_reports = self.outdated_reports(now, seen);
+            view.outdated_reports.clone_from(&outdated_reports);
             view.ignore_suspects(&members);
             view.ignore_earlier_start_errors(arrivals.age(name, &view.desired));
             let is_quiet = self.is_quiet(now, name, seen);

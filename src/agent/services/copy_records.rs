@@ -101,8 +101,10 @@ fn grantors_of_lease(
 ) -> Option<Grantors> {
     let Some(lease) = reports.get(&owner).and_then(|known| known.report.copies.leases.get(app))
     else {
-        let recorded = record.outgoing_grantors.get(&owner).or(record.grantors.get(&owner));
-        return recorded.copied().filter(|_| may_fail_over(record));
+        if !may_fail_over(record) {
+            return None;
+        }
+        return record.outgoing_grantors.get(&owner).or(record.grantors.get(&owner)).copied();
     };
 
     // A worker must not be able to name members of its choice.

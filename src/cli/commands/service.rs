@@ -540,6 +540,7 @@ impl Changer {
                 let question = format!("remove {app} and delete its data: {}", describe(&deleted));
                 confirm(globals, &question).await?;
             }
+            // Both steps read the document again, because the prompt and the release may take long.
             suspend_failover(&client, &app).await?;
             check_owners_unchanged(&client, &app, &all_apps).await?;
 

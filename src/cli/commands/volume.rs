@@ -462,7 +462,7 @@ async fn remove(
     let apps = records_with_removed(&client.document().await?);
     let members = client.members().await?;
     if is_unchecked(&apps, &members, &volume) {
-        globals.note(&format!("warning: {name}{place} may have writes that exist nowhere else"));
+        globals.note(&format!("warning: {name}{place} may have writes that exist nowhere else; `raptor status` says how to keep them"));
     }
     let remark = match classify(&apps, &members, &volume) {
         Some(UnusedData::Kept) => ", which is the current data of its app",

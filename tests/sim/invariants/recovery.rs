@@ -22,7 +22,6 @@ const CONVERGENCE_TIME: Duration = Duration::from_secs(90);
 const FLEET_CONVERGENCE_TIME: Duration = Duration::from_mins(15);
 /// The coordinator replaces a standby that has been unreachable for this long.
 const STANDBY_REPLACEMENT_TIME: Duration = Duration::from_mins(10);
-const NOT_COPIED: &str = "is not copied";
 /// The cluster has converged if all is well and nobody writes for this long.
 const QUIET_TIME: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -45,7 +44,7 @@ pub fn check_recovery(world: &mut World) -> Verdict {
         // A third member may still tell one of them.
         world.wait(CONVERGENCE_TIME)?;
         if have_evicted_each_other(world) {
-            return Ok(());
+            return world.checker.writes.check_kept(world, &world.survivors());
         }
     }
 
@@ -107,6 +106,21 @@ fn have_evicted_each_other(world: &World) -> bool {
     })
 }
 
+/// A reason why the cluster has not converged yet.
+enum Discrepancy {
+    NotCopied(App),
+    Other(String),
+}
+
+impl Discrepancy {
+    fn describe(self) -> String {
+        match self {
+            Self::NotCopied(app) => format!("{} is not copied", app.volume()),
+            Self::Other(description) => description,
+        }
+    }
+}
+
 /// Waits until the cluster has converged, and returns its document.
 fn converge(world: &mut World) -> Verdict<Value> {
     let start = world.now;
@@ -128,13 +142,17 @@ fn converge(world: &mut World) -> Verdict<Value> {
             {
                 let has_changed = std::mem::replace(&mut last, document.clone()) != *document;
                 fleet_discrepancy(world, document)
+                    .map(Discrepancy::Other)
                     .or_else(|| discrepancy(world, document))
-                    .or(has_changed.then(|| "the document keeps changing".to_owned()))
+                    .or(has_changed
+                        .then(|| Discrepancy::Other("the document keeps changing".to_owned())))
             }
-            Some(_) => Some("the documents differ, or an agent is unreachable".to_owned()),
+            Some(_) => Some(Discrepancy::Other(
+                "the documents differ, or an agent is unreachable".to_owned(),
+            )),
         };
         if let Some(unrest) = unrest {
-            if unrest.ends_with(NOT_COPIED) && has_dead_standby(world, &last) {
+            if matches!(unrest, Discrepancy::NotCopied(_)) && has_dead_standby(world, &last) {
                 deadline = deadline.max(start + STANDBY_REPLACEMENT_TIME + CONVERGENCE_TIME);
             }
             if world.now > deadline {
@@ -143,7 +161,7 @@ fn converge(world: &mut World) -> Verdict<Value> {
                     world.survivors().first().unwrap_or(&0) + 1
                 ))?;
                 world.await_commands()?;
-                return Invariant::Convergence.violated(unrest);
+                return Invariant::Convergence.violated(unrest.describe());
             }
             quiet_since = world.now;
         }
@@ -160,11 +178,11 @@ fn has_dead_standby(world: &World, document: &Value) -> bool {
 }
 
 /// Describes how the machines differ from `document`.
-fn discrepancy(world: &World, document: &Value) -> Option<String> {
+fn discrepancy(world: &World, document: &Value) -> Option<Discrepancy> {
     let records = records(document);
     let coordinators = world.coordinators().len();
     if coordinators != 1 && !records.is_empty() {
-        return Some(format!("{coordinators} members coordinate"));
+        return Some(Discrepancy::Other(format!("{coordinators} members coordinate")));
     }
 
     let members: Vec<_> = world.survivors().into_iter().map(|index| world.id(index)).collect();
@@ -196,23 +214,26 @@ fn discrepancy(world: &World, document: &Value) -> Option<String> {
                 && world.machines[server.machine].routes_to(&server.spec.id)
         });
         if servers.len() != wish.replicas || !are_right {
-            return Some(format!(
+            return Some(Discrepancy::Other(format!(
                 "{} should have {wish:?}, but has {}",
                 app.name(),
                 describe(&servers)
-            ));
+            )));
         }
 
         for server in servers.iter().filter(|_| app.has_volume()) {
             let host = world.id(server.machine);
             if wish.owner != Some(host) {
-                return Some(format!("{} does not run on the owner of its volume", app.name()));
+                return Some(Discrepancy::Other(format!(
+                    "{} does not run on the owner of its volume",
+                    app.name()
+                )));
             }
             if undrained.iter().any(|id| **id != host)
                 && !world.has_patched(app)
                 && !is_copied(world, app, server.machine)
             {
-                return Some(format!("{} {NOT_COPIED}", app.volume()));
+                return Some(Discrepancy::NotCopied(app));
             }
         }
     }

@@ -76,6 +76,10 @@ impl Copier<'_> {
     }
 
     async fn take(&mut self, request: SnapshotRequest) -> Result<TakenSnapshot, SnapshotError> {
+        if self.machine.has(Fault::FailSnapshots) {
+            return Err(failed("the volume is unreadable"));
+        }
+
         let pauses = request.consistency == Consistency::Pause;
         if pauses {
             self.call(CopierRequest::FindWriters, Bytes::new()).await?;

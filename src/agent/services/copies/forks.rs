@@ -7,7 +7,7 @@ use std::time::Duration;
 use raptor_api::AgentError;
 use raptor_model::snapshot::{LeftOut, SnapshotKind, StoreReport};
 use raptor_model::volume_history::ForkCheck;
-use raptor_model::{AppRecord, AppRecords, EventKind, NodeId};
+use raptor_model::{AppRecord, AppRecords, EventKind, Name, NodeId};
 use raptor_planner::services::forks::{Leftover, leftovers, unpacking_remedy};
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::async_fs;
@@ -124,6 +124,11 @@ pub(super) async fn check_leftovers(
     Ok(checks.into_iter().map(|(key, stored)| (key, stored.check)).collect())
 }
 
+/// Returns the name of a fork that `member` saves now.
+pub(super) fn fork_name(member: &Name) -> String {
+    format!("fork-{member}-{}", wall_clock().compact())
+}
+
 /// Takes one snapshot of `leftovers`. The files stay, so a fork has two copies.
 async fn save_fork(
     agent: &AgentContext,
@@ -141,7 +146,7 @@ async fn save_fork(
     }
 
     let me = agent.handle().ask(Command::Status).await?.name;
-    let name = format!("fork-{me}-{}", wall_clock().compact());
+    let name = fork_name(&me);
     let plan = SnapshotPlan {
         kind: SnapshotKind::Fork,
         name: &name,

@@ -30,6 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::AgentContext;
 use crate::handle::Command;
 use crate::services::copies::copier::CopierJob;
+use crate::services::copies::forks::fork_name;
 use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::moves::drain_and_stop;
 use crate::services::copies::offsite::BackedUpStore;
@@ -184,7 +185,7 @@ async fn stage(
     if earlier.is_none() {
         remove_staged(own, &staged_list(agent, &request.app)).await;
         if request.mode == RestoreMode::Stage {
-            restored.saved_as = remove_unused(agent, own, request).await?;
+            remove_unused(agent, own, request, restored).await?;
         }
         note_staged(agent, request).await?;
     }
@@ -256,7 +257,8 @@ async fn remove_unused(
     agent: &AgentContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
-) -> Result<Option<DataName>, AgentError> {
+    restored: &mut Restored,
+) -> Result<(), AgentError> {
     let (app, mut unused) = (&request.app, Vec::new());
     for volume in &request.volumes {
         let (driver, name) = (driver(volume), &volume.name);
@@ -267,17 +269,13 @@ async fn remove_unused(
         }
     }
     let known = own.apps.get(app).map(superseded_contents).unwrap_or_default();
-    let Saved { name: saved_as, unsaved } = save(agent, own, request, &unused, &known).await?;
+    let unsaved = save(agent, own, request, &unused, &known, restored).await?;
     unused.retain(|volume| !unsaved.contains_key(&volume.name));
-    if let Some(name) = &saved_as {
-        let text = format!("kept the files that a move of {app} replaces as {name}");
-        agent.journal().record(EventKind::Volume, app, text, None);
-    }
     for volume in &unused {
         // What stays is saved again.
         own.remove_saved(driver(volume), &volume.name).await;
     }
-    Ok(saved_as)
+    Ok(())
 }
 
 async fn check(
@@ -432,14 +430,13 @@ async fn replace(
         closed.push(agent.apps().gates.close(app).await);
     }
     drain_and_stop(agent, &uses).await?;
-    let saved = save(agent, &own, request, &request.volumes, &BTreeSet::new()).await?;
-    restored.saved_as = saved.name;
+    let unsaved = save(agent, &own, request, &request.volumes, &BTreeSet::new(), restored).await?;
     for (volume, selection) in request.volumes.iter().zip(selections) {
         // A recovery leaves a volume alone that another app uses here.
         let is_shared = request.mode == RestoreMode::TakeOver && !uses_of(volume).is_empty();
         if !is_shared || volume.keys.iter().all(|key| key.starts_with('.')) {
             let mut new = staged(volume);
-            if let Some(why) = saved.unsaved.get(&volume.name) {
+            if let Some(why) = unsaved.get(&volume.name) {
                 new = restage_permanently(&own, volume).await?;
                 // A full disk must not block the restore.
                 if let Err(error) = record_kept_volume(agent, &request.app, &new).await {
@@ -518,47 +515,80 @@ struct Saved {
     unsaved: BTreeMap<String, String>,
 }
 
-/// Returns whether `volumes` may have writes from before a recovery. `status` reports such writes only as a fork.
-fn must_become_fork(
-    own: &OwnVolumes,
-    app: &str,
-    volumes: &[VolumeRestore],
-    is_worker: bool,
-) -> bool {
-    let unchecked = own.apps.get(app).map(|record| leftovers(app, record)).unwrap_or_default();
-    let is_unchecked = |volume: &VolumeRestore| {
-        unchecked.iter().any(|old| old.name == volume.name && old.generation.owner == own.me)
-    };
-
-    // Full members reject a worker's fork if it includes any other volume.
-    volumes.iter().any(is_unchecked) && (!is_worker || volumes.iter().all(is_unchecked))
-}
-
-/// Takes a snapshot of volumes that are about to be replaced. Their size or content never makes this fail,
-/// because a broken or hacked app could then block its own restore.
+/// Saves volumes that are about to be replaced, and names the snapshots in `restored`. Returns the volumes whose
+/// files must be kept because no snapshot has all of them, each with the reason.
+///
+/// Volumes that may have writes from before a recovery become a fork, because `status` reports such writes only
+/// as a fork. They get a snapshot of their own, because full members reject a worker's fork of any other volume.
 async fn save(
     agent: &AgentContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
     volumes: &[VolumeRestore],
     known_contents: &BTreeSet<String>,
+    restored: &mut Restored,
+) -> Result<BTreeMap<String, String>, AgentError> {
+    let app = &request.app;
+    let is_move = request.mode == RestoreMode::Stage;
+    let unchecked = own.apps.get(app).map(|record| leftovers(app, record)).unwrap_or_default();
+    let (forked, others): (Vec<_>, Vec<_>) = volumes.iter().cloned().partition(|volume| {
+        request.mode != RestoreMode::Replace
+            && unchecked.iter().any(|old| old.name == volume.name && old.generation.owner == own.me)
+    });
+
+    let mut unsaved = BTreeMap::new();
+    for (kind, volumes) in [(SnapshotKind::Fork, forked), (SnapshotKind::BeforeRestore, others)] {
+        if volumes.is_empty() {
+            continue;
+        }
+
+        let saved = take_snapshot(agent, own, request, kind, &volumes, known_contents).await?;
+        if let Some(name) = saved.name {
+            if is_move {
+                let text = format!("kept the files that a move of {app} replaces as {name}");
+                agent.journal().record(EventKind::Volume, app, text, None);
+            }
+            match restored.saved_as {
+                None => restored.saved_as = Some(name),
+                Some(_) => {
+                    restored.warnings.push(format!("other replaced files are kept as {name}"))
+                }
+            }
+        } else if kind == SnapshotKind::Fork
+            && let Some((volume, reason)) = saved.unsaved.first_key_value()
+        {
+            let me = agent.handle().ask(Command::Status).await?.name;
+            return Err(AgentError::Conflict(format!(
+                "the old volume {volume} on {me} may have writes that the current data lacks, and cannot be \
+                 saved as a fork: {reason}; choose another member, or copy the files that you need and run \
+                 `raptor volume rm {} --node {me}`",
+                hint_argument(volume)
+            )));
+        }
+        unsaved.extend(saved.unsaved);
+    }
+    Ok(unsaved)
+}
+
+/// Takes one snapshot for [`save`]. The size or content of the volumes never makes this fail, because a broken
+/// or hacked app could then block its own restore.
+async fn take_snapshot(
+    agent: &AgentContext,
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+    kind: SnapshotKind,
+    volumes: &[VolumeRestore],
+    known_contents: &BTreeSet<String>,
 ) -> Result<Saved, AgentError> {
     let app = request.app.as_str();
-    let is_restore = request.mode == RestoreMode::Replace;
-    let is_worker = agent.worker(agent.me()).is_some();
-    let is_fork = !is_restore && must_become_fork(own, app, volumes, is_worker);
+    let me = agent.handle().ask(Command::Status).await?.name;
 
     // `--at before-restore` must still undo the last restore after a move.
-    let prefix = if is_restore {
-        BEFORE_RESTORE
-    } else if is_fork {
-        "fork"
-    } else {
-        REPLACED
-    };
-    // Full members accept this snapshot from a worker only under the worker's own name.
-    let name = if is_fork || is_worker {
-        let me = agent.handle().ask(Command::Status).await?.name;
+    let prefix = if request.mode == RestoreMode::Replace { BEFORE_RESTORE } else { REPLACED };
+    let name = if kind == SnapshotKind::Fork {
+        fork_name(&me)
+    } else if agent.worker(agent.me()).is_some() {
+        // Full members accept this snapshot from a worker only under the worker's own name.
         format!("{prefix}-{me}-{}", wall_clock().compact())
     } else {
         format!("{prefix}-{}", wall_clock().compact())
@@ -578,7 +608,7 @@ async fn save(
     let (record, volumes): (_, Vec<_>) =
         (own.apps.get(app).cloned().unwrap_or_default(), volumes.iter().map(volume).collect());
     let plan = SnapshotPlan {
-        kind: if is_fork { SnapshotKind::Fork } else { SnapshotKind::BeforeRestore },
+        kind,
         name: &name,
         known_contents,
         ..SnapshotPlan::new(app, &record, &volumes)

@@ -121,7 +121,7 @@ async fn release_lease(
             store.app
         ))
         .with_hint(
-            "try again in a minute; if the app stays down, `raptor volume recover` ends the lease",
+            "try again in a minute; if the app stays down, `raptor status` prints the command that recovers it",
         )
     })
 }

@@ -263,7 +263,7 @@ impl Keeper {
         let wanted = lease_terms((&self.app, record), me)
             .filter(|terms| !terms.grantors.all().any(is_removed));
         let obstacle = if wanted.is_some() { self.obstacle(&apps) } else { None };
-        let wanted = wanted.filter(|_| !self.shared.is_suspended() && obstacle.is_none());
+        let wanted = if self.shared.is_suspended() || obstacle.is_some() { None } else { wanted };
         let is_due = self.next_request_at <= Instant::now();
         // No more often, so that a grantor that revokes each new lease causes no flood.
         let next = wanted.filter(|terms| is_due && can_begin(terms, &seen));
@@ -280,7 +280,7 @@ impl Keeper {
         let told =
             if self.has_deposed_tasks(record) { Ok(()) } else { self.tell_fence(expiry).await };
         // Without a fence nothing may fail over.
-        let request = holder.request(wanted.filter(|_| told.is_ok()));
+        let request = holder.request(if told.is_ok() { wanted } else { None });
         if is_due || (request.is_some() && request != self.last_request) {
             self.ask(request);
         }
