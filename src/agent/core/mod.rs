@@ -50,7 +50,7 @@ use crate::core::document::{DocumentMembers, FleetRecords, PendingWrite, UnsentU
 use crate::core::endpoints::EndpointTracker;
 use crate::core::membership::{AgentInstance, LeaveState};
 use crate::core::problems::Subsystem;
-use crate::core::suspension::SuspensionDetector;
+use crate::core::suspension::{RunningTime, SuspensionDetector};
 use crate::handle::{AgentHandle, ReplySender};
 use crate::host::{Host, Socket};
 use crate::join::JoinResponse;
@@ -116,6 +116,7 @@ pub struct Core {
     client: PeerClient,
     initial_sync: InitialSync,
     suspension: SuspensionDetector,
+    running_time: RunningTime,
     endpoint_tracker: EndpointTracker,
     started_at: Timestamp,
     facts_version: u64,
@@ -230,6 +231,7 @@ impl Core {
             client,
             initial_sync: InitialSync::default(),
             suspension: SuspensionDetector::default(),
+            running_time: RunningTime::default(),
             endpoint_tracker: EndpointTracker::default(),
             started_at,
             facts_version: 0,
@@ -336,9 +338,13 @@ impl Core {
 
     pub fn handle_timeout(&mut self) {
         let started_at = wall_clock();
-        self.suspension.record_timer(self.now(), started_at);
+        let now = self.now();
+        self.suspension.record_timer(now, started_at);
         self.run_due_timers();
-        self.suspension.expect_timer(started_at.after(self.next_timeout().since(self.now())));
+
+        let until_next = self.next_timeout().since(self.now());
+        self.suspension.expect_timer(started_at.after(until_next));
+        self.running_time.record_timer(now, now + until_next);
     }
 
     fn run_due_timers(&mut self) {

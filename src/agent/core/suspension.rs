@@ -48,6 +48,30 @@ impl SuspensionDetector {
     }
 }
 
+/// Measures how long the agent has been able to hear from other members. A pause just after the start must not use
+/// up the time in which the agent waits for them.
+#[derive(Debug, Default)]
+pub(super) struct RunningTime {
+    timer_due_at: Moment,
+    paused_for: Duration,
+}
+
+impl RunningTime {
+    /// Records that the timers ran at `now`, and when the next one is due.
+    pub(super) fn record_timer(&mut self, now: Moment, next_due_at: Moment) {
+        self.paused_for += self.current_pause(now);
+        self.timer_due_at = next_due_at;
+    }
+
+    pub(super) fn elapsed(&self, now: Moment) -> Duration {
+        now.elapsed().saturating_sub(self.paused_for + self.current_pause(now))
+    }
+
+    fn current_pause(&self, now: Moment) -> Duration {
+        now.since(self.timer_due_at).saturating_sub(PAUSE_MIN)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

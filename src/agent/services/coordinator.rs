@@ -119,6 +119,8 @@ struct Term {
     stamps: StampHistory,
     /// The value of [`Membership::pauses`] when the members were last watched anew.
     pauses: u64,
+    /// When the last pause within this term ended.
+    resumed_at: Option<Moment>,
     known: KnownApps,
     serials: Serials,
     /// By app, the attempts that have failed and are not in the document yet.
@@ -190,13 +192,6 @@ struct WatchedMember {
     tasks: WorkerTasks,
     /// The order to stop the tasks that do not count, while it is on its way.
     stopping: Option<AbortHandle>,
-}
-
-impl WatchedMember {
-    fn may_know_better(&self, now: Moment) -> bool {
-        self.stamps.holds_up_plans(now)
-            || self.stale_since.is_some_and(|since| now.since(since) < FIRST_REPORT_TIMEOUT)
-    }
 }
 
 struct Failure {
@@ -339,7 +334,9 @@ impl Coordinator {
         }
         term.watch_members(now, seen, &self.link);
         term.compare_stamps(now, &self.link);
-        if term.full_members(seen).any(|member| member.may_know_better(now)) {
+        if term.awaits_reports_after_pause(now, seen)
+            || term.full_members(seen).any(|member| member.stamps.holds_up_plans(now))
+        {
             self.add_problems(&term.member_problems(now, seen));
             return BUSY_INTERVAL;
         }
@@ -678,6 +675,7 @@ impl Term {
             members: BTreeMap::new(),
             stamps: StampHistory::default(),
             pauses: 0,
+            resumed_at: None,
             known: KnownApps::new(),
             serials: Serials::default(),
             failures: BTreeMap::new(),
@@ -843,6 +841,11 @@ impl Term {
         while self.news_queue.try_recv().is_ok() {}
         // The queue may have held the log for which a failure waits. The next plan finds the failure again.
         self.failures.clear();
+        // The pause must not count as time in which the members could have heard of a run.
+        self.pending_jobs.clear();
+        if !self.members.is_empty() {
+            self.resumed_at = Some(now);
+        }
 
         for (node, member) in &mut self.members {
             member.watch.abort();
@@ -851,6 +854,15 @@ impl Term {
                 .spawn(watch_member(Arc::clone(link), *node, self.news.clone()).boxed());
             member.stale_since.get_or_insert(now);
         }
+    }
+
+    /// Returns whether a full member has yet to report since a pause of this agent. Suspected members count too,
+    /// because the pause itself makes healthy members look silent.
+    fn awaits_reports_after_pause(&self, now: Moment, seen: &Membership) -> bool {
+        self.members.iter().any(|(node, watched)| {
+            watched.stale_since.is_some_and(|since| now.since(since) < FIRST_REPORT_TIMEOUT)
+                && seen.members.get(node).is_some_and(|member| !member.role.is_worker())
+        })
     }
 
     /// Keeps a watch on each member that answers, and forgets the others.
@@ -923,6 +935,13 @@ impl Term {
         seen: &Membership,
         plans: &mut BTreeMap<String, ServicePlan>,
     ) {
+        // After a pause, a member that looks dead may be healthy, and may have run the job meanwhile.
+        let is_reconnecting = self.resumed_at.is_some_and(|at| now.since(at) < REPLICATION_TIMEOUT)
+            && seen
+                .members
+                .values()
+                .any(|member| !member.role.is_worker() && member.status != Status::Alive);
+
         let earlier = std::mem::take(&mut self.pending_jobs);
         for (app, plan) in plans {
             plan.steps.retain(|step| {
@@ -938,10 +957,10 @@ impl Term {
                 let job = JobSlot { app: app.clone(), service: service.clone(), slot: *slot };
                 let recorded_at = earlier.get(&job).copied().unwrap_or(now);
                 self.pending_jobs.insert(job, recorded_at);
-                now.since(recorded_at) >= REPLICATION_TIMEOUT
-                    || self
-                        .full_members(seen)
-                        .all(|member| member.stamps.has_writes_until(recorded_at))
+                let is_replicated = self
+                    .full_members(seen)
+                    .all(|member| member.stamps.has_writes_until(recorded_at));
+                (is_replicated && !is_reconnecting) || now.since(recorded_at) >= REPLICATION_TIMEOUT
             });
         }
     }

@@ -130,9 +130,14 @@ fn converge(world: &mut World) -> Verdict<Value> {
     let mut quiet_since = world.now;
 
     while world.now < quiet_since + QUIET_TIME {
+        let members = world.survivors();
         let mut documents = Vec::new();
-        for index in world.survivors() {
+        for &index in &members {
             documents.push(world.ask(index, async |api| api.document().await)?.ok());
+        }
+
+        if world.now > start + CONVERGENCE_TIME {
+            retire_unadmitted(world, &members, &documents);
         }
 
         let unrest = match documents.first() {
@@ -168,6 +173,22 @@ fn converge(world: &mut World) -> Verdict<Value> {
         world.wait(POLL_INTERVAL)?;
     }
     Ok(last)
+}
+
+/// Stops counting the machines that never became members, because the member that admitted them had been evicted.
+/// They have no document, and no document lists them. `documents` has one entry for each of `members`.
+fn retire_unadmitted(world: &mut World, members: &[usize], documents: &[Option<Value>]) {
+    let is_empty = |document: &Value| document["members"].is_null();
+    let received: Vec<&Value> =
+        documents.iter().flatten().filter(|document| !is_empty(document)).collect();
+    for (&index, own_document) in members.iter().zip(documents) {
+        let id = world.id(index).to_string();
+        let is_listed = received.iter().any(|document| !document["members"][&id].is_null());
+        if own_document.as_ref().is_none_or(is_empty) && !received.is_empty() && !is_listed {
+            world.timeline.record(Some(index), "was never admitted");
+            world.members[index].has_retired = true;
+        }
+    }
 }
 
 fn has_dead_standby(world: &World, document: &Value) -> bool {
