@@ -551,7 +551,7 @@ async fn save(
             match restored.saved_as {
                 None => restored.saved_as = Some(name),
                 Some(_) => {
-                    restored.warnings.push(format!("other replaced files are kept as {name}"))
+                    restored.warnings.push(format!("other replaced files are kept as {name}"));
                 }
             }
         } else if kind == SnapshotKind::Fork
