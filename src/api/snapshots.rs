@@ -207,8 +207,8 @@ pub struct VolumeRestore {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Restored {
-    /// The name of the snapshot with what was replaced.
-    pub saved_as: Option<DataName>,
+    /// The snapshots that have the replaced files. Only a move or a recovery can create more than one.
+    pub saved_as: Vec<DataName>,
     pub warnings: Vec<String>,
     /// The volumes that stay as they are, because their last owner uses the same Docker engine.
     #[serde(default)]

@@ -205,7 +205,7 @@ impl Core {
         let has_facts = members.keys().all(|node| self.parts.gossip.facts(*node).is_some());
         self.is_ready()
             && members.contains_key(&self.me())
-            && (self.initial_sync.is_over(self.running_time.elapsed(self.now()), members)
+            && (self.initial_sync.is_over(self.suspension.running_time(self.now()), members)
                 || has_facts && self.initial_sync.has_asked_all(self.me(), members))
     }
 
@@ -223,7 +223,7 @@ impl Core {
         if let Some(why) = &self.disk_problem {
             return Some(format!("changes cannot be saved to disk: {why}"));
         }
-        let running_for = self.running_time.elapsed(self.now());
+        let running_for = self.suspension.running_time(self.now());
         let is_early = !self.initial_sync.is_over(running_for, members);
         is_early.then(|| {
             let left = observer::INITIAL_SYNC_MAX.saturating_sub(running_for).as_secs().max(1);

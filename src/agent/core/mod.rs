@@ -50,7 +50,7 @@ use crate::core::document::{DocumentMembers, FleetRecords, PendingWrite, UnsentU
 use crate::core::endpoints::EndpointTracker;
 use crate::core::membership::{AgentInstance, LeaveState};
 use crate::core::problems::Subsystem;
-use crate::core::suspension::{RunningTime, SuspensionDetector};
+use crate::core::suspension::{ClockReading, SuspensionDetector};
 use crate::handle::{AgentHandle, ReplySender};
 use crate::host::{Host, Socket};
 use crate::join::JoinResponse;
@@ -116,7 +116,6 @@ pub struct Core {
     client: PeerClient,
     initial_sync: InitialSync,
     suspension: SuspensionDetector,
-    running_time: RunningTime,
     endpoint_tracker: EndpointTracker,
     started_at: Timestamp,
     facts_version: u64,
@@ -231,7 +230,6 @@ impl Core {
             client,
             initial_sync: InitialSync::default(),
             suspension: SuspensionDetector::default(),
-            running_time: RunningTime::default(),
             endpoint_tracker: EndpointTracker::default(),
             started_at,
             facts_version: 0,
@@ -337,14 +335,11 @@ impl Core {
     }
 
     pub fn handle_timeout(&mut self) {
-        let started_at = wall_clock();
-        let now = self.now();
-        self.suspension.record_timer(now, started_at);
+        self.suspension.record_timer(ClockReading { monotonic: self.now(), wall: wall_clock() });
         self.run_due_timers();
 
         let until_next = self.next_timeout().since(self.now());
-        self.suspension.expect_timer(started_at.after(until_next));
-        self.running_time.record_timer(now, now + until_next);
+        self.suspension.expect_timer(until_next);
     }
 
     fn run_due_timers(&mut self) {

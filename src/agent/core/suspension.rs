@@ -13,31 +13,59 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// After a suspension, a member that died meanwhile can still count as alive for this long.
 const FAILURE_DETECTION_MAX: Duration = Duration::from_secs(60);
 
+/// One instant on both clocks. The monotonic clock stops while the host sleeps, but not while only the process is
+/// paused. The wall clock shows both, but it can jump.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClockReading {
+    pub(super) monotonic: Moment,
+    pub(super) wall: Timestamp,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct SuspensionDetector {
-    /// When the next timer is due. This is wall-clock time, because the monotonic clock stops while a host sleeps.
-    timer_due_at: Option<Timestamp>,
+    timer_due_at: Option<ClockReading>,
     resumed_at: Option<Moment>,
     pauses: u64,
+    /// The total length of past pauses on the monotonic clock.
+    paused_for: Duration,
 }
 
 impl SuspensionDetector {
-    pub(super) fn expect_timer(&mut self, due_at: Timestamp) {
-        self.timer_due_at = Some(due_at);
+    /// Records that a timer has fired. A late timer reveals a pause.
+    pub(super) fn record_timer(&mut self, now: ClockReading) {
+        self.pauses = self.pauses(now.wall);
+        self.paused_for += self.current_pause(now.monotonic);
+        if self.timer_due_at.is_some_and(|due_at| now.wall.since(due_at.wall) >= DELAY_MIN) {
+            self.resumed_at = Some(now.monotonic);
+        }
+
+        self.timer_due_at = Some(now);
     }
 
-    pub(super) fn record_timer(&mut self, now: Moment, wall_time: Timestamp) {
-        self.pauses = self.pauses(wall_time);
-        if self.timer_due_at.is_some_and(|due_at| wall_time.since(due_at) >= DELAY_MIN) {
-            self.resumed_at = Some(now);
-        }
+    /// Expects the next timer `delay` after the one that was last recorded.
+    pub(super) fn expect_timer(&mut self, delay: Duration) {
+        self.timer_due_at = self.timer_due_at.map(|last| ClockReading {
+            monotonic: last.monotonic + delay,
+            wall: last.wall.after(delay),
+        });
     }
 
     /// Counts even short suspensions, including one that has ended so recently that no timer has fired since.
     pub(super) fn pauses(&self, wall_time: Timestamp) -> u64 {
         let is_overdue =
-            self.timer_due_at.is_some_and(|due_at| wall_time.since(due_at) >= PAUSE_MIN);
+            self.timer_due_at.is_some_and(|due_at| wall_time.since(due_at.wall) >= PAUSE_MIN);
         self.pauses + u64::from(is_overdue)
+    }
+
+    /// Returns how long the agent has run since its start, without pauses. Only in that time could it hear from
+    /// other members.
+    pub(super) fn running_time(&self, now: Moment) -> Duration {
+        now.elapsed().saturating_sub(self.paused_for + self.current_pause(now))
+    }
+
+    fn current_pause(&self, now: Moment) -> Duration {
+        let due_at = self.timer_due_at.map_or(Moment::START, |due_at| due_at.monotonic);
+        now.since(due_at).saturating_sub(PAUSE_MIN)
     }
 
     /// Whether a member that has been unreachable for this long may have last run while this agent was suspended.
@@ -48,45 +76,55 @@ impl SuspensionDetector {
     }
 }
 
-/// Measures how long the agent has been able to hear from other members. A pause just after the start must not use
-/// up the time in which the agent waits for them.
-#[derive(Debug, Default)]
-pub(super) struct RunningTime {
-    timer_due_at: Moment,
-    paused_for: Duration,
-}
-
-impl RunningTime {
-    /// Records that the timers ran at `now`, and when the next one is due.
-    pub(super) fn record_timer(&mut self, now: Moment, next_due_at: Moment) {
-        self.paused_for += self.current_pause(now);
-        self.timer_due_at = next_due_at;
-    }
-
-    pub(super) fn elapsed(&self, now: Moment) -> Duration {
-        now.elapsed().saturating_sub(self.paused_for + self.current_pause(now))
-    }
-
-    fn current_pause(&self, now: Moment) -> Duration {
-        now.since(self.timer_due_at).saturating_sub(PAUSE_MIN)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn reading(monotonic_seconds: u64, wall_seconds: u64) -> ClockReading {
+        ClockReading {
+            monotonic: Moment::at(Duration::from_secs(monotonic_seconds)),
+            wall: Timestamp::from_millis(wall_seconds * 1000),
+        }
+    }
+
+    #[test]
+    fn pause_is_counted_once_and_is_not_running_time() {
+        let mut detector = SuspensionDetector::default();
+        detector.record_timer(reading(0, 0));
+        detector.expect_timer(Duration::from_secs(2));
+        let resumed = reading(30, 30);
+        let expected = Duration::from_secs(2) + PAUSE_MIN;
+
+        assert_eq!(detector.running_time(resumed.monotonic), expected);
+        assert_eq!(detector.pauses(resumed.wall), 1);
+
+        detector.record_timer(resumed);
+        assert_eq!(detector.running_time(resumed.monotonic), expected);
+        assert_eq!(detector.pauses(resumed.wall), 1);
+    }
+
+    #[test]
+    fn jump_of_the_wall_clock_does_not_change_the_running_time() {
+        let mut detector = SuspensionDetector::default();
+        detector.record_timer(reading(0, 0));
+        detector.expect_timer(Duration::from_secs(2));
+
+        let now = reading(2, 3600);
+        detector.record_timer(now);
+        assert_eq!(detector.running_time(now.monotonic), Duration::from_secs(2));
+    }
+
     #[test]
     fn only_a_member_that_failed_long_after_a_suspension_was_observed() {
-        let start = Moment::default();
-        let later = start + Duration::from_secs(600);
+        let later = Moment::at(Duration::from_secs(600));
         let mut detector = SuspensionDetector::default();
-        detector.expect_timer(Timestamp::from_millis(1000));
+        detector.record_timer(reading(0, 0));
+        detector.expect_timer(Duration::from_secs(1));
 
-        detector.record_timer(start, Timestamp::from_millis(2000));
+        detector.record_timer(reading(0, 2));
         assert!(!detector.may_have_missed(later, Duration::from_secs(595)));
 
-        detector.record_timer(start, Timestamp::from_millis(3_600_000));
+        detector.record_timer(reading(0, 3600));
         assert!(detector.may_have_missed(later, Duration::from_secs(595)));
         assert!(detector.may_have_missed(later, Duration::from_secs(900)));
         assert!(!detector.may_have_missed(later, Duration::from_secs(10)));

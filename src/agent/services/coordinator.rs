@@ -119,8 +119,8 @@ struct Term {
     stamps: StampHistory,
     /// The value of [`Membership::pauses`] when the members were last watched anew.
     pauses: u64,
-    /// When the last pause within this term ended.
-    resumed_at: Option<Moment>,
+    /// The members that were reachable before a recent pause of this agent, each with the end of that pause.
+    reachable_before_pause: BTreeMap<NodeId, Moment>,
     known: KnownApps,
     serials: Serials,
     /// By app, the attempts that have failed and are not in the document yet.
@@ -675,7 +675,7 @@ impl Term {
             members: BTreeMap::new(),
             stamps: StampHistory::default(),
             pauses: 0,
-            resumed_at: None,
+            reachable_before_pause: BTreeMap::new(),
             known: KnownApps::new(),
             serials: Serials::default(),
             failures: BTreeMap::new(),
@@ -843,9 +843,6 @@ impl Term {
         self.failures.clear();
         // The pause must not count as time in which the members could have heard of a run.
         self.pending_jobs.clear();
-        if !self.members.is_empty() {
-            self.resumed_at = Some(now);
-        }
 
         for (node, member) in &mut self.members {
             member.watch.abort();
@@ -853,6 +850,7 @@ impl Term {
                 .futures
                 .spawn(watch_member(Arc::clone(link), *node, self.news.clone()).boxed());
             member.stale_since.get_or_insert(now);
+            self.reachable_before_pause.insert(*node, now);
         }
     }
 
@@ -936,11 +934,13 @@ impl Term {
         plans: &mut BTreeMap<String, ServicePlan>,
     ) {
         // After a pause, a member that looks dead may be healthy, and may have run the job meanwhile.
-        let is_reconnecting = self.resumed_at.is_some_and(|at| now.since(at) < REPLICATION_TIMEOUT)
-            && seen
-                .members
-                .values()
-                .any(|member| !member.role.is_worker() && member.status != Status::Alive);
+        self.reachable_before_pause
+            .retain(|_, resumed_at| now.since(*resumed_at) < REPLICATION_TIMEOUT);
+        let is_reconnecting = seen.members.iter().any(|(node, member)| {
+            self.reachable_before_pause.contains_key(node)
+                && !member.role.is_worker()
+                && member.status != Status::Alive
+        });
 
         let earlier = std::mem::take(&mut self.pending_jobs);
         for (app, plan) in plans {

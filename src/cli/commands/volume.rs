@@ -462,7 +462,10 @@ async fn remove(
     let apps = records_with_removed(&client.document().await?);
     let members = client.members().await?;
     if is_unchecked(&apps, &members, &volume) {
-        globals.note(&format!("warning: {name}{place} may have writes that exist nowhere else; `raptor status` says how to keep them"));
+        globals.note(&format!("warning: {name}{place} may have writes that exist nowhere else"));
+        if !globals.yes {
+            globals.note("hint: `raptor status` says how to keep them");
+        }
     }
     let remark = match classify(&apps, &members, &volume) {
         Some(UnusedData::Kept) => ", which is the current data of its app",

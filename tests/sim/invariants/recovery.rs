@@ -181,10 +181,16 @@ fn retire_unadmitted(world: &mut World, members: &[usize], documents: &[Option<V
     let is_empty = |document: &Value| document["members"].is_null();
     let received: Vec<&Value> =
         documents.iter().flatten().filter(|document| !is_empty(document)).collect();
+    let mut entries =
+        received.iter().filter_map(|document| document["members"].as_object()).flatten();
+    if !entries.any(|(_, member)| member["evicted"] == true) {
+        return;
+    }
+
     for (&index, own_document) in members.iter().zip(documents) {
         let id = world.id(index).to_string();
         let is_listed = received.iter().any(|document| !document["members"][&id].is_null());
-        if own_document.as_ref().is_none_or(is_empty) && !received.is_empty() && !is_listed {
+        if own_document.as_ref().is_none_or(is_empty) && !is_listed {
             world.timeline.record(Some(index), "was never admitted");
             world.members[index].has_retired = true;
         }

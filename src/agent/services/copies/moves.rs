@@ -332,7 +332,7 @@ impl Transfer<'_> {
         let mut new = self.session.during(self.agent.call_member(request.node, &request)).await?;
         new.warnings.retain(|warning| !self.moved.restored.warnings.contains(warning));
         new.warnings.append(&mut self.moved.restored.warnings);
-        new.saved_as = self.moved.restored.saved_as.take().or(new.saved_as);
+        new.saved_as.append(&mut self.moved.restored.saved_as);
         self.moved.restored = new;
         Ok(())
     }

@@ -531,10 +531,17 @@ async fn save(
     let app = &request.app;
     let is_move = request.mode == RestoreMode::Stage;
     let unchecked = own.apps.get(app).map(|record| leftovers(app, record)).unwrap_or_default();
-    let (forked, others): (Vec<_>, Vec<_>) = volumes.iter().cloned().partition(|volume| {
-        request.mode != RestoreMode::Replace
-            && unchecked.iter().any(|old| old.name == volume.name && old.generation.owner == own.me)
-    });
+    let mut forked = Vec::new();
+    let mut others = Vec::new();
+    for volume in volumes {
+        let is_unchecked =
+            unchecked.iter().any(|old| old.name == volume.name && old.generation.owner == own.me);
+        if is_unchecked && request.mode != RestoreMode::Replace {
+            forked.push(volume.clone());
+        } else {
+            others.push(volume.clone());
+        }
+    }
 
     let mut unsaved = BTreeMap::new();
     for (kind, volumes) in [(SnapshotKind::Fork, forked), (SnapshotKind::BeforeRestore, others)] {
@@ -545,15 +552,10 @@ async fn save(
         let saved = take_snapshot(agent, own, request, kind, &volumes, known_contents).await?;
         if let Some(name) = saved.name {
             if is_move {
-                let text = format!("kept the files that a move of {app} replaces as {name}");
+                let text = format!("saved old files of {app} as the snapshot {name} before a move");
                 agent.journal().record(EventKind::Volume, app, text, None);
             }
-            match restored.saved_as {
-                None => restored.saved_as = Some(name),
-                Some(_) => {
-                    restored.warnings.push(format!("other replaced files are kept as {name}"));
-                }
-            }
+            restored.saved_as.push(name);
         } else if kind == SnapshotKind::Fork
             && let Some((volume, reason)) = saved.unsaved.first_key_value()
         {

@@ -159,9 +159,9 @@ async fn worker_cannot_claim_to_share_a_volume_or_to_keep_a_snapshot() {
     });
     let restore =
         json!({"node": node, "app": "shop", "volumes": [volume], "mode": RestoreMode::TakeOver});
-    let lie = json!({"saved_as": "s1", "warnings": [], "shared": ["db"]});
+    let lie = json!({"saved_as": ["s1"], "warnings": [], "shared": ["db"]});
     let restored = ask(parse::<RestoreSnapshots>(&restore).unwrap(), lie).await;
-    assert!(restored.saved_as.is_some() && restored.shared.is_empty(), "{restored:?}");
+    assert!(restored.saved_as.len() == 1 && restored.shared.is_empty(), "{restored:?}");
 
     let take = json!({"node": node, "app": "shop", "kind": "manual", "name": "s1"});
     let lie = json!({"holders": [node], "left_out": {"db": "missing"}});
@@ -179,7 +179,7 @@ async fn response_with_an_invalid_volume_or_snapshot_name_is_rejected() {
     let take: TakeSnapshot = parse(&take).unwrap();
 
     for name in ["a && reboot", "../db", "--all", ""] {
-        let lie = json!({"saved_as": name, "warnings": []});
+        let lie = json!({"saved_as": [name], "warnings": []});
         let response = liar(StatusCode::OK, lie.to_string()).call(&restore).await;
         assert!(matches!(response, Err(ClientError::Malformed { .. })), "{name}");
 

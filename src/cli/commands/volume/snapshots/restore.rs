@@ -401,6 +401,7 @@ impl PlannedRestore {
 
         let at = snapshot.at;
         let snapshot = snapshot.label().to_owned();
+        let saved_as = saved_as.into_iter().next();
         Ok(SnapshotRestored { restored: name, others, node, snapshot, at, saved_as, remaining })
     }
 }
