@@ -53,8 +53,7 @@ pub struct FleetObservation {
     pub unobserved: BTreeSet<NodeId>,
     /// The members whose agents have run for less than [`INITIAL_SYNC_MAX`].
     pub started_now: BTreeSet<NodeId>,
-    /// How often this agent has not run for so long that others may have taken over its duties.
-    pub pauses: u64,
+    pub pauses: Pauses,
     /// The members that must not plan, because their disks take no changes or they cannot read all records.
     /// Empty if no other could.
     pub unable_to_plan: BTreeSet<NodeId>,
@@ -65,6 +64,23 @@ pub struct FleetObservation {
     /// What the members' own files let the cluster do there, as far as is known.
     pub accepts: BTreeMap<NodeId, AcceptConfig>,
     pub computers: Computers,
+}
+
+/// The times at which this agent did not run for so long that others may have taken over its duties.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Pauses {
+    pub count: u64,
+    /// How long the agent has run since its start, without pauses.
+    pub running_time: Duration,
+    /// The running time at the end of the latest pause.
+    pub resumed_after: Option<Duration>,
+}
+
+impl Pauses {
+    /// Returns whether the agent has run for less than `time` since a pause.
+    pub fn has_resumed_within(&self, time: Duration) -> bool {
+        self.resumed_after.is_some_and(|resumed_after| self.running_time < resumed_after + time)
+    }
 }
 
 impl FleetObservation {
@@ -397,7 +413,7 @@ mod tests {
             data: BTreeMap::new(),
             unobserved: BTreeSet::new(),
             started_now: BTreeSet::new(),
-            pauses: 0,
+            pauses: Pauses::default(),
             unable_to_plan: BTreeSet::new(),
             full: BTreeSet::new(),
             me: key(1).node_id(),

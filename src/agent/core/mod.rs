@@ -335,11 +335,15 @@ impl Core {
     }
 
     pub fn handle_timeout(&mut self) {
-        self.suspension.record_timer(ClockReading { monotonic: self.now(), wall: wall_clock() });
+        self.suspension.record_timer(self.read_clocks());
         self.run_due_timers();
 
         let until_next = self.next_timeout().since(self.now());
         self.suspension.expect_timer(until_next);
+    }
+
+    fn read_clocks(&self) -> ClockReading {
+        ClockReading { monotonic: self.now(), wall: wall_clock() }
     }
 
     fn run_due_timers(&mut self) {

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use raptor_model::{Moment, Timestamp};
 
+use crate::controller::observer::Pauses;
+
 /// A timer that fires this late indicates a suspension.
 const DELAY_MIN: Duration = Duration::from_secs(10);
 
@@ -25,7 +27,8 @@ pub(super) struct ClockReading {
 pub(super) struct SuspensionDetector {
     timer_due_at: Option<ClockReading>,
     resumed_at: Option<Moment>,
-    pauses: u64,
+    /// The pauses as of the last timer.
+    pauses: Pauses,
     /// The total length of past pauses on the monotonic clock.
     paused_for: Duration,
 }
@@ -33,7 +36,7 @@ pub(super) struct SuspensionDetector {
 impl SuspensionDetector {
     /// Records that a timer has fired. A late timer reveals a pause.
     pub(super) fn record_timer(&mut self, now: ClockReading) {
-        self.pauses = self.pauses(now.wall);
+        self.pauses = self.pauses(now);
         self.paused_for += self.current_pause(now.monotonic);
         if self.timer_due_at.is_some_and(|due_at| now.wall.since(due_at.wall) >= DELAY_MIN) {
             self.resumed_at = Some(now.monotonic);
@@ -51,10 +54,13 @@ impl SuspensionDetector {
     }
 
     /// Counts even short suspensions, including one that has ended so recently that no timer has fired since.
-    pub(super) fn pauses(&self, wall_time: Timestamp) -> u64 {
-        let is_overdue =
-            self.timer_due_at.is_some_and(|due_at| wall_time.since(due_at.wall) >= PAUSE_MIN);
-        self.pauses + u64::from(is_overdue)
+    pub(super) fn pauses(&self, now: ClockReading) -> Pauses {
+        let mut pauses = Pauses { running_time: self.running_time(now.monotonic), ..self.pauses };
+        if self.timer_due_at.is_some_and(|due_at| now.wall.since(due_at.wall) >= PAUSE_MIN) {
+            pauses.count += 1;
+            pauses.resumed_after = Some(pauses.running_time);
+        }
+        pauses
     }
 
     /// Returns how long the agent has run since its start, without pauses. Only in that time could it hear from
@@ -93,14 +99,13 @@ mod tests {
         detector.record_timer(reading(0, 0));
         detector.expect_timer(Duration::from_secs(2));
         let resumed = reading(30, 30);
-        let expected = Duration::from_secs(2) + PAUSE_MIN;
+        let running_time = Duration::from_secs(2) + PAUSE_MIN;
+        let expected = Pauses { count: 1, running_time, resumed_after: Some(running_time) };
 
-        assert_eq!(detector.running_time(resumed.monotonic), expected);
-        assert_eq!(detector.pauses(resumed.wall), 1);
+        assert_eq!(detector.pauses(resumed), expected);
 
         detector.record_timer(resumed);
-        assert_eq!(detector.running_time(resumed.monotonic), expected);
-        assert_eq!(detector.pauses(resumed.wall), 1);
+        assert_eq!(detector.pauses(resumed), expected);
     }
 
     #[test]

@@ -117,10 +117,8 @@ struct Term {
     members: BTreeMap<NodeId, WatchedMember>,
     /// The stamps of the document on which the present round is based.
     stamps: StampHistory,
-    /// The value of [`Membership::pauses`] when the members were last watched anew.
+    /// The number of [`Membership::pauses`] when the members were last watched anew.
     pauses: u64,
-    /// The members that were reachable before a recent pause of this agent, each with the end of that pause.
-    reachable_before_pause: BTreeMap<NodeId, Moment>,
     known: KnownApps,
     serials: Serials,
     /// By app, the attempts that have failed and are not in the document yet.
@@ -131,8 +129,7 @@ struct Term {
     /// By app, when its last plan had steps.
     busy_at: BTreeMap<String, Moment>,
     recoveries: Recoveries,
-    /// The jobs that are about to start, each with the first round in which the document had its run.
-    pending_jobs: BTreeMap<JobSlot, Moment>,
+    pending_jobs: BTreeMap<JobSlot, PendingJob>,
     /// By member that does not answer.
     silent_since: BTreeMap<NodeId, Timestamp>,
     futures: JoinSet<()>,
@@ -145,6 +142,15 @@ struct JobSlot {
     app: String,
     service: String,
     slot: u32,
+}
+
+/// A job that is about to start.
+#[derive(Clone, Copy)]
+struct PendingJob {
+    /// The first round in which the document had its run.
+    recorded_at: Moment,
+    /// The agent's running time at which the job starts in any case. No member can hear of the run during a pause.
+    deadline: Duration,
 }
 
 /// One service in one deploy.
@@ -329,7 +335,7 @@ impl Coordinator {
     /// Plans, and gives the orders that are due. Returns the longest time until the next round.
     async fn round(&self, term: &mut Term, seen: &Membership, records: &AppRecords) -> Duration {
         let now = self.apps.clock.now();
-        if std::mem::replace(&mut term.pauses, seen.pauses) != seen.pauses {
+        if std::mem::replace(&mut term.pauses, seen.pauses.count) != seen.pauses.count {
             term.request_new_reports(now, &self.link);
         }
         term.watch_members(now, seen, &self.link);
@@ -675,7 +681,6 @@ impl Term {
             members: BTreeMap::new(),
             stamps: StampHistory::default(),
             pauses: 0,
-            reachable_before_pause: BTreeMap::new(),
             known: KnownApps::new(),
             serials: Serials::default(),
             failures: BTreeMap::new(),
@@ -841,8 +846,6 @@ impl Term {
         while self.news_queue.try_recv().is_ok() {}
         // The queue may have held the log for which a failure waits. The next plan finds the failure again.
         self.failures.clear();
-        // The pause must not count as time in which the members could have heard of a run.
-        self.pending_jobs.clear();
 
         for (node, member) in &mut self.members {
             member.watch.abort();
@@ -850,7 +853,6 @@ impl Term {
                 .futures
                 .spawn(watch_member(Arc::clone(link), *node, self.news.clone()).boxed());
             member.stale_since.get_or_insert(now);
-            self.reachable_before_pause.insert(*node, now);
         }
     }
 
@@ -934,13 +936,12 @@ impl Term {
         plans: &mut BTreeMap<String, ServicePlan>,
     ) {
         // After a pause, a member that looks dead may be healthy, and may have run the job meanwhile.
-        self.reachable_before_pause
-            .retain(|_, resumed_at| now.since(*resumed_at) < REPLICATION_TIMEOUT);
-        let is_reconnecting = seen.members.iter().any(|(node, member)| {
-            self.reachable_before_pause.contains_key(node)
-                && !member.role.is_worker()
-                && member.status != Status::Alive
-        });
+        let is_reconnecting = seen.pauses.has_resumed_within(REPLICATION_TIMEOUT)
+            && seen
+                .members
+                .values()
+                .any(|member| !member.role.is_worker() && member.status != Status::Alive);
+        let running_time = seen.pauses.running_time;
 
         let earlier = std::mem::take(&mut self.pending_jobs);
         for (app, plan) in plans {
@@ -955,12 +956,16 @@ impl Term {
                 }
 
                 let job = JobSlot { app: app.clone(), service: service.clone(), slot: *slot };
-                let recorded_at = earlier.get(&job).copied().unwrap_or(now);
-                self.pending_jobs.insert(job, recorded_at);
+                let pending = earlier.get(&job).copied().unwrap_or(PendingJob {
+                    recorded_at: now,
+                    deadline: running_time + REPLICATION_TIMEOUT,
+                });
+                self.pending_jobs.insert(job, pending);
+
                 let is_replicated = self
                     .full_members(seen)
-                    .all(|member| member.stamps.has_writes_until(recorded_at));
-                (is_replicated && !is_reconnecting) || now.since(recorded_at) >= REPLICATION_TIMEOUT
+                    .all(|member| member.stamps.has_writes_until(pending.recorded_at));
+                (is_replicated && !is_reconnecting) || running_time >= pending.deadline
             });
         }
     }

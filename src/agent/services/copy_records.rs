@@ -38,7 +38,14 @@ pub(super) fn changed_standbys(
     let away = seen.members.iter().filter(|(_, it)| !it.answers() && it.status_for >= ABSENCE_MAX);
     let absent: BTreeSet<NodeId> = away.map(|it| *it.0).collect();
     let short = reports.iter().filter(|(_, known)| known.report.copies.is_short_of_room);
-    let unfit: BTreeSet<NodeId> = short.map(|it| *it.0).chain(absent.iter().copied()).collect();
+    let mut unfit: BTreeSet<NodeId> = short.map(|it| *it.0).chain(absent.iter().copied()).collect();
+    for (node, known) in reports {
+        // Such a member would reject a failover.
+        if known.report.copies.owned.get(app).is_some_and(|owned| owned.fork_error.is_some()) {
+            unfit.insert(*node);
+        }
+    }
+
     let mut changes = Vec::from_iter(changed_holders((app, record), seen, reports));
     // Without a revision that this version can read, the groups are unknown.
     if !view.revisions.contains_key(view.target()) {

@@ -13,6 +13,7 @@ use raptor_planner::services::plan::{MemberView, MemberViews};
 
 use crate::AgentContext;
 use crate::controller::FleetObservation;
+use crate::controller::observer::Pauses;
 use crate::handle::Command;
 
 /// What the coordinator is chosen for.
@@ -37,8 +38,7 @@ pub(super) struct Membership {
     pub(super) coordinator: Option<NodeId>,
     pub(super) members: BTreeMap<NodeId, ClusterMember>,
     pub(super) computers: Computers,
-    /// See [`FleetObservation::pauses`].
-    pub(super) pauses: u64,
+    pub(super) pauses: Pauses,
 }
 
 #[derive(Debug, Clone)]

@@ -74,6 +74,63 @@ pub fn leftovers<'a>(app: &'a str, record: &'a AppRecord) -> Vec<Leftover<'a>> {
     found
 }
 
+/// Returns whether `member` has a leftover of the app.
+pub fn has_leftover(app: &str, record: &AppRecord, member: NodeId) -> bool {
+    leftovers(app, record).iter().any(|leftover| leftover.generation.owner == member)
+}
+
+/// The old volume of a former owner, which has saved it as a fork.
+struct ForkedVolume {
+    name: String,
+    former_owner: NodeId,
+    /// The member that stores the fork.
+    holder: NodeId,
+}
+
+fn forked_volumes(app: &str, record: &AppRecord) -> Vec<ForkedVolume> {
+    let mut found = Vec::new();
+    for (key, history) in &record.data.histories {
+        for generation in history.generations.values() {
+            // A member is no longer a snapshot holder once a user has forgotten its forks.
+            if let Some(check) = history.check(generation)
+                && let Some(holder) = check.fork_holder
+                && check.had_files
+                && record.snapshot_holders.contains(&holder)
+                && history.last_on(generation.owner) == Some(generation)
+            {
+                found.push(ForkedVolume {
+                    name: data_name(app, key),
+                    former_owner: generation.owner,
+                    holder,
+                });
+            }
+        }
+    }
+    found
+}
+
+/// Returns the names of the old volumes on `member` that may have the only copy of some writes, because they have no
+/// fork yet or their fork is out of reach.
+pub fn volumes_needing_fork(
+    app: &str,
+    record: &AppRecord,
+    member: NodeId,
+    is_reachable: impl Fn(NodeId) -> bool,
+) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for leftover in leftovers(app, record) {
+        if leftover.generation.owner == member {
+            names.insert(leftover.name);
+        }
+    }
+    for volume in forked_volumes(app, record) {
+        if volume.former_owner == member && !is_reachable(volume.holder) {
+            names.insert(volume.name);
+        }
+    }
+    names
+}
+
 fn oldest_first(history: &VolumeHistory) -> Vec<&Generation> {
     let mut generations: Vec<&Generation> = history.generations.values().collect();
     generations.sort_by_key(|generation| generation.epoch);
@@ -196,20 +253,9 @@ pub fn lost_fork_problems(
     name_of: impl Fn(NodeId) -> Option<Name>,
 ) -> Vec<Problem> {
     let mut old_volumes = BTreeSet::new();
-    for (app, record) in apps {
-        for (key, history) in &record.data.histories {
-            for generation in history.generations.values() {
-                // A member is no longer a snapshot holder once a user has forgotten its forks.
-                if let Some(check) = history.check(generation)
-                    && let Some(holder) = check.fork_holder
-                    && check.had_files
-                    && name_of(holder).is_none()
-                    && record.snapshot_holders.contains(&holder)
-                    && history.last_on(generation.owner) == Some(generation)
-                {
-                    old_volumes.insert((generation.owner, data_name(app, key)));
-                }
-            }
+    for volume in apps.iter().flat_map(|(app, record)| forked_volumes(app, record)) {
+        if name_of(volume.holder).is_none() {
+            old_volumes.insert((volume.former_owner, volume.name));
         }
     }
 

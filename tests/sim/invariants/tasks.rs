@@ -15,6 +15,8 @@ use crate::world::World;
 
 /// How long a healthy member may take to carry out an order that was right when it arrived.
 const ORDER_TIME: Duration = Duration::from_secs(4);
+/// The planner replaces a task that has been down for this long.
+const REPLACEMENT_TIME: Duration = Duration::from_secs(30);
 /// How long members may take to notice that a fault has begun or ended.
 pub const DETECTION_TIME: Duration = Duration::from_secs(15);
 /// A deploy waits for a slow or lost member for a minute, including the time that it takes to notice its return.
@@ -87,6 +89,22 @@ impl TaskLog {
     pub fn has_crashed(&self, app: App, revision: &Revision) -> bool {
         let mut tasks = self.events_since(Duration::ZERO, app).map(|logged| &logged.event.spec);
         tasks.any(|task| task.revision == *revision && crashes(&task.service))
+    }
+
+    /// Whether `task` was killed long ago, and had not restarted by `ordered_at`.
+    fn was_due_for_replacement(
+        &self,
+        world: &World,
+        task: &TaskSpec,
+        ordered_at: Duration,
+    ) -> bool {
+        let last = self
+            .events
+            .iter()
+            .rfind(|logged| logged.at < ordered_at && logged.event.spec.id == task.id);
+        last.is_some_and(|logged| {
+            logged.event.kind == TaskEventKind::Killed && logged.at + REPLACEMENT_TIME <= world.now
+        })
     }
 
     /// Whether a fault has killed a task so recently that raptor cannot know it yet.
@@ -248,6 +266,7 @@ impl TaskLog {
             && !may_be_leaving
             && !world.has_run(&Operation::Restart(app))
             && !may_be_moving(world, ordered_at)
+            && !self.was_due_for_replacement(world, spec, ordered_at)
         {
             return Invariant::NoStaleOrder
                 .violated(format!("{} is stopped on the owner of its volume", spec.id));

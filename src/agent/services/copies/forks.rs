@@ -180,7 +180,7 @@ async fn save_fork(
 
 /// Fails if a volume that exists cannot be part of the fork. A volume that lacks only some paths passes,
 /// because another attempt would lack them too. Its check is partial, which protects the old volume.
-fn check_complete(left_out: &BTreeMap<String, LeftOut>) -> Result<(), AgentError> {
+pub(super) fn check_complete(left_out: &BTreeMap<String, LeftOut>) -> Result<(), AgentError> {
     let is_final =
         |reason: &LeftOut| matches!(reason, LeftOut::NotCreated | LeftOut::Incomplete { .. });
     match left_out.iter().find(|(_, reason)| !is_final(reason)) {

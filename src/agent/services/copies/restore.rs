@@ -15,10 +15,10 @@ use raptor_api::snapshots::{
 use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
 use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::{BEFORE_RESTORE, DataName, LeftOut, REPLACED, SnapshotKind};
-use raptor_model::{EventKind, TaskId};
+use raptor_model::{EventKind, Name, TaskId};
 use raptor_planner::services::copies::superseded_contents;
 use raptor_planner::services::desired::owning_service;
-use raptor_planner::services::forks::leftovers;
+use raptor_planner::services::forks::volumes_needing_fork;
 use raptor_planner::services::volumes::{AppVolume, app_data, occupying_app};
 use raptor_snapshots::{Privileges, SourceVolume, is_exhausted};
 use raptor_sys::async_fs;
@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::AgentContext;
 use crate::handle::Command;
 use crate::services::copies::copier::CopierJob;
-use crate::services::copies::forks::fork_name;
+use crate::services::copies::forks::{check_complete, fork_name};
 use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::moves::drain_and_stop;
 use crate::services::copies::offsite::BackedUpStore;
@@ -41,6 +41,7 @@ use crate::services::copies::session::Session;
 use crate::services::copies::{unavailable, write_json};
 use crate::services::file_work::FileWork;
 use crate::services::known_task::OwnTasks;
+use crate::services::member_link::{ClusterMember, MemberLink as _};
 use crate::services::volumes::{Content, OwnVolumes, check_name};
 
 /// Longer than any usual `stop_grace_period`.
@@ -530,13 +531,19 @@ async fn save(
 ) -> Result<BTreeMap<String, String>, AgentError> {
     let app = &request.app;
     let is_move = request.mode == RestoreMode::Stage;
-    let unchecked = own.apps.get(app).map(|record| leftovers(app, record)).unwrap_or_default();
+    let members = agent.membership().await?.members;
+    let is_reachable = |node| members.get(&node).is_some_and(ClusterMember::answers);
+    let needing_fork = match own.apps.get(app) {
+        Some(record) if request.mode != RestoreMode::Replace => {
+            volumes_needing_fork(app, record, own.me, is_reachable)
+        }
+        _ => BTreeSet::new(),
+    };
+
     let mut forked = Vec::new();
     let mut others = Vec::new();
     for volume in volumes {
-        let is_unchecked =
-            unchecked.iter().any(|old| old.name == volume.name && old.generation.owner == own.me);
-        if is_unchecked && request.mode != RestoreMode::Replace {
+        if needing_fork.contains(&volume.name) {
             forked.push(volume.clone());
         } else {
             others.push(volume.clone());
@@ -556,24 +563,14 @@ async fn save(
                 agent.journal().record(EventKind::Volume, app, text, None);
             }
             restored.saved_as.push(name);
-        } else if kind == SnapshotKind::Fork
-            && let Some((volume, reason)) = saved.unsaved.first_key_value()
-        {
-            let me = agent.handle().ask(Command::Status).await?.name;
-            return Err(AgentError::Conflict(format!(
-                "the old volume {volume} on {me} may have writes that the current data lacks, and cannot be \
-                 saved as a fork: {reason}; choose another member, or copy the files that you need and run \
-                 `raptor volume rm {} --node {me}`",
-                hint_argument(volume)
-            )));
         }
         unsaved.extend(saved.unsaved);
     }
     Ok(unsaved)
 }
 
-/// Takes one snapshot for [`save`]. The size or content of the volumes never makes this fail, because a broken
-/// or hacked app could then block its own restore.
+/// Takes one snapshot for [`save`]. Except for a fork, the size or content of the volumes never makes this fail,
+/// because a broken or hacked app could then block its own restore.
 async fn take_snapshot(
     agent: &AgentContext,
     own: &OwnVolumes,
@@ -626,12 +623,17 @@ async fn take_snapshot(
     let mut saved = Saved::default();
     match plan.take_anywhere(agent, standbys(agent, &record)).await {
         Ok((_, mut round)) => {
+            if kind == SnapshotKind::Fork {
+                check_complete(&round.left_out).map_err(|error| unsaved_fork(app, &me, &error))?;
+            }
+
             round.left_out.retain(|_, why| *why != LeftOut::NotCreated);
             saved
                 .unsaved
                 .extend(round.left_out.into_iter().map(|(name, why)| (name, why.to_string())));
             saved.name = round.is_added.then_some(checked_name);
         }
+        Err(error) if kind == SnapshotKind::Fork => return Err(unsaved_fork(app, &me, &error)),
         Err(error) => {
             check_unwritten(agent, &sources).await.map_err(|error| unsaved(&error.to_string()))?;
             saved
@@ -640,4 +642,12 @@ async fn take_snapshot(
         }
     }
     Ok(saved)
+}
+
+fn unsaved_fork(app: &str, member: &Name, cause: &AgentError) -> AgentError {
+    AgentError::Conflict(format!(
+        "an old volume of {app} on {member} may have writes that the current data lacks, and cannot be \
+         saved as a fork: {cause}; choose another member, or copy the files that you need and run \
+         `raptor volume rm NAME --node {member}`"
+    ))
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::services::copies::{
     SWITCHED_OFF, declaring_spec, exclusion, latest_copy, split_by_path,
 };
-use crate::services::forks::leftovers;
+use crate::services::forks::{has_leftover, leftovers};
 use crate::services::volumes::{
     AppVolume, app_data, app_volumes, data_name, occupying_app, volumes_of,
 };
@@ -172,7 +172,10 @@ pub fn plan_recovery(
     let conflict = |member: &MemberAttributes| name_conflict(apps, app, &volumes, member);
     let owner = able
         .filter(|member| wanted.is_none_or(|node| node == member.id))
-        .min_by_key(|member| (conflict(member).is_some(), !fits(member), member.id != holder))
+        .min_by_key(|member| {
+// A former owner rejects the recovery if it cannot save its leftover.
+let may_reject = has_leftover(app, record, member.id);
+(conflict(member).is_some(), !fits(member), may_reject, member.id != holder) })
         .ok_or("that member does not answer, or is a worker; recover on a full member, and then use `raptor service move`")?;
     if alive.is_none()
         && let Some(error) = conflict(owner)

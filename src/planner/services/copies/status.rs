@@ -13,7 +13,7 @@ use raptor_model::time::millis;
 use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
 
 use crate::services::copies::{VolumeGroup, is_of_present_data, latest_copy, volume_groups};
-use crate::services::forks::{is_adopted, leftovers, unpacking_remedy};
+use crate::services::forks::{has_leftover, is_adopted, unpacking_remedy};
 use crate::services::volumes::{AppVolume, project_volume};
 
 const NAMES_MAX: usize = 3;
@@ -320,15 +320,9 @@ impl<'a> Assessment<'a> {
             }
         }
 
-        let leftovers = leftovers(self.app, self.record);
         for (node, member) in self.members {
-            // Only a former owner has writes to save. A worker could claim this about any app.
-            if !leftovers.iter().any(|leftover| leftover.generation.owner == *node) {
-                continue;
-            }
-            let own = member.report.and_then(|report| report.owned.get(self.app));
-            if let Some(error) = own.and_then(|own| own.fork_error.as_ref()) {
-                let (name, error) = (member.name, printable_prefix(error, REASON_LENGTH_MAX));
+            if let Some(error) = self.fork_error(*node) {
+                let name = member.name;
                 let message =
                     format!("{name} cannot save its newer writes of {}: {error}", self.app);
                 self.add(
@@ -338,5 +332,13 @@ impl<'a> Assessment<'a> {
                 );
             }
         }
+    }
+
+    /// Returns why `node` cannot save its old volume as a fork.
+    fn fork_error(&self, node: NodeId) -> Option<String> {
+        let error = self.members.get(&node)?.report?.owned.get(self.app)?.fork_error.as_ref()?;
+        // Only a former owner has writes to save. A worker could claim this about any app.
+        has_leftover(self.app, self.record, node)
+            .then(|| printable_prefix(error, REASON_LENGTH_MAX))
     }
 }

@@ -488,6 +488,17 @@ fn recovery_avoids_a_different_volume_of_the_same_name() {
 }
 
 #[test]
+fn recovery_avoids_a_former_owner_with_a_leftover() {
+    let apps: AppRecords = [("shop".to_owned(), recovered(&[(1, 1, 2)]))].into();
+    let stores = [store((2, 1), vec![snapshot(4, 1)])];
+    let members = [member(1, Role::Full), member(3, Role::Full)];
+    let recover = |wanted| plan_recovery((&apps, "shop_db"), (&members, wanted), &stores, false);
+
+    assert_eq!(recover(None).unwrap().owner, node(3));
+    assert_eq!(recover(Some(node(1))).unwrap().owner, node(1));
+}
+
+#[test]
 fn standby_of_a_silent_owner_counts_as_having_data() {
     let apps: AppRecords = [("shop".to_owned(), shop())].into();
     assert_eq!(last_copies(&apps, |_| true), []);

@@ -13,8 +13,8 @@ use crate::services::plan::view::{AppView, ServiceTarget};
 pub(crate) const ZONE_LABEL: &str = "zone";
 
 /// A standby stays while no other member is clearly better: a new one needs all data again. `unfit` are the
-/// members that have been away for long, or have no room. An owner without another member is its own standby.
-/// A worker is never a standby, not even its own. A stand-in keeps no copies for others.
+/// members that have been away for long, have no room, or cannot save a fork. An owner without another member is its
+/// own standby. A worker is never a standby, not even its own. A stand-in keeps no copies for others.
 pub fn choose_standbys(
     (group, current): (&VolumeGroup, &BTreeSet<NodeId>),
     view: &AppView,

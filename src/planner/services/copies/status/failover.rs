@@ -27,6 +27,11 @@ impl Assessment<'_> {
 
     /// What a grantor has against a failover.
     fn grantor_error(&self, owner: NodeId, grantors: Grantors) -> Option<String> {
+        if self.fork_error(grantors.standby).is_some() {
+            let standby = self.name(grantors.standby);
+            return Some(format!("{standby} must first save its old volume as a fork"));
+        }
+
         let id = StoreId { app: self.app.to_owned(), owner };
         let error = |node| self.members.get(&node)?.report?.failover_errors.get(&id);
         grantors.all().find_map(error).map(|it| printable_prefix(it, REASON_LENGTH_MAX))
