@@ -633,7 +633,9 @@ async fn take_snapshot(
                 .extend(round.left_out.into_iter().map(|(name, why)| (name, why.to_string())));
             saved.name = round.is_added.then_some(checked_name);
         }
-        Err(error) if kind == SnapshotKind::Fork => return Err(unsaved_fork(app, &me, &error)),
+        Err(error) if kind == SnapshotKind::Fork && !sources.is_empty() => {
+            return Err(unsaved_fork(app, &me, &error));
+        }
         Err(error) => {
             check_unwritten(agent, &sources).await.map_err(|error| unsaved(&error.to_string()))?;
             saved

@@ -173,9 +173,10 @@ pub fn plan_recovery(
     let owner = able
         .filter(|member| wanted.is_none_or(|node| node == member.id))
         .min_by_key(|member| {
-// A former owner rejects the recovery if it cannot save its leftover.
-let may_reject = has_leftover(app, record, member.id);
-(conflict(member).is_some(), !fits(member), may_reject, member.id != holder) })
+            // A former owner rejects the recovery if it cannot save its leftover.
+            let may_reject = has_leftover(app, record, member.id);
+            (conflict(member).is_some(), !fits(member), may_reject, member.id != holder)
+        })
         .ok_or("that member does not answer, or is a worker; recover on a full member, and then use `raptor service move`")?;
     if alive.is_none()
         && let Some(error) = conflict(owner)
