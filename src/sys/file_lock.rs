@@ -52,6 +52,21 @@ impl FileLock {
     /// Waits until the lock at `path` is free, without blocking the thread.
     pub async fn wait(path: &Path) -> Result<Self, FileError> {
         let file = open_or_create(path).map_err(FileError::new("open", path))?;
+        Self::wait_for_open_file(file, path).await
+    }
+
+    /// Like [`Self::wait`], but locks the directory at `path`, which is created if it is missing.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory cannot be created, opened or locked.
+    pub async fn wait_for_folder(path: &Path) -> Result<Self, FileError> {
+        create_folder(path)?;
+        let directory = File::open(path).map_err(FileError::new("open", path))?;
+        Self::wait_for_open_file(directory, path).await
+    }
+
+    async fn wait_for_open_file(file: File, path: &Path) -> Result<Self, FileError> {
         loop {
             match file.try_lock() {
                 Ok(()) => return Ok(Self { file }),
@@ -92,6 +107,17 @@ pub fn wait_for_folder(path: &Path) -> Result<FileLock, LockError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn waiting_for_a_directory_lets_its_holder_run() {
+        let directory = tempfile::tempdir().unwrap();
+        let first = wait_for_folder(directory.path()).unwrap();
+        let mut second = std::pin::pin!(FileLock::wait_for_folder(directory.path()));
+        assert!(tokio::time::timeout(POLL_INTERVAL, &mut second).await.is_err());
+
+        drop(first);
+        second.await.unwrap();
+    }
 
     #[test]
     fn second_lock_attempt_names_the_process_that_holds_the_lock() {

@@ -240,7 +240,14 @@ impl KnownTask {
         self.unconfirmed_program == ProgramState::Cancelled
     }
 
-    pub(super) fn observe(&mut self, now: Moment, status: TaskStatus) {
+    fn observe(&mut self, now: Moment, status: TaskStatus) {
+        self.observe_delayed(now, status, Duration::ZERO);
+    }
+
+    /// Records a status that may be as old as `delay`. That time counts neither as ready nor as unready, because the
+    /// task may have crashed or recovered in it.
+    pub(super) fn observe_delayed(&mut self, now: Moment, status: TaskStatus, delay: Duration) {
+        let observed_at = Moment::at(now.elapsed().saturating_sub(delay));
         let is_ready = status.phase == TaskPhase::Running && status.health == Health::Healthy;
         let restarts = self.status.as_ref().map(|status| status.restarts);
         let has_begun =
@@ -252,13 +259,13 @@ impl KnownTask {
         self.is_ready = is_ready;
         // The service of an adopted task is unknown at first, so it is watched for the longest time.
         let watch_time = self.service().map_or(SETTLING_TIME, watch_time).min(SETTLING_TIME);
-        let lasted = now.since(self.since);
+        let lasted = observed_at.since(self.since);
         self.confirmed_for =
             (is_ready && lasted < watch_time).then(|| Duration::from_secs(lasted.as_secs()));
         self.was_ready |= is_ready;
-        self.may_resume |= is_ready && now.since(self.since) >= RECOVERY_TIME;
+        self.may_resume |= is_ready && lasted >= RECOVERY_TIME;
         // What an earlier agent saw is forgotten.
-        if is_ready && (restarts.is_none() || now.since(self.since) >= RECOVERY_TIME) {
+        if is_ready && (restarts.is_none() || lasted >= RECOVERY_TIME) {
             self.restarts_when_ready = status.restarts;
         }
         self.recent_restarts
@@ -270,7 +277,7 @@ impl KnownTask {
             self.start_error = None;
         }
         self.status = Some(status);
-        self.count_unready_time(now);
+        self.count_unready_time(observed_at);
     }
 
     /// Only an answer of the runtime, or its failure, makes the time of an unready task pass: a busy engine
@@ -721,5 +728,20 @@ pub(super) mod tests {
         assert!(matches!(task.state(now), TaskState::Unready { has_failed: true, .. }));
         task.may_resume = true;
         assert_eq!(task.state(now), TaskState::Held);
+    }
+
+    #[test]
+    fn delay_of_a_listing_counts_neither_as_ready_nor_as_unready() {
+        let late = Moment::at(Duration::from_secs(100));
+        let observe_twice = |status: TaskStatus| {
+            let mut task = KnownTask::adopted(Moment::START, RuntimeKind::Process, status.clone());
+            task.observe_delayed(late, status, Duration::from_secs(99));
+            task
+        };
+
+        let ready = status(0, TaskPhase::Running);
+        let unready = TaskStatus { health: Health::Starting, ..ready.clone() };
+        assert_eq!(observe_twice(ready).confirmed_for, Some(Duration::from_secs(1)));
+        assert_eq!(observe_twice(unready).unready_for, Duration::from_secs(1));
     }
 }

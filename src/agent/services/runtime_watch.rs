@@ -43,9 +43,21 @@ pub(super) enum Listing {
         tasks: Vec<TaskStatus>,
         /// The last [`RuntimeWatch::refresh`] before the runtime was asked.
         request: u64,
+        /// When the runtime was asked. A slow response may describe that moment.
+        requested_at: Instant,
     },
     /// The runtime is missing or did not answer. That says nothing about its tasks.
     Failed { reason: String, request: u64 },
+}
+
+impl Listing {
+    /// Returns how outdated the runtime's response may be, or zero if there is none.
+    pub(super) fn age(&self) -> Duration {
+        match self {
+            Self::Listed { requested_at, .. } => requested_at.elapsed(),
+            _ => Duration::ZERO,
+        }
+    }
 }
 
 /// A runtime with its latest listing. Clones share both.
@@ -173,7 +185,8 @@ impl RuntimeWatch {
         loop {
             events.mark_unchanged();
             let request = *requests.borrow_and_update();
-            let hangs_at = Instant::now() + SILENCE_MAX;
+            let requested_at = Instant::now();
+            let hangs_at = requested_at + SILENCE_MAX;
             let mut list = pin!(self.runtime.list());
             let answer = if let Ok(answer) = timeout(FIRST_LISTING_TIMEOUT, &mut list).await {
                 answer
@@ -196,7 +209,7 @@ impl RuntimeWatch {
                         write(&file, &tasks);
                         remembered.clone_from(&tasks);
                     }
-                    publish(Listing::Listed { tasks, request });
+                    publish(Listing::Listed { tasks, request, requested_at });
                 }
                 Err(error) => publish(Listing::Failed { reason: explain(&error), request }),
             }

@@ -33,8 +33,7 @@ use raptor_planner::machines::spawn::{
 };
 use raptor_planner::machines::{ClusterState, is_existing_host};
 use raptor_sys::clock::{self, wall_clock};
-use raptor_sys::file_lock::{self, FileLock};
-use raptor_sys::task::spawn_blocking;
+use raptor_sys::file_lock::FileLock;
 use raptor_sys::wait::announced;
 use serde_json::json;
 
@@ -411,10 +410,7 @@ async fn founding_lock(globals: &GlobalOptions) -> Result<Option<FileLock>, CliE
 /// Creates and locks a folder. Waits while another command has the lock.
 pub async fn lock_folder(folder: PathBuf) -> Result<FileLock, CliError> {
     let what = format!("another raptor command that uses {}", folder.display());
-    announced(&what, spawn_blocking(move || file_lock::wait_for_folder(&folder)))
-        .await
-        .map_err(|error| CliError::bug(format!("cannot wait for another command: {error}")))?
-        .map_err(|error| user(&error))
+    announced(&what, FileLock::wait_for_folder(&folder)).await.map_err(|error| user(&error))
 }
 
 /// The state of `known`, with corrected addresses where `targets` name one that belongs to another member
