@@ -11,7 +11,7 @@ use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
 
 use crate::disk::{Flush, flush};
-use crate::os;
+use crate::{os, simulation};
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {path}")]
@@ -107,7 +107,10 @@ pub fn write_atomic(path: &Path, content: &[u8]) -> Result<(), FileError> {
     let number = WRITES.fetch_add(1, Ordering::Relaxed);
     let temporary = folder.join(format!(".{name}.{}-{number}.new", std::process::id()));
     let before = fs::symlink_metadata(path).ok().filter(|found| found.uid() != 0);
-    let written = write_new(&temporary, content).and_then(|file| {
+
+    // The error names the destination, because the temporary file is gone when a user reads it.
+    let created = write_new(&temporary, content).map_err(FileError::new("write", path));
+    let written = created.and_then(|file| {
         keep_owner(&file, folder, before.as_ref());
         fs::rename(&temporary, path).map_err(FileError::new("replace", path))?;
         sync_folder(folder)
@@ -131,18 +134,12 @@ pub fn open_or_create(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-fn write_new(path: &Path, content: &[u8]) -> Result<File, FileError> {
-    let fail = |action| FileError::new(action, path);
+fn write_new(path: &Path, content: &[u8]) -> io::Result<File> {
     // A process with the same id may have left a file. A link at this place is not followed.
     let _ = fs::remove_file(path);
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)
-        .map_err(fail("create"))?;
-    file.write_all(content).map_err(fail("write"))?;
-    flush(&file, Flush::File).map_err(fail("write"))?;
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    file.write_all(content)?;
+    flush(&file, Flush::File)?;
     Ok(file)
 }
 
@@ -210,6 +207,9 @@ pub fn sha256_of_copy(
 /// The same text for all paths that lead to one file or folder of one computer: `BOOT:DEVICE:INODE`.
 pub fn file_id(path: &Path) -> Option<String> {
     let metadata = fs::metadata(path).ok()?;
+    if let Some(kernel) = simulation::current() {
+        return Some(kernel.file_id(path));
+    }
     Some(format!("{}:{}:{}", crate::process::boot_id(), metadata.dev(), metadata.ino()))
 }
 

@@ -28,6 +28,11 @@ pub fn boot_id() -> String {
     text.unwrap_or_default().trim().to_owned()
 }
 
+/// Returns the id of this process, for use in messages to other members.
+pub fn process_id() -> u32 {
+    simulation::current().map_or_else(std::process::id, |kernel| kernel.process_id())
+}
+
 /// The needed fields of `/proc/PID/stat` (proc(5)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessStat {

@@ -7,6 +7,7 @@
 use std::cell::RefCell;
 use std::fs::File;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,11 @@ pub trait Kernel: Send + Sync {
     fn uptime(&self) -> Moment;
 
     fn boot_id(&self) -> String;
+
+    fn process_id(&self) -> u32;
+
+    /// Replaces [`crate::files::file_id`] for a file that exists.
+    fn file_id(&self, path: &Path) -> String;
 
     fn fill_random(&self, bytes: &mut [u8]);
 

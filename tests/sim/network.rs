@@ -1,6 +1,7 @@
 //! Carries datagrams between machines. A datagram arrives in the next round, unless a fault interferes.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,13 +21,24 @@ pub struct Network {
     rng: Xoshiro256PlusPlus,
     /// By the time of arrival.
     in_flight: BTreeMap<Duration, Vec<Datagram>>,
-    /// How many datagrams were sent. Two runs that diverge soon differ in this number.
-    pub sent: u64,
+    sent: u64,
+    /// Covers the time, destination and length of every datagram. The content depends on the random keys of TLS.
+    checksum: DefaultHasher,
 }
 
 impl Network {
     pub fn new(seed: u64) -> Self {
-        Self { rng: Xoshiro256PlusPlus::seed_from_u64(seed), in_flight: BTreeMap::new(), sent: 0 }
+        Self {
+            rng: Xoshiro256PlusPlus::seed_from_u64(seed),
+            in_flight: BTreeMap::new(),
+            sent: 0,
+            checksum: DefaultHasher::new(),
+        }
+    }
+
+    /// Describes all traffic so far. Two runs that diverge differ in this text, even if their events are the same.
+    pub fn summary(&self) -> String {
+        format!("{} datagrams with the checksum {:016x}", self.sent, self.checksum.finish())
     }
 
     pub fn transfer(&mut self, now: Duration, machines: &[Arc<Machine>]) {
@@ -38,6 +50,7 @@ impl Network {
             let outbox = std::mem::take(&mut sender.state().outbox);
             for datagram in outbox {
                 self.sent += 1;
+                (now, datagram.destination, datagram.bytes.len()).hash(&mut self.checksum);
                 if let Some(receiver) = receiver_of(&datagram)
                     && !sender.has(Fault::CutLinkTo(receiver))
                 {

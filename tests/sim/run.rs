@@ -1,6 +1,12 @@
 //! Runs a history, and shortens a history that fails.
 
+use std::fs::File;
+use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+
+use rustix::io::fcntl_dupfd_cloexec;
+use tempfile::TempDir;
 
 use crate::history::{History, Mistake};
 use crate::invariants::{Invariant, Verdict, check_recovery};
@@ -15,6 +21,29 @@ pub struct Run {
     pub timeline: String,
 }
 
+/// A temporary directory whose path is the same in every run. The machines' paths are part of the document, so a
+/// random name would change its digests, its compressed size and thereby the traffic.
+struct RunDirectory {
+    descriptor: OwnedFd,
+    _temporary: TempDir,
+}
+
+impl RunDirectory {
+    /// This is higher than any descriptor that the test runner passes on.
+    const DESCRIPTOR: RawFd = 200;
+
+    fn new() -> Self {
+        let temporary = TempDir::new().unwrap();
+        let directory = File::open(temporary.path()).unwrap();
+        let descriptor = fcntl_dupfd_cloexec(directory, Self::DESCRIPTOR).unwrap();
+        Self { descriptor, _temporary: temporary }
+    }
+
+    fn path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.descriptor.as_raw_fd()).into()
+    }
+}
+
 pub fn run(history: &History) -> Run {
     // A new thread has fresh thread-local state, so that a run does not depend on the runs before it.
     std::thread::scope(|scope| {
@@ -24,18 +53,18 @@ pub fn run(history: &History) -> Run {
 }
 
 fn run_here(history: &History) -> Run {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = RunDirectory::new();
     let timeline = Timeline::default();
     let _logs = timeline.capture_logs();
 
     let result = catch_unwind(AssertUnwindSafe(|| {
-        let mut world = World::start(history, directory.path(), timeline.clone())?;
+        let mut world = World::start(history, &directory.path(), timeline.clone())?;
         for step in &history.steps {
             timeline.record(None, format!("> {step}"));
             world.perform(step)?;
         }
         check_recovery(&mut world)?;
-        timeline.record(None, format!("the end, after {} datagrams", world.network.sent));
+        timeline.record(None, format!("the end, after {}", world.network.summary()));
         Ok(())
     }));
 
@@ -48,7 +77,7 @@ fn run_here(history: &History) -> Run {
     if let Err(violation) = &verdict {
         timeline.record(None, violation);
     }
-    Run { verdict, timeline: timeline.text(directory.path()) }
+    Run { verdict, timeline: timeline.text(&directory.path()) }
 }
 
 /// Deletes ever smaller groups of steps for as long as the history `still_fails`. This is a simple form of delta

@@ -41,7 +41,7 @@ impl Timeline {
         }
     }
 
-    /// Omits `directory` from all paths, because it differs between runs.
+    /// Omits `directory` from all paths, to keep them short.
     pub fn text(&self, directory: &Path) -> String {
         lock(&self.0).text.replace(directory.to_str().unwrap(), "")
     }

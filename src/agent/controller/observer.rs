@@ -53,7 +53,7 @@ pub struct FleetObservation {
     pub unobserved: BTreeSet<NodeId>,
     /// The members whose agents have run for less than [`INITIAL_SYNC_MAX`].
     pub started_now: BTreeSet<NodeId>,
-    pub pauses: Pauses,
+    pub activity: Activity,
     /// The members that must not plan, because their disks take no changes or they cannot read all records.
     /// Empty if no other could.
     pub unable_to_plan: BTreeSet<NodeId>,
@@ -66,17 +66,18 @@ pub struct FleetObservation {
     pub computers: Computers,
 }
 
-/// The times at which this agent did not run for so long that others may have taken over its duties.
+/// How long this agent has run, and how often it was paused. During a pause, such as `SIGSTOP` or the sleep of a
+/// laptop, other members may have taken over its duties.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Pauses {
-    pub count: u64,
+pub struct Activity {
+    pub pause_count: u64,
     /// How long the agent has run since its start, without pauses.
     pub running_time: Duration,
     /// The running time at the end of the latest pause.
     pub resumed_after: Option<Duration>,
 }
 
-impl Pauses {
+impl Activity {
     /// Returns whether the agent has run for less than `time` since a pause.
     pub fn has_resumed_within(&self, time: Duration) -> bool {
         self.resumed_after.is_some_and(|resumed_after| self.running_time < resumed_after + time)
@@ -413,7 +414,7 @@ mod tests {
             data: BTreeMap::new(),
             unobserved: BTreeSet::new(),
             started_now: BTreeSet::new(),
-            pauses: Pauses::default(),
+            activity: Activity::default(),
             unable_to_plan: BTreeSet::new(),
             full: BTreeSet::new(),
             me: key(1).node_id(),

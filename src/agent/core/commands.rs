@@ -18,6 +18,7 @@ use raptor_model::{
 use raptor_store::document::store::{find_entry, read_history};
 use raptor_store::document::{HistoryEntry, SyncError, TICKETS, TicketRecord};
 use raptor_sys::clock::{self, wall_clock};
+use raptor_sys::process::process_id;
 use raptor_sys::task::{spawn, spawn_blocking};
 use serde_json::json;
 
@@ -204,7 +205,7 @@ impl Core {
             genesis: genesis.clone(),
             build: BUILD.to_owned(),
             protocol: PROTOCOL,
-            pid: std::process::id(),
+            pid: process_id(),
             started_at: self.started_at,
             is_after_crash: self.is_after_crash,
             endpoints: self.endpoints(),

@@ -161,7 +161,7 @@ impl Core {
             data,
             unobserved,
             started_now,
-            pauses: self.suspension.pauses(self.read_clocks()),
+            activity: self.suspension.activity(self.read_clocks()),
             unable_to_plan,
             full,
             clocks,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raptor_model::{Moment, Timestamp};
 
-use crate::controller::observer::Pauses;
+use crate::controller::observer::Activity;
 
 /// A timer that fires this late indicates a suspension.
 const DELAY_MIN: Duration = Duration::from_secs(10);
@@ -27,8 +27,8 @@ pub(super) struct ClockReading {
 pub(super) struct SuspensionDetector {
     timer_due_at: Option<ClockReading>,
     resumed_at: Option<Moment>,
-    /// The pauses as of the last timer.
-    pauses: Pauses,
+    /// The activity up to the last timer.
+    activity: Activity,
     /// The total length of past pauses on the monotonic clock.
     paused_for: Duration,
 }
@@ -36,7 +36,7 @@ pub(super) struct SuspensionDetector {
 impl SuspensionDetector {
     /// Records that a timer has fired. A late timer reveals a pause.
     pub(super) fn record_timer(&mut self, now: ClockReading) {
-        self.pauses = self.pauses(now);
+        self.activity = self.activity(now);
         self.paused_for += self.current_pause(now.monotonic);
         if self.timer_due_at.is_some_and(|due_at| now.wall.since(due_at.wall) >= DELAY_MIN) {
             self.resumed_at = Some(now.monotonic);
@@ -45,7 +45,7 @@ impl SuspensionDetector {
         self.timer_due_at = Some(now);
     }
 
-    /// Expects the next timer `delay` after the one that was last recorded.
+    /// Records that the next timer is due `delay` after the previous one fired.
     pub(super) fn expect_timer(&mut self, delay: Duration) {
         self.timer_due_at = self.timer_due_at.map(|last| ClockReading {
             monotonic: last.monotonic + delay,
@@ -54,13 +54,14 @@ impl SuspensionDetector {
     }
 
     /// Counts even short suspensions, including one that has ended so recently that no timer has fired since.
-    pub(super) fn pauses(&self, now: ClockReading) -> Pauses {
-        let mut pauses = Pauses { running_time: self.running_time(now.monotonic), ..self.pauses };
+    pub(super) fn activity(&self, now: ClockReading) -> Activity {
+        let mut activity =
+            Activity { running_time: self.running_time(now.monotonic), ..self.activity };
         if self.timer_due_at.is_some_and(|due_at| now.wall.since(due_at.wall) >= PAUSE_MIN) {
-            pauses.count += 1;
-            pauses.resumed_after = Some(pauses.running_time);
+            activity.pause_count += 1;
+            activity.resumed_after = Some(activity.running_time);
         }
-        pauses
+        activity
     }
 
     /// Returns how long the agent has run since its start, without pauses. Only in that time could it hear from
@@ -100,12 +101,12 @@ mod tests {
         detector.expect_timer(Duration::from_secs(2));
         let resumed = reading(30, 30);
         let running_time = Duration::from_secs(2) + PAUSE_MIN;
-        let expected = Pauses { count: 1, running_time, resumed_after: Some(running_time) };
+        let expected = Activity { pause_count: 1, running_time, resumed_after: Some(running_time) };
 
-        assert_eq!(detector.pauses(resumed), expected);
+        assert_eq!(detector.activity(resumed), expected);
 
         detector.record_timer(resumed);
-        assert_eq!(detector.pauses(resumed), expected);
+        assert_eq!(detector.activity(resumed), expected);
     }
 
     #[test]

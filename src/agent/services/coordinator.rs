@@ -117,8 +117,8 @@ struct Term {
     members: BTreeMap<NodeId, WatchedMember>,
     /// The stamps of the document on which the present round is based.
     stamps: StampHistory,
-    /// The number of [`Membership::pauses`] when the members were last watched anew.
-    pauses: u64,
+    /// How often the agent had been paused when it last restarted its watches of the members.
+    pause_count: u64,
     known: KnownApps,
     serials: Serials,
     /// By app, the attempts that have failed and are not in the document yet.
@@ -149,7 +149,8 @@ struct JobSlot {
 struct PendingJob {
     /// The first round in which the document had its run.
     recorded_at: Moment,
-    /// The agent's running time at which the job starts in any case. No member can hear of the run during a pause.
+    /// When the job starts even if some members lack its run. This is a running time of the agent, because a paused
+    /// agent cannot send the run to anybody.
     deadline: Duration,
 }
 
@@ -335,7 +336,9 @@ impl Coordinator {
     /// Plans, and gives the orders that are due. Returns the longest time until the next round.
     async fn round(&self, term: &mut Term, seen: &Membership, records: &AppRecords) -> Duration {
         let now = self.apps.clock.now();
-        if std::mem::replace(&mut term.pauses, seen.pauses.count) != seen.pauses.count {
+        if std::mem::replace(&mut term.pause_count, seen.activity.pause_count)
+            != seen.activity.pause_count
+        {
             term.request_new_reports(now, &self.link);
         }
         term.watch_members(now, seen, &self.link);
@@ -680,7 +683,7 @@ impl Term {
         Self {
             members: BTreeMap::new(),
             stamps: StampHistory::default(),
-            pauses: 0,
+            pause_count: 0,
             known: KnownApps::new(),
             serials: Serials::default(),
             failures: BTreeMap::new(),
@@ -936,12 +939,12 @@ impl Term {
         plans: &mut BTreeMap<String, ServicePlan>,
     ) {
         // After a pause, a member that looks dead may be healthy, and may have run the job meanwhile.
-        let is_reconnecting = seen.pauses.has_resumed_within(REPLICATION_TIMEOUT)
+        let is_reconnecting = seen.activity.has_resumed_within(REPLICATION_TIMEOUT)
             && seen
                 .members
                 .values()
                 .any(|member| !member.role.is_worker() && member.status != Status::Alive);
-        let running_time = seen.pauses.running_time;
+        let running_time = seen.activity.running_time;
 
         let earlier = std::mem::take(&mut self.pending_jobs);
         for (app, plan) in plans {

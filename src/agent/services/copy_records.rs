@@ -34,14 +34,22 @@ pub(super) fn changed_standbys(
     seen: &Membership,
     reports: &KnownReports,
 ) -> Vec<DocumentChange> {
-    let (app, groups) = (&view.name, volume_groups(&view.name, record));
-    let away = seen.members.iter().filter(|(_, it)| !it.answers() && it.status_for >= ABSENCE_MAX);
-    let absent: BTreeSet<NodeId> = away.map(|it| *it.0).collect();
-    let short = reports.iter().filter(|(_, known)| known.report.copies.is_short_of_room);
-    let mut unfit: BTreeSet<NodeId> = short.map(|it| *it.0).chain(absent.iter().copied()).collect();
+    let app = &view.name;
+    let groups = volume_groups(app, record);
+
+    let mut absent = BTreeSet::new();
+    for (node, member) in &seen.members {
+        if !member.answers() && member.status_for >= ABSENCE_MAX {
+            absent.insert(*node);
+        }
+    }
+
+    let mut unfit = absent.clone();
     for (node, known) in reports {
-        // Such a member would reject a failover.
-        if known.report.copies.owned.get(app).is_some_and(|owned| owned.fork_error.is_some()) {
+        let copies = &known.report.copies;
+        let would_reject_failover =
+            copies.owned.get(app).is_some_and(|owned| owned.fork_error.is_some());
+        if copies.is_short_of_room || would_reject_failover {
             unfit.insert(*node);
         }
     }

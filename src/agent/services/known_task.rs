@@ -42,6 +42,9 @@ const SETTLING_TIME: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Applies after [`SETTLING_TIME`], because `update_config.monitor` can last for hours.
+const LONG_WATCH_POLL_INTERVAL: Duration = Duration::from_secs(3);
+
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::struct_excessive_bools)] // They are independent of each other.
 pub(super) struct KnownTask {
@@ -156,7 +159,7 @@ impl KnownTask {
         task.hosts = Some(BTreeMap::new());
         task.begin_unless_cancelled();
         task.may_resume = true;
-        task.observe(now, status);
+        task.observe(now, status, Duration::ZERO);
         task
     }
 
@@ -240,13 +243,9 @@ impl KnownTask {
         self.unconfirmed_program == ProgramState::Cancelled
     }
 
-    fn observe(&mut self, now: Moment, status: TaskStatus) {
-        self.observe_delayed(now, status, Duration::ZERO);
-    }
-
     /// Records a status that may be as old as `delay`. That time counts neither as ready nor as unready, because the
     /// task may have crashed or recovered in it.
-    pub(super) fn observe_delayed(&mut self, now: Moment, status: TaskStatus, delay: Duration) {
+    pub(super) fn observe(&mut self, now: Moment, status: TaskStatus, delay: Duration) {
         let observed_at = Moment::at(now.elapsed().saturating_sub(delay));
         let is_ready = status.phase == TaskPhase::Running && status.health == Health::Healthy;
         let restarts = self.status.as_ref().map(|status| status.restarts);
@@ -257,8 +256,8 @@ impl KnownTask {
             self.since = now;
         }
         self.is_ready = is_ready;
-        // The service of an adopted task is unknown at first, so it is watched for the longest time.
-        let watch_time = self.service().map_or(SETTLING_TIME, watch_time).min(SETTLING_TIME);
+        // The service of an adopted task is unknown at first.
+        let watch_time = self.service().map_or(SETTLING_TIME, watch_time);
         let lasted = observed_at.since(self.since);
         self.confirmed_for =
             (is_ready && lasted < watch_time).then(|| Duration::from_secs(lasted.as_secs()));
@@ -294,10 +293,9 @@ impl KnownTask {
     pub(super) fn poll_interval(&self, now: Moment) -> Option<Duration> {
         match self.state(now) {
             TaskState::Unready { .. } => Some(POLL_INTERVAL),
-            TaskState::Ready { lasted }
-                if lasted < SETTLING_TIME || self.confirmed_for.is_some() =>
-            {
-                Some(POLL_INTERVAL)
+            TaskState::Ready { lasted } if lasted < SETTLING_TIME => Some(POLL_INTERVAL),
+            TaskState::Ready { .. } if self.confirmed_for.is_some() => {
+                Some(LONG_WATCH_POLL_INTERVAL)
             }
             _ => None,
         }
@@ -645,7 +643,11 @@ pub(super) mod tests {
         };
         let mut task = new_task(at(0));
         let mut observe = |seconds, phase| {
-            task.observe(at(seconds), TaskStatus { health: Health::Starting, ..status(0, phase) });
+            task.observe(
+                at(seconds),
+                TaskStatus { health: Health::Starting, ..status(0, phase) },
+                Duration::ZERO,
+            );
             task.state(at(seconds + 7))
         };
         assert_eq!(observe(1, TaskPhase::Starting), TaskState::Starting);
@@ -660,14 +662,14 @@ pub(super) mod tests {
         let mut task = new_task(at(0));
         for restarts in 0..5 {
             let seconds = u64::from(restarts) * 10;
-            task.observe(at(seconds), status(restarts, TaskPhase::Running));
-            task.observe(at(seconds + 9), status(restarts, TaskPhase::Running));
+            task.observe(at(seconds), status(restarts, TaskPhase::Running), Duration::ZERO);
+            task.observe(at(seconds + 9), status(restarts, TaskPhase::Running), Duration::ZERO);
             assert_eq!(task.failures(), restarts);
         }
-        task.observe(at(60), status(5, TaskPhase::Restarting { exit }));
+        task.observe(at(60), status(5, TaskPhase::Restarting { exit }), Duration::ZERO);
         assert!(task.begins_to_fail());
-        task.observe(at(61), status(5, TaskPhase::Running));
-        task.observe(at(71), status(5, TaskPhase::Running));
+        task.observe(at(61), status(5, TaskPhase::Running), Duration::ZERO);
+        task.observe(at(71), status(5, TaskPhase::Running), Duration::ZERO);
         assert_eq!((task.failures(), task.begins_to_fail()), (0, false));
     }
 
@@ -679,7 +681,7 @@ pub(super) mod tests {
         for restarts in 0..=7 {
             for seconds in [0, 25] {
                 let now = at(u64::from(restarts) * 30 + seconds);
-                task.observe(now, status(restarts, TaskPhase::Running));
+                task.observe(now, status(restarts, TaskPhase::Running), Duration::ZERO);
                 task.note_exit(Some(TaskExit { reason: reason.clone(), ..TaskExit::default() }));
                 hooks.extend(task.begins_to_fail().then_some(restarts));
             }
@@ -702,8 +704,8 @@ pub(super) mod tests {
     fn task_that_starts_again_still_tells_why_it_ended() {
         let exit = TaskExit { code: Some(3), ..TaskExit::default() };
         let mut task = new_task(Moment::START);
-        task.observe(Moment::START, status(1, TaskPhase::Restarting { exit }));
-        task.observe(Moment::START, status(1, TaskPhase::Starting));
+        task.observe(Moment::START, status(1, TaskPhase::Restarting { exit }), Duration::ZERO);
+        task.observe(Moment::START, status(1, TaskPhase::Starting), Duration::ZERO);
         assert_eq!(task.problem(), "exited 3");
     }
 
@@ -711,9 +713,9 @@ pub(super) mod tests {
     fn health_check_is_not_blamed_before_it_can_have_answered() {
         let mut task = new_task(Moment::START);
         let unready = TaskStatus { health: Health::Starting, ..status(0, TaskPhase::Running) };
-        task.observe(Moment::START, unready.clone());
+        task.observe(Moment::START, unready.clone(), Duration::ZERO);
         assert_eq!(task.problem(), "starts");
-        task.observe(Moment::at(FIRST_CHECK_TIME), unready);
+        task.observe(Moment::at(FIRST_CHECK_TIME), unready, Duration::ZERO);
         assert_eq!(task.problem(), "its health check does not answer");
     }
 
@@ -722,7 +724,7 @@ pub(super) mod tests {
         let exit = TaskExit { code: Some(128), ..TaskExit::default() };
         let now = Moment::START;
         let mut task = new_task(now);
-        task.observe(now, status(0, TaskPhase::Exited { exit }));
+        task.observe(now, status(0, TaskPhase::Exited { exit }), Duration::ZERO);
         assert_eq!(task.state(now), TaskState::Ended { exit_code: 128 });
         task.comes_back = RestartCondition::OnFailure;
         assert!(matches!(task.state(now), TaskState::Unready { has_failed: true, .. }));
@@ -735,7 +737,7 @@ pub(super) mod tests {
         let late = Moment::at(Duration::from_secs(100));
         let observe_twice = |status: TaskStatus| {
             let mut task = KnownTask::adopted(Moment::START, RuntimeKind::Process, status.clone());
-            task.observe_delayed(late, status, Duration::from_secs(99));
+            task.observe(late, status, Duration::from_secs(99));
             task
         };
 

@@ -375,7 +375,7 @@ impl TaskManager {
                 continue;
             };
             task.known.send_modify(|task| {
-                task.observe_delayed(now, status.clone(), listing.age());
+                task.observe(now, status.clone(), listing.age());
                 task.note_exit(runtime.last_exit(&status.id));
                 if task.begins_to_fail() {
                     let (id, reason) = (&task.id, task.last_reason());

@@ -13,7 +13,7 @@ use raptor_planner::services::plan::{MemberView, MemberViews};
 
 use crate::AgentContext;
 use crate::controller::FleetObservation;
-use crate::controller::observer::Pauses;
+use crate::controller::observer::Activity;
 use crate::handle::Command;
 
 /// What the coordinator is chosen for.
@@ -38,7 +38,7 @@ pub(super) struct Membership {
     pub(super) coordinator: Option<NodeId>,
     pub(super) members: BTreeMap<NodeId, ClusterMember>,
     pub(super) computers: Computers,
-    pub(super) pauses: Pauses,
+    pub(super) activity: Activity,
 }
 
 #[derive(Debug, Clone)]
@@ -116,7 +116,7 @@ impl Membership {
             coordinator: if seen.is_settled { coordinator(seen) } else { None },
             members,
             computers: seen.computers.clone(),
-            pauses: seen.pauses,
+            activity: seen.activity,
         }
     }
 

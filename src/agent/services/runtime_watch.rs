@@ -51,7 +51,7 @@ pub(super) enum Listing {
 }
 
 impl Listing {
-    /// Returns how outdated the runtime's response may be, or zero if there is none.
+    /// Returns the time since the runtime was asked for this listing, or zero if it has not listed its tasks.
     pub(super) fn age(&self) -> Duration {
         match self {
             Self::Listed { requested_at, .. } => requested_at.elapsed(),

@@ -74,9 +74,16 @@ pub fn leftovers<'a>(app: &'a str, record: &'a AppRecord) -> Vec<Leftover<'a>> {
     found
 }
 
+/// The leftovers of an app on one member.
+pub fn leftovers_on<'a>(app: &'a str, record: &'a AppRecord, member: NodeId) -> Vec<Leftover<'a>> {
+    let mut found = leftovers(app, record);
+    found.retain(|leftover| leftover.generation.owner == member);
+    found
+}
+
 /// Returns whether `member` has a leftover of the app.
 pub fn has_leftover(app: &str, record: &AppRecord, member: NodeId) -> bool {
-    leftovers(app, record).iter().any(|leftover| leftover.generation.owner == member)
+    !leftovers_on(app, record, member).is_empty()
 }
 
 /// The old volume of a former owner, which has saved it as a fork.
@@ -118,10 +125,8 @@ pub fn volumes_needing_fork(
     is_reachable: impl Fn(NodeId) -> bool,
 ) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    for leftover in leftovers(app, record) {
-        if leftover.generation.owner == member {
-            names.insert(leftover.name);
-        }
+    for leftover in leftovers_on(app, record, member) {
+        names.insert(leftover.name);
     }
     for volume in forked_volumes(app, record) {
         if volume.former_owner == member && !is_reachable(volume.holder) {

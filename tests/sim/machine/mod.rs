@@ -281,6 +281,16 @@ impl Kernel for Machine {
         format!("{}-{}", self.name, self.state().booted_at.as_millis())
     }
 
+    fn process_id(&self) -> u32 {
+        1000
+    }
+
+    fn file_id(&self, path: &Path) -> String {
+        // A resolved path contains the random name of the run's directory. Its last part is enough, because only the
+        // root and the project directories are compared.
+        format!("{}:{}", self.boot_id(), path.file_name().unwrap_or_default().display())
+    }
+
     fn fill_random(&self, bytes: &mut [u8]) {
         self.state().rng.fill_bytes(bytes);
     }

@@ -8,7 +8,7 @@ use raptor_api::AgentError;
 use raptor_model::snapshot::{LeftOut, SnapshotKind, StoreReport};
 use raptor_model::volume_history::ForkCheck;
 use raptor_model::{AppRecord, AppRecords, EventKind, Name, NodeId};
-use raptor_planner::services::forks::{Leftover, leftovers, unpacking_remedy};
+use raptor_planner::services::forks::{Leftover, leftovers_on, unpacking_remedy};
 use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::async_fs;
 use raptor_sys::clock::wall_clock;
@@ -33,8 +33,8 @@ pub(super) fn own_leftovers<'a>(
     record: &'a AppRecord,
     me: NodeId,
 ) -> Vec<Leftover<'a>> {
-    let mut own = leftovers(app, record);
-    own.retain(|leftover| leftover.generation.owner == me && leftover.copied_volume().is_some());
+    let mut own = leftovers_on(app, record, me);
+    own.retain(|leftover| leftover.copied_volume().is_some());
     own
 }
 

@@ -531,10 +531,10 @@ async fn save(
 ) -> Result<BTreeMap<String, String>, AgentError> {
     let app = &request.app;
     let is_move = request.mode == RestoreMode::Stage;
-    let members = agent.membership().await?.members;
-    let is_reachable = |node| members.get(&node).is_some_and(ClusterMember::answers);
     let needing_fork = match own.apps.get(app) {
         Some(record) if request.mode != RestoreMode::Replace => {
+            let members = agent.membership().await?.members;
+            let is_reachable = |node| members.get(&node).is_some_and(ClusterMember::answers);
             volumes_needing_fork(app, record, own.me, is_reachable)
         }
         _ => BTreeSet::new(),
@@ -624,7 +624,8 @@ async fn take_snapshot(
     match plan.take_anywhere(agent, standbys(agent, &record)).await {
         Ok((_, mut round)) => {
             if kind == SnapshotKind::Fork {
-                check_complete(&round.left_out).map_err(|error| unsaved_fork(app, &me, &error))?;
+                check_complete(&round.left_out)
+                    .map_err(|error| unsaved_fork(&volumes, &me, &error))?;
             }
 
             round.left_out.retain(|_, why| *why != LeftOut::NotCreated);
@@ -634,7 +635,7 @@ async fn take_snapshot(
             saved.name = round.is_added.then_some(checked_name);
         }
         Err(error) if kind == SnapshotKind::Fork && !sources.is_empty() => {
-            return Err(unsaved_fork(app, &me, &error));
+            return Err(unsaved_fork(&volumes, &me, &error));
         }
         Err(error) => {
             check_unwritten(agent, &sources).await.map_err(|error| unsaved(&error.to_string()))?;
@@ -646,10 +647,15 @@ async fn take_snapshot(
     Ok(saved)
 }
 
-fn unsaved_fork(app: &str, member: &Name, cause: &AgentError) -> AgentError {
+fn unsaved_fork(volumes: &[AppVolume], member: &Name, cause: &AgentError) -> AgentError {
+    let commands: Vec<String> = volumes
+        .iter()
+        .map(|volume| format!("`raptor volume rm {} --node {member}`", hint_argument(&volume.name)))
+        .collect();
+
     AgentError::Conflict(format!(
-        "an old volume of {app} on {member} may have writes that the current data lacks, and cannot be \
-         saved as a fork: {cause}; choose another member, or copy the files that you need and run \
-         `raptor volume rm NAME --node {member}`"
+        "an old volume on {member} may have writes that the current data lacks, and cannot be \
+         saved as a fork: {cause}; choose another member, or copy the files that you need and run {}",
+        commands.join(" and ")
     ))
 }
