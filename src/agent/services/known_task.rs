@@ -733,6 +733,26 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn listings_confirm_all_of_a_long_monitor() {
+        let at = |seconds| Moment::at(Duration::from_secs(seconds));
+        let mut web = ServiceSpec::default();
+        web.update.monitor_ms = Some(120_000);
+        let app = AppSpec { services: [("web".to_owned(), web)].into(), ..AppSpec::default() };
+        let mut task = new_task(at(0));
+        task.set_app(&Arc::new(app), false);
+
+        for seconds in [0, 100] {
+            task.observe(at(seconds), status(0, TaskPhase::Running), Duration::ZERO);
+        }
+        assert_eq!(task.confirmed_for, Some(Duration::from_secs(100)));
+        assert!(task.poll_interval(at(130)).is_some());
+
+        task.observe(at(130), status(0, TaskPhase::Running), Duration::ZERO);
+        assert_eq!(task.confirmed_for, None);
+        assert_eq!(task.poll_interval(at(130)), None);
+    }
+
+    #[test]
     fn delay_of_a_listing_counts_neither_as_ready_nor_as_unready() {
         let late = Moment::at(Duration::from_secs(100));
         let observe_twice = |status: TaskStatus| {
