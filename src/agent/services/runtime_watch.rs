@@ -22,6 +22,9 @@ const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// How long a new agent waits for a runtime before it goes by what the agent before it saw.
 const FIRST_LISTING_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// A listing that takes this long is repeated if a task has changed in the meantime.
+const SLOW_LISTING_TIME: Duration = Duration::from_secs(4);
+
 /// A runtime that takes longer for a listing is said to hang. A busy one takes some seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
@@ -182,6 +185,7 @@ impl RuntimeWatch {
             wake.notify_one();
         };
         let mut remembered = read(&file);
+        let mut is_repetition = false;
         loop {
             events.mark_unchanged();
             let request = *requests.borrow_and_update();
@@ -202,6 +206,18 @@ impl RuntimeWatch {
                     list.await
                 }
             };
+
+            // An outdated listing may show a task as ready that crashed long ago. The repetition is published in any
+            // case, because a runtime may always be slow and busy.
+            let is_outdated = answer.is_ok()
+                && requested_at.elapsed() >= SLOW_LISTING_TIME
+                && events.has_changed().unwrap_or(false);
+            if is_outdated && !is_repetition {
+                is_repetition = true;
+                continue;
+            }
+            is_repetition = false;
+
             self.hangs.send_replace(false);
             match answer {
                 Ok(tasks) => {
