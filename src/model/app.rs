@@ -90,9 +90,10 @@ pub struct AppRecord {
     /// The services that have ended with status 0. They are jobs, although the file does not say so.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub observed_jobs: BTreeMap<String, bool>,
-    /// Services that a person has moved since the last deploy. Their replicas are not spread again.
+    /// The destinations of the services that a user has moved since the last deploy. Their replicas are not spread
+    /// again.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub moved: BTreeMap<String, bool>,
+    pub moved: BTreeMap<String, NodeId>,
     /// The members to which a person moves services, while they move.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub moves: BTreeMap<String, NodeId>,

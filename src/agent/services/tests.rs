@@ -665,7 +665,7 @@ async fn move_ends_without_its_command_and_pins_no_later_replica() {
 
     cluster.edit(|apps| {
         apps["shop"]["moves"]["main"] = json!(destination.id);
-        apps["shop"]["moved"]["main"] = json!(true);
+        apps["shop"]["moved"]["main"] = json!(destination.id);
     });
     pass(10).await;
     assert_eq!(cluster.record("shop").nodes["main"], [destination.id].into());

@@ -478,7 +478,7 @@ impl Changer {
                     && now.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
             });
         let moved = app_path(&app.app, &["moved", &service.service]);
-        write.request.changes.push(DocumentChange::Set { path: moved, value: json!(true) });
+        write.request.changes.push(DocumentChange::Set { path: moved, value: json!(member.node) });
         Ok(Outcome::change(write.request.clone(), async move {
             Ok(write.perform_move(&self.client, member.node, &self.interrupt).await?.into())
         }))

@@ -159,7 +159,7 @@ pub fn targets(
             has_healthcheck: service.has_healthcheck(),
             slot_binds: unnamed,
             lacking: lacking(app, service),
-            is_moved: app.moved.contains_key(name),
+            moved_to: app.moved.get(name).copied(),
             job: job_kind(app, spec, name),
             may_be_job: may_be_job(app, name, service),
         };

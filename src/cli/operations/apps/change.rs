@@ -118,11 +118,8 @@ impl ServiceWrite {
             let Ok(document) = client.document().await else { continue };
             let Some(record) = deploy::records(&document).remove(&self.app) else { continue };
 
-            let has_failed = match record.moves.get(&self.service) {
-                Some(node) => *node != destination,
-                None => !record.moved.contains_key(&self.service),
-            };
-            if has_failed {
+            let current = record.moves.get(&self.service).or(record.moved.get(&self.service));
+            if current != Some(&destination) {
                 return CliError::user(format!("could not {}", self.request.note))
                     .with_hint("`raptor events --kind deploy` says why, and `raptor services` shows where it runs");
             }

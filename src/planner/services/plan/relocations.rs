@@ -84,7 +84,20 @@ mod tests {
     use super::*;
     use crate::services::plan::placement::testing::{members, node};
     use crate::services::plan::tests::{ready, starting, target, update};
+    use crate::services::plan::view::ServiceTarget;
     use crate::services::plan::{Step, plan};
+
+    #[test]
+    fn member_that_returns_with_an_old_task_does_not_undo_a_move() {
+        let moved = ServiceTarget { moved_to: Some(node(2)), ..target(1, "1") };
+        let tasks = vec![ready(1, "1"), TaskView { node: node(2), ..ready(1, "1") }];
+        let view = update(moved.clone(), moved, tasks);
+
+        let plan = plan(&view, &members(2));
+
+        let ordered: Vec<NodeId> = plan.steps.iter().filter_map(Step::node).collect();
+        assert_eq!(ordered, [node(1)]);
+    }
 
     #[test]
     fn move_that_cannot_succeed_is_abandoned_and_stops_no_working_task() {

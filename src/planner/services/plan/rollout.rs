@@ -131,7 +131,7 @@ impl<'a> Rollout<'a> {
         plan: &mut ServicePlan,
     ) {
         let target = self.target;
-        let is_free = !(target.is_global || target.is_bound() || target.is_moved);
+        let is_free = !(target.is_global || target.is_bound() || target.moved_to.is_some());
         let is_at_rest = tasks.outdated.is_empty() && tasks.working == tasks.places;
         if !is_free || !is_at_rest || target.beside.is_some() || !self.is_accepted() {
             return;
@@ -287,7 +287,8 @@ impl<'a> Rollout<'a> {
     }
 
     /// The task of this revision in a place. There are two while a replica moves, or after a network was
-    /// split. The one with fewer replicas beside it stays, else the one that has been ready for longer.
+    /// split. The one that a user has moved stays, else the one with fewer replicas beside it, else the one that has
+    /// been ready for longer.
     fn current_in(&self, place: Place, leaving: &[&TaskView]) -> Option<&'a TaskView> {
         let mut best = None;
         for task in &self.tasks {
@@ -309,7 +310,9 @@ impl<'a> Rollout<'a> {
             let may_work = !self.target.is_stop_first
                 && task.state != TaskState::Held
                 && !task.has_given_up(self.target);
-            let rank = (may_work.then(|| Reverse(self.crowding(task))), progress);
+            // A member that was unreachable during a move returns with older tasks, which must not undo the move.
+            let has_arrived = self.target.moved_to == Some(task.node) && task.is_serving();
+            let rank = (has_arrived, may_work.then(|| Reverse(self.crowding(task))), progress);
             // The first of equals, so that the next plan makes the same choice.
             if best.is_none_or(|(best, _)| rank > best) {
                 best = Some((rank, *task));

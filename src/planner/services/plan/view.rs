@@ -235,8 +235,8 @@ pub struct ServiceTarget {
     pub slot_binds: BTreeMap<u32, BTreeSet<HostResource>>,
     /// Members that lack a path which it mounts.
     pub lacking: BTreeSet<NodeId>,
-    /// Whether a person has chosen the member of its replicas.
-    pub is_moved: bool,
+    /// The member to which a user has moved its replicas.
+    pub moved_to: Option<NodeId>,
     /// None for a server.
     pub job: Option<JobKind>,
     /// Whether ending with status 0 would show it to be a job.
