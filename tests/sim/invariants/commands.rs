@@ -84,14 +84,28 @@ fn has_rival(world: &World, command: &Command, app: App) -> bool {
     })
 }
 
+fn has_evicted(world: &World, command: &Command, machine: usize) -> bool {
+    match command.operation {
+        Operation::Evict(target, _) => {
+            target == machine && (command.has_succeeded() || command.has_printed("it is evicted"))
+        }
+        // `prune` evicts the members that it cannot reach.
+        Operation::Prune if machine != command.machine => {
+            let may_be_unreachable = world.faults.iter().any(|injected| {
+                let separates = injected.machine == machine
+                    || (injected.machine == command.machine && injected.fault == Fault::Partition);
+                separates && injected.time.contains(&command.time.start)
+            });
+            may_be_unreachable && command.has_succeeded() && !command.has_printed("nothing to do")
+        }
+        _ => false,
+    }
+}
+
 fn check_promise(world: &World, tasks: &TaskLog, command: &Command, app: App) -> Verdict {
     // A command may succeed without a member if it says so. It does not speak for former members.
     let is_vouched_for = |server: &&Server| {
-        let is_eviction = |other: &Command| {
-            matches!(other.operation, Operation::Evict(target, _) if target == server.machine)
-                && (other.has_succeeded() || other.has_printed("it is evicted"))
-        };
-        if world.commands.iter().any(is_eviction) {
+        if world.commands.iter().any(|other| has_evicted(world, other, server.machine)) {
             return false;
         }
 

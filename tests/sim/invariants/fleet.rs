@@ -1,6 +1,7 @@
 //! Checks the rented machines and the secrets of a cluster that has come to rest.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::NodeId;
@@ -10,6 +11,9 @@ use serde_json::Value;
 use super::{Invariant, Verdict};
 use crate::workload::{App, OUTSIDER, Operation, SECRET};
 use crate::world::World;
+
+/// An agent exits within this time after it has heard of its eviction.
+const RETIREMENT_TIME: Duration = Duration::from_secs(1);
 
 /// Describes how the cloud and the number of members differ from `document`.
 pub fn fleet_discrepancy(world: &World, document: &Value) -> Option<String> {
@@ -103,12 +107,21 @@ pub fn check_secret(world: &mut World, document: &Value) -> Verdict {
         world.start_command(index, Operation::Query(format!("secret get {SECRET}")));
         world.await_commands()?;
 
-        let name = &world.machines[index].name;
         let output = world
             .commands
             .last()
             .and_then(|command| command.output.clone())
             .filter(|output| output.is_success);
+
+        // A rule may be removing this member as a surplus right now.
+        if output.is_none() && world.has_rule() {
+            world.wait(RETIREMENT_TIME)?;
+            if !world.survivors().contains(&index) {
+                continue;
+            }
+        }
+
+        let name = &world.machines[index].name;
         if output.is_some() != (has_reader && name != OUTSIDER) {
             return Invariant::SecretsReachReaders.violated(format!("{name} reads {output:?}"));
         }
