@@ -1,17 +1,19 @@
 //! Keeps the artefacts of the configuration on this member. Missing ones are downloaded from other members,
 //! others are deleted.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use raptor_machines::config::{ARTEFACTS_MAX, Artefact, ArtefactStore};
-use raptor_model::{NodeId, Status, Timestamp};
+use raptor_machines::program;
+use raptor_model::{NodeId, Status};
+use raptor_planner::upgrade::ProgramFile;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::watch;
 
-use crate::controller::ControllerHandle;
-use crate::handle::{AgentHandle, Command};
+use crate::cluster::{Cluster, ClusterView};
+use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::net::PeerClient;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -22,87 +24,85 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 /// Artefacts that are unused for this long are deleted.
 const UNWANTED_FOR: Duration = Duration::from_secs(900);
 
-/// The artefacts in the configuration; `None` while it is unknown.
-pub type RequiredArtefacts = Option<BTreeMap<String, Artefact>>;
-
-pub struct ArtefactFetcher {
-    store: ArtefactStore,
-    handle: AgentHandle,
-    client: PeerClient,
-    wanted: watch::Receiver<RequiredArtefacts>,
-    errors: Arc<watch::Sender<BTreeMap<String, String>>>,
+pub(crate) struct ArtefactFetcher {
+    pub(crate) store: ArtefactStore,
+    pub(crate) cluster: Cluster,
+    pub(crate) client: PeerClient,
+    /// Why the last download of each missing artefact has failed, by its SHA-256.
+    pub(crate) errors: watch::Sender<BTreeMap<String, String>>,
 }
 
-impl ArtefactFetcher {
-    pub fn new(
-        store: ArtefactStore,
-        handle: AgentHandle,
-        client: PeerClient,
-        controller: &ControllerHandle,
-    ) -> Self {
-        let (wanted, errors) =
-            (controller.artefacts.subscribe(), Arc::clone(&controller.download_errors));
-        Self { store, handle, client, wanted, errors }
-    }
+/// Returns the artefacts that this member must keep, or `None` if this version cannot read their list. Full members
+/// keep all binaries of an upgrade, but a worker gets only the binary for its own architecture.
+fn required_artefacts(view: &ClusterView) -> Option<BTreeMap<String, Artefact>> {
+    let document = &view.document;
+    let is_worker = document.workers.contains_key(&view.me);
+    let mut required =
+        if is_worker { BTreeMap::new() } else { document.artefacts.as_deref()?.clone() };
 
-    pub async fn run(mut self) {
-        loop {
-            let wanted = self.wanted.borrow_and_update().clone();
-            let is_complete = match &wanted {
-                Some(wanted) => self.round(wanted).await,
-                None => true,
-            };
-            let wait = if is_complete { IDLE_INTERVAL } else { RETRY_INTERVAL };
-            tokio::select! {
-                changed = self.wanted.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                }
-                () = tokio::time::sleep(wait) => {}
-            }
+    let Some(upgrade) = &document.upgrade else { return Some(required) };
+    for (architecture, ProgramFile { sha256, bytes }) in &upgrade.programs {
+        if !is_worker || program::own_architecture().as_ref() == Some(architecture) {
+            let artefact =
+                Artefact { sha256: sha256.clone(), bytes: *bytes, ..Artefact::default() };
+            // The id makes a second attempt wake the fetcher. The first attempt may have found a damaged file.
+            required.insert(format!("upgrade {} for {architecture}", upgrade.id), artefact);
         }
     }
+    Some(required)
+}
 
-    /// Downloads what is missing. Returns true if everything is there.
-    async fn round(&self, wanted: &BTreeMap<String, Artefact>) -> bool {
-        let digests: BTreeSet<&str> =
-            wanted.values().map(|artefact| artefact.sha256.as_str()).collect();
-        let now = wall_clock().as_millis();
-        let unwanted_for = u64::try_from(UNWANTED_FOR.as_millis()).unwrap_or(u64::MAX);
-        let before = Timestamp::from_millis(now.saturating_sub(unwanted_for));
-        if let Err(error) = self.store.prune(&digests, before) {
-            tracing::warn!(%error, "unused artefacts could not be deleted");
-        }
-        let missing: Vec<(&String, &Artefact)> = wanted
+impl Controller for ArtefactFetcher {
+    const NAME: &'static str = "artefacts";
+    const BACKOFF: Backoff = Backoff::up_to(RETRY_INTERVAL);
+    type Input = Option<BTreeMap<String, Artefact>>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        required_artefacts(view)
+    }
+
+    async fn reconcile(&mut self, required: &Self::Input) -> ReconcileResult {
+        let required =
+            required.as_ref().context("this version cannot read the list of artefacts")?;
+
+        let digests = required.values().map(|artefact| artefact.sha256.as_str()).collect();
+        let pruned = self.store.prune(&digests, wall_clock().before(UNWANTED_FOR));
+
+        let missing: Vec<(&String, &Artefact)> = required
             .iter()
             .filter(|(_, artefact)| self.store.find(&artefact.sha256).is_none())
             .take(ARTEFACTS_MAX)
             .collect();
-        if missing.is_empty() {
-            return true;
-        }
-        let members = other_members(&self.handle).await;
-        let mut is_complete = missing.len() < ARTEFACTS_MAX;
+        self.fetch_all(&missing).await?;
+        pruned.context("cannot delete unused artefacts")?;
+
+        let may_lack_more = missing.len() == ARTEFACTS_MAX;
+        Ok(Requeue::After(if may_lack_more { RETRY_INTERVAL } else { IDLE_INTERVAL }))
+    }
+}
+
+impl ArtefactFetcher {
+    /// Tries all downloads, and returns the last error.
+    async fn fetch_all(&self, missing: &[(&String, &Artefact)]) -> anyhow::Result<()> {
+        let mut result = Ok(());
         let mut errors = BTreeMap::new();
         for (name, artefact) in missing {
-            match self.fetch(&members, artefact).await {
+            match self.fetch(artefact).await {
                 Ok(()) => tracing::info!(%name, "artefact downloaded"),
                 Err(error) => {
-                    tracing::debug!(%name, error, "an artefact could not be downloaded");
+                    result = Err(anyhow!("cannot download {name}: {error}"));
                     errors.insert(artefact.sha256.clone(), error);
-                    is_complete = false;
                 }
             }
         }
         self.errors.send_replace(errors);
-        is_complete
+        result
     }
 
-    async fn fetch(&self, members: &[NodeId], artefact: &Artefact) -> Result<(), String> {
+    async fn fetch(&self, artefact: &Artefact) -> Result<(), String> {
         let mut why = "no full member that answers has it".to_owned();
-        for node in members {
-            match self.client.artefact(*node, &self.store, artefact).await {
+        for node in other_members(&self.cluster).await {
+            match self.client.artefact(node, &self.store, artefact).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(error) => why = error.to_string(),
@@ -113,8 +113,8 @@ impl ArtefactFetcher {
 }
 
 /// The other living full members, starting after this one, so that the load is spread.
-pub(crate) async fn other_members(handle: &AgentHandle) -> Vec<NodeId> {
-    let Ok(fleet) = handle.ask(Command::Fleet).await else { return Vec::new() };
+pub(crate) async fn other_members(cluster: &Cluster) -> Vec<NodeId> {
+    let Ok(fleet) = cluster.observe().await else { return Vec::new() };
     let living =
         fleet.members.iter().filter(|(_, it)| it.status == Status::Alive && !it.role.is_worker());
     let (before, behind): (Vec<NodeId>, Vec<NodeId>) = living

@@ -377,10 +377,10 @@ mod tests {
             assert_eq!(path, "secrets.token");
             assert!(!written.iter().any(|change| super::tests::path(change).contains(CLUSTER_KEY)));
             let record: SecretRecord = serde_json::from_value(value.clone()).unwrap();
-            let mut records = [("token".parse().unwrap(), record)].into();
+            let mut records = [("token".parse().unwrap(), record.into())].into();
             raptor_model::secret::mark_stolen(&mut records, &BTreeMap::new());
             let record = records.into_values().next().unwrap();
-            (record.to_rotate().into_keys().collect::<Vec<_>>(), record.stolen_by)
+            (record.to_rotate().into_keys().collect::<Vec<_>>(), record.stolen_by.clone())
         };
         let living =
             RestoreTarget { writer: node(1), members: [node(1), node(2)].into(), ancestors: None };

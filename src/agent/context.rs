@@ -14,12 +14,13 @@ use raptor_api::{
     AgentError, ApiClient, CertificateStatus, Duplex, EchoReport, EchoRequest, ExecEvent,
     ExecRequest, MeshView, MetricFamily, PlanRequest, Request, TerminalRequest, member_overview,
 };
-use raptor_machines::config::{ArtefactStore, Home};
+use raptor_machines::config::{AcceptConfig, ArtefactStore, Home};
 use raptor_model::{AppRecord, Member, NodeId, SecretKey, Status};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::machines::fleet::forecast::plan_with_replacements;
 use raptor_planner::services::Step;
 use raptor_planner::workers::Worker;
+use raptor_store::secrets::Decryptor;
 use raptor_sys::task::spawn;
 use serde::de::DeserializeOwned;
 use tokio::io::duplex;
@@ -27,7 +28,9 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::bans::Bans;
 use crate::certificates;
-use crate::controller::{ControllerHandle, FleetObservation, FleetSnapshot};
+use crate::cluster::Cluster;
+use crate::controller::{ControllerHandle, ControllerQueue, FleetObservation, FleetSnapshot};
+use crate::controller_driver::ControllerDriver;
 use crate::exec::process::{self, ProcessEvent};
 use crate::exec::terminal;
 use crate::handle::{AgentHandle, Command};
@@ -68,6 +71,8 @@ pub struct AgentContext {
     host: Arc<dyn Host>,
     me: NodeId,
     handle: AgentHandle,
+    cluster: Cluster,
+    driver: ControllerDriver,
     client: PeerClient,
     controller: ControllerHandle,
     artefacts: ArtefactStore,
@@ -83,20 +88,32 @@ pub struct AgentContext {
 }
 
 impl AgentContext {
-    pub fn new(
+    /// Also returns the queue of requests that the fleet controller must serve.
+    pub(crate) fn new(
         host: Arc<dyn Host>,
         key: &SecretKey,
         handle: AgentHandle,
+        cluster: Cluster,
         client: PeerClient,
-        controller: ControllerHandle,
-        images: Images,
+        accept: AcceptConfig,
         home: &Home,
-    ) -> Self {
-        let (me, ring) = (key.node_id(), Arc::new(RingState::new(key, home)));
-        Self {
+    ) -> (Self, ControllerQueue) {
+        let me = key.node_id();
+        let (controller, queue) = ControllerHandle::new(
+            Vault::new(vec![Decryptor::member(key)]),
+            AppsHandle::new(cluster.view().clone(), accept),
+            JournalHandle::new(home, key, cluster.id(), &handle, &client),
+        );
+        let vault = Arc::clone(&controller.vault);
+        let images =
+            Images::new(host.docker_binary(), home, cluster.clone(), client.clone(), vault);
+
+        let context = Self {
             host,
             me,
             handle,
+            driver: ControllerDriver::new(cluster.view().clone()),
+            cluster,
             client,
             controller,
             artefacts: ArtefactStore::new(home),
@@ -106,10 +123,19 @@ impl AgentContext {
             home: home.clone(),
             data_guard: DataGuard::new(home),
             copies: Arc::new(Copies::new(home)),
-            ring,
+            ring: Arc::new(RingState::new(key, home)),
             presence: Arc::default(),
             caller: Caller::Owner,
-        }
+        };
+        (context, queue)
+    }
+
+    pub(crate) fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    pub(crate) fn driver(&self) -> &ControllerDriver {
+        &self.driver
     }
 
     pub(crate) fn called_by(&self, caller: Caller) -> Self {
@@ -192,10 +218,10 @@ impl AgentContext {
 
     pub async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {
         let mut families = self.handle.ask(Command::Metrics).await?;
-        let computers = self.handle.ask(Command::Fleet).await?.computers;
+        let computers = self.cluster.observe().await?.computers;
         let protects = |standby| !computers.is_shared(standby, self.me());
         families.extend(self.controller.apps.metrics(protects).await);
-        families.extend(certificates::metrics(&self.controller));
+        families.extend(certificates::metrics(&self.cluster.document(), self.vault()));
         families.extend(self.ring.metrics());
         families.extend(self.journal().metrics());
         Ok(families)
@@ -214,7 +240,7 @@ impl AgentContext {
 
     /// The certificates of all hosts that are published as `https`.
     pub fn certificates(&self) -> Vec<CertificateStatus> {
-        certificates::statuses(&self.controller)
+        certificates::statuses(&self.cluster.document(), self.vault())
     }
 
     /// Passes requests to this agent's API without a socket, with the rights of the machine's owner.
@@ -244,7 +270,7 @@ impl AgentContext {
     where
         R: Request<Answer: DeserializeOwned>,
     {
-        let member = self.handle.ask(|reply| Command::Find(node.to_string(), reply)).await?;
+        let member = self.cluster.find_member(node.to_string()).await?;
         if !matches!(member.status, Status::Alive | Status::Suspect) {
             return Err(AgentError::Unavailable(format!("{} does not answer", member.name)));
         }
@@ -280,7 +306,7 @@ impl AgentContext {
         let input = BASE64.decode(request.input.as_bytes());
         let input = input.map_err(|error| AgentError::Invalid(format!("the input: {error}")))?;
         let input = Bytes::from(input);
-        let mut members = self.handle.ask(Command::Members).await?;
+        let mut members = self.cluster.members().await?;
         if let Some(name) = request.on.unknown(&members) {
             let why = member_overview::find(&members, name).err().map(|error| error.to_string());
             let why = why.unwrap_or_else(|| format!("no member {name:?}"));
@@ -308,7 +334,7 @@ impl AgentContext {
         let _ = events.send(ExecEvent::Targets { nodes }).await;
         let permits = Arc::new(Semaphore::new(EXEC_CONCURRENT));
         let (failed, is_failed) = watch::channel(BTreeSet::new());
-        spawn(watch_failures(self.handle.clone(), failed));
+        spawn(watch_failures(self.cluster.clone(), failed));
         for member in members {
             // The semaphore is never closed.
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
@@ -381,7 +407,7 @@ impl AgentContext {
     /// The mesh as the member `word` sees it, or as this machine does without `word`.
     pub async fn mesh(&self, word: Option<String>) -> Result<MeshView, AgentError> {
         if let Some(word) = word {
-            let member = self.handle.ask(|reply| Command::Find(word, reply)).await?;
+            let member = self.cluster.find_member(word).await?;
             if member.id != self.me {
                 return self
                     .client
@@ -407,7 +433,7 @@ impl AgentContext {
         word: String,
         request: TerminalRequest,
     ) -> Result<Box<dyn Duplex>, AgentError> {
-        let member = self.handle.ask(|reply| Command::Find(word, reply)).await?;
+        let member = self.cluster.find_member(word).await?;
         if member.id != self.me {
             return self.client.terminal(member.id, request).await;
         }
@@ -418,7 +444,7 @@ impl AgentContext {
 
     /// Opens a TCP connection to a port of the member `word`.
     pub async fn connect(&self, word: String, port: u16) -> Result<Box<dyn Duplex>, AgentError> {
-        let member = self.handle.ask(|reply| Command::Find(word, reply)).await?;
+        let member = self.cluster.find_member(word).await?;
         let (answer, stream): (_, Option<Box<dyn Duplex>>) = if member.id == self.me {
             match dial(self.me.address(), port).await {
                 Ok(socket) => (ConnectResult::Open, Some(Box::new(socket))),
@@ -448,10 +474,10 @@ impl AgentContext {
 
 /// Reports failed members to `failed`, until nobody receives it. A connection alone takes half a minute to
 /// notice.
-async fn watch_failures(handle: AgentHandle, failed: watch::Sender<BTreeSet<NodeId>>) {
+async fn watch_failures(cluster: Cluster, failed: watch::Sender<BTreeSet<NodeId>>) {
     while !failed.is_closed() {
         tokio::time::sleep(FAILURE_INTERVAL).await;
-        let Ok(members) = handle.ask(Command::Members).await else { return };
+        let Ok(members) = cluster.members().await else { return };
         let is_gone = |member: &&Member| matches!(member.status, Status::Failed | Status::Left);
         let gone = members.iter().filter(is_gone);
         failed.send_replace(gone.map(|member| member.id).collect());

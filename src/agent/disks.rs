@@ -1,15 +1,18 @@
 //! Watches the room on the disks with raptor's home and with Docker's data.
 
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use raptor_sys::task::spawn_blocking;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::AgentContext;
+use crate::cluster::{Cluster, ClusterView};
+use crate::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::core::problems::Subsystem;
 use crate::handle::Fact;
+use crate::images::Images;
 use crate::services::file_work::FileWork;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -70,53 +73,99 @@ async fn measure(path: &Path, before: Fill) -> Fill {
     space(path).await.map_or(Fill::Roomy, |space| Fill::of(space, before))
 }
 
-pub(crate) async fn run(agent: AgentContext, home: PathBuf) {
-    let docker_root = OnceLock::<PathBuf>::new();
-    let search = async {
-        sleep(CHECK_INTERVAL).await;
-        loop {
-            if let Some(root) = agent.images().docker_root().await {
-                docker_root.get_or_init(|| root);
-                return;
-            }
-            sleep(SEARCH_INTERVAL).await;
-        }
-    };
-    tokio::join!(search, watch(&agent, &home, &docker_root));
+/// Reports disks that are full or nearly full, and deletes copies of image layers to free space.
+pub(crate) struct DiskMonitor {
+    cluster: Cluster,
+    images: Images,
+    home: PathBuf,
+    home_fill: Fill,
+    docker_fill: Fill,
+    docker_root: Option<PathBuf>,
+    /// Looks for `docker_root`. It is a separate task, because Docker may hang.
+    search: JoinSet<PathBuf>,
+    /// The last measurement of Docker's disk, if the agent's sandbox hides that disk.
+    hidden_space: Option<(u64, u64)>,
+    next_hidden_check: Instant,
 }
 
-async fn watch(agent: &AgentContext, home: &Path, docker_root: &OnceLock<PathBuf>) {
-    let (mut own, mut docker) = (Fill::Roomy, Fill::Roomy);
-    let (mut hidden, mut next_look) = (None, Instant::now());
+impl DiskMonitor {
+    pub(crate) fn new(cluster: Cluster, images: Images, home: PathBuf) -> Self {
+        Self {
+            search: JoinSet::from_iter([find_docker_root(images.clone()).boxed()]),
+            cluster,
+            images,
+            home,
+            home_fill: Fill::Roomy,
+            docker_fill: Fill::Roomy,
+            docker_root: None,
+            hidden_space: None,
+            next_hidden_check: Instant::now(),
+        }
+    }
+
+    async fn measure_docker(&mut self) -> Fill {
+        if let Some(Ok(root)) = self.search.try_join_next() {
+            self.docker_root = Some(root);
+        }
+        let Some(root) = &self.docker_root else { return Fill::Roomy };
+
+        let visible_space = space(root).await;
+        if visible_space.is_none() && Instant::now() >= self.next_hidden_check {
+            self.next_hidden_check = Instant::now() + HIDDEN_INTERVAL;
+            self.hidden_space =
+                FileWork::Space(root.clone()).run().await.unwrap_or(self.hidden_space);
+        }
+        visible_space
+            .or(self.hidden_space)
+            .map_or(Fill::Roomy, |space| Fill::of(space, self.docker_fill))
+    }
+
+    async fn announce(&self) {
+        let Self { home_fill, docker_fill, .. } = *self;
+        let place = if home_fill >= docker_fill { "raptor's home" } else { "Docker's data" };
+        for (subsystem, has_problem) in [
+            (Subsystem::FullDisk, home_fill == Fill::Full),
+            (Subsystem::FullDockerDisk, docker_fill == Fill::Full && home_fill != Fill::Full),
+            (Subsystem::LowDisk, home_fill.max(docker_fill) == Fill::NearlyFull),
+        ] {
+            let problem = has_problem.then(|| place.to_owned());
+            self.cluster.announce(Fact::Problem(subsystem, problem)).await;
+        }
+    }
+}
+
+impl Controller for DiskMonitor {
+    const NAME: &'static str = "disks";
+    const NEEDS_DOCUMENT: bool = false;
+    type Input = ();
+
+    fn input(_: &ClusterView) {}
+
+    async fn reconcile(&mut self, (): &Self::Input) -> ReconcileResult {
+        let mut home_fill = measure(&self.home, self.home_fill).await;
+        if home_fill != Fill::Roomy {
+            let age = if home_fill == Fill::Full { CHECK_INTERVAL } else { TRANSFER_TIME };
+            self.images.free_layers(&[], age);
+            home_fill = measure(&self.home, self.home_fill).await;
+        }
+
+        let docker_fill = self.measure_docker().await;
+        if home_fill != self.home_fill || docker_fill != self.docker_fill {
+            self.home_fill = home_fill;
+            self.docker_fill = docker_fill;
+            self.announce().await;
+        }
+        Ok(Requeue::After(CHECK_INTERVAL))
+    }
+}
+
+async fn find_docker_root(images: Images) -> PathBuf {
+    sleep(CHECK_INTERVAL).await;
     loop {
-        match measure(home, own).await {
-            Fill::Roomy => {}
-            Fill::NearlyFull => agent.images().free_layers(&[], TRANSFER_TIME),
-            Fill::Full => agent.images().free_layers(&[], CHECK_INTERVAL),
+        if let Some(root) = images.docker_root().await {
+            return root;
         }
-        let before = (own, docker);
-        own = measure(home, own).await;
-        if let Some(root) = docker_root.get() {
-            let seen = space(root).await;
-            if seen.is_none() && Instant::now() >= next_look {
-                next_look = Instant::now() + HIDDEN_INTERVAL;
-                hidden = FileWork::Space(root.clone()).run().await.unwrap_or(hidden);
-            }
-            docker = seen.or(hidden).map_or(Fill::Roomy, |space| Fill::of(space, docker));
-        }
-        if (own, docker) != before {
-            let place = if own >= docker { "raptor's home" } else { "Docker's data" };
-            for (subsystem, is_so) in [
-                (Subsystem::FullDisk, own == Fill::Full),
-                (Subsystem::FullDockerDisk, docker == Fill::Full && own != Fill::Full),
-                (Subsystem::LowDisk, own.max(docker) == Fill::NearlyFull),
-            ] {
-                let problem = is_so.then(|| place.to_owned());
-                // It fails only if the agent stops.
-                let _ = agent.handle().set_fact(Fact::Problem(subsystem, problem)).await;
-            }
-        }
-        sleep(CHECK_INTERVAL).await;
+        sleep(SEARCH_INTERVAL).await;
     }
 }
 

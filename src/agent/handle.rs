@@ -65,7 +65,7 @@ pub enum Command {
     Document(ReplySender<Value>),
     /// The whole document with all digits of its numbers. Answered when all of it is on disk.
     DocumentText(ReplySender<Json>),
-    /// Changes the document. Answered when the change is on disk.
+    /// Changes the document. Answered when the change is on disk and in the view.
     Write(WriteRequest, ReplySender<()>),
     /// Like [`Command::Write`], but only if the document still has the stamp `expected`.
     WriteIfCurrent {
@@ -74,17 +74,13 @@ pub enum Command {
         /// The stamp directly after the write, or `None` if the document had changed.
         reply: ReplySender<Option<Stamp>>,
     },
-    /// Answered when the controllers have received all that is on disk now.
-    AwaitPublication(ReplySender<()>),
+    /// Answered when all earlier writes are on disk and in the view.
+    Flush(ReplySender<()>),
     /// What is known about the fleet, for the controller.
     Fleet(ReplySender<FleetObservation>),
     Journal(ReplySender<JournalView>),
-    Apps(ReplySender<Arc<AppRecords>>),
-    /// Like [`Command::Apps`], but includes the writes that wait for the disk. A caller that is about to write must
-    /// check its preconditions against these.
-    StagedApps(ReplySender<AppRecords>),
-    /// The deployed apps, and the removed apps with the histories of their data.
-    AppsWithRemoved(ReplySender<AppRecords>),
+    /// The deployed apps, including the writes that wait for the disk.
+    StagedApps(ReplySender<Arc<AppRecords>>),
     SetFact(Fact, ReplySender<()>),
     BanView(ReplySender<BanView>),
     /// The document's latest changes, newest first.
@@ -186,10 +182,5 @@ impl AgentHandle {
         let (reply, answer) = oneshot::channel();
         self.commands.send(make(reply)).await.map_err(|_| AgentError::stopping())?;
         answer.await.map_err(|_| AgentError::stopping())?
-    }
-
-    /// Fails only while the agent stops.
-    pub async fn set_fact(&self, fact: Fact) -> Result<(), AgentError> {
-        self.ask(|reply| Command::SetFact(fact, reply)).await
     }
 }

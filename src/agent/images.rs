@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use std::{fs, io};
 
+use anyhow::Context as _;
 use async_trait::async_trait;
 use data_encoding::{BASE64, BASE64URL};
 use futures_util::future::join_all;
@@ -41,11 +42,12 @@ use raptor_sys::sync::lock;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::RwLock;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use zeroize::Zeroizing;
 
+use crate::cluster::{Cluster, ClusterView};
+use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::disks;
-use crate::handle::{AgentHandle, Command};
 use crate::net::PeerClient;
 use crate::secrets::Vault;
 
@@ -86,7 +88,7 @@ struct Shared {
     store: ArtefactStore,
     fetched: FetchedImages,
     client: PeerClient,
-    handle: AgentHandle,
+    cluster: Cluster,
     vault: Arc<Vault>,
     locks: NamedLocks,
     /// Read by all who need the files in `store` to stay.
@@ -165,24 +167,23 @@ fn before(now: Timestamp, age: Duration) -> Timestamp {
 }
 
 impl Images {
-    pub fn new(
+    pub(crate) fn new(
         docker_binary: &str,
         home: &Home,
-        me: NodeId,
-        handle: AgentHandle,
+        cluster: Cluster,
         client: PeerClient,
         vault: Arc<Vault>,
     ) -> Self {
         let store = ArtefactStore::of_images(home);
         remove_unpacked(store.folder());
         let shared = Shared {
-            me,
+            me: cluster.me(),
             docker: DockerImages::new(docker_binary),
             docker_root: OnceLock::new(),
             fetched: FetchedImages::read(store.folder()),
             store,
             client,
-            handle,
+            cluster,
             vault,
             locks: NamedLocks::default(),
             transfers: RwLock::default(),
@@ -212,11 +213,11 @@ impl Images {
     /// Removes the images that no kept revision needs, if the engine's disk would be short of space after
     /// loading layers of `incoming_bytes`.
     async fn free_images(&self, incoming_bytes: u64) {
-        let Shared { fetched, docker, handle, .. } = &*self.shared;
+        let Shared { fetched, docker, cluster, .. } = &*self.shared;
         if fetched.is_empty() {
             return;
         }
-        let Ok(apps) = handle.ask(Command::Apps).await else { return };
+        let apps = cluster.apps();
         let Some(needed) = needed_images(&apps) else { return };
 
         for name in fetched.dispensable(&needed, wall_clock()) {
@@ -267,7 +268,7 @@ impl Images {
         if disks::space(home).await.is_none_or(|(free, _)| free >= needed) {
             return Ok(());
         }
-        let name = self.shared.handle.ask(Command::Status).await?.name;
+        let name = self.shared.cluster.own_name();
         let megabytes = needed.div_ceil(1_000_000);
         Err(AgentError::Conflict(format!("{name} has no space left for {megabytes} MB of layers")))
     }
@@ -345,7 +346,7 @@ impl Images {
 
     /// Brings an image to this member before a task needs it.
     pub async fn prefetch(&self, image: &str) -> Result<(), AgentError> {
-        let apps = self.shared.handle.ask(Command::Apps).await?;
+        let apps = self.shared.cluster.apps();
         let login = RegistryLogin::of(&self.shared.vault, image);
         let folder = match login {
             Some(login) => Some(login_folder(&login).map_err(|error| unavailable(&error))?),
@@ -444,7 +445,7 @@ impl Images {
             if !mentions_full_disk(&why) {
                 return Err(failed(cause));
             }
-            let name = self.shared.handle.ask(Command::Status).await?.name;
+            let name = self.shared.cluster.own_name();
             return Err(AgentError::Conflict(format!("{name} cannot load the image: {why}")));
         }
         match self.shared.docker.find(&content.image).await.map_err(failed)? {
@@ -458,10 +459,10 @@ impl Images {
 
     /// The images of all apps, and who has them.
     pub async fn list(&self) -> Result<Vec<AppImage>, AgentError> {
-        let apps = self.shared.handle.ask(Command::Apps).await?;
+        let apps = self.shared.cluster.apps();
         let needed = app_images(&apps, false);
         let images: Vec<String> = needed.keys().cloned().collect();
-        let members = self.shared.handle.ask(Command::Members).await?;
+        let members = self.shared.cluster.members().await?;
         let is_asked = |it: &&Member| it.status == Status::Alive && it.id != self.shared.me;
         let asked = members.iter().filter(is_asked).cloned().collect();
         let (own, others) = tokio::join!(self.find(&images), self.reports_of(asked, &images));
@@ -480,21 +481,8 @@ impl Images {
         Ok(needed.into_iter().map(row).collect())
     }
 
-    /// Removes unneeded images and layers, as long as the agent runs.
-    pub async fn clean(self) {
-        loop {
-            for _ in 0..CLEAN_INTERVAL.as_secs() / SPACE_CHECK_INTERVAL.as_secs() {
-                sleep(SPACE_CHECK_INTERVAL).await;
-                self.free_images(0).await;
-            }
-            if let Err(error) = self.clean_once(wall_clock()).await {
-                tracing::warn!(%error, "unneeded images cannot be removed");
-            }
-        }
-    }
-
     async fn clean_once(&self, now: Timestamp) -> Result<(), AgentError> {
-        let Shared { store, fetched, docker, handle, .. } = &*self.shared;
+        let Shared { store, fetched, docker, cluster, .. } = &*self.shared;
         store
             .prune(&BTreeSet::new(), before(now, STORED_FOR))
             .and_then(|()| store.shrink(STORE_BYTES_MAX, before(now, IN_USE_FOR)))
@@ -502,7 +490,7 @@ impl Images {
         if fetched.is_empty() {
             return Ok(());
         }
-        let apps = handle.ask(Command::Apps).await?;
+        let apps = cluster.apps();
         let Some(needed) = needed_images(&apps) else { return Ok(()) };
         for name in fetched.unneeded(&needed, now) {
             if docker.remove(&name).await.map_err(failed)? {
@@ -511,6 +499,35 @@ impl Images {
             }
         }
         Ok(())
+    }
+}
+
+/// Removes the images and layers that no app needs.
+pub(crate) struct ImageCleaner {
+    images: Images,
+    next_cleaning: Instant,
+}
+
+impl ImageCleaner {
+    pub(crate) fn new(images: Images) -> Self {
+        Self { images, next_cleaning: Instant::now() + CLEAN_INTERVAL }
+    }
+}
+
+impl Controller for ImageCleaner {
+    const NAME: &'static str = "image-cleanup";
+    const BACKOFF: Backoff = Backoff::constant(SPACE_CHECK_INTERVAL);
+    type Input = ();
+
+    fn input(_: &ClusterView) {}
+
+    async fn reconcile(&mut self, (): &Self::Input) -> ReconcileResult {
+        self.images.free_images(0).await;
+        if Instant::now() >= self.next_cleaning {
+            self.images.clean_once(wall_clock()).await.context("cannot remove unneeded images")?;
+            self.next_cleaning = Instant::now() + CLEAN_INTERVAL;
+        }
+        Ok(Requeue::After(SPACE_CHECK_INTERVAL))
     }
 }
 
@@ -735,7 +752,7 @@ impl Images {
     /// The other full members that answer, starting after this one, so that the load is spread. A worker
     /// could give any program for an image's name.
     async fn others(&self) -> Vec<Member> {
-        let members = self.shared.handle.ask(Command::Members).await.unwrap_or_default();
+        let members = self.shared.cluster.members().await.unwrap_or_default();
         let living =
             members.into_iter().filter(|it| it.status == Status::Alive && !it.role.is_worker());
         let (mut before, mut behind): (Vec<Member>, Vec<Member>) = living
@@ -970,7 +987,7 @@ impl Images {
 
     /// Names this member, because the person sits at another computer, which may well have Docker.
     async fn no_engine(&self, cause: &DockerError) -> AgentError {
-        let members = self.shared.handle.ask(Command::Members).await.unwrap_or_default();
+        let members = self.shared.cluster.members().await.unwrap_or_default();
         let Some(me) = members.iter().find(|member| member.id == self.shared.me) else {
             return unavailable(cause);
         };
@@ -1013,7 +1030,7 @@ mod tests {
             revisions: revisions.into(),
             ..AppRecord::default()
         };
-        let apps = AppRecords::from([("shop".to_owned(), record)]);
+        let apps = AppRecords::from([("shop".to_owned(), record.into())]);
         let names = |with_old| app_images(&apps, with_old).into_keys().collect::<Vec<_>>();
         assert_eq!(
             (names(false), names(true)),
@@ -1060,7 +1077,7 @@ mod tests {
     #[test]
     fn unreadable_app_may_need_any_image() {
         for json in [r#"{"desired": 1}"#, r#"{"desired": "a", "revisions": {"a": "?"}}"#] {
-            let apps = AppRecords::from([("shop".to_owned(), AppRecord::read(json))]);
+            let apps = AppRecords::from([("shop".to_owned(), AppRecord::read(json).into())]);
             assert_eq!(needed_images(&apps), None, "{json}");
         }
     }

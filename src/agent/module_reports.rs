@@ -10,9 +10,9 @@ use raptor_sys::files::read_bounded;
 use raptor_sys::task::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::time::sleep;
 
-use crate::AgentContext;
+use crate::cluster::{Cluster, ClusterView};
+use crate::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::handle::Fact;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -66,17 +66,34 @@ impl ModuleReport {
     }
 }
 
-pub(crate) async fn run(agent: AgentContext, folder: PathBuf) {
-    let mut told = Vec::new();
-    loop {
-        let folder = folder.clone();
-        let Ok(reports) = spawn_blocking(move || summary(&read(&folder))).await else { return };
-        if reports != told {
-            told.clone_from(&reports);
-            // It fails only if the agent stops.
-            let _ = agent.handle().set_fact(Fact::ModuleReports(reports)).await;
+/// Passes the reports in a directory on to all members.
+pub(crate) struct ModuleMonitor {
+    cluster: Cluster,
+    directory: PathBuf,
+    announced: Vec<ModuleReport>,
+}
+
+impl ModuleMonitor {
+    pub(crate) fn new(cluster: Cluster, directory: PathBuf) -> Self {
+        Self { cluster, directory, announced: Vec::new() }
+    }
+}
+
+impl Controller for ModuleMonitor {
+    const NAME: &'static str = "module-health";
+    const NEEDS_DOCUMENT: bool = false;
+    type Input = ();
+
+    fn input(_: &ClusterView) {}
+
+    async fn reconcile(&mut self, (): &Self::Input) -> ReconcileResult {
+        let directory = self.directory.clone();
+        let reports = spawn_blocking(move || summary(&read(&directory))).await?;
+        if reports != self.announced {
+            self.announced.clone_from(&reports);
+            self.cluster.announce(Fact::ModuleReports(reports)).await;
         }
-        sleep(CHECK_INTERVAL).await;
+        Ok(Requeue::After(CHECK_INTERVAL))
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use raptor_machines::config::Home;
 use raptor_model::Timestamp;
 
+use crate::controller_driver::current_controller;
 use crate::core::problems::Subsystem;
 
 /// `EX_SOFTWARE` of sysexits.h. The init system or raptor's supervisor restarts the agent.
@@ -35,7 +36,10 @@ pub fn exit_on_panic(home: &Home) {
         print(panic);
         first_panic.call_once(|| {
             // The message stays in the log. It may contain a secret, and all members see the record.
-            let location = panic.location().map(ToString::to_string).unwrap_or_default();
+            let mut location = panic.location().map(ToString::to_string).unwrap_or_default();
+            if let Some(controller) = current_controller() {
+                location = format!("{location} (controller {controller})");
+            }
             let _ = fs::rename(directory.join(LAST_PANIC), directory.join(PREVIOUS_PANIC));
             let _ = fs::write(directory.join(LAST_PANIC), location);
         });

@@ -17,7 +17,6 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
-use crate::handle::Command;
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(3);
@@ -94,7 +93,7 @@ impl Follower {
             if self.last.is_some() {
                 sleep(RENEW_INTERVAL).await;
             }
-            let members = self.agent.handle().ask(Command::Members).await.ok()?;
+            let members = self.agent.cluster().members().await.ok()?;
             let people = Some(self.renew(&members).await);
             if people != self.last {
                 self.last.clone_from(&people);

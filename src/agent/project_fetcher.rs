@@ -3,23 +3,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::future::pending;
 use std::io::BufReader;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_machines::config::ArtefactStore;
 use raptor_model::manifest::MANIFEST_BYTES_MAX;
-use raptor_model::{AppRecord, AppRecords, NodeId, Timestamp};
-use raptor_planner::workers::Grants;
+use raptor_model::{AppRecords, Timestamp};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn_blocking;
 use serde::Deserialize;
-use tokio::sync::watch;
 
 use crate::artefact_fetcher::other_members;
-use crate::handle::AgentHandle;
+use crate::cluster::{Cluster, ClusterView};
+use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::net::PeerClient;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -28,14 +25,10 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long an upload waits for its revision. A deploy over a slow link may take hours.
 const UPLOAD_KEPT_MS: u64 = 24 * 3600 * 1000;
 
-pub struct ProjectFetcher {
+pub(crate) struct ProjectFetcher {
     store: ArtefactStore,
-    handle: AgentHandle,
+    cluster: Cluster,
     client: PeerClient,
-    records: watch::Receiver<Option<Arc<AppRecords>>>,
-    me: NodeId,
-    /// The event loop sets them before `records`.
-    grants: watch::Receiver<Arc<Grants>>,
     /// The packs of the manifests that are needed and here.
     lists: BTreeMap<String, PackList>,
     /// What revisions have needed. It is no upload, and goes as soon as none needs it.
@@ -55,47 +48,36 @@ impl PackList {
     }
 }
 
-impl ProjectFetcher {
-    pub fn new(
-        store: ArtefactStore,
-        handle: AgentHandle,
-        client: PeerClient,
-        records: watch::Receiver<Option<Arc<AppRecords>>>,
-        (me, grants): (NodeId, watch::Receiver<Arc<Grants>>),
-    ) -> Self {
-        let (lists, named) = Default::default();
-        Self { store, handle, client, records, me, grants, lists, named }
-    }
+impl Controller for ProjectFetcher {
+    const NAME: &'static str = "project-files";
+    // The next run resumes an interrupted download.
+    const CANCELS_OUTDATED_RUNS: bool = true;
+    const BACKOFF: Backoff = Backoff::up_to(RETRY_INTERVAL);
+    type Input = BTreeSet<String>;
 
-    pub async fn run(mut self) {
-        let (mut records, mut grants, me) = (self.records.clone(), self.grants.clone(), self.me);
-        let granted = |grants: &Arc<Grants>| grants.get(&me).map(|grant| grant.manifests.clone());
-        loop {
-            let all = records.borrow_and_update().as_deref().map(manifests);
-            let own = granted(&grants.borrow_and_update());
-            let wanted = all.clone().map(|all| own.clone().unwrap_or(all));
-            let work = async {
-                // Without the document, all files would seem unused.
-                let Some(wanted) = &wanted else { return pending::<()>().await };
-                let wait = if self.round(wanted).await { IDLE_INTERVAL } else { RETRY_INTERVAL };
-                tokio::time::sleep(wait).await;
-            };
-            let change = async {
-                tokio::select! {
-                    new = records.wait_for(|apps| apps.as_deref().map(manifests) != all) => new.is_ok(),
-                    new = grants.wait_for(|grants| granted(grants) != own) => new.is_ok(),
-                }
-            };
-            // A download that is interrupted goes on in the next round.
-            tokio::select! {
-                () = work => {}
-                is_open = change => if !is_open { return },
-            }
+    fn input(view: &ClusterView) -> Self::Input {
+        match view.document.grants.get(&view.me) {
+            Some(grant) => grant.manifests.clone(),
+            None => manifests(&view.document.apps),
         }
     }
 
+    async fn reconcile(&mut self, manifests: &Self::Input) -> ReconcileResult {
+        anyhow::ensure!(
+            self.fetch_all(manifests).await,
+            "some project files could not be downloaded"
+        );
+        Ok(Requeue::After(IDLE_INTERVAL))
+    }
+}
+
+impl ProjectFetcher {
+    pub(crate) fn new(store: ArtefactStore, cluster: Cluster, client: PeerClient) -> Self {
+        Self { store, cluster, client, lists: BTreeMap::new(), named: BTreeSet::new() }
+    }
+
     /// Returns true if everything is here.
-    async fn round(&mut self, wanted: &BTreeSet<String>) -> bool {
+    async fn fetch_all(&mut self, wanted: &BTreeSet<String>) -> bool {
         self.lists.retain(|digest, _| wanted.contains(digest));
         for digest in wanted {
             if self.fetch(digest, 0..=MANIFEST_BYTES_MAX).await
@@ -142,7 +124,7 @@ impl ProjectFetcher {
         if self.store.find(digest).is_some() {
             return true;
         }
-        for node in other_members(&self.handle).await {
+        for node in other_members(&self.cluster).await {
             match self.client.download(node, &self.store, digest, size.clone()).await {
                 Ok(true) => return true,
                 Ok(false) => {}
@@ -156,5 +138,5 @@ impl ProjectFetcher {
 }
 
 pub(crate) fn manifests(apps: &AppRecords) -> BTreeSet<String> {
-    apps.values().flat_map(AppRecord::all_specs).filter_map(|spec| spec.manifest.clone()).collect()
+    apps.values().flat_map(|app| app.all_specs()).filter_map(|spec| spec.manifest.clone()).collect()
 }

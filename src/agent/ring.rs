@@ -27,8 +27,9 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use crate::AgentContext;
+use crate::cluster::ClusterView;
+use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::exec::hooks;
-use crate::handle::Command;
 
 /// How long the monitor holds back its answer to [`NextLap`]. It is well below [`HOP_TIMEOUT`], so that a
 /// monitor that waits differs from one that hangs.
@@ -88,7 +89,7 @@ impl RingState {
 
 /// Workers are left out: they may not call other members, nor cause programs to run there.
 async fn view(agent: &AgentContext) -> Result<Ring, AgentError> {
-    let members = agent.handle().ask(Command::Fleet).await?.members;
+    let members = agent.cluster().observe().await?.members;
     let full = members.into_iter().filter(|(_, seen)| seen.role == Role::Full);
     let members = full.map(|(id, seen)| {
         let is_alive = matches!(seen.status, Status::Alive | Status::Suspect);
@@ -135,21 +136,36 @@ pub async fn watch(
 }
 
 /// Watches the token for as long as this member is responsible for a `tick` hook.
-pub(crate) async fn circle_for_hooks(agent: AgentContext) {
-    let mut last = None;
-    loop {
-        // An error means that the agent is stopping, or that its own file is invalid, which `status` reports.
-        if let Ok(Some(ring)) = ring_to_watch(&agent).await {
-            ask_monitor(&agent, &ring, EVERY_MS_DEFAULT, &mut last).await;
-        } else {
-            sleep(RELOAD_INTERVAL).await;
-        }
+pub(crate) struct TickWatcher {
+    agent: AgentContext,
+    last_lap: Option<(NodeId, u64)>,
+}
+
+impl TickWatcher {
+    pub(crate) fn new(agent: AgentContext) -> Self {
+        Self { agent, last_lap: None }
+    }
+}
+
+impl Controller for TickWatcher {
+    const NAME: &'static str = "tick-hooks";
+    const BACKOFF: Backoff = Backoff::constant(RELOAD_INTERVAL);
+    type Input = ();
+
+    fn input(_: &ClusterView) {}
+
+    async fn reconcile(&mut self, (): &Self::Input) -> ReconcileResult {
+        let Some(ring) = ring_to_watch(&self.agent).await? else {
+            return Ok(Requeue::After(RELOAD_INTERVAL));
+        };
+        ask_monitor(&self.agent, &ring, EVERY_MS_DEFAULT, &mut self.last_lap).await;
+        Ok(Requeue::After(Duration::ZERO))
     }
 }
 
 /// The monitor watches for the hooks in the document, and each member watches for those in its own file.
 async fn ring_to_watch(agent: &AgentContext) -> anyhow::Result<Option<Ring>> {
-    let layer = agent.handle().ask(Command::Fleet).await?.config;
+    let layer = agent.cluster().document().config.clone();
     let mut shared_hooks = layer["hooks"].as_object().into_iter().flatten();
     let is_shared = shared_hooks.any(|(_, hook)| hook["event"] == json!(HookEvent::Tick));
     if !is_shared && !has_own_tick_hook(agent).await? {
@@ -272,7 +288,7 @@ async fn run_hooks(agent: AgentContext, first: Tick) {
 }
 
 async fn tick_hooks(agent: &AgentContext) -> anyhow::Result<Hooks> {
-    let (state, layer) = (agent.ring(), agent.handle().ask(Command::Fleet).await?.config);
+    let (state, layer) = (agent.ring(), agent.cluster().document().config.clone());
     let now = state.clock.now();
     if let Some(known) = &*lock(&state.hooks)
         && known.layer == layer

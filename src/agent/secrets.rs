@@ -136,7 +136,7 @@ impl Vault {
 
     /// True if the secret is for all members, and its key for this one is still on its way.
     pub fn is_awaited(&self, name: &str) -> bool {
-        let is_for_all = |(known, record): (&Name, &SecretRecord)| {
+        let is_for_all = |(known, record): (&Name, &Arc<SecretRecord>)| {
             known.as_str() == name && record.select.is_empty() && !OWN_KEYS.contains(&name)
         };
         let is_for_all = self.records.borrow().iter().any(is_for_all);
@@ -233,7 +233,7 @@ pub fn unreadable<'s>(
     openers: &[Decryptor],
     running: &BTreeSet<NodeId>,
 ) -> Vec<&'s Name> {
-    let is_lost = |(name, record): &(&Name, &SecretRecord)| {
+    let is_lost = |(name, record): &(&Name, &Arc<SecretRecord>)| {
         // The signing key of backups is derived from the recovery key.
         name.as_str() != PROOF_SECRET
             && record.current().is_some_and(|(_, value)| {
@@ -337,7 +337,7 @@ mod tests {
         value.sealed = value.sealed.replacen(|character| character != 'A', "A", 200);
         let records =
             [(name("mine"), record(1)), (name("theirs"), record(2)), (name("broken"), broken)];
-        vault.replace(Arc::new(records.into()));
+        vault.replace(Arc::new(records.map(|(name, record)| (name, Arc::new(record))).into()));
         assert_eq!(vault.open("mine").unwrap().as_str(), "new");
         assert_eq!(vault.open("theirs"), Err(VaultError::NotForUs));
         assert!(matches!(vault.open("broken"), Err(VaultError::Broken(_))));
@@ -412,7 +412,7 @@ mod tests {
             write(&mut there, &second, &evicted_for(gone, "new"));
             sync(&here, &mut there);
             sync(&there, &mut here);
-            let secrets = here.secrets();
+            let secrets = raptor_store::document::Records::read(&here).secrets;
             let record = &secrets[&"token".parse().unwrap()];
             let (id, value) = record.current().unwrap();
             assert_eq!((id, value.keys.len()), ("new", 0));
@@ -431,8 +431,8 @@ mod tests {
             SecretRecord { values: [("v".to_owned(), value)].into(), ..SecretRecord::default() }
         };
         let secrets: SecretRecords = [
-            ("held".parse().unwrap(), sealed(vec![member.node_id()])),
-            ("unheld".parse().unwrap(), sealed(Vec::new())),
+            ("held".parse().unwrap(), sealed(vec![member.node_id()]).into()),
+            ("unheld".parse().unwrap(), sealed(Vec::new()).into()),
         ]
         .into();
         let running = [member.node_id()].into();
@@ -450,7 +450,7 @@ mod tests {
         let DocumentChange::Set { path, value } = &changes[1] else { panic!("{changes:?}") };
         assert_eq!(*path, format!("secrets.unheld.values.v.recovery.{}", new.recipient()));
         let (_, mut moved) = secrets.into_iter().next_back().unwrap();
-        let moved = moved.values.get_mut("v").unwrap();
+        let moved = Arc::make_mut(&mut moved).values.get_mut("v").unwrap();
         moved.recovery = [(new.recipient().to_string(), value.as_str().unwrap().to_owned())].into();
         assert_eq!(Decryptor::Recovery(new).open(moved).unwrap().as_str(), "x");
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use raptor_machines::config::{AcceptConfig, ArtefactStore, Home};
+use raptor_machines::config::{AcceptConfig, Home};
 use raptor_machines::initialise::{self, HomeError, open_document};
 use raptor_machines::machine_facts;
 use raptor_machines::machine_file::MachineFile;
@@ -15,10 +15,9 @@ use raptor_mesh::gossip::{Gossip, GossipSettings};
 use raptor_mesh::stream::endpoint::StreamSettings;
 use raptor_mesh::stream::packet_channel::packet_channel;
 use raptor_mesh::{Mesh, MeshSettings, SocketError, StreamEndpoint, StreamError, interfaces};
-use raptor_model::{ClusterId, Genesis, NodeId, SecretKey};
+use raptor_model::{ClusterId, Genesis, NodeId};
 use raptor_store::document::store::RepairNote;
 use raptor_store::document::{DocumentStoreError, OpenedStore};
-use raptor_store::secrets::Decryptor;
 use raptor_sys::clock::{self, Clock, RandomError, wall_clock};
 use raptor_sys::file_lock::{FileLock, LockError};
 use tokio::sync::{Notify, mpsc};
@@ -26,26 +25,30 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::artefact_fetcher::ArtefactFetcher;
-use crate::certificates::{self, CertificateController};
-use crate::controller::{ControllerHandle, ControllerQueue, FleetController};
+use crate::certificates::{self, Delivery, Orders};
+use crate::cluster::{Cluster, ViewWriter};
+use crate::controller::backup_scheduler::BackupScheduler;
+use crate::controller::{ControllerContext, ControllerQueue, FleetController};
 use crate::core::endpoints::{first_addresses, own_endpoints};
 use crate::core::membership::AgentInstance;
 use crate::core::{Core, CoreParts, StopReason};
+use crate::disks::DiskMonitor;
 use crate::event_loop::{self, EventSources};
 use crate::handle::AgentHandle;
 use crate::host::{Host, Socket};
-use crate::images::Images;
-use crate::journal::JournalHandle;
+use crate::images::ImageCleaner;
+use crate::journal::hooks::EventHooks;
+use crate::module_reports::ModuleMonitor;
 use crate::net::{
     DnsHandle, DnsService, DnsSettings, Interface, InterfaceSettings, LinkPolicy, MappingReport,
     PeerClient, PeerServer, PeerTable, PortMapping,
 };
 use crate::project_fetcher::ProjectFetcher;
-use crate::secrets::Vault;
+use crate::ring::TickWatcher;
 use crate::services::AppController;
 use crate::services::retirement::{RetirementError, retire_tasks};
 use crate::state::{self, Storage};
-use crate::{AgentContext, bans, disks, module_reports, ring, upgrade};
+use crate::{AgentContext, bans, upgrade};
 
 const CHANNEL_CAPACITY: usize = 1024;
 
@@ -74,12 +77,9 @@ pub struct StartedAgent {
     core: Core,
     sources: EventSources,
     peers: PeerServer,
-    fetchers: (ArtefactFetcher, ProjectFetcher),
     streams: StreamEndpoint,
     names: DnsService,
     mapping: Option<PortMapping>,
-    genesis: Genesis,
-    controller: ControllerHandle,
     queue: ControllerQueue,
     pub context: AgentContext,
 }
@@ -163,10 +163,18 @@ pub async fn start(
     let names = names(&settings.names, &genesis, &file, &interface, is_external, &home);
     let (names, name_handle) = names.await;
     let client = PeerClient::new(streams.clone(), handle.clone(), Arc::clone(&peer_table));
-    let (mut controller, queue) = controller(&home, &key, cluster, &handle, &client);
-    controller.apps.accept = settings.accept;
-    let (context, peers, fetchers) =
-        serve(&host, &home, &key, &handle, client, &controller, &peer_table);
+    let view = ViewWriter::new(key.node_id(), file.description.name.clone());
+    let cluster = Cluster::new(genesis.clone(), view.reader(), handle.clone());
+    let (context, queue) = AgentContext::new(
+        Arc::clone(&host),
+        &key,
+        handle.clone(),
+        cluster,
+        client,
+        settings.accept,
+        &home,
+    );
+    let peers = PeerServer::new(context.clone(), Arc::clone(&peer_table), &home);
     file.description.ssh_port = machine_facts::answering_ssh_port(file.description.ssh_port).await;
     let remembered = remembered(&home, &file);
     let parts = CoreParts {
@@ -176,8 +184,9 @@ pub async fn start(
         remembered,
         last_ran_at: state::peers_written_at(&home),
         key,
-        genesis: genesis.clone(),
-        controller: controller.clone(),
+        genesis,
+        controller: context.controller().clone(),
+        view,
         file,
         document,
         storage,
@@ -204,12 +213,9 @@ pub async fn start(
         core: Core::new(parts, started_at, inbox),
         sources: EventSources { commands, stored, inbox: reports, mapped, clock },
         peers,
-        fetchers,
         streams,
         names,
         mapping,
-        genesis,
-        controller,
         queue,
         context,
     })
@@ -265,45 +271,64 @@ fn cluster_of(file: &MachineFile) -> Result<Genesis, AgentFailure> {
     Ok(genesis)
 }
 
-fn controller(
-    home: &Home,
-    key: &SecretKey,
-    cluster: ClusterId,
-    handle: &AgentHandle,
-    client: &PeerClient,
-) -> (ControllerHandle, ControllerQueue) {
-    let journal = JournalHandle::new(home, key, cluster, handle, client);
-    ControllerHandle::new(Vault::new(vec![Decryptor::member(key)]), journal)
+/// Starts the controllers that every agent runs. Dropping the set stops them.
+fn spawn_controllers(agent: &AgentContext) -> JoinSet<()> {
+    let driver = agent.driver();
+    let home = agent.home();
+    let cluster = agent.cluster();
+    let images = agent.images();
+
+    let artefacts = ArtefactFetcher {
+        store: agent.artefacts().clone(),
+        cluster: cluster.clone(),
+        client: agent.peers().clone(),
+        errors: agent.controller().download_errors.clone(),
+    };
+    let project_files =
+        ProjectFetcher::new(agent.project_files().clone(), cluster.clone(), agent.peers().clone());
+    let event_hooks = EventHooks {
+        journal: agent.journal().clone(),
+        view: cluster.view().clone(),
+        home: home.clone(),
+    };
+    let https_problems = agent.controller().https_problems.clone();
+
+    let mut tasks = JoinSet::from_iter([
+        AppController::new(agent.clone()).run().boxed(),
+        upgrade::run(agent.clone(), home.clone()).boxed(),
+        driver.run(artefacts),
+        driver.run(project_files),
+        driver.run(event_hooks),
+        driver.run(TickWatcher::new(agent.clone())),
+        driver.run(ImageCleaner::new(images.clone())),
+        driver.run(DiskMonitor::new(cluster.clone(), images.clone(), home.root().to_owned())),
+        driver.run(ModuleMonitor::new(cluster.clone(), home.health_folder())),
+        driver.run(Orders::new(home, cluster.clone(), Arc::clone(agent.vault()))),
+        driver.run(Delivery::new(home, cluster, Arc::clone(agent.vault()), https_problems)),
+    ]);
+    if agent.host().has_firewall() {
+        tasks.spawn(bans::run(agent.clone()).boxed());
+    }
+    tasks
 }
 
-/// The server for other members, the context of the API, and the fetchers of files.
-fn serve(
-    host: &Arc<dyn Host>,
-    home: &Home,
-    key: &SecretKey,
-    handle: &AgentHandle,
-    client: PeerClient,
-    controller: &ControllerHandle,
-    peer_table: &Arc<PeerTable>,
-) -> (AgentContext, PeerServer, (ArtefactFetcher, ProjectFetcher)) {
-    let (me, artefacts) = (key.node_id(), ArtefactStore::new(home));
-    let fetcher = ArtefactFetcher::new(artefacts, handle.clone(), client.clone(), controller);
-    let vault = Arc::clone(&controller.vault);
-    let images = Images::new(host.docker_binary(), home, me, handle.clone(), client.clone(), vault);
-    let (packs, records) = (ArtefactStore::of_projects(home), controller.apps.records.subscribe());
-    let own = (me, controller.apps.grants.subscribe());
-    let projects = ProjectFetcher::new(packs, handle.clone(), client.clone(), records, own);
-    let context = AgentContext::new(
-        Arc::clone(host),
-        key,
-        handle.clone(),
-        client,
-        controller.clone(),
-        images,
-        home,
-    );
-    let peers = PeerServer::new(context.clone(), Arc::clone(peer_table), home);
-    (context, peers, (fetcher, projects))
+/// Starts the controllers that act outside this member: they create machines and write backups.
+fn spawn_fleet_controllers(agent: &AgentContext, queue: ControllerQueue) -> JoinSet<()> {
+    let context = ControllerContext {
+        infrastructure: agent.host().infrastructure(),
+        home: agent.home().clone(),
+        cluster: agent.cluster().clone(),
+        client: agent.api_of(agent.me()),
+        vault: Arc::clone(agent.vault()),
+        faults: Arc::clone(&agent.controller().faults),
+    };
+    let fleet = FleetController::new(context, agent.journal().clone(), queue);
+    let backups = BackupScheduler {
+        home: agent.home().clone(),
+        cluster: agent.cluster().clone(),
+        vault: Arc::clone(agent.vault()),
+    };
+    JoinSet::from_iter([agent.driver().run(fleet), agent.driver().run(backups)])
 }
 
 /// The last endpoints of the other members. The members that were named when this machine joined are first: a
@@ -343,36 +368,15 @@ impl StartedAgent {
     /// Everything is on disk afterwards. Returns the lock: nobody else can start in the home until it is
     /// dropped.
     pub async fn run(mut self, controls_fleet: bool) -> (FileLock, Result<Ending, AgentFailure>) {
-        let handle = self.context.handle().clone();
-        let (home, genesis, queue) = (self.home.clone(), self.genesis, self.queue);
-        let (cluster, me) = (genesis.cluster_id(), self.core.me());
-        let context = self.context.clone();
-        let apps = AppController::new(home.clone(), cluster, me, context, &self.controller);
-        // The sets abort their tasks also if this future is dropped.
-        let (mut background, mut fleet) = (JoinSet::new(), JoinSet::new());
-        background.spawn(apps.run().boxed());
-        let has_firewall = self.context.host().has_firewall();
-        if has_firewall {
-            let members_changed = Arc::clone(&self.controller.bans_changed);
-            background.spawn(bans::run(self.context.clone(), members_changed).boxed());
-        }
-        background.spawn(self.context.images().clone().clean().boxed());
-        background.spawn(disks::run(self.context.clone(), home.root().to_owned()).boxed());
-        background.spawn(module_reports::run(self.context.clone(), home.health_folder()).boxed());
-        background.spawn(self.context.journal().clone().run_hooks(home.clone()).boxed());
-        background.spawn(ring::circle_for_hooks(self.context.clone()).boxed());
-        background.spawn(upgrade::run(self.context.clone(), home.clone()).boxed());
-        let certificates =
-            CertificateController::new(&home, &genesis, me, handle, &self.controller);
-        background.spawn(certificates.run().boxed());
-        if controls_fleet {
-            let fleet_controller =
-                FleetController::new(&self.context, genesis, self.controller, queue);
-            fleet.spawn(fleet_controller.run().boxed());
-        }
+        let cluster = self.context.cluster().id();
+        let me = self.core.me();
+
+        // The first timers set up the interface, whose addresses the controllers need in their first view.
+        self.core.handle_timeout();
+        let mut background = spawn_controllers(&self.context);
         background.spawn(self.peers.serve(self.streams.clone()).boxed());
-        background.spawn(self.fetchers.0.run().boxed());
-        background.spawn(self.fetchers.1.run().boxed());
+        let fleet = controls_fleet.then(|| spawn_fleet_controllers(&self.context, self.queue));
+
         let why = event_loop::run(&mut self.core, self.context.host(), self.sources).await;
         let is_evicted = matches!(why, Ok(StopReason::Evicted));
         // Record an eviction before the slow steps, so that a reboot cannot bring the tasks back.
@@ -389,13 +393,13 @@ impl StartedAgent {
         // The tasks of services go on, unless the cluster does not want this machine.
         background.abort_all();
         if is_evicted {
-            if has_firewall {
+            if self.context.host().has_firewall() {
                 self.context.bans().retire();
             }
             ended = retire(self.context.host(), &self.home, cluster, me).await.and(ended);
         }
         self.names.close();
-        fleet.abort_all();
+        drop(fleet);
         // This waits for the disk.
         drop(self.core);
         (self.lock, ended)

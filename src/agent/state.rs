@@ -197,7 +197,7 @@ impl Storage {
         self.queue(StorageJob::ForgetDamage);
     }
 
-    /// Writes the readable export. Returns false if an earlier one is still queued.
+    /// Writes a copy of the document's settings. Returns false if an earlier copy is still queued.
     pub fn export(&self, json: impl FnOnce() -> Json) -> bool {
         !self.waiting.export.swap(true, Ordering::AcqRel) && self.queue(StorageJob::Export(json()))
     }
@@ -264,7 +264,7 @@ impl StorageWorker {
             StorageJob::Export(json) => {
                 self.waiting.export.store(false, Ordering::Release);
                 let written = store::export(&json, &self.home.export_file());
-                tidied("readable export", written.map_err(|error| chain(&error)));
+                tidied("copy of the settings", written.map_err(|error| chain(&error)));
             }
             StorageJob::Peers((peers, ipv4)) => {
                 self.waiting.peers.store(false, Ordering::Release);

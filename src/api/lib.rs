@@ -7,6 +7,7 @@ pub mod apps;
 pub mod bans;
 pub mod client;
 pub mod compression;
+mod controllers;
 pub mod deploy;
 pub mod error;
 pub mod fleet;
@@ -35,6 +36,7 @@ pub use apps::{
     TaskCommand, TaskReport, UnpublishedPort, VolumeDriver, VolumeReport, VolumeRequest,
 };
 pub use client::{ApiClient, UpgradedStream};
+pub use controllers::{ControllerRun, ControllerStatus};
 pub use error::{AgentError, ClientError};
 pub use images::{
     AppImage, BringImage, ExportImage, FindImages, FindLayers, ImageContent, ImageLayer,

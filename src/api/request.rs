@@ -28,6 +28,7 @@ use crate::bans::{
     AddBans, BanChange, BanCheck, BanOverview, CheckBans, CompareBans, ListBans, PushBans,
     RemoveBans,
 };
+use crate::controllers::ControllerStatus;
 use crate::fleet::{
     ChangePoolKey, DestroyMachine, Forecast, PlanWithout, SpareReports, VisitSpareHosts,
 };
@@ -98,6 +99,7 @@ macro_rules! routes {
 
 routes! {
     GET    "/v1/status"                       GetStatus => AgentStatus, QUICK;
+    GET    "/v1/controllers"                  ListControllers => Vec<ControllerStatus>, QUICK;
     GET    "/v1/metrics"                      GetMetrics => Vec<MetricFamily>, QUICK;
     POST   "/v1/stop"                         StopAgent => (), SLOW;
 
@@ -226,6 +228,10 @@ pub struct GetStatus;
 /// The metrics of the agent, its tasks and the gateway.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetMetrics;
+
+/// The last result of each of the agent's controllers.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListControllers;
 
 /// Stops the agent.
 #[derive(Debug, Serialize, Deserialize)]

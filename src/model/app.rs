@@ -132,7 +132,7 @@ pub struct AppRecord {
 impl AppRecord {
     /// Reads all fields that it can. An app that is left out would count as removed, and lose its tasks.
     pub fn read(json: &str) -> Self {
-        let mut record: Self = serde_json::from_str(json).unwrap_or_else(|error| {
+        let record: Self = serde_json::from_str(json).unwrap_or_else(|error| {
             let mut fields: Map<String, Value> = serde_json::from_str(json).unwrap_or_default();
             fields.retain(|key, value| {
                 key != "revisions" && Self::deserialize(serde_json::json!({key: value})).is_ok()
@@ -144,14 +144,30 @@ impl AppRecord {
             Self { unreadable: Some(error.to_string()), ..record }
         });
 
-        record.derive_good_revisions();
-        record.derive_job_runs();
+        record.with_derived_fields()
+    }
+
+    /// Like [`Self::read`], for JSON without the field `revisions`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if any field is invalid. [`Self::read`] can still read the other fields.
+    pub fn read_with_revisions(
+        json: &str,
+        revisions: BTreeMap<Revision, StoredSpec>,
+    ) -> serde_json::Result<Self> {
+        Ok(Self { revisions, ..serde_json::from_str(json)? }.with_derived_fields())
+    }
+
+    fn with_derived_fields(mut self) -> Self {
+        self.derive_good_revisions();
+        self.derive_job_runs();
 
         // This is derived, because a write of the coordinator could replace a newer command (decision 62).
-        if record.failed.contains_key(&record.desired) {
-            record.scale = record.scale_of_last_good();
+        if self.failed.contains_key(&self.desired) {
+            self.scale = self.scale_of_last_good();
         }
-        record
+        self
     }
 
     /// Returns the numbers of replicas that `service scale` has set for the last good revision. A deploy discards
@@ -208,9 +224,27 @@ impl AppRecord {
         apps: impl Iterator<Item = (String, String)>,
         volumes: impl Iterator<Item = (String, String)>,
     ) -> AppRecords {
-        let mut records: AppRecords = apps.map(|(name, json)| (name, Self::read(&json))).collect();
-        records.retain(|_, record| !record.is_removed());
-        for record in records.values_mut().filter(|record| !record.volumes.is_empty()) {
+        let apps: BTreeMap<String, String> = apps.collect();
+        let volumes: BTreeMap<String, String> = volumes.collect();
+        let names: BTreeSet<&String> = apps.keys().chain(volumes.keys()).collect();
+
+        let mut records = AppRecords::new();
+        for name in names {
+            let deployed = apps.get(name).map(|json| Self::read(json));
+            if let Some(record) = Self::combine(deployed, volumes.get(name).map(String::as_str)) {
+                records.insert(name.clone(), Arc::new(record));
+            }
+        }
+        records
+    }
+
+    /// Combines the record at `apps.<app>` with the JSON at `volumes.<app>`. Returns `None` if the app is not
+    /// deployed and has left no data.
+    pub fn combine(deployed: Option<Self>, volumes: Option<&str>) -> Option<Self> {
+        let mut deployed = deployed.filter(|record| !record.is_removed());
+        if let Some(record) = &mut deployed
+            && !record.volumes.is_empty()
+        {
             record.revisions.clear();
             record.unreadable = Some(
                 "a development version has recorded its volumes: remove the app, which keeps the \
@@ -219,20 +253,17 @@ impl AppRecord {
             );
         }
 
-        for (name, json) in volumes {
-            let record = records.remove(&name).unwrap_or_default();
-            let record = match serde_json::from_str(&json) {
-                Ok(data) => record.with_data(data),
-                // Without its histories, the app would start on new volumes.
-                Err(error) => Self {
-                    unreadable: Some(error.to_string()),
-                    revisions: BTreeMap::new(),
-                    ..record.with_data(DataRecord::salvage(&json))
-                },
-            };
-            records.insert(name, record);
-        }
-        records
+        let Some(json) = volumes else { return deployed };
+        let record = deployed.unwrap_or_default();
+        Some(match serde_json::from_str(json) {
+            Ok(data) => record.with_data(data),
+            // Without its histories, the app would start on new volumes.
+            Err(error) => Self {
+                unreadable: Some(error.to_string()),
+                revisions: BTreeMap::new(),
+                ..record.with_data(DataRecord::salvage(json))
+            },
+        })
     }
 
     /// Adds the histories of the app's data, and the owners that follow from them. A removed app also gets
@@ -372,7 +403,8 @@ pub struct Takeover {
     pub folder: String,
 }
 
-pub type AppRecords = BTreeMap<String, AppRecord>;
+/// The apps by name. Successive states of the document share the records that have not changed.
+pub type AppRecords = BTreeMap<String, Arc<AppRecord>>;
 
 /// Makes a type that is stored as text read like text.
 macro_rules! like_text {
@@ -411,7 +443,7 @@ macro_rules! like_text {
 
         impl From<$name> for String {
             fn from(value: $name) -> Self {
-                value.0
+                value.as_str().to_owned()
             }
         }
     };
@@ -477,7 +509,7 @@ impl From<String> for Fingerprint {
 /// The canonical JSON of a revision. It is parsed when it is first read, once for all clones.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
-pub struct StoredSpec(String, Arc<OnceLock<serde_json::Result<AppSpec>>>);
+pub struct StoredSpec(Arc<str>, Arc<OnceLock<serde_json::Result<AppSpec>>>);
 
 like_text!(StoredSpec);
 
@@ -491,13 +523,13 @@ impl StoredSpec {
 
 impl From<String> for StoredSpec {
     fn from(json: String) -> Self {
-        Self(json, Arc::default())
+        Self(json.into(), Arc::default())
     }
 }
 
 impl PartialEq for StoredSpec {
     fn eq(&self, other: &Self) -> bool {
-        self.0 == other.0
+        Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
     }
 }
 
@@ -535,8 +567,7 @@ mod tests {
     }
 
     fn read_removed(data: &Value) -> AppRecord {
-        let volumes = std::iter::once(("shop".to_owned(), data.to_string()));
-        AppRecord::read_all(std::iter::empty(), volumes).remove("shop").unwrap()
+        AppRecord::combine(None, Some(&data.to_string())).unwrap()
     }
 
     #[test]

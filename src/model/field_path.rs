@@ -179,7 +179,7 @@ impl fmt::Display for FieldPath {
     }
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FieldChange {
     /// Sets the value at `path` and replaces any old one.
     Set { path: FieldPath, value: Value },

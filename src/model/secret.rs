@@ -1,6 +1,7 @@
 //! Secrets in the document: encrypted, with the members that may read them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -102,7 +103,7 @@ pub struct SecretExposure {
     pub at: Timestamp,
 }
 
-pub type SecretRecords = BTreeMap<Name, SecretRecord>;
+pub type SecretRecords = BTreeMap<Name, Arc<SecretRecord>>;
 
 /// Begins the note of a secret that a deploy has stored. The app's name follows.
 pub const APP_NOTE: &str = "of the app ";
@@ -120,7 +121,10 @@ pub fn mark_stolen(secrets: &mut SecretRecords, stolen: &BTreeMap<NodeId, Name>)
         let exposures = record.to_rotate();
         let thief = holders.chain(exposures.keys().copied()).find_map(|node| stolen.get(&node));
         let earlier = exposures.into_values().find(|it| it.reason == STOLEN_REASON);
-        record.stolen_by = thief.or(earlier.map(|it| &it.name)).cloned();
+        let stolen_by = thief.or(earlier.map(|exposure| &exposure.name)).cloned();
+        if record.stolen_by != stolen_by {
+            Arc::make_mut(record).stolen_by = stolen_by;
+        }
     }
 }
 
@@ -132,7 +136,7 @@ pub fn is_stolen(secrets: &SecretRecords, name: &str) -> bool {
 /// Why `app` may not use the secret `name`; none if it may.
 pub fn refusal(secrets: &SecretRecords, name: &str, app: &str) -> Option<String> {
     let record = secrets.iter().find(|(known, _)| known.as_str() == name).map(|(_, record)| record);
-    if OWN_KEYS.contains(&name) || record.is_some_and(SecretRecord::is_managed) {
+    if OWN_KEYS.contains(&name) || record.is_some_and(|record| record.is_managed()) {
         return Some(format!("the secret {name} is one of raptor's own keys"));
     }
     let owner = record?.app().filter(|owner| *owner != app)?;

@@ -65,7 +65,7 @@ impl UnknownHolders {
         secrets: &SecretRecords,
         has_record: impl Fn(&NodeId) -> bool,
     ) -> BTreeSet<NodeId> {
-        let values = secrets.values().filter_map(SecretRecord::current);
+        let values = secrets.values().filter_map(|secret| secret.current());
         let holders = values.flat_map(|(_, value)| value.keys.keys());
         let unknown = holders.filter(|node| !has_record(node));
         self.since =
@@ -251,9 +251,11 @@ mod tests {
             lost: BTreeSet::new(),
             recovery: ["age1new".to_owned()].into(),
         };
-        let secrets: SecretRecords =
-            [(name("all"), record("", &[1, 5])), (name("home"), record("zone=home", &[1, 3, 4]))]
-                .into();
+        let secrets: SecretRecords = [
+            (name("all"), record("", &[1, 5]).into()),
+            (name("home"), record("zone=home", &[1, 3, 4]).into()),
+        ]
+        .into();
         let due = due_rewraps(&secrets, &recipients);
         let all = &due[0];
         assert_eq!(all.add.iter().collect::<BTreeSet<_>>(), [&node(2), &node(3)].into());
@@ -296,12 +298,12 @@ mod tests {
         let recipients = Recipients { recovery, ..Recipients::default() };
         let mut unread = record("zone=nowhere", &[]);
         unread.values.remove("b");
-        let due = due_rewraps(&[(name("s"), unread.clone())].into(), &recipients);
+        let due = due_rewraps(&[(name("s"), unread.clone().into())].into(), &recipients);
         assert_eq!(due[0].add_recovery, ["age1new"]);
         assert!(!due[0].is_more_than_opening(), "{due:?}");
         let value = unread.values.get_mut("a").unwrap();
         value.recovery.insert("age1new".to_owned(), String::new());
-        let due = due_rewraps(&[(name("s"), unread)].into(), &recipients);
+        let due = due_rewraps(&[(name("s"), unread.into())].into(), &recipients);
         assert_eq!(due[0].remove_recovery, ["age1old"]);
     }
 
@@ -320,7 +322,7 @@ mod tests {
         sound.values.remove("b");
         // An unknown reader stays, and so does a recovery key if the document names none.
         sound.values.get_mut("a").unwrap().keys.insert(node(9), String::new());
-        assert_eq!(due_rewraps(&[(name("all"), sound)].into(), &recipients), []);
+        assert_eq!(due_rewraps(&[(name("all"), sound.into())].into(), &recipients), []);
     }
 
     #[test]
@@ -337,7 +339,8 @@ mod tests {
         let mut only_there = shared.clone();
         only_there.select = Selector::try_from("zone=home".to_owned()).unwrap();
         only_there.values.get_mut("a").unwrap().keys.remove(&node(1));
-        let secrets = [(name("only-there"), only_there), (name("shared"), shared)].into();
+        let secrets =
+            [(name("only-there"), only_there.into()), (name("shared"), shared.into())].into();
 
         let mut unknown = UnknownHolders::default();
         let is_first = |node_id: &NodeId| *node_id == node(1);

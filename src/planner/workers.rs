@@ -8,9 +8,7 @@ use raptor_model::certificate::secret_name;
 use raptor_model::gateway::{Protocol, WorkerAccess, service_port};
 use raptor_model::secret::OWN_KEYS;
 use raptor_model::service::{Mount, PortProtocol, PublishedPort};
-use raptor_model::{
-    AppRecord, AppRecords, AppSpec, ImageReference, MemberAttributes, NodeId, ServiceSpec,
-};
+use raptor_model::{AppRecords, AppSpec, ImageReference, MemberAttributes, NodeId, ServiceSpec};
 
 use crate::services::desired::owning_service;
 
@@ -63,7 +61,7 @@ pub struct Grant {
 impl Grant {
     /// It covers the last good revision too, whose tasks run until their successors are ready.
     pub fn of(worker: &MemberAttributes, apps: &AppRecords) -> Self {
-        let specs: Vec<&AppSpec> = apps.values().flat_map(AppRecord::current_specs).collect();
+        let specs: Vec<&AppSpec> = apps.values().flat_map(|app| app.current_specs()).collect();
         Self::in_revisions(worker, &specs)
     }
 

@@ -60,7 +60,7 @@ impl Agent {
 
     /// The apps that this agent's controllers know.
     pub fn apps(&self) -> Option<Arc<AppRecords>> {
-        self.context.get()?.apps().records.borrow().clone()
+        self.context.get()?.apps().records()
     }
 }
 
@@ -91,24 +91,21 @@ async fn sample_document(
     lagging_samples: Arc<AtomicU32>,
 ) {
     let api = ApiClient::over(agent.transport());
-    let mut published = agent.apps().records.subscribe();
+    let mut previous_apps = None;
     loop {
         sleep(SAMPLE_INTERVAL).await;
         let Ok(document) = api.document().await else { continue };
 
         machine.state().secret_keys.extend(secret_keys(&document));
 
-        // An agent publishes nothing after its own eviction.
-        let is_member = document["members"][agent.me().to_string()]["evicted"] != true;
-        let known = published.borrow_and_update();
-        if is_member
-            && !known.has_changed()
-            && known.as_deref().is_some_and(|known| *known != records(&document))
+        let apps = agent.apps().records();
+        if apps == previous_apps && apps.as_deref().is_some_and(|apps| *apps != records(&document))
         {
             lagging_samples.fetch_add(1, Ordering::Relaxed);
         } else {
             lagging_samples.store(0, Ordering::Relaxed);
         }
+        previous_apps = apps;
     }
 }
 

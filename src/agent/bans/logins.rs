@@ -20,7 +20,6 @@ use tokio::time::{Instant, timeout};
 
 use crate::AgentContext;
 use crate::bans::{Bans, LOGINS_WAIT};
-use crate::handle::Command;
 
 const LOGS: [&str; 4] =
     ["/var/log/auth.log", "/var/log/auth.log.1", "/var/log/secure", "/var/log/messages"];
@@ -115,9 +114,9 @@ pub(super) async fn run(agent: &AgentContext) {
     loop {
         bans.logins.wanted.notified().await;
         let (began, now) = (Instant::now(), wall_clock());
-        let Ok(status) = agent.handle().ask(Command::Status).await else { continue };
+        let name = agent.cluster().own_name().to_string();
         let add = |logins: Logins| {
-            let (mut list, name) = (bans.list(), status.name.to_string());
+            let mut list = bans.list();
             for (address, at) in logins.into_iter().filter(|(_, at)| now.since(*at) < LOGIN_TTL) {
                 list.record_login(address, &name, at.min(now));
             }

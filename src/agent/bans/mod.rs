@@ -28,9 +28,11 @@ use raptor_sys::sync::lock;
 use raptor_sys::task::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::AgentContext;
+use crate::cluster::ClusterView;
+use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::core::problems::Subsystem;
 use crate::handle::{Command, Fact};
 
@@ -169,44 +171,77 @@ impl Bans {
     }
 }
 
-/// Runs until it is dropped. `members_changed` is notified when members or their addresses change.
-pub(crate) async fn run(agent: AgentContext, members_changed: Arc<Notify>) {
-    tokio::join!(keep(&agent, &members_changed), exchange::run(&agent), logins::run(&agent));
+/// Runs until it is dropped.
+pub(crate) async fn run(agent: AgentContext) {
+    let enforcer = BanEnforcer {
+        agent: &agent,
+        progress: Progress::default(),
+        load_problem: lock(&agent.bans().problem).clone(),
+        // Even without a ban, a file means that the last agent may have left rules.
+        is_active: file_of(&agent.bans().home).exists(),
+    };
+    tokio::join!(agent.driver().run(enforcer), exchange::run(&agent), logins::run(&agent));
 }
 
-async fn keep(agent: &AgentContext, members_changed: &Notify) {
-    let bans = agent.bans();
-    let mut progress = Progress::default();
-    // Reported until the list is in use again.
-    let mut lost = lock(&bans.problem).clone();
-    // Without a ban, a file means that the last agent may have left rules.
-    let mut is_awake = file_of(&bans.home).exists();
-    loop {
+/// Brings the packet filter and the file in line with the list.
+struct BanEnforcer<'a> {
+    agent: &'a AgentContext,
+    progress: Progress,
+    /// Why the stored list was lost. This is reported until the list is in use again.
+    load_problem: Option<String>,
+    /// Whether the list is in use, or there may be rules to remove.
+    is_active: bool,
+}
+
+impl BanEnforcer<'_> {
+    async fn enforce(&mut self) -> Result<(), AgentError> {
+        let bans = self.agent.bans();
+        let problems = Box::pin(round(self.agent, &mut self.progress)).await?;
+
+        let problem =
+            if problems.is_empty() { self.load_problem.clone() } else { Some(problems.join("; ")) };
+        lock(&bans.problem).clone_from(&problem);
+        self.agent.cluster().announce(Fact::Problem(Subsystem::Bans, problem)).await;
+
+        self.is_active = bans.list().is_in_use();
+        bans.has_unsent.notify_one();
+        Ok(())
+    }
+}
+
+impl Controller for BanEnforcer<'_> {
+    const NAME: &'static str = "bans";
+    const NEEDS_DOCUMENT: bool = false;
+    const BACKOFF: Backoff = Backoff::constant(CHECK_INTERVAL);
+    type Input = u64;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        view.membership_version
+    }
+
+    async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
         let began = Instant::now();
-        let is_in_use = bans.list().is_in_use();
-        lost = lost.filter(|_| !is_in_use);
-        is_awake |= is_in_use;
-        // It fails until this machine has the document, and so knows the members.
-        if is_awake && let Ok(problems) = Box::pin(round(agent, &mut progress)).await {
-            let problem = (!problems.is_empty()).then(|| problems.join("; ")).or(lost.clone());
-            lock(&bans.problem).clone_from(&problem);
-            let _ = agent.handle().set_fact(Fact::Problem(Subsystem::Bans, problem)).await;
-            is_awake = bans.list().is_in_use();
-            bans.has_unsent.notify_one();
+        if self.agent.bans().list().is_in_use() {
+            self.load_problem = None;
+            self.is_active = true;
         }
-        bans.rounds.done.send_replace(Some(began));
-        if !is_awake {
-            bans.rounds.wanted.notified().await;
-            continue;
+
+        let result = if self.is_active { self.enforce().await } else { Ok(()) };
+        self.agent.bans().rounds.done.send_replace(Some(began));
+        result?;
+        Ok(if self.is_active { Requeue::After(CHECK_INTERVAL) } else { Requeue::OnChange })
+    }
+
+    async fn next_event(&mut self) {
+        self.agent.bans().rounds.wanted.notified().await;
+    }
+
+    fn cooldown(&self) -> Duration {
+        if !self.is_active {
+            return Duration::ZERO;
         }
-        let entries = u32::try_from(bans.list().entries().len()).unwrap_or(u32::MAX);
-        let pause = PAUSE_OF_ENTRY.saturating_mul(entries).max(PAUSE_MIN);
-        sleep(pause).await;
-        tokio::select! {
-            () = bans.rounds.wanted.notified() => {}
-            () = members_changed.notified() => {}
-            () = sleep(CHECK_INTERVAL.saturating_sub(pause)) => {}
-        }
+        let entries = u32::try_from(self.agent.bans().list().entries().len()).unwrap_or(u32::MAX);
+        PAUSE_OF_ENTRY.saturating_mul(entries).max(PAUSE_MIN)
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use raptor_api::error::chain;
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_machines::config::Home;
@@ -15,8 +16,11 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::certificates::acme::thumbprint;
-use crate::certificates::{Sources, held, open_own};
+use crate::certificates::{BATCH_DELAY, CertificateInput, Sources, held, open_own};
+use crate::cluster::{Cluster, ClusterView};
+use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::core::send_if_changed;
+use crate::secrets::Vault;
 use crate::services::start_gateway;
 
 /// How often to check whether the gateway still has the certificates: it forgets them when it crashes.
@@ -31,47 +35,52 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const START_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) struct Delivery {
+pub(crate) struct Delivery {
     home: Home,
     client: GatewayClient,
     owner: String,
     sources: Sources,
-    problems: Arc<watch::Sender<Vec<String>>>,
+    problems: watch::Sender<Vec<String>>,
     /// What the gateway with this process id has.
     delivered: Option<(u32, GatewayTls)>,
 }
 
+impl Controller for Delivery {
+    const NAME: &'static str = "certificate-delivery";
+    const BACKOFF: Backoff = Backoff::constant(RETRY_INTERVAL);
+    type Input = CertificateInput;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        CertificateInput::of(&view.document)
+    }
+
+    async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
+        let wanted = self.wanted().await;
+        let interval = if wanted.hosts.is_empty() { IDLE_INTERVAL } else { CHECK_INTERVAL };
+        self.deliver(wanted).await.context("cannot pass the certificates to the gateway")?;
+        Ok(Requeue::After(interval))
+    }
+
+    fn cooldown(&self) -> Duration {
+        BATCH_DELAY
+    }
+}
+
 impl Delivery {
-    pub(super) fn new(
+    pub(crate) fn new(
         home: &Home,
-        me: NodeId,
-        sources: Sources,
-        problems: Arc<watch::Sender<Vec<String>>>,
+        cluster: &Cluster,
+        vault: Arc<Vault>,
+        problems: watch::Sender<Vec<String>>,
     ) -> Self {
         let client = GatewayClient::new(&home.gateway_folder());
         Self {
             home: home.clone(),
             client,
-            owner: me.to_string(),
-            sources,
+            owner: cluster.me().to_string(),
+            sources: Sources::new(home, cluster, vault),
             problems,
             delivered: None,
-        }
-    }
-
-    pub(super) async fn run(mut self) {
-        loop {
-            let wanted = self.wanted().await;
-            let is_empty = wanted.hosts.is_empty();
-            let wait = match self.deliver(wanted).await {
-                Ok(()) if is_empty => IDLE_INTERVAL,
-                Ok(()) => CHECK_INTERVAL,
-                Err(error) => {
-                    tracing::warn!(error = %chain(&error), "the gateway has no certificates");
-                    RETRY_INTERVAL
-                }
-            };
-            self.sources.changed(wait).await;
         }
     }
 

@@ -1,7 +1,7 @@
 //! Certificates of services that are published as `https`. One member orders them (`orders`), and every
 //! member hands them to its gateway (`delivery`). [`raptor_planner::certificates`] decides when one is due.
 //!
-//! This file has what both loops read from the document, and what users are shown.
+//! This file has what both controllers read from the document, and what users are shown.
 
 mod acme;
 mod authority;
@@ -22,24 +22,20 @@ use raptor_model::certificate::secret_name;
 use raptor_model::gateway::{HTTPS_PORT, PrivateKeyPem, TlsCertificate};
 use raptor_model::service::OwnCertificate;
 use raptor_model::{
-    AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Genesis, Name, NodeId,
-    Problem, ProblemKind, SecretRecords, ServiceSpec,
+    AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Name, Problem, ProblemKind,
+    SecretRecords, ServiceSpec,
 };
 use raptor_planner::certificates::{HeldCertificate, Validity, renewal_at};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn_blocking;
 use serde_json::{Value, json};
-use tokio::sync::watch;
-use tokio::time::sleep;
 use zeroize::Zeroizing;
 
-use crate::certificates::delivery::Delivery;
-use crate::certificates::orders::Orders;
-use crate::controller::ControllerHandle;
-use crate::handle::AgentHandle;
+use crate::cluster::{Cluster, DocumentView, ViewReader};
 use crate::secrets::Vault;
 
-pub(crate) use delivery::retire;
+pub(crate) use delivery::{Delivery, retire};
+pub(crate) use orders::Orders;
 pub use raptor_model::secret::ROOT_SECRET;
 
 /// Changes often come together.
@@ -54,98 +50,54 @@ struct IssuedCertificate {
     key: Zeroizing<String>,
 }
 
-/// What the document says about certificates.
-#[derive(Debug, Clone, PartialEq, Default)]
-pub struct CertificateState {
-    /// `config.certificates`.
-    pub settings: Value,
-    /// The orders, by host.
-    pub records: CertificateRecords,
+/// The part of the view on which both controllers depend.
+#[derive(PartialEq)]
+pub(crate) struct CertificateInput {
+    apps: Arc<AppRecords>,
+    secrets: Arc<SecretRecords>,
+    orders: Arc<CertificateRecords>,
+    config: Arc<Value>,
 }
 
-#[derive(Clone, Default)]
-pub struct CertificatesHandle {
-    /// Set by the event loop.
-    pub state: Arc<watch::Sender<CertificateState>>,
-    /// Why this member's gateway cannot serve `https`, as sentences.
-    pub problems: Arc<watch::Sender<Vec<String>>>,
-}
-
-pub struct CertificateController {
-    delivery: Delivery,
-    orders: Orders,
-}
-
-impl CertificateController {
-    pub fn new(
-        home: &Home,
-        genesis: &Genesis,
-        me: NodeId,
-        handle: AgentHandle,
-        controller: &ControllerHandle,
-    ) -> Self {
-        let sources = || Sources::new(home, controller);
-        let problems = Arc::clone(&controller.certificates.problems);
+impl CertificateInput {
+    fn of(document: &DocumentView) -> Self {
         Self {
-            delivery: Delivery::new(home, me, sources(), problems),
-            orders: Orders::new(me, genesis.name.clone(), handle, sources()),
+            apps: Arc::clone(&document.apps),
+            secrets: Arc::clone(&document.secrets),
+            orders: Arc::clone(&document.certificates),
+            config: Arc::clone(&document.config),
         }
     }
-
-    pub async fn run(self) {
-        tokio::join!(self.delivery.run(), self.orders.run());
-    }
 }
 
+/// Reads the latest view. An order takes long, and depends on its own earlier writes.
 struct Sources {
     home: Home,
     vault: Arc<Vault>,
-    apps: watch::Receiver<Option<Arc<AppRecords>>>,
-    state: watch::Receiver<CertificateState>,
-    secrets: watch::Receiver<Arc<SecretRecords>>,
+    view: ViewReader,
     /// The document's part of the settings, and all of them.
     settings: Option<(Value, CertificatesConfig)>,
 }
 
 impl Sources {
-    fn new(home: &Home, controller: &ControllerHandle) -> Self {
-        let vault = Arc::clone(&controller.vault);
-        Self {
-            // `local` machines share the file of the computer.
-            home: sibling_home(home),
-            apps: controller.apps.records.subscribe(),
-            state: controller.certificates.state.subscribe(),
-            secrets: vault.subscribe(),
-            vault,
-            settings: None,
-        }
-    }
-
-    async fn changed(&mut self, limit: Duration) {
-        tokio::select! {
-            Ok(()) = self.apps.changed() => {}
-            Ok(()) = self.state.changed() => {}
-            Ok(()) = self.secrets.changed() => {}
-            () = sleep(limit) => return,
-        }
-        sleep(BATCH_DELAY).await;
-        self.apps.mark_unchanged();
-        self.state.mark_unchanged();
-        self.secrets.mark_unchanged();
+    fn new(home: &Home, cluster: &Cluster, vault: Arc<Vault>) -> Self {
+        // `local` machines share the configuration file of their host.
+        Self { home: sibling_home(home), vault, view: cluster.view().clone(), settings: None }
     }
 
     /// The published hosts with the port that their visitors use.
     fn hosts(&self) -> BTreeMap<String, u16> {
-        self.apps.borrow().as_deref().map(https_hosts).unwrap_or_default()
+        https_hosts(&self.view.apps())
     }
 
     fn own_certificates(&self) -> BTreeMap<String, OwnCertificate> {
-        self.apps.borrow().as_deref().map(own_certificates).unwrap_or_default()
+        own_certificates(&self.view.apps())
     }
 
     /// The settings of the document and of this machine's own file.
     async fn settings(&mut self) -> CertificatesConfig {
-        let layer = self.state.borrow().settings.clone();
+        let layer =
+            self.view.document().config.get("certificates").cloned().unwrap_or_else(|| json!({}));
         if let Some((known, settings)) = &self.settings
             && *known == layer
         {
@@ -167,17 +119,11 @@ impl Sources {
     }
 
     fn record(&self, host: &str) -> CertificateRecord {
-        self.state.borrow().records.get(host).cloned().unwrap_or_default()
+        self.view.document().certificates.get(host).cloned().unwrap_or_default()
     }
 
     fn secrets(&self) -> Arc<SecretRecords> {
-        Arc::clone(&self.secrets.borrow())
-    }
-
-    /// Waits until the secrets are as expected, at most for `limit`.
-    async fn wait_for_secret(&self, limit: Duration, has_arrived: impl Fn(&SecretRecords) -> bool) {
-        let mut secrets = self.secrets.clone();
-        let _ = tokio::time::timeout(limit, secrets.wait_for(|secrets| has_arrived(secrets))).await;
+        Arc::clone(&self.view.document().secrets)
     }
 }
 
@@ -250,18 +196,15 @@ fn held<'s>(
     Some((HeldCertificate { validity, set_at: value.set_at, is_exposed }, value))
 }
 
-fn build_statuses(
-    apps: &AppRecords,
-    state: &CertificateState,
-    vault: &Vault,
-) -> Vec<CertificateStatus> {
-    let (secrets, own) = (vault.subscribe().borrow().clone(), own_certificates(apps));
+pub(crate) fn statuses(document: &DocumentView, vault: &Vault) -> Vec<CertificateStatus> {
+    let DocumentView { apps, secrets, certificates, .. } = document;
+    let own = own_certificates(apps);
     let status = |host: String| {
         if let Some(own) = own.get(&host) {
             return own_status(vault, host, own);
         }
-        let record = state.records.get(&host).cloned().unwrap_or_default();
-        let validity = held(&secrets, &host).map(|(held, _)| held.validity);
+        let record = certificates.get(&host).cloned().unwrap_or_default();
+        let validity = held(secrets, &host).map(|(held, _)| held.validity);
         CertificateStatus {
             issuer: if validity.is_some() { record.issuer } else { record.asked },
             expires_at: validity.map(|validity| validity.until),
@@ -273,18 +216,13 @@ fn build_statuses(
     https_hosts(apps).into_keys().map(status).collect()
 }
 
-pub fn statuses(controller: &ControllerHandle) -> Vec<CertificateStatus> {
-    let apps = controller.apps.records.borrow().clone().unwrap_or_default();
-    build_statuses(&apps, &controller.certificates.state.borrow(), &controller.vault)
-}
-
 /// When each certificate ends, for `raptor agent metrics`.
-pub fn metrics(controller: &ControllerHandle) -> Option<MetricFamily> {
+pub(crate) fn metrics(document: &DocumentView, vault: &Vault) -> Option<MetricFamily> {
     let name = "raptor_certificate_expiry_seconds";
     let mut family =
         MetricFamily::new(name, MetricKind::Gauge, "When a certificate ends, since 1970.");
     let mut is_empty = true;
-    for status in statuses(controller) {
+    for status in statuses(document, vault) {
         let Some(end) = status.expires_at else { continue };
         family = family.with(&[("host", &status.host)], count(end.as_millis() / 1_000));
         is_empty = false;
@@ -293,8 +231,9 @@ pub fn metrics(controller: &ControllerHandle) -> Option<MetricFamily> {
 }
 
 /// The orders that have failed.
-pub fn problems(controller: &ControllerHandle) -> Vec<Problem> {
-    let failed = statuses(controller).into_iter().filter(|certificate| certificate.error.is_some());
+pub(crate) fn problems(document: &DocumentView, vault: &Vault) -> Vec<Problem> {
+    let failed =
+        statuses(document, vault).into_iter().filter(|certificate| certificate.error.is_some());
     let problem = |certificate: CertificateStatus| {
         let effect = match certificate.issuer.as_str() {
             CertificateStatus::OWN => "shows more",

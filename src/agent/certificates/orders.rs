@@ -1,16 +1,16 @@
 //! Orders the certificates that are due. All members choose the same one for this, so that no certificate is
 //! ordered twice.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use raptor_api::error::chain;
 use raptor_api::{DocumentChange, WriteRequest};
-use raptor_machines::config::{CertificateIssuer, CertificatesConfig};
+use raptor_machines::config::{CertificateIssuer, CertificatesConfig, Home};
 use raptor_model::certificate::secret_name;
 use raptor_model::secret::{MANAGED_NOTE, PROOF_SECRET, is_stolen};
-use raptor_model::{
-    CertificateRecord, FieldPath, Member, Name, NodeId, Role, SecretRecords, Status, Timestamp,
-};
+use raptor_model::{CertificateRecord, FieldPath, Member, Role, SecretRecords, Status, Timestamp};
 use raptor_planner::certificates::{
     HostAnswer, INTERNAL, MemberAddresses, due_at, is_private_host, reachability_problem,
     unsupported_by_acme,
@@ -24,9 +24,12 @@ use zeroize::Zeroizing;
 
 use crate::certificates::acme::{self, ACCOUNT_SECRET, RegisteredAccount};
 use crate::certificates::probe::probe;
-use crate::certificates::{IssuedCertificate, ROOT_SECRET, Sources, authority, held};
-use crate::handle::{AgentHandle, Command};
-use crate::secrets;
+use crate::certificates::{
+    BATCH_DELAY, CertificateInput, IssuedCertificate, ROOT_SECRET, Sources, authority, held,
+};
+use crate::cluster::{Cluster, ClusterView};
+use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
+use crate::secrets::{self, Vault};
 
 /// What the members choose one of them for.
 const SUBJECT: &str = "certificates";
@@ -43,40 +46,32 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(6);
 const SPREAD_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a written secret may take to arrive here.
-const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// How long a person may take to answer `evict --stolen`. Certificates must not end if it is never finished.
 const LOCKOUT_TIMEOUT: Duration = Duration::from_secs(600);
 
-pub(super) struct Orders {
-    me: NodeId,
-    cluster: Name,
-    handle: AgentHandle,
+pub(crate) struct Orders {
+    cluster: Cluster,
     sources: Sources,
     /// Since when a thief is known to have the recovery key's proof.
     theft_since: Option<Instant>,
 }
 
-impl Orders {
-    pub(super) fn new(me: NodeId, cluster: Name, handle: AgentHandle, sources: Sources) -> Self {
-        Self { me, cluster, handle, sources, theft_since: None }
+impl Controller for Orders {
+    const NAME: &'static str = "certificate-orders";
+    const BACKOFF: Backoff = Backoff::constant(POLL_INTERVAL);
+    type Input = CertificateInput;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        CertificateInput::of(&view.document)
     }
 
-    pub(super) async fn run(mut self) {
-        loop {
-            let wait = self.round().await;
-            self.sources.changed(wait).await;
-        }
-    }
-
-    /// Orders what is due. Returns the longest time until the next round.
-    async fn round(&mut self) -> Duration {
-        let (mut hosts, own) = (self.sources.hosts(), self.sources.own_certificates());
+    async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
+        let own = self.sources.own_certificates();
+        let mut hosts = self.sources.hosts();
         hosts.retain(|host, _| !own.contains_key(host));
         let secrets = self.sources.secrets();
         if self.awaits_recovery_key(&secrets) {
-            return POLL_INTERVAL;
+            return Ok(Requeue::After(POLL_INTERVAL));
         }
         let stolen =
             secrets.iter().filter(|(_, record)| record.is_managed() && record.stolen_by.is_some());
@@ -88,19 +83,20 @@ impl Orders {
             .filter(|name| is_mine(name) && !is_served(name))
             .collect();
         if hosts.is_empty() && stolen.is_empty() {
-            return IDLE_INTERVAL;
+            return Ok(Requeue::After(IDLE_INTERVAL));
         }
         match self.is_chosen().await {
-            None => return START_INTERVAL,
-            Some(false) => return POLL_INTERVAL,
+            None => return Ok(Requeue::After(START_INTERVAL)),
+            Some(false) => return Ok(Requeue::After(POLL_INTERVAL)),
             Some(true) => {}
         }
+
         let settings = self.sources.settings().await;
+        let mut result = Ok(());
         let mut wait = IDLE_INTERVAL;
         for name in stolen {
             if let Err(error) = self.give_up(name, &settings).await {
-                tracing::warn!(secret = name, %error, "a stolen key cannot be given up");
-                wait = POLL_INTERVAL;
+                result = Err(anyhow!("cannot give up the stolen key {name}: {error}"));
             }
         }
         for host in hosts.keys() {
@@ -117,10 +113,20 @@ impl Orders {
             }
             wait = wait.min(POLL_INTERVAL);
             if let Err(error) = self.obtain(host, &issuer, &settings).await {
-                tracing::warn!(%host, %error, "the state of a certificate cannot be written");
+                result = Err(anyhow!("cannot record the certificate of {host}: {error}"));
             }
         }
-        wait
+        result.map(|()| Requeue::After(wait))
+    }
+
+    fn cooldown(&self) -> Duration {
+        BATCH_DELAY
+    }
+}
+
+impl Orders {
+    pub(crate) fn new(home: &Home, cluster: Cluster, vault: Arc<Vault>) -> Self {
+        Self { sources: Sources::new(home, &cluster, vault), cluster, theft_since: None }
     }
 
     /// True while `evict --stolen` is at work. Until it has replaced the recovery key, a new key would be
@@ -138,15 +144,12 @@ impl Orders {
         {
             acme::deactivate(settings, &credentials).await?;
         }
-        self.write(name, vec![DocumentChange::Unset { path: format!("{SECRETS}.{name}") }]).await?;
-        let is_gone = |secrets: &SecretRecords| secrets.keys().all(|known| known.as_str() != name);
-        self.sources.wait_for_secret(ARRIVAL_TIMEOUT, is_gone).await;
-        Ok(())
+        self.write(name, vec![DocumentChange::Unset { path: format!("{SECRETS}.{name}") }]).await
     }
 
     /// Whether this member orders; none while it does not know the cluster.
     async fn is_chosen(&self) -> Option<bool> {
-        let fleet = self.handle.ask(Command::Fleet).await.ok()?;
+        let fleet = self.cluster.observe().await.ok()?;
         if fleet.not_synced.is_some() {
             return None;
         }
@@ -154,7 +157,7 @@ impl Orders {
             .members
             .iter()
             .filter(|(_, member)| member.role == Role::Full && member.status == Status::Alive);
-        Some(choose(SUBJECT, living.map(|(node, _)| *node)) == Some(self.me))
+        Some(choose(SUBJECT, living.map(|(node, _)| *node)) == Some(self.cluster.me()))
     }
 
     /// Who issues the certificate of a host. A new authority of the cluster is another issuer.
@@ -196,20 +199,14 @@ impl Orders {
             asked: issuer.clone(),
             issuer,
             tried_at: Some(now),
-            by: Some(self.me),
+            by: Some(self.cluster.me()),
             ..CertificateRecord::default()
         };
         let note = format!("certificate of {host}");
         let secret = self
             .secret(&secret_name(host), &note, &certificate.key, certificate.chain, now)
             .await?;
-        self.write(host, vec![secret, change(host, &record)]).await?;
-        // The next round must not order it again.
-        let has_arrived = |secrets: &SecretRecords| {
-            held(secrets, host).is_some_and(|(held, _)| held.set_at >= now)
-        };
-        self.sources.wait_for_secret(ARRIVAL_TIMEOUT, has_arrived).await;
-        Ok(())
+        self.write(host, vec![secret, change(host, &record)]).await
     }
 
     /// Asks the ACME server, if it would find the cluster at the host's addresses. The error is the record to
@@ -227,7 +224,7 @@ impl Orders {
         let begun = CertificateRecord {
             asked: settings.directory.clone(),
             tried_at: Some(wall_clock()),
-            by: Some(self.me),
+            by: Some(self.cluster.me()),
             failures: earlier.saturating_add(1),
             error: None,
             ..before.clone()
@@ -270,16 +267,13 @@ impl Orders {
                 wall_clock(),
             )
             .await?;
-        self.write(ACCOUNT_SECRET, vec![secret]).await?;
-        let has_arrived = |secrets: &SecretRecords| acme::has_account(secrets, &settings.directory);
-        self.sources.wait_for_secret(ARRIVAL_TIMEOUT, has_arrived).await;
-        Ok(())
+        self.write(ACCOUNT_SECRET, vec![secret]).await
     }
 
     /// Does what the server would do. The gateways may have heard of the account only just now.
     async fn check_reachability(&self, host: &str) -> Result<(), String> {
         let thumbprint = acme::thumbprint(&self.sources.secrets()).unwrap_or_default();
-        let members = self.handle.ask(Command::Members).await.map_err(|error| error.to_string())?;
+        let members = self.cluster.members().await.map_err(|error| error.to_string())?;
         let addresses = self.addresses(&members);
         let deadline = Instant::now() + SPREAD_TIMEOUT;
         loop {
@@ -303,7 +297,7 @@ impl Orders {
             for endpoint in &member.endpoints {
                 let address = endpoint.ip().to_canonical();
                 addresses.all.insert(address, member.name.clone());
-                if member.id == self.me {
+                if member.id == self.cluster.me() {
                     addresses.own.insert(address);
                 }
             }
@@ -326,21 +320,16 @@ impl Orders {
             };
             let hosts = hosts.keys().map(String::as_str).filter(is_internal).chain([host]);
             let earlier = earlier.as_deref().map(String::as_str);
-            let root = authority::create(&self.cluster, earlier, hosts, wall_clock());
+            let root =
+                authority::create(&self.cluster.genesis().name, earlier, hosts, wall_clock());
             let root = root.map_err(|error| error.to_string())?;
             let note = "certificate authority of the cluster";
             let secret =
                 self.secret(ROOT_SECRET, note, &root.key, root.chain, wall_clock()).await?;
             self.write(ROOT_SECRET, vec![secret]).await?;
-            let has_arrived = |secrets: &SecretRecords| {
-                let root = secrets.iter().find(|(name, _)| name.as_str() == ROOT_SECRET);
-                root.and_then(|(_, record)| record.current()).map(|(id, _)| id)
-                    != version.as_deref()
-            };
-            self.sources.wait_for_secret(ARRIVAL_TIMEOUT, has_arrived).await;
         }
         let key = self.open(ROOT_SECRET)?;
-        let issued = authority::issue(&key, &self.cluster, host, wall_clock());
+        let issued = authority::issue(&key, &self.cluster.genesis().name, host, wall_clock());
         issued.map_err(|error| error.to_string())
     }
 
@@ -358,8 +347,7 @@ impl Orders {
         public: String,
         now: Timestamp,
     ) -> Result<DocumentChange, String> {
-        let document =
-            self.handle.ask(Command::Document).await.map_err(|error| error.to_string())?;
+        let document = self.cluster.export_document().await.map_err(|error| error.to_string())?;
         let note = format!("{note}{MANAGED_NOTE}");
         let made = secrets::change(&document, name, &note, key, public, now);
         made.map_err(|error| chain(&error))
@@ -367,7 +355,7 @@ impl Orders {
 
     async fn write(&self, subject: &str, changes: Vec<DocumentChange>) -> Result<(), String> {
         let request = WriteRequest { note: format!("certificate: {subject}"), changes };
-        let written = self.handle.ask(|reply| Command::Write(request, reply)).await;
+        let written = self.cluster.write(request).await;
         written.map_err(|error| error.to_string())
     }
 }

@@ -9,8 +9,9 @@ use raptor_machines::compute::LOCAL_DRIVER;
 use raptor_model::Moment;
 use tokio::task::JoinSet;
 
+use crate::cluster::Cluster;
 use crate::controller::step_runner::StepRunner;
-use crate::handle::{AgentHandle, Fact};
+use crate::handle::Fact;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -56,7 +57,7 @@ impl DriverFingerprints {
     pub(super) fn poll(
         &mut self,
         now: Moment,
-        handle: &AgentHandle,
+        cluster: &Cluster,
         runner: &StepRunner,
         is_local: bool,
     ) {
@@ -70,14 +71,14 @@ impl DriverFingerprints {
             return;
         }
         self.due_at = now + CHECK_INTERVAL;
-        self.asking.spawn(ask(handle.clone(), runner.clone(), is_local, self.available.clone()));
+        self.asking.spawn(ask(cluster.clone(), runner.clone(), is_local, self.available.clone()));
     }
 }
 
 /// Asks all drivers and publishes the result after each answer. Until a driver has answered, its last result
 /// (`available`) is used.
 async fn ask(
-    handle: AgentHandle,
+    cluster: Cluster,
     runner: StepRunner,
     is_local: bool,
     mut available: AvailableDrivers,
@@ -96,7 +97,8 @@ async fn ask(
         .map(|(name, _)| name)
         .collect();
     available.retain(|name, _| candidates.contains(&name));
-    let asks = candidates.iter().map(|name| async { (*name, check(&handle, &runner, name).await) });
+    let asks =
+        candidates.iter().map(|name| async { (*name, check(&cluster, &runner, name).await) });
     let mut answers: FuturesUnordered<_> = asks.collect();
     let mut is_published = true;
     while let Some((name, scope)) = answers.next().await {
@@ -109,14 +111,14 @@ async fn ask(
         };
         if !is_as_before || answers.is_empty() {
             let fact = Fact::Drives { scopes: available.clone(), is_complete: answers.is_empty() };
-            let _ = handle.set_fact(fact).await;
+            cluster.announce(fact).await;
         }
     }
     FingerprintResult { available, is_published }
 }
 
 /// Returns the scope of a driver's machines, or `None` if the driver does not work here.
-async fn check(handle: &AgentHandle, runner: &StepRunner, name: &str) -> Option<String> {
+async fn check(cluster: &Cluster, runner: &StepRunner, name: &str) -> Option<String> {
     let executor = runner.executor();
     let driver = executor.compute(name).ok()?;
     if let Err(error) = driver.check().await {
@@ -127,7 +129,7 @@ async fn check(handle: &AgentHandle, runner: &StepRunner, name: &str) -> Option<
     // The planner must know this before it may use the driver.
     let lacks =
         driver.makes_containers().await && !executor.allows_nesting(runner.genesis.cluster_id());
-    let _ = handle.set_fact(Fact::LacksConsent { compute_type: name.to_owned(), lacks }).await;
+    cluster.announce(Fact::LacksConsent { compute_type: name.to_owned(), lacks }).await;
 
     Some(driver.scope().await.unwrap_or_default())
 }

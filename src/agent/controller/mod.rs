@@ -1,4 +1,4 @@
-//! The fleet controller: a loop that observes, plans and runs this member's steps whenever something changes.
+//! The fleet controller: observes, plans and runs this member's steps whenever something changes.
 //!
 //! [`raptor_planner::machines`] makes the decisions, [`raptor_machines::executor`] performs them.
 
@@ -14,35 +14,30 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::ApiClient;
+use raptor_api::{AgentError, ApiClient};
 use raptor_machines::config::{Home, LoadedConfig, load};
 use raptor_machines::executor::create::sibling_home;
 use raptor_machines::executor::{ExecutorContext, ExecutorSettings, MachineExecutor};
 use raptor_machines::infrastructure::Infrastructure;
 use raptor_machines::ssh::SudoAuth;
-use raptor_model::{
-    ClusterId, EventKind, Genesis, Moment, NoProgress, NodeId, Problem, ProblemKind,
-};
+use raptor_model::{ClusterId, EventKind, Moment, NoProgress, NodeId, Problem, ProblemKind};
 use raptor_planner::machines::fleet::reconcile;
 use raptor_planner::machines::{BlockReason, FleetExecutor, FleetView, OperationId, StepOutcome};
-use raptor_planner::upgrade::Upgrade;
 use raptor_sys::clock::{Clock, wall_clock};
 use raptor_sys::task::spawn;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::AgentContext;
-use crate::artefact_fetcher::RequiredArtefacts;
-use crate::certificates::CertificatesHandle;
+use crate::cluster::{Cluster, ClusterView, DocumentView};
 use crate::configuration_problems::{is_of_absent_module, to_cluster_problem};
-use crate::controller::backup_scheduler::{BackupScheduler, BackupState};
 use crate::controller::fingerprint::DriverFingerprints;
 use crate::controller::hooks::{HookQueue, MembershipWatcher};
 use crate::controller::observer::FleetObserver;
 use crate::controller::spare_hosts::SpareHostMonitor;
 use crate::controller::step_events::StepEvents;
 use crate::controller::step_runner::{StepResult, StepRunner};
+use crate::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::core::problems::Subsystem;
-use crate::handle::{AgentHandle, Command, Fact};
+use crate::handle::Fact;
 use crate::journal::JournalHandle;
 use crate::secrets::Vault;
 use crate::services::AppsHandle;
@@ -59,105 +54,19 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 const CONCURRENT: usize = 8;
 
-pub struct FleetController {
-    infrastructure: Arc<dyn Infrastructure>,
-    home: Home,
-    genesis: Genesis,
-    handle: AgentHandle,
-    client: ApiClient,
-    controller: ControllerHandle,
-    queue: ControllerQueue,
-    clock: Clock,
-}
-
-impl FleetController {
-    pub fn new(
-        agent: &AgentContext,
-        genesis: Genesis,
-        controller: ControllerHandle,
-        queue: ControllerQueue,
-    ) -> Self {
-        Self {
-            infrastructure: agent.host().infrastructure(),
-            home: agent.home().clone(),
-            genesis,
-            handle: agent.handle().clone(),
-            client: agent.api_of(agent.me()),
-            controller,
-            queue,
-            clock: Clock::start(),
-        }
-    }
-
-    pub async fn run(self) {
-        let vault = Arc::clone(&self.controller.vault);
-        let backups = BackupScheduler {
-            home: self.home.clone(),
-            handle: self.handle.clone(),
-            vault: &vault,
-            spec: self.controller.backups.subscribe(),
-        };
-        tokio::join!(self.reconcile(), backups.run());
-    }
-
-    async fn reconcile(self) {
-        let (reports, mut reported) = mpsc::channel(CONCURRENT * 2);
-        // There are no interruptions: the task is cancelled instead.
-        let (_running, interrupt) = watch::channel(false);
-        let mut work = ControllerState {
-            executor: FleetExecutor::new(CONCURRENT),
-            observer: FleetObserver::new(),
-            runner: None,
-            fingerprints: DriverFingerprints::new(),
-            spare_hosts: SpareHostMonitor::default(),
-            membership: MembershipWatcher::default(),
-            hook_queue: Arc::default(),
-            step_events: StepEvents::default(),
-            journal: self.controller.journal,
-            reports,
-            interrupt,
-        };
-        let (changed, mut queue) = (Arc::clone(&self.controller.changed), self.queue.0);
-        let shared = ControllerContext {
-            infrastructure: self.infrastructure,
-            home: self.home,
-            genesis: self.genesis,
-            handle: self.handle,
-            client: self.client,
-            vault: self.controller.vault,
-            faults: self.controller.faults,
-        };
-        loop {
-            let wait = work.round(&shared, self.clock).await;
-            tokio::select! {
-                () = changed.notified() => {}
-                Some((id, done)) = reported.recv() => work.report(self.clock.now(), id, done),
-                Some(reply) = queue.recv() => {
-                    if let Some(view) = work.observe(&shared, self.clock.now()).await {
-                        let executor = work.runner.as_ref().map(|runner| runner.executor().clone());
-                        let cluster = shared.genesis.cluster_id();
-                        let _ = reply.send(FleetSnapshot { view, cluster, executor });
-                    }
-                }
-                () = tokio::time::sleep(wait) => {}
-            }
-            tokio::time::sleep(BATCH_DELAY).await;
-        }
-    }
-}
-
 /// Values that stay the same while an agent runs.
-struct ControllerContext {
-    infrastructure: Arc<dyn Infrastructure>,
-    home: Home,
-    genesis: Genesis,
-    handle: AgentHandle,
-    client: ApiClient,
-    vault: Arc<Vault>,
-    faults: Arc<watch::Sender<Vec<Problem>>>,
+pub(crate) struct ControllerContext {
+    pub(crate) infrastructure: Arc<dyn Infrastructure>,
+    pub(crate) home: Home,
+    pub(crate) cluster: Cluster,
+    pub(crate) client: ApiClient,
+    pub(crate) vault: Arc<Vault>,
+    pub(crate) faults: Arc<watch::Sender<Vec<Problem>>>,
 }
 
-struct ControllerState {
+pub(crate) struct FleetController {
+    context: ControllerContext,
+    clock: Clock,
     executor: FleetExecutor,
     observer: FleetObserver,
     runner: Option<StepRunner>,
@@ -168,21 +77,93 @@ struct ControllerState {
     step_events: StepEvents,
     journal: JournalHandle,
     reports: mpsc::Sender<(OperationId, StepResult)>,
-    interrupt: watch::Receiver<bool>,
+    finished_steps: mpsc::Receiver<(OperationId, StepResult)>,
+    requests: ControllerQueue,
+    /// The requests that the next run responds to.
+    received_requests: Vec<oneshot::Sender<FleetSnapshot>>,
+    /// The executor needs this signal, but it is never sent: the agent cancels the steps instead.
+    interrupt: watch::Sender<bool>,
 }
 
-impl ControllerState {
-    /// Observes, plans and starts the steps that are due. Returns the longest time until the next round.
-    async fn round(&mut self, shared: &ControllerContext, clock: Clock) -> Duration {
-        let now = clock.now();
-        let Some(view) = self.observe(shared, now).await else {
-            return BUSY_INTERVAL;
-        };
+#[derive(PartialEq)]
+pub(crate) struct FleetInput {
+    document: Arc<DocumentView>,
+    membership_version: u64,
+}
+
+impl Controller for FleetController {
+    const NAME: &'static str = "fleet";
+    const NEEDS_DOCUMENT: bool = false;
+    type Input = FleetInput;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        FleetInput {
+            document: Arc::clone(&view.document),
+            membership_version: view.membership_version,
+        }
+    }
+
+    async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
+        let now = self.clock.now();
+        let view = self.observe(now).await?;
+        for reply in self.received_requests.drain(..) {
+            let executor = self.runner.as_ref().map(|runner| runner.executor().clone());
+            let _ = reply.send(FleetSnapshot {
+                view: view.clone(),
+                cluster: self.context.cluster.id(),
+                executor,
+            });
+        }
+
+        Ok(Requeue::After(self.start_due_steps(now, view).await))
+    }
+
+    async fn next_event(&mut self) {
+        tokio::select! {
+            Some((id, result)) = self.finished_steps.recv() => self.report(self.clock.now(), id, result),
+            Some(reply) = self.requests.0.recv() => self.received_requests.push(reply),
+        }
+    }
+
+    fn cooldown(&self) -> Duration {
+        BATCH_DELAY
+    }
+}
+
+impl FleetController {
+    pub(crate) fn new(
+        context: ControllerContext,
+        journal: JournalHandle,
+        requests: ControllerQueue,
+    ) -> Self {
+        let (reports, finished_steps) = mpsc::channel(CONCURRENT * 2);
+        Self {
+            context,
+            clock: Clock::start(),
+            executor: FleetExecutor::new(CONCURRENT),
+            observer: FleetObserver::new(),
+            runner: None,
+            fingerprints: DriverFingerprints::new(),
+            spare_hosts: SpareHostMonitor::default(),
+            membership: MembershipWatcher::default(),
+            hook_queue: Arc::default(),
+            step_events: StepEvents::default(),
+            journal,
+            reports,
+            finished_steps,
+            requests,
+            received_requests: Vec::new(),
+            interrupt: watch::Sender::new(false),
+        }
+    }
+
+    /// Plans, and starts the steps that are due. Returns the longest time until the next run.
+    async fn start_due_steps(&mut self, now: Moment, view: FleetView) -> Duration {
         let plan = reconcile(&view);
-        self.spare_hosts.update(&view, self.runner.as_ref(), &shared.handle);
+        self.spare_hosts.update(&view, self.runner.as_ref(), &self.context.cluster);
         self.step_events.forget_obsolete(&view, &plan);
         let failing = self.step_events.failing(now);
-        let _ = shared.handle.set_fact(Fact::Problem(Subsystem::Fleet, failing)).await;
+        self.context.cluster.announce(Fact::Problem(Subsystem::Fleet, failing)).await;
         if view.has_nothing_to_tend() {
             return if self.membership.is_unsteady() { BUSY_INTERVAL } else { IDLE_INTERVAL };
         }
@@ -190,11 +171,11 @@ impl ControllerState {
             return IDLE_INTERVAL;
         }
         if let Some(runner) = &self.runner {
-            let is_local = sibling_home(&shared.home) != shared.home;
+            let is_local = sibling_home(&self.context.home) != self.context.home;
             if plan.waits.iter().any(|wait| wait.why == BlockReason::NoDriver) {
                 self.fingerprints.hurry(now);
             }
-            self.fingerprints.poll(now, &shared.handle, runner, is_local);
+            self.fingerprints.poll(now, &self.context.cluster, runner, is_local);
             for order in self.executor.advance(now, &view, &plan) {
                 tracing::info!(step = ?order.step, "fleet: step started");
                 self.step_events.started(order.id, &order.step, &view);
@@ -209,24 +190,23 @@ impl ControllerState {
         if is_calm && self.executor.busy().is_empty() { CALM_INTERVAL } else { BUSY_INTERVAL }
     }
 
-    /// The observed state. `None` while the agent cannot answer.
-    async fn observe(&mut self, shared: &ControllerContext, now: Moment) -> Option<FleetView> {
-        let inputs = shared.handle.ask(Command::Fleet).await.ok()?;
+    async fn observe(&mut self, now: Moment) -> Result<FleetView, AgentError> {
+        let inputs = self.context.cluster.observe().await?;
         let me = inputs.me;
         let event = self.membership.observe(now, me, &inputs.members);
         self.observer.set_config_layer(&inputs.config);
         if self.observer.config_changed() || self.runner.is_none() {
-            self.runner = self.open_runner(shared, me);
+            self.runner = self.open_runner(me);
             self.fingerprints.renew(now);
         }
         if let (Some(event), Some(runner)) = (event, &self.runner) {
             runner.run_hooks(event, None);
         }
-        Some(self.observer.view(now, wall_clock(), inputs, self.executor.busy()))
+        Ok(self.observer.view(now, wall_clock(), inputs, self.executor.busy()))
     }
 
-    fn open_runner(&mut self, shared: &ControllerContext, me: NodeId) -> Option<StepRunner> {
-        let shared_home = sibling_home(&shared.home);
+    fn open_runner(&mut self, me: NodeId) -> Option<StepRunner> {
+        let shared_home = sibling_home(&self.context.home);
         let loaded = load::load(&shared_home, None, Some(self.observer.config_layer()));
         let LoadedConfig { modules, mut config, warnings, .. } = match loaded {
             Ok(loaded) => loaded,
@@ -234,24 +214,24 @@ impl ControllerState {
                 // Only a local file can be the reason. Report it and read it again later.
                 let why = format!("this member does not manage the fleet: {error}");
                 let why = Problem::new(ProblemKind::Configuration, why, "correct that file");
-                if *shared.faults.borrow() != [why.clone()] {
+                if *self.context.faults.borrow() != [why.clone()] {
                     tracing::warn!("{why}");
-                    shared.faults.send_replace(vec![why]);
+                    self.context.faults.send_replace(vec![why]);
                 }
                 return None;
             }
         };
         let problems = warnings.iter().filter(|problem| !is_of_absent_module(problem));
         let faults: Vec<Problem> = problems.map(to_cluster_problem).collect();
-        if *shared.faults.borrow() != faults {
+        if *self.context.faults.borrow() != faults {
             for fault in &faults {
                 tracing::warn!("{fault}");
             }
-            shared.faults.send_replace(faults);
+            self.context.faults.send_replace(faults);
         }
 
         // A `local` member reads the operator's file, and a pending edit there must not rent a machine.
-        if shared_home != shared.home
+        if shared_home != self.context.home
             && let Ok(applied) =
                 load::load_without_file(&shared_home, Some(self.observer.config_layer()))
         {
@@ -268,17 +248,17 @@ impl ControllerState {
             member: Some(me),
         };
         let executor = MachineExecutor::new(ExecutorContext {
-            infrastructure: Arc::clone(&shared.infrastructure),
+            infrastructure: Arc::clone(&self.context.infrastructure),
             home: shared_home,
-            cluster: shared.genesis.name.clone(),
+            cluster: self.context.cluster.genesis().name.clone(),
             config,
             modules,
-            secrets: shared.vault.source(),
+            secrets: self.context.vault.source(),
             settings,
             progress: Arc::new(NoProgress),
-            interrupt: self.interrupt.clone(),
+            interrupt: self.interrupt.subscribe(),
         });
-        Some(StepRunner::new(executor, shared, Arc::clone(&self.hook_queue)))
+        Some(StepRunner::new(executor, &self.context, Arc::clone(&self.hook_queue)))
     }
 
     fn report(&mut self, now: Moment, id: OperationId, done: StepResult) {
@@ -311,23 +291,17 @@ pub struct FleetSnapshot {
 
 #[derive(Clone)]
 pub struct ControllerHandle {
-    /// Notified by the event loop when the document or the members change.
-    pub changed: Arc<Notify>,
-    /// The same, for the bans.
-    pub bans_changed: Arc<Notify>,
     /// Changed by the event loop when the document, the members or the routes change.
     pub watchers: watch::Sender<()>,
     /// The secrets that this machine may read.
     pub vault: Arc<Vault>,
-    pub backups: Arc<watch::Sender<BackupState>>,
-    pub artefacts: Arc<watch::Sender<RequiredArtefacts>>,
     /// Why the last download of each missing artefact has failed, by its SHA-256.
-    pub download_errors: Arc<watch::Sender<BTreeMap<String, String>>>,
-    pub upgrade: Arc<watch::Sender<Option<Upgrade>>>,
+    pub download_errors: watch::Sender<BTreeMap<String, String>>,
     /// Problems of the configuration.
     pub faults: Arc<watch::Sender<Vec<Problem>>>,
     pub apps: AppsHandle,
-    pub certificates: CertificatesHandle,
+    /// Why this member's gateway cannot serve `https`.
+    pub https_problems: watch::Sender<Vec<String>>,
     pub journal: JournalHandle,
     asks: mpsc::Sender<oneshot::Sender<FleetSnapshot>>,
 }
@@ -336,21 +310,16 @@ pub struct ControllerHandle {
 pub struct ControllerQueue(pub(crate) mpsc::Receiver<oneshot::Sender<FleetSnapshot>>);
 
 impl ControllerHandle {
-    pub fn new(vault: Vault, journal: JournalHandle) -> (Self, ControllerQueue) {
+    pub fn new(vault: Vault, apps: AppsHandle, journal: JournalHandle) -> (Self, ControllerQueue) {
         let (asks, queue) = mpsc::channel(ASKS);
         (
             Self {
-                changed: Arc::default(),
-                bans_changed: Arc::default(),
                 watchers: watch::Sender::default(),
                 vault: Arc::new(vault),
-                backups: Arc::default(),
-                artefacts: Arc::default(),
-                download_errors: Arc::default(),
-                upgrade: Arc::default(),
+                download_errors: watch::Sender::default(),
                 faults: Arc::default(),
-                apps: AppsHandle::default(),
-                certificates: CertificatesHandle::default(),
+                apps,
+                https_problems: watch::Sender::default(),
                 journal,
                 asks,
             },

@@ -31,8 +31,8 @@ pub(crate) const INITIAL_SYNC_MAX: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct FleetObservation {
     pub me: NodeId,
-    pub machines: MachineRecords,
-    pub tombstones: Tombstones,
+    pub machines: Arc<MachineRecords>,
+    pub tombstones: Arc<Tombstones>,
     pub members: BTreeMap<NodeId, SeenMember>,
     pub config: Arc<Value>,
     /// Why this member must not act yet.
@@ -253,8 +253,8 @@ impl FleetObserver {
                 lifecycle.removal.as_ref()
             }),
             time_left: self.ttl.time_left(now, clock, &inputs.machines),
-            machines: inputs.machines,
-            tombstones: inputs.tombstones,
+            machines: Arc::unwrap_or_clone(inputs.machines),
+            tombstones: Arc::unwrap_or_clone(inputs.tombstones),
             settled_for: settled.unwrap_or_default(),
             tended_for: Duration::ZERO,
             members: inputs.members,
@@ -418,8 +418,8 @@ mod tests {
             unable_to_plan: BTreeSet::new(),
             full: BTreeSet::new(),
             me: key(1).node_id(),
-            machines: MachineRecords::new(),
-            tombstones: Tombstones::new(),
+            machines: Arc::default(),
+            tombstones: Arc::default(),
             members: BTreeMap::new(),
             config: Arc::new(config),
             not_synced: None,

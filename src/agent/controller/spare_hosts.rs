@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use raptor_api::fleet::VisitPurpose;
 use raptor_machines::compute::pool::PoolDriver;
-use raptor_model::ClusterId;
 use raptor_model::pool::{SpareHost, SpareState, machine_on};
 use raptor_model::time::backoff;
 use raptor_planner::machines::FleetView;
 use tokio::task::{AbortHandle, JoinSet};
 
+use crate::cluster::Cluster;
 use crate::controller::step_runner::StepRunner;
-use crate::handle::{AgentHandle, Fact};
+use crate::handle::Fact;
 
 const RETRY_MIN: Duration = Duration::from_secs(1);
 
@@ -40,7 +40,7 @@ impl SpareHostMonitor {
         &mut self,
         view: &FleetView,
         runner: Option<&StepRunner>,
-        handle: &AgentHandle,
+        cluster: &Cluster,
     ) {
         while self.tasks.try_join_next().is_some() {}
 
@@ -52,8 +52,8 @@ impl SpareHostMonitor {
         for (name, watch) in self.watches.extract_if(.., is_outdated) {
             watch.task.abort();
             if !hosts.contains_key(&name) {
-                let handle = handle.clone();
-                self.tasks.spawn(async move { publish(&handle, &name, None).await });
+                let cluster = cluster.clone();
+                self.tasks.spawn(async move { publish(&cluster, &name, None).await });
             }
         }
 
@@ -67,38 +67,30 @@ impl SpareHostMonitor {
             if !self.watches.contains_key(name) {
                 let is_used = is_used(name);
                 let pool = runner.executor().pool();
-                let cluster = runner.genesis.cluster_id();
-                let task =
-                    self.tasks.spawn(watch(pool, cluster, name.clone(), is_used, handle.clone()));
+                let task = self.tasks.spawn(watch(pool, name.clone(), is_used, cluster.clone()));
                 self.watches.insert(name.clone(), Watch { host: host.clone(), is_used, task });
             }
         }
     }
 }
 
-async fn watch(
-    pool: PoolDriver,
-    cluster: ClusterId,
-    name: String,
-    is_used: bool,
-    handle: AgentHandle,
-) {
-    publish(&handle, &name, None).await;
+async fn watch(pool: PoolDriver, name: String, is_used: bool, cluster: Cluster) {
+    publish(&cluster, &name, None).await;
 
     // A host that is a member needs a visit only to complete a key rotation.
     if is_used {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if pool.keyring().is_ok_and(|keyring| keyring.has_older_keys()) {
-                pool.visit(&name, cluster, VisitPurpose::Check).await;
+                pool.visit(&name, cluster.id(), VisitPurpose::Check).await;
             }
         }
     }
 
     let mut retries = 0;
-    while let Some(finding) = pool.visit(&name, cluster, VisitPurpose::Check).await {
+    while let Some(finding) = pool.visit(&name, cluster.id(), VisitPurpose::Check).await {
         tracing::debug!(host = name, state = %finding.state, finding.detail, "checked a spare host");
-        publish(&handle, &name, Some(finding.state)).await;
+        publish(&cluster, &name, Some(finding.state)).await;
 
         let pause = match finding.state {
             SpareState::Unreachable | SpareState::Unknown | SpareState::Claimed => {
@@ -111,7 +103,7 @@ async fn watch(
     }
 }
 
-async fn publish(handle: &AgentHandle, name: &str, state: Option<SpareState>) {
+async fn publish(cluster: &Cluster, name: &str, state: Option<SpareState>) {
     // This fails only while the agent stops.
-    let _ = handle.set_fact(Fact::SpareHost { name: name.to_owned(), state }).await;
+    cluster.announce(Fact::SpareHost { name: name.to_owned(), state }).await;
 }

@@ -69,7 +69,7 @@ impl StepRunner {
     ) -> Self {
         Self {
             executor,
-            genesis: shared.genesis.clone(),
+            genesis: shared.cluster.genesis().clone(),
             client: shared.client.clone(),
             own: shared.home.clone(),
             hook_queue,

@@ -22,7 +22,7 @@ use raptor_sys::process::process_id;
 use raptor_sys::task::{spawn, spawn_blocking};
 use serde_json::json;
 
-use crate::core::document::DocumentMembers;
+use crate::cluster::DocumentMembers;
 use crate::core::endpoints::BOOTSTRAP_PEERS_MAX;
 use crate::core::{Core, StopReason, not_synced};
 use crate::exec::CONFINED;
@@ -67,22 +67,10 @@ impl Core {
             Command::WriteIfCurrent { request, expected, reply } => {
                 self.write_if_current(request, expected, reply);
             }
-            Command::AwaitPublication(reply) => {
-                self.awaiting_publication.push(reply);
-                self.refresh_soon();
-            }
+            Command::Flush(reply) => self.when_stored(Box::new(|_, result| answer(reply, result))),
             Command::Fleet(reply) => answer(reply, Ok(self.fleet_inputs())),
             Command::Journal(reply) => answer(reply, Ok(self.journal_view())),
-            Command::Apps(reply) => answer(reply, Ok(Arc::clone(&self.fleet_records().apps))),
-            Command::StagedApps(reply) => {
-                let mut apps = self.parts.document.apps_with_removed();
-                apps.retain(|_, app| !app.is_removed());
-                answer(reply, Ok(apps));
-            }
-            Command::AppsWithRemoved(reply) => {
-                let apps = self.fleet_records().apps_with_removed();
-                answer(reply, Ok(apps.map(|(name, app)| (name.clone(), app.clone())).collect()));
-            }
+            Command::StagedApps(reply) => answer(reply, Ok(Arc::clone(&self.staged.apps))),
             Command::BanView(reply) => answer(reply, self.ban_view()),
             Command::SetFact(fact, reply) => {
                 match fact {
@@ -217,7 +205,7 @@ impl Core {
                 .unwrap_or_default(),
             members: self.member_count(),
             links,
-            recovery_keys: self.document_members().recovery.iter().cloned().collect(),
+            recovery_keys: self.staged.recovery_keys.iter().cloned().collect(),
             is_journal_incomplete: !self.parts.controller.journal.problems().is_empty(),
             modules,
             problems: Vec::new(),
@@ -307,13 +295,13 @@ impl Core {
         expected: Stamp,
         reply: ReplySender<Option<Stamp>>,
     ) {
-        if self.parts.document.stamp() != expected {
+        if self.staged.stamp != expected {
             return answer(reply, Ok(None));
         }
 
         let (stored, is_stored) = oneshot::channel();
         self.handle_command(Command::Write(request, stored));
-        let stamp = self.parts.document.stamp();
+        let stamp = self.staged.stamp;
         spawn(async move {
             if let Ok(result) = is_stored.await {
                 answer(reply, result.map(|()| Some(stamp)));
@@ -343,7 +331,7 @@ impl Core {
             rest: ticket.rest,
         };
         let now = wall_clock();
-        let tickets = self.document_members().tickets.clone().into_iter();
+        let tickets = BTreeMap::clone(&self.staged.tickets).into_iter();
         tickets
             .filter(|(_, ticket)| member_overview::ticket_fault(ticket, now).is_none())
             .map(row)
@@ -404,13 +392,13 @@ impl Core {
 
     fn ended_tickets(&self, now: Timestamp) -> Vec<FieldChange> {
         let is_over = |ticket: &TicketRecord| ticket.expires_at.after(TICKET_KEPT) < now;
-        let over = self.document_members().tickets.iter().filter(|(_, ticket)| is_over(ticket));
+        let over = self.staged.tickets.iter().filter(|(_, ticket)| is_over(ticket));
         over.map(|(id, _)| FieldChange::Unset { path: ticket_path(id) }).collect()
     }
 
     fn revoke_ticket(&mut self, id: &str, reply: ReplySender<()>) {
         let now = wall_clock();
-        let fault = match self.document_members().tickets.get(id) {
+        let fault = match self.staged.tickets.get(id) {
             None => Some(format!("there is no ticket {id:?}")),
             Some(ticket) => member_overview::ticket_fault(ticket, now),
         };
@@ -427,15 +415,15 @@ impl Core {
         let member = self.find(name)?;
         let facts = self.parts.gossip.facts(member.id);
         // A machine whose host keys were known in advance was created by a driver.
-        let machines = self.parts.document.machines();
-        let made = machines.into_iter().find_map(|(request_id, record)| match record.access {
-            Some(MachineAccess::Ssh { host_keys, .. })
-                if record.node == Some(member.id) && !host_keys.is_empty() =>
-            {
-                Some((request_id, host_keys))
-            }
-            _ => None,
-        });
+        let made =
+            self.staged.machines.iter().find_map(|(request_id, record)| match &record.access {
+                Some(MachineAccess::Ssh { host_keys, .. })
+                    if record.node == Some(member.id) && !host_keys.is_empty() =>
+                {
+                    Some((*request_id, host_keys.clone()))
+                }
+                _ => None,
+            });
         let (request_id, host_keys) = made.unzip();
 
         // A worker could announce another machine's address, and so have the user's command run there.

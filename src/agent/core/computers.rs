@@ -20,7 +20,7 @@ pub(super) fn root_fact() -> (String, Value) {
 
 impl Core {
     pub(super) fn computers(&self) -> Computers {
-        let records = self.fleet_records();
+        let records = &self.committed;
         let site = |compute_type: &str, scope: &str| {
             // The built-in compute types are not in the document, and are named after their drivers.
             let driver = records.config["compute_types"][compute_type]["driver"].as_str();

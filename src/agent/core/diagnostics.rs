@@ -79,7 +79,7 @@ impl Core {
             };
             zone.add(&admission.name, node.address(), at);
         }
-        for (app, record) in self.fleet_records().apps.iter() {
+        for (app, record) in self.committed.apps.iter() {
             let services = record.nodes.keys().map(|name| name.to_ascii_lowercase());
             zone.services.insert(app.clone(), services.collect());
         }
@@ -167,6 +167,12 @@ impl Core {
                 "Signed updates in the document.",
             )
             .with(&[], count(self.parts.document.len() as u64)),
+            MetricFamily::new(
+                "raptor_document_records_parsed_total",
+                MetricKind::Counter,
+                "Records of the document that this agent has parsed.",
+            )
+            .with(&[], count(self.parsed_record_count)),
         ];
         let mut statuses =
             MetricFamily::new("raptor_members", MetricKind::Gauge, "Members by status.");

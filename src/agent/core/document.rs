@@ -1,35 +1,21 @@
-//! The document in the event loop: its records, parsed once per change, and its changes, local and received.
+//! Applies local and received changes to the document.
 //!
 //! A change is on disk before it is acknowledged or passed on.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::AgentError;
 use raptor_api::error::chain;
-use raptor_api::{AgentError, member_overview};
-use raptor_machines::config::GatewayConfig;
-use raptor_machines::config::load::strip;
-use raptor_machines::config::usable::of_document;
-use raptor_model::secret::mark_stolen;
-use raptor_model::{
-    AppRecord, AppRecords, FieldChange, FieldPath, MachineRecords, NodeId, SecretRecords, Stamp,
-    Timestamp, Tombstones,
-};
-use raptor_planner::services::volumes::data_by_member;
-use raptor_planner::upgrade::Upgrade;
-use raptor_store::document::{
-    BACKUPS, Batch, Document, Ipv4Addresses, LostUpdate, MemberRecord, RECOVERY, TicketRecord,
-    UPGRADES, agreed,
-};
+use raptor_model::{FieldChange, FieldPath, Json, NodeId, Timestamp};
+use raptor_store::document::{Batch, CONFIG, LostUpdate, agreed};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::task::spawn;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::artefact_fetcher::RequiredArtefacts;
-use crate::certificates::CertificateState;
-use crate::controller::backup_scheduler::BackupState;
-use crate::core::{Core, CoreEvent, send_if_changed};
+use crate::cluster::{DocumentMembers, DocumentView};
+use crate::core::{Core, CoreEvent};
 use crate::handle::ReplySender;
 use crate::state::StorageResult;
 
@@ -41,149 +27,14 @@ const OUTBOX_SIZE_MAX: usize = 1024 * 1024;
 const PENDING_COUNT_MAX: usize = 256;
 const PENDING_SIZE_MAX: usize = 64 * 1024 * 1024;
 
-/// The export contains the whole document and is mostly for people, so it may lag behind.
-const EXPORT_DELAY: Duration = Duration::from_secs(10);
-/// The next agent reads its settings from the export, so a change of those must arrive sooner.
-const CONFIG_EXPORT_DELAY: Duration = Duration::from_millis(200);
+/// Changes of the settings within this time cause a single export.
+const EXPORT_DELAY: Duration = Duration::from_millis(200);
+
 /// Most problems about the document that `raptor status` shows.
 const NOTICES_MAX: usize = 20;
 
 /// How long each is shown.
 const NOTICE_KEPT: Duration = Duration::from_secs(24 * 3600);
-
-#[derive(Debug)]
-pub(super) struct DocumentMembers {
-    /// The members; their names are unique.
-    pub(super) members: BTreeMap<NodeId, MemberRecord>,
-    pub(super) evicted: BTreeMap<NodeId, MemberRecord>,
-    /// What each evicted member is told when it dials.
-    pub(super) eviction_notices: BTreeMap<NodeId, Vec<u8>>,
-    pub(super) ipv4: Ipv4Addresses,
-    /// The tickets by id, including expired ones.
-    pub(super) tickets: BTreeMap<String, TicketRecord>,
-    pub(super) secrets: Arc<SecretRecords>,
-    /// Public halves of the recovery keys.
-    pub(super) recovery: BTreeSet<String>,
-    pub(super) revoked_ssh_keys: Vec<String>,
-}
-
-impl DocumentMembers {
-    pub(super) fn read(document: &Document) -> Self {
-        let admissions = document.admissions();
-        let ipv4 = Ipv4Addresses::new(document.ipv4_range(), &admissions);
-        let (evicted, mut members): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            admissions.into_iter().partition(|(_, admission)| admission.evicted);
-        member_overview::make_names_unique(&mut members);
-        let stolen = evicted.iter().filter(|(_, member)| member.stolen);
-        let mut secrets = document.secrets();
-        mark_stolen(
-            &mut secrets,
-            &stolen.map(|(node, member)| (*node, member.name.clone())).collect(),
-        );
-        Self {
-            members,
-            eviction_notices: super::eviction_notice::notices(&evicted),
-            evicted,
-            revoked_ssh_keys: document.revoked_ssh_keys(),
-            ipv4,
-            tickets: document.tickets(),
-            secrets: Arc::new(secrets),
-            recovery: document.recovery_keys(),
-        }
-    }
-}
-
-#[derive(Debug)]
-pub(super) struct FleetRecords {
-    stamp: Stamp,
-    pub(super) machines: MachineRecords,
-    pub(super) tombstones: Tombstones,
-    /// The document's layer of the configuration. It can contain whole modules.
-    pub(super) config: Arc<Value>,
-    pub(super) backups: BackupState,
-    /// The artefacts. `None` if their format is newer than this version.
-    pub(super) artefacts: RequiredArtefacts,
-    pub(super) apps: Arc<AppRecords>,
-    /// The apps of which only the data is left.
-    pub(super) removed_apps: AppRecords,
-    /// The members whose tasks must move, because of `raptor drain` or because they are marked for removal.
-    pub(super) drained: BTreeSet<NodeId>,
-    pub(super) stand_ins: BTreeSet<NodeId>,
-    /// The members that have data of services, and the name of some of it.
-    pub(super) data: BTreeMap<NodeId, String>,
-    pub(super) certificates: CertificateState,
-    gateway: GatewayConfig,
-    pub(super) upgrade: Option<Upgrade>,
-    /// A record that this version cannot read, and why.
-    pub(super) unreadable: Option<String>,
-}
-
-impl FleetRecords {
-    pub(super) fn apps_with_removed(&self) -> impl Iterator<Item = (&String, &AppRecord)> {
-        self.apps.iter().chain(&self.removed_apps)
-    }
-
-    fn read(document: &Document) -> Self {
-        let config = Arc::new(document.config_layer());
-        let records = document.get(&FieldPath::root().join(BACKUPS));
-        let keys = document.get(&FieldPath::root().join(RECOVERY));
-        let backups = BackupState {
-            config: of_document(&config, &["backup"]).backup,
-            records: records
-                .and_then(|value| serde_json::from_value(value).ok())
-                .unwrap_or_default(),
-            keys: keys
-                .iter()
-                .filter_map(|it| it.as_object())
-                .flat_map(|it| it.keys().cloned())
-                .collect(),
-        };
-        let artefacts: RequiredArtefacts = match config.get("artefacts") {
-            Some(artefacts) => serde_json::from_value(strip(artefacts)).ok(),
-            None => Some(BTreeMap::new()),
-        };
-        let all_apps = document.apps_with_removed();
-        let certificates = CertificateState {
-            settings: config.get("certificates").cloned().unwrap_or_else(|| json!({})),
-            records: document.certificates(),
-        };
-        let (machines, tombstones) = (document.machines(), document.retired());
-        let mut drained = document.drained();
-        let mut stand_ins = BTreeSet::new();
-        for machine in machines.values() {
-            if machine.lifecycle.stand_in {
-                stand_ins.extend(machine.node);
-            }
-            if machine.lifecycle.removal.is_some() {
-                drained.extend(machine.node);
-            }
-        }
-        let data = data_by_member(&all_apps, &machines);
-        let (removed_apps, apps) = all_apps.into_iter().partition(|(_, app)| app.is_removed());
-        let gateway = of_document(&config, &["gateway"]).gateway;
-        // A lacking field is what stays of a record that one member changed while another removed it.
-        let unreadable =
-            document.malformed().into_iter().find(|it| !it.why.starts_with("missing field"));
-        let upgrades = document.get(&FieldPath::root().join(UPGRADES));
-        Self {
-            stamp: document.stamp(),
-            upgrade: upgrades.as_ref().and_then(Upgrade::latest),
-            unreadable: unreadable.map(|record| format!("{} ({})", record.path, record.why)),
-            machines,
-            tombstones,
-            config,
-            backups,
-            artefacts,
-            apps: Arc::new(apps),
-            removed_apps,
-            drained,
-            stand_ins,
-            data,
-            certificates,
-            gateway,
-        }
-    }
-}
 
 pub type WriteCallback = Box<dyn FnOnce(&mut Core, Result<(), AgentError>) + Send>;
 
@@ -192,6 +43,8 @@ pub struct PendingWrite {
     bytes: usize,
     attempt: u64,
     source: Option<NodeId>,
+    /// The state of the document directly after this write.
+    view: Arc<DocumentView>,
     done: WriteCallback,
 }
 
@@ -220,76 +73,6 @@ fn size(batches: &[Batch]) -> usize {
 }
 
 impl Core {
-    /// The document's members and tickets. Parsing takes milliseconds with a thousand members, so the result
-    /// is cached until the document changes.
-    ///
-    /// This includes writes that wait for the disk, so that a new write can build on them.
-    pub(super) fn document_members(&self) -> &DocumentMembers {
-        self.shared_members()
-    }
-
-    fn shared_members(&self) -> &Arc<DocumentMembers> {
-        self.document_members.get_or_init(|| Arc::new(DocumentMembers::read(&self.parts.document)))
-    }
-
-    /// Like [`Self::document_members`], but without the writes that the disk may still reject.
-    pub(super) fn committed_members(&self) -> &DocumentMembers {
-        self.committed_members.get_or_init(|| {
-            if self.parts.document.is_staged() {
-                Arc::new(DocumentMembers::read(self.committed_document()))
-            } else {
-                Arc::clone(self.shared_members())
-            }
-        })
-    }
-
-    /// The machines, apps, rules and backups that are on disk. Controllers act on these records, so they must not
-    /// see a write that the disk may still reject.
-    pub(super) fn fleet_records(&self) -> &FleetRecords {
-        self.fleet_records.get_or_init(|| FleetRecords::read(self.committed_document()))
-    }
-
-    fn committed_document(&self) -> &Document {
-        let document = &self.parts.document;
-        if document.is_staged() {
-            self.committed_document.get_or_init(|| document.committed())
-        } else {
-            document
-        }
-    }
-
-    /// Passes the document's apps, artefacts, certificates and settings for backups to their controllers.
-    pub(super) fn publish_records(&self) {
-        let (records, controller) = (self.fleet_records(), &self.parts.controller);
-        // Artefacts in a newer format must not be deleted as unused.
-        if let wanted @ Some(_) = self.required_artefacts() {
-            send_if_changed(&controller.artefacts, &wanted);
-        }
-        send_if_changed(&controller.upgrade, &records.upgrade);
-        send_if_changed(&controller.backups, &records.backups);
-        send_if_changed(&controller.certificates.state, &records.certificates);
-        send_if_changed(&controller.apps.gateway_config, &records.gateway);
-        // Without the document it is unknown which tasks must run.
-        if !self.committed_members().members.is_empty() {
-            self.publish_network();
-            controller.apps.stamps.send_if_modified(|stamps| stamps.push(records.stamp));
-            send_if_changed(&controller.apps.records, &Some(Arc::clone(&records.apps)));
-        }
-    }
-
-    fn note_staged_change(&mut self) {
-        self.document_members.take();
-        self.refresh_soon();
-    }
-
-    fn note_committed_change(&mut self) {
-        self.committed_document.take();
-        self.committed_members.take();
-        self.fleet_records.take();
-        self.refresh_soon();
-        self.export_within(EXPORT_DELAY);
-    }
-
     /// The clock for the document: the own one, unless most neighbours disagree with it.
     pub(super) fn document_clock(&self) -> Timestamp {
         agreed(wall_clock(), self.neighbours_clocks())
@@ -372,15 +155,22 @@ impl Core {
             return done(self, Ok(()));
         }
         if !batches.is_empty() {
-            self.note_staged_change();
+            self.update_staged();
         }
 
         // What makes no difference to a change that waits for the disk must wait with it.
         if self.parts.storage.append(batches.clone()) {
-            let (bytes, attempt) = (size(&batches), self.parts.storage.attempt());
-            self.pending.push_back(PendingWrite { batches, bytes, attempt, source, done });
+            self.pending.push_back(PendingWrite {
+                bytes: size(&batches),
+                batches,
+                attempt: self.parts.storage.attempt(),
+                source,
+                view: Arc::clone(&self.staged),
+                done,
+            });
         } else {
             self.parts.document.abort();
+            self.update_staged();
             let reason = "the thread that writes to disk has crashed".to_owned();
             self.disk_problem = Some(reason.clone());
             done(self, Err(AgentError::Bug(reason)));
@@ -423,7 +213,7 @@ impl Core {
                 self.parts.storage.record(committed.entries);
                 self.report_lost(&committed.lost);
                 if !write.batches.is_empty() {
-                    self.note_committed_change();
+                    self.commit_view(write.view);
                 }
                 self.pass_on(&write.batches, write.source);
                 Ok(())
@@ -433,7 +223,7 @@ impl Core {
                 if write.attempt == self.parts.storage.attempt() {
                     self.parts.document.abort();
                     self.parts.storage.resume();
-                    self.note_staged_change();
+                    self.update_staged();
                 }
                 Err(AgentError::Unavailable(format!(
                     "{} cannot save the change: {reason}",
@@ -509,8 +299,8 @@ impl Core {
         match self.parts.document.redate(&self.parts.key, now) {
             Ok(true) => {
                 self.ahead_of = None;
-                self.note_staged_change();
-                self.note_committed_change();
+                self.update_staged();
+                self.commit_view(Arc::clone(&self.staged));
                 self.rewrite();
             }
             Ok(false) => {}
@@ -552,7 +342,7 @@ impl Core {
     }
 
     fn report_lost(&mut self, lost: &[LostUpdate]) {
-        let config = FieldPath::root().join(raptor_store::document::CONFIG);
+        let config = FieldPath::root().join(CONFIG);
         for lost in lost {
             // Members' own records are corrected by themselves.
             let Some(path) = lost.path.relative_to(&config) else { continue };
@@ -589,22 +379,16 @@ impl Core {
         admission.map_or_else(|| node.short(), |admission| admission.name.to_string())
     }
 
-    fn export_within(&mut self, delay: Duration) {
-        let due = self.now() + delay;
-        self.export_at = Some(self.export_at.map_or(due, |earlier| earlier.min(due)));
+    pub(super) fn export_settings_soon(&mut self) {
+        let due = self.now() + EXPORT_DELAY;
+        self.export_at.get_or_insert(due);
     }
 
-    pub(super) fn export_changed_config(&mut self) {
-        if self.fleet_records().config != self.exported_config {
-            self.export_within(CONFIG_EXPORT_DELAY);
-        }
-    }
-
-    pub(super) fn export_document(&mut self) {
-        if self.parts.storage.export(|| self.committed_document().text()) {
-            self.exported_config = Arc::clone(&self.fleet_records().config);
-        } else {
-            self.export_within(CONFIG_EXPORT_DELAY);
+    /// Saves the settings for the next agent, which needs them before it can open the document.
+    pub(super) fn export_settings(&mut self) {
+        let settings = || Json::from(&json!({ CONFIG: *self.committed.config }));
+        if !self.parts.storage.export(settings) {
+            self.export_settings_soon();
         }
     }
 }

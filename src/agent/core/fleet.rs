@@ -2,15 +2,12 @@
 //! the problems that it sees with members and with its own clock.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_api::member_overview::{self, RecoveryForecast};
 use raptor_machines::config::usable::of_document;
-use raptor_model::exposure::MemberNetwork;
-use raptor_model::gateway::GatewayMachine;
 use raptor_model::pool::SpareState;
 use raptor_model::{
     AppRecord, AppRecords, Facts, Member, Moment, NodeId, Problem, RequestId, Role, ScalingRule,
@@ -20,18 +17,19 @@ use raptor_planner::machines::{Capacity, SeenMember};
 use raptor_planner::services::copies::last_copies;
 use raptor_planner::services::evacuation::Contact;
 use raptor_sys::clock::wall_clock;
-use raptor_sys::os::{has_cap_net_admin, total_memory};
+use raptor_sys::os::total_memory;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
+use crate::cluster::Description;
 use crate::controller::FleetObservation;
 use crate::controller::observer::{self, seen_member};
 use crate::core::computers::root_fact;
 use crate::core::membership::INSTANCE;
 use crate::core::problems::{PROBLEMS, Subsystem};
 use crate::core::versions::is_switching;
-use crate::core::workers::{Description, accept_of};
-use crate::core::{Core, not_synced, send_if_changed};
+use crate::core::workers::accept_of;
+use crate::core::{Core, not_synced};
 
 /// Key in the facts: the compute types whose driver works on this member, and the scope of each.
 const DRIVES: &str = "drives";
@@ -74,12 +72,12 @@ impl Core {
         let me = self.me();
         let statuses = self.statuses();
         let (mut members, mut accepts) = (BTreeMap::new(), BTreeMap::new());
-        let mut workers = self.worker_descriptions();
-        for (node, admission) in &self.committed_members().members {
+        let workers = &self.committed.workers;
+        for (node, admission) in &self.committed.admissions.members {
             let facts = self.parts.gossip.facts(*node);
             let text = |field: fn(&Facts) -> &String| facts.map(field).cloned().unwrap_or_default();
             let Description { compute_type, server_type, labels } =
-                workers.remove(node).unwrap_or_else(|| Description {
+                workers.get(node).cloned().unwrap_or_else(|| Description {
                     compute_type: text(|facts| &facts.compute_type),
                     server_type: text(|facts| &facts.server_type),
                     labels: facts.map(|facts| facts.labels.clone()).unwrap_or_default(),
@@ -112,7 +110,7 @@ impl Core {
             seen.drives = None;
         }
         for (node, seen) in &mut members {
-            if full.contains(node) || self.fleet_records().drained.contains(node) {
+            if full.contains(node) || self.committed.drained.contains(node) {
                 seen.capacity.guest_memory_bytes = 0;
             }
         }
@@ -125,9 +123,9 @@ impl Core {
             facts.is_none_or(|facts| facts.rest.contains_key(IS_STARTING))
         };
         let started_now = members.keys().filter(is_new).copied().collect();
-        let records = self.fleet_records();
-        let data = with_last_copies(records.data.clone(), &records.apps, &members);
-        let mut data = with_last_copies(data, &records.removed_apps, &members);
+        let records = &self.committed;
+        let mut data =
+            with_last_copies(BTreeMap::clone(&records.data), &records.apps_with_removed, &members);
 
         let alive = members.iter().filter(|(_, member)| member.status == Status::Alive);
         let reachable: BTreeSet<NodeId> = alive.map(|(node, _)| *node).collect();
@@ -138,26 +136,24 @@ impl Core {
             unobserved: &unobserved,
             machines: &records.machines,
         };
-        for apps in [&*records.apps, &records.removed_apps] {
-            for node in contact.members_with_unknown_data(apps) {
-                data.entry(node).or_insert_with(|| UNKNOWN_DATA.to_owned());
-            }
+        for node in contact.members_with_unknown_data(&records.apps_with_removed) {
+            data.entry(node).or_insert_with(|| UNKNOWN_DATA.to_owned());
         }
 
         let computers = self.computers();
         let data = computers.with_nested_data(data);
         FleetObservation {
             me,
-            machines: records.machines.clone(),
-            tombstones: records.tombstones.clone(),
+            machines: Arc::clone(&records.machines),
+            tombstones: Arc::clone(&records.tombstones),
             members,
             config: Arc::clone(&records.config),
             not_synced,
             is_settled,
             refutation_time: self.parts.gossip.refutation_time(),
             drained: records.drained.clone(),
-            serving: records.apps.values().flat_map(members_running_tasks).collect(),
-            running_jobs: records.apps.values().flat_map(members_running_jobs).collect(),
+            serving: records.apps.values().flat_map(|app| members_running_tasks(app)).collect(),
+            running_jobs: records.apps.values().flat_map(|app| members_running_jobs(app)).collect(),
             data,
             unobserved,
             started_now,
@@ -231,55 +227,11 @@ impl Core {
         })
     }
 
-    /// Notifies the gateway which members have died. An announced restart makes no difference: other members
-    /// reach its tasks only through its agent.
-    pub(super) fn publish_dead_members(&self) {
-        let mut dead = BTreeSet::new();
-        for (node, (status, _)) in self.statuses() {
-            if status == Status::Failed {
-                dead.insert(node);
-            }
-        }
-        send_if_changed(&self.parts.controller.apps.dead_members, &dead);
-    }
-
-    pub(super) fn publish_gateway_machine(&self) {
-        let is_on_loopback =
-            self.parts.socket.local_address().is_ok_and(|it| it.ip().to_canonical().is_loopback());
-        let shares_computer = self.parts.file.description.is_local() || is_on_loopback;
-        let range = self.document_members().ipv4.range;
-        let last = range.network | Ipv4Addr::from_bits(u32::MAX >> range.prefix);
-        let machine = GatewayMachine {
-            mesh_addresses: self.parts.interface.addresses(),
-            mesh_ranges: vec![range.network.into()..=last.into()],
-            may_change_network: !shares_computer
-                && self.parts.host.has_firewall()
-                && has_cap_net_admin(),
-        };
-        send_if_changed(&self.parts.controller.apps.machine, &machine);
-    }
-
-    /// Tells the task manager the addresses by which it decides who reaches a published port.
-    pub(super) fn publish_network(&self) {
-        let records = self.fleet_records();
-        if records.apps.is_empty() {
-            return;
-        }
-        let Some(me) = self.members().into_iter().find(|it| it.id == self.me()) else { return };
-        let mut network = MemberNetwork::of(&me, &records.machines);
-        // The own facts may not be published yet.
-        network.is_local = self.parts.file.description.is_local();
-        if self.parts.is_external {
-            network.mesh.extend(self.endpoints().iter().map(SocketAddr::ip));
-        }
-        send_if_changed(&self.parts.controller.apps.network, &network);
-    }
-
     /// The current problems with members, and what happens to members that do not answer.
     pub(super) fn member_problems(&self) -> Vec<Problem> {
         let mut members = self.members();
         let alive: Vec<Member> = members.extract_if(.., |it| it.status == Status::Alive).collect();
-        let config = &self.fleet_records().config;
+        let config = &self.committed.config;
         // The controller ignores single invalid rules, so the others still replace members.
         let rules = config.get("rules").filter(|_| !members.is_empty());
         let rules =
@@ -319,7 +271,7 @@ impl Core {
 
     /// Why the machine of a request cannot join: it was destroyed meanwhile.
     pub(super) fn withdrawn(&self, request_id: RequestId) -> Option<AgentError> {
-        let tombstone = self.fleet_records().tombstones.get(&request_id)?;
+        let tombstone = self.committed.tombstones.get(&request_id)?;
         Some(AgentError::Conflict(format!(
             "{} was destroyed: {}",
             tombstone.name, tombstone.reason

@@ -5,8 +5,8 @@ use raptor_store::document::MemberRecord;
 use raptor_store::journal::cutoff;
 use raptor_sys::clock::wall_clock;
 
+use crate::cluster::DocumentMembers;
 use crate::core::Core;
-use crate::core::document::DocumentMembers;
 use crate::core::problems::Subsystem;
 use crate::journal::{JournalMember, JournalView};
 

@@ -11,8 +11,8 @@ use raptor_api::{AdmitRequest, AgentError, BootstrapInfo, MemberCount};
 use raptor_mesh::{JoinRequestId, Peer};
 use raptor_model::label::ID_PREFIX_LENGTH_MIN;
 use raptor_model::{
-    AppRecord, Facts, FieldChange, FieldPath, FleetLimits, Member, Moment, Name, NodeId, PROTOCOL,
-    Role, SignedFacts, Status, Timestamp,
+    Facts, FieldChange, FieldPath, FleetLimits, Member, Moment, Name, NodeId, PROTOCOL, Role,
+    SignedFacts, Status, Timestamp,
 };
 use raptor_planner::computers::GUESTS;
 use raptor_planner::services::evacuation::{UnreachableMember, may_run_unseen};
@@ -22,12 +22,11 @@ use raptor_sys::task::spawn;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::cluster::{Description, DocumentMembers};
 use crate::core::commands::ticket_path;
-use crate::core::document::DocumentMembers;
 use crate::core::endpoints::JOIN_PEERS_MAX;
-use crate::core::eviction_notice::EVICTION_PROOF;
+use crate::core::eviction_notice::{self, EVICTION_PROOF};
 use crate::core::fleet::is_restarting;
-use crate::core::workers::Description;
 use crate::core::{Core, CoreEvent, StopReason};
 use crate::handle::ReplySender;
 use crate::join::{JoinRefusal, JoinRequest, JoinResponse, TicketCheck};
@@ -60,7 +59,7 @@ impl Core {
         let me = self.me();
         let document = self.document_members();
         if document.evicted.contains_key(&me) {
-            if !self.committed_members().evicted.contains_key(&me) {
+            if !self.committed.admissions.evicted.contains_key(&me) {
                 // The disk may still reject the eviction. Either outcome causes another refresh.
                 return;
             }
@@ -109,7 +108,6 @@ impl Core {
             peers.entry(*node).or_default();
             self.refresh_at = Some(self.refresh_at.map_or(*until, |due| due.min(*until)));
         }
-        self.check_readability();
         self.publish_facts();
         self.update_peer_cache();
         self.parts.gossip.set_members(now, &roles.keys().copied().collect());
@@ -117,10 +115,10 @@ impl Core {
         self.parts.mesh.set_parent(now, self.parent());
         self.parts.mesh.set_peers(now, peers);
         self.parts.mesh.set_invitations(invitations);
-        let notices = self.committed_members().eviction_notices.clone();
+        let notices = eviction_notice::notices(&self.committed.admissions.evicted);
         self.parts.mesh.set_eviction_notices(notices);
-        self.publish_grants();
-        self.parts.gossip.set_workers(self.parts.controller.apps.grants.borrow().keys().copied());
+        self.publish_workers();
+        self.parts.gossip.set_workers(self.staged.workers.keys().copied());
         self.parts.peer_table.replace(roles);
         self.parts.streams.drop_untrusted();
         self.refresh_interface();
@@ -128,7 +126,6 @@ impl Core {
         self.correct_ipv4_addresses();
         self.refresh_secrets();
         self.record_module_data();
-        self.publish_records();
         self.await_restarts();
         self.drain_outputs();
     }
@@ -154,7 +151,7 @@ impl Core {
     /// with the same admission again.
     fn invitations(&self) -> BTreeSet<NodeId> {
         let (me, wall) = (self.me(), wall_clock());
-        let tickets = self.document_members().tickets.values();
+        let tickets = self.staged.tickets.values();
         tickets
             .filter(|ticket| ticket.created_by == me && ticket.expires_at >= wall)
             .map(|ticket| ticket.key)
@@ -253,16 +250,20 @@ impl Core {
     }
 
     pub(super) fn members(&self) -> Vec<Member> {
+        self.members_where(|_| true)
+    }
+
+    pub(super) fn members_where(&self, is_wanted: impl Fn(NodeId) -> bool) -> Vec<Member> {
         let admissions = &self.document_members().members;
         let names: BTreeMap<NodeId, Name> =
             admissions.iter().map(|(node, admission)| (*node, admission.name.clone())).collect();
         let report = self.parts.mesh.report();
         let (me, now) = (self.me(), self.now());
         let statuses = self.parts.gossip.statuses();
-        let mut workers = self.worker_descriptions();
         let computers = self.computers();
         let mut members: Vec<Member> = admissions
             .iter()
+            .filter(|(node, _)| is_wanted(**node))
             .map(|(node, admission)| {
                 let route = report.route(*node);
                 let facts = self.parts.gossip.facts(*node);
@@ -286,11 +287,11 @@ impl Core {
                     inside: computers
                         .host_of(*node)
                         .and_then(|host| Some(admissions.get(&host)?.name.clone())),
-                    stand_in: self.fleet_records().stand_ins.contains(node),
-                    drained: self.fleet_records().drained.contains(node),
+                    stand_in: self.committed.stand_ins.contains(node),
+                    drained: self.committed.drained.contains(node),
                     ..member_overview::member(*node, cluster, &admitted, &observed, &names)
                 };
-                match workers.remove(node) {
+                match self.staged.workers.get(node).cloned() {
                     Some(Description { compute_type, server_type, labels }) => {
                         let joined_at = admission.added_at;
                         Member { compute_type, server_type, labels, joined_at, ..member }
@@ -413,7 +414,7 @@ impl Core {
     /// Records on which machines `evicted` may have put data that it could not report. A later removal of such a
     /// machine then checks its disk.
     fn unknown_data_marks(&self, evicted: &Member) -> Vec<FieldChange> {
-        let records = self.fleet_records();
+        let records = &self.committed;
         let limits = FleetLimits::deserialize(&records.config["fleet"]).unwrap_or_default();
         let is_unreachable = may_run_unseen(evicted.id, evicted.status, &records.machines);
         let since = self.statuses().get(&evicted.id).map_or(self.now(), |(_, since)| *since);
@@ -421,7 +422,7 @@ impl Core {
             UnreachableMember { node: evicted.id, unreachable_for: self.now().since(since) };
 
         let mut changes = Vec::new();
-        for (id, machine) in &records.machines {
+        for (id, machine) in records.machines.iter() {
             let is_affected = if is_unreachable {
                 unreachable.may_have_used(machine, wall_clock(), &limits)
             } else {
@@ -460,7 +461,7 @@ impl Core {
         }
         // Its facts go with it, but a later `destroy` must know who runs inside its machine.
         if let Some((machine, guests)) =
-            self.computers().unrecorded_guests(member.id, &self.fleet_records().machines)
+            self.computers().unrecorded_guests(member.id, &self.committed.machines)
         {
             let path = FieldPath::root().join(MACHINES).join(machine.to_string()).join(GUESTS);
             changes.push(FieldChange::Set { path, value: json!(guests) });
@@ -488,7 +489,7 @@ impl Core {
     ) {
         let me = self.me();
         let made_here = |ticket: &TicketRecord| ticket.key == invitation && ticket.created_by == me;
-        let ticket = self.document_members().tickets.iter().find(|(_, ticket)| made_here(ticket));
+        let ticket = self.staged.tickets.iter().find(|(_, ticket)| made_here(ticket));
         let Some((id, ticket)) = ticket.map(|(id, ticket)| (id.clone(), ticket.clone())) else {
             let refusal = JoinRefusal::Other("the ticket was revoked".to_owned());
             return self.refuse_join_request(join_request, refusal);
@@ -609,7 +610,7 @@ impl Core {
                 && self.status_of(node) != Some(Status::Alive)
         };
 
-        let mut leases = self.fleet_records().apps.values().flat_map(AppRecord::possible_grantors);
+        let mut leases = self.committed.apps.values().flat_map(|app| app.possible_grantors());
         leases.any(|(owner, grantors)| {
             neighbours.contains(&owner)
                 && grantors.all().any(|node| node == self.me())

@@ -20,10 +20,9 @@ pub(crate) mod secret_recipients;
 mod suspension;
 mod theft;
 mod versions;
+mod view;
 pub(crate) mod workers;
 
-use serde_json::Value;
-use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -36,17 +35,18 @@ use raptor_mesh::gossip::Gossip;
 use raptor_mesh::{
     EchoToken, JoinRequestId, LocalEndpoints, Mesh, PacketChannelDriver, StreamEndpoint,
 };
-use raptor_model::{Genesis, Moment, Name, NodeId, Revision, SecretKey, Timestamp};
+use raptor_model::{Genesis, Moment, Name, NodeId, SecretKey, Timestamp};
 use raptor_planner::machines::Capacity;
 use raptor_planner::machines::UnknownHolders;
 use raptor_planner::upgrade::UpgradeProgress;
-use raptor_store::document::Document;
+use raptor_store::document::{Document, Records};
 use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::{Notify, mpsc, watch};
 
+use crate::cluster::{DocumentView, ViewWriter};
 use crate::controller::observer::INITIAL_SYNC_MAX;
 use crate::controller::{ControllerHandle, InitialSync};
-use crate::core::document::{DocumentMembers, FleetRecords, PendingWrite, UnsentUpdates};
+use crate::core::document::{PendingWrite, UnsentUpdates};
 use crate::core::endpoints::EndpointTracker;
 use crate::core::membership::{AgentInstance, LeaveState};
 use crate::core::problems::Subsystem;
@@ -70,7 +70,7 @@ const REFRESH_DELAY: Duration = Duration::from_millis(10);
 const REFRESH_SHARE: u32 = 10;
 
 /// A rebuild seems to last as long as the process or its machine was suspended in the middle of it. All
-/// controllers have an outdated document until the next one.
+/// controllers have an outdated list of members until the next rebuild.
 const REFRESH_DELAY_MAX: Duration = Duration::from_secs(2);
 
 pub struct CoreParts {
@@ -98,6 +98,7 @@ pub struct CoreParts {
     pub peer_table: Arc<PeerTable>,
     pub handle: AgentHandle,
     pub controller: ControllerHandle,
+    pub view: ViewWriter,
     pub clock: Clock,
     pub own_endpoints: LocalEndpoints,
     /// Random seed for choices that need no secrecy.
@@ -133,10 +134,9 @@ pub struct Core {
     exchanging: BTreeSet<NodeId>,
     refresh_at: Option<Moment>,
     refresh_delay: Duration,
+    refresh_secrets_at: Option<Moment>,
     sync_at: Moment,
     export_at: Option<Moment>,
-    /// The configuration in the last export.
-    exported_config: Arc<Value>,
     /// When the endpoints of the others must be saved.
     remember_at: Option<Moment>,
     /// What is saved with them.
@@ -167,13 +167,14 @@ pub struct Core {
     /// What this member tells the others in its facts.
     problems: BTreeMap<Subsystem, String>,
     module_reports: Vec<ModuleReport>,
-    document_members: OnceCell<Arc<DocumentMembers>>,
-    committed_members: OnceCell<Arc<DocumentMembers>>,
-    /// A copy without the writes that wait for the disk. It is only built while there are such writes.
-    committed_document: OnceCell<Document>,
-    fleet_records: OnceCell<FleetRecords>,
-    /// Callers that wait for the next refresh.
-    awaiting_publication: Vec<ReplySender<()>>,
+    /// The parsed records from which `staged` is derived.
+    records: Records,
+    /// How many records this agent has parsed since it started.
+    parsed_record_count: u64,
+    /// The document, including the writes that wait for the disk.
+    staged: Arc<DocumentView>,
+    /// The document as it is on disk.
+    committed: Arc<DocumentView>,
     /// Callers that wait for a ping's answer.
     pending_pings: BTreeMap<EchoToken, ReplySender<EchoReport>>,
     /// The cluster's SSH key that is installed on this machine, or is being installed.
@@ -183,8 +184,6 @@ pub struct Core {
     capacity: Capacity,
     /// Members that restart for an upgrade and count as suspect, although gossip says that they have failed.
     awaited_restarts: BTreeSet<NodeId>,
-    /// The revisions of apps that this version is known to read.
-    readable_revisions: BTreeSet<Revision>,
     upgrade_progress: UpgradeProgress,
     os: String,
     inbox: mpsc::Sender<CoreEvent>,
@@ -226,7 +225,7 @@ impl Core {
         );
         let now = parts.clock.now();
         parts.mesh.set_local_endpoints(now, parts.own_endpoints.all());
-        Self {
+        let mut core = Self {
             client,
             initial_sync: InitialSync::default(),
             suspension: SuspensionDetector::default(),
@@ -241,9 +240,9 @@ impl Core {
             exchanging: BTreeSet::new(),
             refresh_delay: REFRESH_DELAY,
             refresh_at: Some(now),
+            refresh_secrets_at: None,
             sync_at: now + SYNC_INTERVAL,
             export_at: Some(now),
-            exported_config: Arc::default(),
             remember_at: None,
             protected_ipv4: ProtectedIpv4::default(),
             rng_state: parts.seed,
@@ -264,22 +263,25 @@ impl Core {
             facts_problem: None,
             problems: BTreeMap::new(),
             module_reports: Vec::new(),
-            document_members: OnceCell::new(),
-            committed_members: OnceCell::new(),
-            committed_document: OnceCell::new(),
-            fleet_records: OnceCell::new(),
-            awaiting_publication: Vec::new(),
+            records: Records::default(),
+            parsed_record_count: 0,
+            staged: Arc::default(),
+            committed: Arc::default(),
             pending_pings: BTreeMap::new(),
             authorized: None,
             drives: None,
             capacity: fleet::initial_capacity(),
             upgrade_progress: crate::upgrade::stored_progress(&parts.home),
             awaited_restarts: BTreeSet::new(),
-            readable_revisions: BTreeSet::new(),
             os: raptor_machines::machine_facts::os_name(),
             inbox,
             parts,
-        }
+        };
+
+        // The API may read the view before the event loop runs.
+        core.update_staged();
+        core.commit_view(Arc::clone(&core.staged));
+        core
     }
 
     pub fn me(&self) -> NodeId {
@@ -322,6 +324,7 @@ impl Core {
             self.parts.mesh.poll_timeout(),
             self.parts.gossip.poll_timeout(),
             self.refresh_at,
+            self.refresh_secrets_at,
             self.export_at,
             self.remember_at,
             self.endpoint_tracker.scan_at,
@@ -357,25 +360,20 @@ impl Core {
         if self.refresh_at.is_some_and(|due| due <= now) {
             self.refresh_at = None;
             self.refresh_members();
-            self.publish_dead_members();
-            self.publish_network();
-            self.parts.controller.bans_changed.notify_one();
-            self.parts.controller.changed.notify_one();
-            self.parts.controller.apps.changed.notify_one();
+            self.publish_membership();
             self.wake_watchers();
-            for reply in self.awaiting_publication.drain(..) {
-                let _ = reply.send(Ok(()));
-            }
-            self.export_changed_config();
             if now.elapsed() < INITIAL_SYNC_MAX {
                 // The facts must then say that the agent has started.
                 self.refresh_by(Moment::at(INITIAL_SYNC_MAX));
             }
             self.refresh_delay = refresh_delay(self.now().since(now));
         }
+        if self.refresh_secrets_at.is_some_and(|due| due <= now) {
+            self.refresh_secrets();
+        }
         if self.export_at.is_some_and(|due| due <= now) {
             self.export_at = None;
-            self.export_document();
+            self.export_settings();
         }
         if self.remember_at.is_some_and(|due| due <= now) {
             self.remember_at = None;
@@ -404,6 +402,11 @@ impl Core {
     /// Schedules a rebuild of the list of members. Many changes cause one rebuild.
     pub fn refresh_soon(&mut self) {
         self.refresh_by(self.now() + self.refresh_delay);
+    }
+
+    fn refresh_secrets_soon(&mut self) {
+        let due = self.now() + self.refresh_delay;
+        self.refresh_secrets_at.get_or_insert(due);
     }
 
     fn refresh_by(&mut self, due: Moment) {
@@ -471,7 +474,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn agent_that_was_suspended_during_a_rebuild_follows_the_document_again_within_seconds() {
+    fn agent_that_was_suspended_during_a_rebuild_follows_the_members_again_within_seconds() {
         let delay = |millis| refresh_delay(Duration::from_millis(millis)).as_millis();
         assert_eq!([0, 30, 25_000].map(delay), [10, 300, 2_000]);
     }

@@ -80,7 +80,7 @@ impl Core {
         let is_writer = |node: &&NodeId| role(node) == Some(Role::Full);
         let first = reports.keys().find(is_writer).copied();
         let mut changes = Vec::new();
-        for (id, machine) in &self.fleet_records().machines {
+        for (id, machine) in self.committed.machines.iter() {
             let Some((node, reports)) = machine.node.and_then(|it| reports.get_key_value(&it))
             else {
                 continue;

@@ -12,7 +12,6 @@ use raptor_mesh::{
 use raptor_model::NodeId;
 use raptor_sys::task::spawn;
 
-use crate::core::document::DocumentMembers;
 use crate::core::{Core, CoreEvent};
 use crate::net::SyncResult;
 
@@ -73,9 +72,7 @@ impl Core {
         }
         let me = self.me().address();
         let members = self.parts.peer_table.addresses().into_iter().filter(|one| *one != me);
-        let document = self
-            .document_members
-            .get_or_init(|| DocumentMembers::read(&self.parts.document).into());
+        let document = &self.staged.admissions;
         // Programs may still have connections to evicted members.
         let former = document.evicted.keys().map(NodeId::address);
         let published = self.parts.controller.apps.published_ports.borrow().clone();

@@ -171,7 +171,7 @@ impl Core {
         own.extend(self.parts.interface.overlap().map(|it| (Subsystem::Ipv4, it.to_owned())));
         own.extend(self.parts.names.report().problem.map(|it| (Subsystem::Names, it)));
         own.extend(self.last_panic.as_ref().and_then(|panic| panic.problem(wall_clock())));
-        let https = self.parts.controller.certificates.problems.borrow().clone();
+        let https = self.parts.controller.https_problems.borrow().clone();
         own.extend(https.into_iter().map(|it| (Subsystem::Https, it)));
         own
     }
@@ -215,11 +215,11 @@ impl Core {
                 is_reachable: node == self.me() || self.living().contains(&node),
             })
         };
-        let apps = self.fleet_records().apps_with_removed().collect();
+        let apps = &self.committed.apps_with_removed;
 
-        let mut problems = leftover_problems(&apps, find_member, wall_clock());
-        problems.extend(lost_fork_problems(&apps, name_of));
-        problems.extend(deletion_problems(&apps, name_of));
+        let mut problems = leftover_problems(apps, find_member, wall_clock());
+        problems.extend(lost_fork_problems(apps, name_of));
+        problems.extend(deletion_problems(apps, name_of));
         problems
     }
 
@@ -238,7 +238,7 @@ impl Core {
         let (controller, members) = (&self.parts.controller, self.document_members());
         let facts = |node| self.parts.gossip.facts(node);
         let link_mode = |node| facts(node).map(|facts| facts.link_mode).unwrap_or_default();
-        let mut own: Vec<Problem> = controller.backups.borrow().problems().collect();
+        let mut own: Vec<Problem> = self.committed.backups.problems().collect();
         let isolation = self.isolation_problem();
         if isolation.is_none() {
             own.extend(self.member_problems());
@@ -281,8 +281,8 @@ impl Core {
         own.extend(self.theft_problems());
         own.extend(self.upgrade_view().problems());
         own.extend(controller.faults.borrow().iter().cloned());
-        own.extend(certificates::problems(controller));
-        let machines = &self.fleet_records().machines;
+        own.extend(certificates::problems(&self.committed, &controller.vault));
+        let machines = &self.committed.machines;
         own.extend(member_overview::evicted_machines(machines, &members.evicted));
         let name = self.own_name();
         own.into_iter().map(|it| it.of_member(name.as_str())).chain(self.told_problems()).collect()

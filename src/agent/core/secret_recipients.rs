@@ -29,20 +29,18 @@ enum RewrapError {
 }
 
 impl Core {
-    /// Loads the document's secrets and encrypts those that are due and assigned to this member.
+    /// Encrypts the secrets that are due and assigned to this member.
     pub(super) fn refresh_secrets(&mut self) {
-        let secrets = Arc::clone(&self.document_members().secrets);
-        self.parts.controller.vault.replace(Arc::clone(&self.committed_members().secrets));
+        self.refresh_secrets_at = None;
+        let secrets = Arc::clone(&self.staged.secrets);
         self.refresh_authorized(&secrets);
         let me = self.me();
         let is_member = self.document_members().members.contains_key(&me);
         if secrets.is_empty() || !is_member || self.disk_problem.is_some() {
             return;
         }
-        // The readers follow from the apps on disk. Another refresh follows when the disk has caught up.
-        if self.parts.document.is_staged() {
-            return;
-        }
+
+        // If the disk rejects a staged write, it also rejects these writes, so no reader gets a key by mistake.
         let lost = self.lost_holders(&secrets);
         let mine = self.own_share(&secrets, me, lost);
         for rewrap in mine {
@@ -88,7 +86,7 @@ impl Core {
         let members: BTreeMap<NodeId, Member> =
             members.into_iter().map(|member| (member.id, member)).collect();
         let document = self.document_members();
-        let grants = Arc::clone(&self.parts.controller.apps.grants.borrow());
+        let grants = &self.staged.grants;
         let candidates = document.members.iter().map(|(node, admission)| {
             // Without its facts only the member's name is known.
             let is_known = self.parts.gossip.facts(*node).is_some();
@@ -103,7 +101,7 @@ impl Core {
             members: candidates.collect(),
             gone: document.evicted.iter().map(|(node, gone)| (*node, &gone.name)).collect(),
             lost,
-            recovery: document.recovery.clone(),
+            recovery: self.staged.recovery_keys.clone(),
         };
         let mut living: BTreeSet<NodeId> = self.living().into_iter().collect();
         living.insert(me);
@@ -158,7 +156,7 @@ impl Core {
         let known = secrets.iter().find(|(name, _)| name.as_str() == cluster_key::CLUSTER_KEY);
         let Some(line) = known.and_then(|(_, record)| cluster_key::public(record)) else { return };
         let revoked =
-            self.document_members().revoked_ssh_keys.iter().filter(|it| cluster_key::is_key(it));
+            self.staged.revoked_ssh_keys.values().filter(|line| cluster_key::is_key(line));
         let revoked: Vec<&str> = revoked.filter_map(|line| line.split(' ').nth(1)).collect();
         let (line, revoked) = (line.to_owned(), revoked.join("\n"));
         let wanted = Some(format!("{line}\n{revoked}"));

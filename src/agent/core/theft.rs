@@ -5,8 +5,8 @@ use raptor_model::secret::{CLUSTER_KEY, POOL_KEY, PROOF_SECRET};
 use raptor_model::{FieldPath, NodeId, Problem, ProblemKind};
 use raptor_store::document::{Authorship, MEMBERS};
 
+use crate::cluster::DocumentMembers;
 use crate::core::Core;
-use crate::core::document::DocumentMembers;
 
 impl Core {
     pub(super) fn authorship(&self) -> Authorship {
@@ -63,7 +63,7 @@ impl Core {
 
     /// raptor never adds a recovery key without removing the previous one.
     fn extra_recovery_keys(&self) -> Option<Problem> {
-        let count = self.document_members().recovery.len();
+        let count = self.staged.recovery_keys.len();
         if count <= 1 {
             return None;
         }
@@ -78,9 +78,9 @@ impl Core {
     }
 
     fn stolen_secrets(&self) -> Vec<Problem> {
-        let apps = &self.fleet_records().apps;
+        let apps = &self.committed.apps;
         let mut problems = Vec::new();
-        for (name, record) in self.document_members().secrets.iter() {
+        for (name, record) in self.staged.secrets.iter() {
             let Some(thief) = &record.stolen_by else { continue };
             let knows = |what: &str| format!("the stolen member {thief} knows {what}");
             let message = knows(&format!("the secret {name}"));
@@ -94,7 +94,7 @@ impl Core {
                 problem(message, "service certificates", "says why the members have not replaced it yet")
             } else if let Some(app) = record.app() {
                 // Values of revisions that do not run have been changed.
-                let Some(spec) = apps.get(app).and_then(running_spec) else { continue };
+                let Some(spec) = apps.get(app).and_then(|app| running_spec(app)) else { continue };
                 let services =
                     spec.services.iter().filter(|(_, it)| it.sealed.as_deref() == Some(name.as_str()));
                 match services.map(|(name, _)| name.clone()).reduce(|all, it| format!("{all}, {it}")) {

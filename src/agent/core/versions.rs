@@ -4,17 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_api::AgentError;
-use raptor_machines::config::Artefact;
 use raptor_machines::program;
 use raptor_model::display::printable_prefix;
 use raptor_model::version::{ADDITIONS, PROTOCOL_MIN};
 use raptor_model::{Facts, FieldChange, Moment, NodeId, Role, Status, is_mass_failure};
-use raptor_planner::upgrade::{ProgramFile, UpgradeMember, UpgradeProgress, UpgradeView};
+use raptor_planner::upgrade::{UpgradeMember, UpgradeProgress, UpgradeView};
 use raptor_planner::workers::mark_worker_text;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
-use crate::artefact_fetcher::RequiredArtefacts;
 use crate::core::Core;
 use crate::core::problems::Subsystem;
 use crate::core::workers::accept_of;
@@ -70,7 +68,7 @@ impl Core {
             });
         }
         members.sort_by(|left, right| left.name.cmp(&right.name));
-        UpgradeView { upgrade: self.fleet_records().upgrade.clone(), members }
+        UpgradeView { upgrade: self.committed.upgrade.clone(), members }
     }
 
     pub(super) fn upgrade_observation(&mut self) -> UpgradeObservation {
@@ -96,28 +94,11 @@ impl Core {
         }
     }
 
-    /// Full members keep the programs of an upgrade for all; a worker gets only its own.
-    pub(super) fn required_artefacts(&self) -> RequiredArtefacts {
-        let (records, is_worker) = (self.fleet_records(), self.own_role().is_worker());
-        let mut wanted = if is_worker { BTreeMap::new() } else { records.artefacts.clone()? };
-        let own = program::own_architecture();
-        let Some(upgrade) = &records.upgrade else { return Some(wanted) };
-        for (architecture, ProgramFile { sha256, bytes }) in &upgrade.programs {
-            if !is_worker || own.as_ref() == Some(architecture) {
-                let artefact =
-                    Artefact { sha256: sha256.clone(), bytes: *bytes, ..Artefact::default() };
-                // With the id, a second attempt wakes the fetcher: the first may have found a damaged file.
-                wanted.insert(format!("upgrade {} for {architecture}", upgrade.id), artefact);
-            }
-        }
-        Some(wanted)
-    }
-
     /// Finds the members whose silence an upgrade explains.
     pub(super) fn await_restarts(&mut self) {
         let (now, gossip) = (self.now(), &self.parts.gossip);
         self.awaited_restarts.clear();
-        if self.fleet_records().upgrade.is_none() {
+        if self.committed.upgrade.is_none() {
             return;
         }
         for (node, (status, since)) in gossip.statuses() {
@@ -155,30 +136,6 @@ impl Core {
             }
         }
         Ok(())
-    }
-
-    /// Reports the first record or revision that this version cannot read.
-    pub(super) fn check_readability(&mut self) {
-        let (records, known) = (self.fleet_records(), &self.readable_revisions);
-        let (mut problem, mut readable) =
-            (records.unreadable.clone(), std::collections::BTreeSet::new());
-        for (name, app) in records.apps.iter() {
-            let mut why = app.unreadable.clone();
-            for (revision, stored) in
-                app.current_revisions().filter_map(|it| app.revisions.get_key_value(it))
-            {
-                // Parsing is slow, and the name of a revision is the hash of its text.
-                match (!known.contains(revision)).then(|| stored.spec()) {
-                    Some(Err(error)) => why = Some(error.to_string()),
-                    _ => drop(readable.insert(revision.clone())),
-                }
-            }
-            // The rest lists all keys that this version knows.
-            let brief = |why: String| why.split(", expected").next().unwrap_or_default().to_owned();
-            problem = problem.or(why.map(|why| format!("the app {name} ({})", brief(why))));
-        }
-        self.readable_revisions = readable;
-        self.set_problem(Subsystem::Unreadable, problem);
     }
 }
 

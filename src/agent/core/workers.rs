@@ -1,7 +1,6 @@
 //! What the event loop does about workers and about members that refuse things: whose word counts, and what
 //! each may have.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raptor_api::AgentError;
@@ -10,25 +9,16 @@ use raptor_machines::config::{AcceptConfig, load};
 use raptor_machines::executor::create::sibling_home;
 use raptor_model::shell::hint_argument;
 use raptor_model::{
-    Facts, Labels, MemberAttributes, NodeId, Problem, ProblemKind, Role, Status, Timestamp,
+    Facts, MemberAttributes, NodeId, Problem, ProblemKind, Role, Status, Timestamp,
 };
-use raptor_planner::machines::ADOPTED;
-use raptor_planner::workers::{Grant, Grants, Worker};
+use raptor_planner::workers::Worker;
 use serde_json::{Value, json};
 
-use crate::core::{Core, send_if_changed};
+use crate::core::Core;
 use crate::net::peer::server::RecordedMembers;
 
 /// Key in the facts: `accept` of the member's own file, if it refuses anything.
 const ACCEPT: &str = "accept";
-
-/// What rules and placements select a member by.
-#[derive(Debug, Default)]
-pub(super) struct Description {
-    pub(super) compute_type: String,
-    pub(super) server_type: String,
-    pub(super) labels: Labels,
-}
 
 impl Core {
     pub(super) fn is_worker(&self, node: NodeId) -> bool {
@@ -44,40 +34,21 @@ impl Core {
         if self.own_role().is_worker() { Err(worker_refusal(&self.own_name())) } else { Ok(()) }
     }
 
-    /// By worker, what full members have recorded about its machine. Its own facts could attract tasks.
-    pub(super) fn worker_descriptions(&self) -> BTreeMap<NodeId, Description> {
-        let members = self.document_members().members.iter();
-        let unknown = || Description { compute_type: ADOPTED.to_owned(), ..Description::default() };
-        let workers = members.filter(|(_, member)| member.role.is_worker());
-        let mut workers: BTreeMap<_, _> = workers.map(|(node, _)| (*node, unknown())).collect();
-        if workers.is_empty() {
-            return workers;
-        }
-        for record in self.fleet_records().machines.values() {
-            if let Some(description) = record.node.and_then(|node| workers.get_mut(&node)) {
-                *description = Description {
-                    compute_type: record.compute_type.clone(),
-                    server_type: record.server_type.clone(),
-                    labels: record.labels.clone(),
-                };
-            }
-        }
-        workers
-    }
-
-    pub(super) fn publish_grants(&self) {
-        let (document, mut grants) = (self.document_members(), Grants::new());
+    /// Tells the peer table which members are workers. A staged worker is distrusted at once, but gets its grant
+    /// only when that is on disk.
+    pub(super) fn publish_workers(&self) {
+        let document = self.document_members();
         let mut recorded = RecordedMembers::default();
-        for (id, Description { labels, compute_type, .. }) in self.worker_descriptions() {
-            let name = document.members[&id].name.clone();
-            let worker = MemberAttributes { id, name, role: Role::Worker, labels };
-            let mut grant = Grant::of(&worker, &self.fleet_records().apps);
-            let ipv4 = document.ipv4.members.get(&id).map(|address| (*address).into());
-            grant.access.addresses = ipv4.into_iter().chain([id.address().into()]).collect();
-            grants.insert(id, grant.clone());
-
-            let is_local = compute_type == LOCAL_DRIVER;
-            recorded.workers.insert(id, Arc::new(Worker { member: worker, grant, is_local }));
+        for (&id, description) in self.staged.workers.iter() {
+            let member = MemberAttributes {
+                id,
+                name: document.members[&id].name.clone(),
+                role: Role::Worker,
+                labels: description.labels.clone(),
+            };
+            let grant = self.committed.grants.get(&id).cloned().unwrap_or_default();
+            let is_local = description.compute_type == LOCAL_DRIVER;
+            recorded.workers.insert(id, Arc::new(Worker { member, grant, is_local }));
         }
         for (id, member) in document.members.iter().chain(&document.evicted) {
             if member.role == Role::Full && !member.stolen {
@@ -86,7 +57,6 @@ impl Core {
         }
 
         self.parts.peer_table.set_recorded(recorded);
-        send_if_changed(&self.parts.controller.apps.grants, &Arc::new(grants));
     }
 
     /// Without those of workers: a single neighbour can move the document's clock ahead.

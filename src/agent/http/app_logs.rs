@@ -71,18 +71,15 @@ async fn merge(
     for source in sources {
         spawn(pass_on(source, news.clone()));
     }
-    let mut records = agent.apps().records.subscribe();
+    let mut records = agent.cluster().apps();
     let mut ticks = interval(SORTING_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             () = lines.closed() => return,
-            changed = records.changed() => {
-                if changed.is_err() {
-                    return;
-                }
-                let record = records.borrow_and_update().clone();
-                let record = record.as_ref().and_then(|records| records.get(&query.app));
+            () = agent.cluster().view().apps_changed(&records) => {
+                records = agent.cluster().apps();
+                let record = records.get(&query.app);
                 let placed = record.into_iter().flat_map(|record| record.nodes.values().flatten());
                 for node in placed.copied().collect::<Vec<_>>() {
                     if nodes.insert(node) {

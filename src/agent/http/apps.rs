@@ -33,7 +33,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
 use crate::certificates::add_notes;
-use crate::handle::Command;
 use crate::http::app_logs;
 use crate::http::peers::Caller;
 use crate::http::server::Routes;
@@ -95,7 +94,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn list(agent: AgentContext, _: ListApps) -> Result<Vec<AppStatus>, AgentError> {
-    let records = agent.handle().ask(Command::Apps).await?;
+    let records = agent.cluster().apps();
     let asking = all_reports(&agent, GetAppReports::default());
     // Without apps only a removal can be missed, which is not worth the wait for a new coordinator.
     let reports = if records.is_empty() && !agent.apps().has_had_apps() {
@@ -121,30 +120,28 @@ async fn poll_tasks(agent: AgentContext, _: PollTasks) -> Result<Vec<PolledMembe
         }
     };
 
-    let members = agent.handle().ask(Command::Members).await?;
+    let members = agent.cluster().members().await?;
     Ok(join_all(members.into_iter().map(poll)).await)
 }
 
 /// The state of apps has two sources, this member's document and the coordinator's reports. No change gets
-/// lost between them: the document is subscribed to before it is read, and the reports are asked for by
+/// lost between them: the apps are compared with those that were read last, and the reports are requested by
 /// version.
 async fn watch(
     agent: AgentContext,
     request: WatchApps,
 ) -> Result<Versioned<Vec<AppStatus>>, AgentError> {
     let deadline = Instant::now() + WATCH_TIME;
-    let mut changes = agent.apps().records.subscribe();
     let mut reports_version = None;
     let mut may_wait_for_log = true;
     loop {
-        changes.mark_unchanged();
-        let records = agent.handle().ask(Command::Apps).await?;
+        let records = agent.cluster().apps();
         let is_held = reports_version.is_some();
         let asked = GetAppReports { after: reports_version.take(), omits_known: false };
         // Without reports all tasks would seem to be gone, which is what `drain` and `service rm` wait for.
         let reports = tokio::select! {
             reports = all_reports(&agent, asked) => reports?,
-            Ok(()) = changes.changed(), if is_held => continue,
+            () = agent.cluster().view().apps_changed(&records), if is_held => continue,
         };
         let answer = Versioned::new(statuses(&agent, &records, Some(&reports.apps)));
         if may_wait_for_log && answer.apps.iter().any(lacks_failure_log) {
@@ -159,21 +156,19 @@ async fn watch(
 /// The state of all apps: at once, and after each change. While no coordinator answers, they are unreachable.
 pub(super) fn follow(agent: AgentContext) -> impl Stream<Item = Vec<AppStatus>> + Send {
     unfold((agent, None, None), |(agent, mut reports, sent)| async move {
-        let mut changes = agent.apps().records.subscribe();
         loop {
-            let is_idle = changes.borrow_and_update().as_ref().is_none_or(|apps| apps.is_empty())
-                && !agent.apps().has_had_apps();
+            let is_idle = agent.cluster().apps().is_empty() && !agent.apps().has_had_apps();
             if !is_idle {
                 reports = next_reports(&agent, reports).await;
             }
-            let records = agent.handle().ask(Command::Apps).await.ok()?;
+            let records = agent.cluster().apps();
             let apps = statuses(&agent, &records, reports.as_ref().map(|known| &known.apps));
             // The first app may have arrived a moment ago, and nobody was asked about it yet.
             if sent.as_ref() != Some(&apps) && (!is_idle || apps.is_empty()) {
                 return Some((apps.clone(), (agent, reports, Some(apps))));
             }
             if is_idle {
-                changes.changed().await.ok()?;
+                agent.cluster().view().wait_for_apps(|apps| !apps.is_empty()).await;
             } else {
                 sleep(RETRY_INTERVAL).await;
             }
@@ -218,7 +213,8 @@ async fn reports(
 /// What this member knows as the coordinator.
 fn own_reports(agent: &AgentContext) -> Result<Reports, AgentError> {
     let reports = agent.apps().reports.borrow().clone();
-    let has_no_apps = agent.apps().records.borrow().as_ref().is_some_and(|apps| apps.is_empty());
+    let view = agent.cluster().view().current();
+    let has_no_apps = view.has_document && view.document.apps.is_empty();
     match reports {
         Some(reports) => {
             let mut reports = Arc::unwrap_or_clone(reports);
@@ -251,7 +247,7 @@ async fn all_reports(
 }
 
 async fn other_coordinator(agent: &AgentContext) -> Result<Option<NodeId>, AgentError> {
-    let seen = agent.handle().ask(Command::Fleet).await?;
+    let seen = agent.cluster().observe().await?;
     Ok(coordinator(&seen).filter(|node| *node != agent.me()))
 }
 
@@ -271,7 +267,7 @@ pub(super) async fn plan_moves(
     retry_while_unavailable(|| async {
         match other_coordinator(&agent).await? {
             Some(node) => within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await,
-            None => agent.apps().plan_moves(&*agent.handle().ask(Command::Apps).await?, &request),
+            None => agent.apps().plan_moves(&agent.cluster().apps(), &request),
         }
     })
     .await
@@ -319,7 +315,7 @@ fn statuses(
         }
     }
     add_notes(&mut apps, &agent.certificates());
-    let backups = agent.controller().backups.borrow();
+    let backups = &agent.cluster().document().backups;
     for app in &mut apps {
         for status in &mut app.volumes {
             status.backups = backups.of_volume(&status.volume);
@@ -449,9 +445,9 @@ async fn plan(agent: AgentContext, request: PlanRequest) -> Result<Vec<Step>, Ag
             return within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await;
         }
         own_reports(&agent)?;
-        let records = agent.handle().ask(Command::Apps).await?;
-        let seen = agent.handle().ask(Command::Fleet).await?;
-        agent.dry_run(&request.app, records.get(&request.app), &request, &seen)
+        let records = agent.cluster().apps();
+        let seen = agent.cluster().observe().await?;
+        agent.dry_run(&request.app, records.get(&request.app).map(AsRef::as_ref), &request, &seen)
     })
     .await
 }
@@ -481,7 +477,7 @@ async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCom
     tasks.sort_by_key(|task| task.state != ReportedState::Ready);
     for task in &tasks {
         let Some(name) = task.node.as_ref().map(ToString::to_string) else { continue };
-        let member = agent.handle().ask(|reply| Command::Find(name, reply)).await?;
+        let member = agent.cluster().find_member(name).await?;
         match agent.call(member.id, &GetOwnCommand(request.clone())).await {
             Err(AgentError::NotFound(_)) => {}
             argv => return Ok(TaskCommand { node: member.id, argv: argv? }),
@@ -510,9 +506,9 @@ async fn logs(
         return Err(AgentError::NotFound(format!("{app} has no service {service:?}")));
     }
     let names = nodes(report);
-    let members = agent.handle().ask(Command::Members).await?;
+    let members = agent.cluster().members().await?;
     // Tasks that are gone may have run anywhere, and visitors enter anywhere.
-    let grants = Arc::clone(&agent.apps().grants.borrow());
+    let grants = Arc::clone(&agent.cluster().document().grants);
     let is_asked = |member: &&Member| {
         let has_app = grants.get(&member.id).is_none_or(|grant| grant.apps.contains(app));
         names.contains(&member.name)
@@ -527,18 +523,20 @@ mod tests {
     use axum::body::to_bytes;
     use raptor_api::transport::{RawRequest, RawResponse};
     use raptor_api::{ApiClient, ClientError, Transport};
+    use raptor_machines::config::AcceptConfig;
     use raptor_machines::config::Home;
     use raptor_mesh::StreamEndpoint;
     use raptor_mesh::stream::packet_channel::packet_channel;
+    use raptor_model::Genesis;
     use raptor_model::identity::testing::key;
 
     use super::*;
-    use crate::controller::ControllerHandle;
+    use crate::cluster::{Cluster, ViewWriter};
+
     use crate::handle::AgentHandle;
     use crate::http::server::error_response;
-    use crate::images::Images;
+
     use crate::net::{PeerClient, PeerTable};
-    use crate::secrets::Vault;
 
     /// A coordinator that refuses everything, as its router would.
     struct Refusing(AgentError);
@@ -593,29 +591,25 @@ mod tests {
         let (channel, _driver) = packet_channel(me, 8);
         let streams =
             StreamEndpoint::new(&key(1), Arc::new(PeerTable::default()), channel).unwrap();
-        let (handle, mut commands) = AgentHandle::new();
+        let (handle, commands) = AgentHandle::new();
         let client = PeerClient::new(streams, handle.clone(), Arc::default());
-        let cluster = raptor_model::ClusterId::derive(1, &"test".parse().unwrap());
-        let journal = crate::journal::JournalHandle::new(&home, &key(1), cluster, &handle, &client);
-        let (controller, _queue) = ControllerHandle::new(Vault::new(Vec::new()), journal);
-        let vault = Arc::clone(&controller.vault);
-        let images = Images::new("docker", &home, me, handle.clone(), client.clone(), vault);
-        let agent = AgentContext::new(
+        let genesis = Genesis { founder: me, nonce: 1, name: "test".parse().unwrap() };
+        let view = ViewWriter::new(me, "web".parse().unwrap());
+        let cluster = Cluster::new(genesis, view.reader(), handle.clone());
+        let (agent, _queue) = AgentContext::new(
             Arc::new(crate::host::System),
             &key(1),
             handle,
+            cluster,
             client,
-            controller,
-            images,
+            AcceptConfig::default(),
             &home,
         );
+
         // The document has no app, as after `service rm`. Only the reports could show its last tasks.
-        let event_loop = async move {
-            let Some(Command::Apps(reply)) = commands.recv().await else { panic!() };
-            assert!(reply.send(Ok(Arc::default())).is_ok());
-            drop(commands);
-        };
-        let (answer, ()) = tokio::join!(watch(agent, WatchApps { after: None }), event_loop);
+        view.update(|view| view.has_document = true);
+        drop(commands);
+        let answer = watch(agent, WatchApps { after: None }).await;
         assert_eq!(answer.unwrap_err(), AgentError::Stopping);
     }
 }

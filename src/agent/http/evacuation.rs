@@ -33,7 +33,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .json(|agent, RefuseData { node }| async move { refuse_data(&agent, node).await })
         .json(|agent, GetDataRefusal| async move { Ok(agent.apps().gates.end_of_refusal().is_some()) })
         .json(|agent, GetComputers| async move {
-            Ok(agent.handle().ask(Command::Fleet).await?.computers)
+            Ok(agent.cluster().observe().await?.computers)
         })
 }
 
@@ -42,8 +42,7 @@ async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError
         return agent.handle().ask(|reply| Command::Evict(request.node, reply)).await;
     }
 
-    let Member { id, name, .. } =
-        agent.handle().ask(|reply| Command::Find(request.node, reply)).await?;
+    let Member { id, name, .. } = agent.cluster().find_member(request.node).await?;
     let mut removal = PlanEvacuation::of_member(id, name.clone(), request.destroys_machine);
     removal.is_final = true;
     // The member must still refuse data when the eviction reaches it.
@@ -67,7 +66,7 @@ async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError
 async fn evict_self(agent: AgentContext, request: EvictSelf) -> Result<(), AgentError> {
     let eviction =
         Evict { node: agent.me().to_string(), force: request.force, destroys_machine: false };
-    let members = agent.handle().ask(Command::Members).await?;
+    let members = agent.cluster().members().await?;
     if members.iter().any(|member| member.id == agent.me() && member.role.is_worker()) {
         return Err(AgentError::Forbidden(
             "this is a worker; run `raptor evict` on a full member".to_owned(),
@@ -97,7 +96,7 @@ async fn evict_self(agent: AgentContext, request: EvictSelf) -> Result<(), Agent
 }
 
 async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<EvacuationPlan, AgentError> {
-    let seen = agent.handle().ask(Command::Fleet).await?;
+    let seen = agent.cluster().observe().await?;
     if let Some(me) = seen.members.get(&agent.me()).filter(|me| me.role.is_worker()) {
         return Err(worker_refusal(&me.name));
     }
@@ -141,7 +140,7 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
 
     // A listing measures every volume, so the other members are asked only if something is at stake.
     departure.volumes = list_volumes(&agent, &sources).await;
-    departure.apps = agent.handle().ask(Command::AppsWithRemoved).await?;
+    departure.apps.clone_from(&agent.cluster().apps_with_removed());
     let mut others = &departure.owners_to_ask() - &sources;
     if departure.volumes.values().any(|listing| !listing.found.is_empty()) {
         // A member that stays may share the engine that keeps these volumes.
@@ -163,8 +162,8 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     departure.worker_engines = list_engines(&agent, &(&workers & &request.destroyed)).await;
 
     // The document is read last, because data may have arrived while the members were being asked.
-    departure.apps = agent.handle().ask(Command::AppsWithRemoved).await?;
-    departure.machines = agent.handle().ask(Command::Fleet).await?.machines;
+    departure.apps.clone_from(&agent.cluster().apps_with_removed());
+    departure.machines.clone_from(&agent.cluster().document().machines);
     let contact = Contact {
         members: seen.members.iter().map(|(node, member)| (*node, member.role)).collect(),
         reachable: &departure.reachable,

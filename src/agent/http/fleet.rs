@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::AgentContext;
 use crate::controller::FleetSnapshot;
-use crate::handle::{Command, Fact};
+use crate::handle::Fact;
 use crate::http::peers::REFUSES_COMMANDS;
 use crate::http::server::Routes;
 
@@ -80,7 +80,7 @@ async fn change_key(agent: AgentContext, request: ChangePoolKey) -> Result<Strin
 
     let changes = keyring.changes(&document).map_err(|error| failed(&error))?;
     let write = WriteRequest { note: "change the pool's SSH keys".to_owned(), changes };
-    agent.handle().ask(|reply| Command::Write(write, reply)).await?;
+    agent.cluster().write(write).await?;
     Ok(keyring.public_key())
 }
 
@@ -149,7 +149,7 @@ async fn visit_from_here(agent: &AgentContext, request: &VisitSpareHosts) -> Spa
         let finding = pool.visit(name, fleet.cluster, request.purpose).await?;
         if request.purpose == VisitPurpose::Check {
             let fact = Fact::SpareHost { name: name.clone(), state: Some(finding.state) };
-            agent.handle().set_fact(fact).await.ok()?;
+            agent.cluster().announce(fact).await;
         }
         Some((
             name.clone(),

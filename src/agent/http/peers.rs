@@ -130,14 +130,14 @@ pub(super) fn check(agent: &AgentContext, method: &Method, path: &str) -> Result
 /// False if the caller is a worker, and none of its services has this image.
 pub(super) fn may_have_image(agent: &AgentContext, image: &str) -> bool {
     let Caller::Worker(node) = agent.caller() else { return true };
-    agent.apps().grants.borrow().get(&node).is_some_and(|grant| grant.images.contains(image))
+    agent.cluster().document().grants.get(&node).is_some_and(|grant| grant.images.contains(image))
 }
 
 /// Whether a file belongs to an upgrade, a project folder or an image that `worker` needs. Its SHA-256 is no
 /// proof: the document names many.
 pub(crate) async fn may_download(agent: &AgentContext, worker: NodeId, sha256: &str) -> bool {
-    let Some(grant) = agent.apps().grants.borrow().get(&worker).cloned() else { return false };
-    let upgrade = agent.controller().upgrade.borrow().clone();
+    let Some(grant) = agent.cluster().document().grants.get(&worker).cloned() else { return false };
+    let upgrade = agent.cluster().document().upgrade.clone();
     if upgrade.is_some_and(|it| it.programs.values().any(|program| program.sha256 == sha256)) {
         return true;
     }

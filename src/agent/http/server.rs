@@ -24,8 +24,8 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use raptor_api::request::{
     GetAuthorship, GetDocument, GetDocumentEntry, GetDocumentLog, GetFleetPlan, GetMesh,
-    GetMetrics, GetSshInfo, GetStatus, GetUpgrade, ListMembers, ListTickets, OpenGateway, OpenPort,
-    OpenRelay, OpenTerminal, Rejoin, RenewPresence, RevokeTicket, StopAgent,
+    GetMetrics, GetSshInfo, GetStatus, GetUpgrade, ListControllers, ListMembers, ListTickets,
+    OpenGateway, OpenPort, OpenRelay, OpenTerminal, Rejoin, RenewPresence, RevokeTicket, StopAgent,
 };
 use raptor_api::ring::OfferToken;
 use raptor_api::transport::{Body, RawRequest, RawResponse, escape};
@@ -157,6 +157,7 @@ fn routes(routes: Routes) -> Routes {
         .json(|agent, GetMesh { node }| async move { agent.mesh(node).await })
         .json(|agent, echo| async move { agent.echo(echo).await })
         .json(|agent, GetMetrics| async move { agent.metrics().await })
+        .json(|agent, ListControllers| async move { Ok(agent.driver().statuses()) })
         .lines(ring::watch)
         .json(ring::next_lap)
         .json(|agent, OfferToken| async move { Ok(agent.ring().challenge()) })

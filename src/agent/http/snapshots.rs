@@ -18,7 +18,6 @@ use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::AgentContext;
-use crate::handle::Command;
 use crate::http::files::detached;
 use crate::http::server::Routes;
 use crate::services::copies::{
@@ -79,11 +78,11 @@ async fn drain(
     request: DrainMember,
 ) -> Result<Vec<Result<Moved, AgentError>>, AgentError> {
     let DrainMember { mark, moves } = request;
-    agent.handle().ask(|reply| Command::Write(mark, reply)).await?;
+    agent.cluster().write(mark).await?;
 
     let mut results = Vec::new();
     for planned in moves {
-        let drained = agent.handle().ask(Command::Fleet).await?.drained;
+        let drained = agent.cluster().document().drained.clone();
         let result = if !drained.contains(&planned.source) {
             Err(AgentError::Conflict(format!("the drain of {} was undone", planned.source_name)))
         } else if drained.contains(&planned.target) {
@@ -107,15 +106,15 @@ async fn restore_and_record(
         agent.call_member(node, &request.restore).await?
     };
 
-    let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
-    let machines = agent.handle().ask(Command::Fleet).await?.machines;
+    let apps = agent.cluster().apps_with_removed();
+    let machines = agent.cluster().document().machines.clone();
     let changes = restore_changes(&apps, &machines, &request);
     if !changes.is_empty() {
         let write = WriteRequest {
             note: format!("record the restored volumes of {}", request.restore.app),
             changes,
         };
-        agent.handle().ask(|reply| Command::Write(write, reply)).await?;
+        agent.cluster().write(write).await?;
     }
     Ok(restored)
 }

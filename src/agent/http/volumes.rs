@@ -18,7 +18,6 @@ use tokio::time::timeout;
 
 use crate::AgentContext;
 use crate::controller::FleetObservation;
-use crate::handle::Command;
 use crate::http::server::Routes;
 use crate::services::volumes::OwnVolumes;
 
@@ -30,13 +29,13 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn list_own(agent: AgentContext, _: ListOwnVolumes) -> Result<Vec<VolumeReport>, AgentError> {
-    let cluster = agent.handle().ask(Command::Status).await?.cluster_id;
-    Ok(OwnVolumes::of(&agent).await?.list(cluster).await)
+    let cluster = agent.cluster().id();
+    Ok(OwnVolumes::of(&agent).list(cluster).await)
 }
 
 /// The volumes of all members. Those of a member that does not answer are known from the apps.
 async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, AgentError> {
-    let members = agent.handle().ask(Command::Members).await?;
+    let members = agent.cluster().members().await?;
     let is_alive = |member: &&Member| matches!(member.status, Status::Alive | Status::Suspect);
     let asked = members.iter().filter(is_alive).map(|member| {
         let agent = &agent;
@@ -51,7 +50,7 @@ async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, 
         let member = members.iter().find(|member| member.id == node);
         member.map(|member| member.name.clone())
     };
-    let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
+    let apps = agent.cluster().apps_with_removed();
     let silent = |node: NodeId, volume: VolumeReport| {
         let error =
             if name(node).is_some() { "its member does not answer" } else { "its member is gone" };
@@ -69,7 +68,7 @@ async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, 
             all.push(silent(node, VolumeReport { apps: vec![volume.app], ..named }));
         }
     }
-    let (grants, placed) = (Arc::clone(&agent.apps().grants.borrow()), app_volumes(&apps));
+    let (grants, placed) = (Arc::clone(&agent.cluster().document().grants), app_volumes(&apps));
     for (node, mut reports) in found {
         if grants.contains_key(&node) {
             // `volume rm` goes to the member that is said to have the volume.
@@ -110,7 +109,7 @@ async fn create(agent: AgentContext, request: CreateVolume) -> Result<(), AgentE
     let CreateVolume(volume) = &request;
     match other_member(&agent, volume).await? {
         Some(node) => agent.call(node, &request).await,
-        None => OwnVolumes::of(&agent).await?.create(volume.driver, &volume.name).await,
+        None => OwnVolumes::of(&agent).create(volume.driver, &volume.name).await,
     }
 }
 
@@ -135,7 +134,7 @@ async fn check_unused_on_engine(
     name: &str,
     node: NodeId,
 ) -> Result<(), AgentError> {
-    let fleet = agent.handle().ask(Command::Fleet).await?;
+    let fleet = agent.cluster().observe().await?;
     // A container or a virtual machine shares its computer, but has an engine of its own.
     let has_own_engine = |member: NodeId| {
         fleet.machines.values().any(|machine| {
@@ -144,7 +143,7 @@ async fn check_unused_on_engine(
         })
     };
 
-    let apps = agent.handle().ask(Command::Apps).await?;
+    let apps = agent.cluster().apps();
     for volume in app_volumes(&apps) {
         let Some(owner) = volume.node.filter(|owner| *owner != node) else { continue };
         let shares_engine = fleet.computers.is_shared(owner, node)
@@ -164,21 +163,21 @@ async fn check_unused_on_engine(
 
 async fn remove_own(agent: AgentContext, request: RemoveOwnVolume) -> Result<(), AgentError> {
     let RemoveOwnVolume(volume) = request;
-    OwnVolumes::of(&agent).await?.remove(volume.driver, &volume.name).await
+    OwnVolumes::of(&agent).remove(volume.driver, &volume.name).await
 }
 
 async fn record_removal(agent: &AgentContext, name: &str, node: NodeId) -> Result<(), AgentError> {
-    let fleet = agent.handle().ask(Command::Fleet).await?;
+    let fleet = agent.cluster().observe().await?;
     let member = member_name(&fleet, node);
     let summary = format!("deleted the volume {name} on {member}");
     agent.journal().record(EventKind::Volume, name, summary.clone(), None);
 
-    let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
+    let apps = agent.cluster().apps_with_removed();
     let changes = DeletedVolume { name, node, had_files: true }.changes(&apps, &fleet.machines);
     if changes.is_empty() {
         return Ok(());
     }
-    agent.handle().ask(|reply| Command::Write(WriteRequest { note: summary, changes }, reply)).await
+    agent.cluster().write(WriteRequest { note: summary, changes }).await
 }
 
 fn member_name(fleet: &FleetObservation, node: NodeId) -> String {
@@ -191,7 +190,7 @@ async fn other_member(
     volume: &VolumeRequest,
 ) -> Result<Option<NodeId>, AgentError> {
     let Some(name) = &volume.node else { return Ok(None) };
-    let member = agent.handle().ask(|reply| Command::Find(name.to_string(), reply)).await?;
+    let member = agent.cluster().find_member(name.to_string()).await?;
     Ok((member.id != agent.me()).then_some(member.id))
 }
 

@@ -76,7 +76,7 @@ enum SampledTopic {
 impl SampledTopic {
     async fn read(self, agent: &AgentContext) -> Result<Update, AgentError> {
         Ok(match self {
-            Self::Members => Update::Members(agent.handle().ask(Command::Members).await?),
+            Self::Members => Update::Members(agent.cluster().members().await?),
             Self::Status => Update::Status(Box::new(agent.handle().ask(Command::Status).await?)),
             Self::Plan => Update::Plan(agent.plan().await?),
             Self::Graph => Update::Graph(agent.handle().ask(Command::Graph).await?),

@@ -1,5 +1,6 @@
 //! Runs the hook `user_event`. The journal is its queue, so a burst or a restart drops nothing.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::AgentError;
@@ -9,29 +10,41 @@ use raptor_model::{Event, HookEvent, Hooks};
 use raptor_sys::task::spawn_blocking;
 use serde_json::json;
 
+use crate::cluster::{ClusterView, ViewReader};
+use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::exec::hooks::run_all;
-use crate::handle::Command;
 use crate::journal::JournalHandle;
 
 /// Pause while the disk or a configuration file has a problem. The status names both.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-impl JournalHandle {
-    pub(crate) async fn run_hooks(self, home: Home) {
-        loop {
-            match self.handle_next(&home).await {
-                Ok(true) => {}
-                Ok(false) => self.0.user_events.notified().await,
-                Err(error) => {
-                    tracing::debug!(%error, "the hooks of user events wait");
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                }
-            }
-        }
+/// Runs the hooks of one user event in each run.
+pub(crate) struct EventHooks {
+    pub(crate) journal: JournalHandle,
+    pub(crate) view: ViewReader,
+    pub(crate) home: Home,
+}
+
+impl Controller for EventHooks {
+    const NAME: &'static str = "event-hooks";
+    const BACKOFF: Backoff = Backoff::up_to(RETRY_INTERVAL);
+    type Input = ();
+
+    fn input(_: &ClusterView) {}
+
+    async fn reconcile(&mut self, (): &Self::Input) -> ReconcileResult {
+        let has_handled_event = self.journal.handle_next(&self.home, &self.view).await?;
+        Ok(if has_handled_event { Requeue::After(Duration::ZERO) } else { Requeue::OnChange })
     }
 
+    async fn next_event(&mut self) {
+        self.journal.0.user_events.notified().await;
+    }
+}
+
+impl JournalHandle {
     /// Returns false if no event waits.
-    async fn handle_next(&self, home: &Home) -> Result<bool, AgentError> {
+    async fn handle_next(&self, home: &Home, cluster: &ViewReader) -> Result<bool, AgentError> {
         let now = self.view().await?.now;
         let next = self.with_store(move |_, store| {
             let Some(key) = store.journal().next_unhandled(now) else { return Ok(None) };
@@ -42,7 +55,7 @@ impl JournalHandle {
         let Some(event) = events.pop() else { return Ok(true) };
         let view = self.view().await?;
         let was_member = self.own(&view)?.added_at <= event.header.members_until;
-        let hooks = if was_member { self.load_hooks(home).await? } else { Hooks::new() };
+        let hooks = if was_member { load_hooks(home, cluster).await? } else { Hooks::new() };
         // Before it runs: a hook that reboots the machine must not run at each boot.
         let id = event.content.id.clone();
         self.with_store(move |_, store| Ok(store.mark_handled(&id)?)).await?;
@@ -60,11 +73,12 @@ impl JournalHandle {
         run_all(&hooks, HookEvent::UserEvent, &input, home).await;
         Ok(true)
     }
+}
 
-    async fn load_hooks(&self, home: &Home) -> Result<Hooks, AgentError> {
-        let (home, layer) = (sibling_home(home), self.0.handle.ask(Command::Fleet).await?.config);
-        let loading = spawn_blocking(move || load::load(&home, None, Some(&layer)));
-        let loaded = loading.await.map_err(|_| AgentError::stopping())?;
-        Ok(loaded.map_err(|error| AgentError::Invalid(error.to_string()))?.config.accepted_hooks())
-    }
+async fn load_hooks(home: &Home, cluster: &ViewReader) -> Result<Hooks, AgentError> {
+    let home = sibling_home(home);
+    let layer = Arc::clone(&cluster.document().config);
+    let loading = spawn_blocking(move || load::load(&home, None, Some(&layer)));
+    let loaded = loading.await.map_err(|_| AgentError::stopping())?;
+    Ok(loaded.map_err(|error| AgentError::Invalid(error.to_string()))?.config.accepted_hooks())
 }

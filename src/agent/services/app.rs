@@ -31,7 +31,7 @@ pub(super) type KnownApps = BTreeMap<String, Arc<KnownApp>>;
 
 /// An app of the document with the revisions that matter now.
 pub(super) struct KnownApp {
-    pub(super) record: AppRecord,
+    pub(super) record: Arc<AppRecord>,
     pub(super) specs: BTreeMap<Revision, Arc<AppSpec>>,
     pub(super) targets: BTreeMap<Revision, BTreeMap<String, ServiceTarget>>,
     /// The versions of the secrets that are part of the fingerprints in `targets`, by name.
@@ -52,7 +52,7 @@ impl KnownApp {
         apps
     }
 
-    fn is_current(&self, record: &AppRecord, vault: &Vault) -> bool {
+    fn is_current(&self, record: &Arc<AppRecord>, vault: &Vault) -> bool {
         let mut secrets = self.secret_versions.iter();
         self.record == *record
             && secrets
@@ -60,7 +60,7 @@ impl KnownApp {
     }
 
     /// Reads the desired and the last good revision. Those that `earlier` has are shared with it.
-    pub(super) fn read(record: &AppRecord, vault: &Vault, earlier: Option<&Self>) -> Self {
+    pub(super) fn read(record: &Arc<AppRecord>, vault: &Vault, earlier: Option<&Self>) -> Self {
         let (mut specs, mut targets) = (BTreeMap::new(), BTreeMap::new());
         let secret_versions = RefCell::new(BTreeMap::new());
         for revision in record.current_revisions() {
@@ -83,7 +83,7 @@ impl KnownApp {
             }
         }
         Self {
-            record: record.clone(),
+            record: Arc::clone(record),
             specs,
             targets,
             secret_versions: secret_versions.into_inner(),

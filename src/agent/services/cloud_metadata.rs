@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_mesh::tun::metadata_filter;
-use raptor_model::gateway::GatewayMachine;
 use raptor_runtime::{TaskError, TaskRuntime};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::sleep;
+
+use crate::cluster::ViewReader;
 
 /// How often to look for tasks that have gone, and for rules that a firewall has flushed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -17,18 +18,15 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(super) struct MetadataGuard {
     docker: Arc<dyn TaskRuntime>,
-    machine: watch::Receiver<GatewayMachine>,
+    view: ViewReader,
     /// The bridges of the last update. The lock keeps an older list from replacing a newer one.
     closed: Arc<Mutex<BTreeSet<String>>>,
     problem: watch::Sender<Option<String>>,
 }
 
 impl MetadataGuard {
-    pub(super) fn new(
-        docker: Arc<dyn TaskRuntime>,
-        machine: watch::Receiver<GatewayMachine>,
-    ) -> Self {
-        Self { docker, machine, closed: Arc::default(), problem: watch::Sender::default() }
+    pub(super) fn new(docker: Arc<dyn TaskRuntime>, view: ViewReader) -> Self {
+        Self { docker, view, closed: Arc::default(), problem: watch::Sender::default() }
     }
 
     /// See [`raptor_api::MemberReport::metadata_problem`].
@@ -38,7 +36,7 @@ impl MetadataGuard {
 
     /// Call it between the creation of a container and its start.
     pub(super) async fn update(&self) -> Result<(), TaskError> {
-        if !self.machine.borrow().may_change_network {
+        if !self.view.current().machine.may_change_network {
             return Ok(());
         }
         let mut closed = self.closed.lock().await;

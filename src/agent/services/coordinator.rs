@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use raptor_api::deploy::{accept, app_path, set, unset};
@@ -22,7 +23,7 @@ use raptor_api::problems::unknown;
 use raptor_api::request::PerformActions;
 use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{
-    AppReport, DocumentChange, MemberReport, RuntimeProblem, TaskAction, WriteRequest,
+    AgentError, AppReport, DocumentChange, MemberReport, RuntimeProblem, TaskAction, WriteRequest,
 };
 use raptor_model::service::FailureAction;
 use raptor_model::snapshot::CopyStatus;
@@ -41,6 +42,8 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
+use crate::cluster::{ClusterView, StampHistory};
+use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::core::send_if_changed;
 use crate::secrets::Vault;
 use crate::services::app::{
@@ -59,7 +62,7 @@ use crate::services::member_trouble::{
     plugin_warnings, privilege_warnings, process_runtime_problem, protection_warnings,
 };
 use crate::services::spare_images::SpareImages;
-use crate::services::stamps::{MemberStamps, StampHistory};
+use crate::services::stamps::MemberStamps;
 use crate::services::worker_reports::{self, WorkerTasks};
 
 /// Time between two rounds: while something changes, and otherwise.
@@ -102,7 +105,7 @@ const RECOVERIES_WINDOW: Duration = Duration::from_secs(3600);
 
 const NEWS_QUEUE: usize = 256;
 
-/// Each agent has one. It sleeps unless its member is chosen.
+/// Schedules the tasks of all apps. Every agent runs a coordinator, but only the elected one is active.
 pub(super) struct Coordinator {
     pub(super) me: NodeId,
     pub(super) cluster: ClusterId,
@@ -110,10 +113,19 @@ pub(super) struct Coordinator {
     pub(super) apps: AppsHandle,
     pub(super) hooks: AppHooks,
     pub(super) vault: Arc<Vault>,
+    /// `None` unless this member is elected.
+    pub(super) term: Option<Term>,
+}
+
+#[derive(PartialEq)]
+pub(super) struct CoordinatorInput {
+    apps: Arc<AppRecords>,
+    stamps: StampHistory,
+    membership_version: u64,
 }
 
 /// What it knows and does for as long as it is chosen.
-struct Term {
+pub(super) struct Term {
     members: BTreeMap<NodeId, WatchedMember>,
     /// The stamps of the document on which the present round is based.
     stamps: StampHistory,
@@ -243,7 +255,6 @@ enum WriteOutcome {
     Stored,
     /// The document has changed since the round began, so its plans may be wrong.
     Outdated,
-    Failed,
 }
 
 impl Decisions {
@@ -285,56 +296,70 @@ impl Decisions {
     }
 }
 
-impl Coordinator {
-    pub(super) async fn run(self) {
-        let mut records = self.apps.records.subscribe();
-        let mut term: Option<Term> = None;
-        loop {
-            let wanted = records.borrow_and_update().clone().unwrap_or_default();
-            let stamps = self.apps.stamps.borrow().clone();
-            self.apps.deploy_arrivals.note(&wanted);
-            if wanted.is_empty() && !self.apps.has_had_apps() {
-                // Most clusters have no apps.
-                if records.changed().await.is_err() {
-                    return;
-                }
-                continue;
-            }
-            self.apps.has_had_apps.store(true, Ordering::Relaxed);
-            let seen = self.link.membership().await.unwrap_or_default();
-            let is_chosen = seen.coordinator == Some(self.me);
-            // A new coordinator must ask even without apps: the tasks of the last one may still run.
-            let is_new = self.apps.reports.borrow().is_none();
-            let has_work =
-                is_new || !wanted.is_empty() || term.as_ref().is_some_and(Term::has_tasks);
-            let wait = if is_chosen && has_work {
-                let term = term.get_or_insert_with(Term::new);
-                term.stamps = stamps;
-                self.round(term, &seen, &wanted).await
-            } else {
-                term = None;
-                // A dry run must not go by members that have changed since.
-                self.apps.views.send_replace(Arc::default());
-                self.apps.reports.send_replace(is_chosen.then(Arc::default));
-                if seen.coordinator.is_some() { IDLE_INTERVAL } else { BUSY_INTERVAL }
-            };
-            let news = async {
-                match &mut term {
-                    Some(term) => term.receive_news(&self.apps).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                Ok(()) = records.changed() => {}
-                () = self.apps.changed.notified() => {}
-                () = news => {}
-                () = sleep(wait) => {}
-            }
+impl Controller for Coordinator {
+    const NAME: &'static str = "scheduler";
+    const BACKOFF: Backoff = Backoff { first: BUSY_INTERVAL, max: IDLE_INTERVAL };
+    type Input = CoordinatorInput;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        CoordinatorInput {
+            apps: Arc::clone(&view.document.apps),
+            stamps: view.stamps.clone(),
+            membership_version: view.membership_version,
         }
     }
 
+    async fn reconcile(&mut self, input: &Self::Input) -> ReconcileResult {
+        self.apps.deploy_arrivals.note(&input.apps);
+        if input.apps.is_empty() && !self.apps.has_had_apps() {
+            return Ok(Requeue::OnChange);
+        }
+        self.apps.has_had_apps.store(true, Ordering::Relaxed);
+
+        // An agent that is stopping is not elected.
+        let seen = self.link.membership().await.unwrap_or_default();
+        let is_elected = seen.coordinator == Some(self.me);
+        // A new coordinator must ask even without apps, because the tasks of the last app may still run.
+        let is_new = self.apps.reports.borrow().is_none();
+        let has_work =
+            is_new || !input.apps.is_empty() || self.term.as_ref().is_some_and(Term::has_tasks);
+
+        if !is_elected || !has_work {
+            self.term = None;
+            // A dry run must not go by members that have changed since.
+            self.apps.views.send_replace(Arc::default());
+            self.apps.reports.send_replace(is_elected.then(Arc::default));
+            let interval = if seen.coordinator.is_some() { IDLE_INTERVAL } else { BUSY_INTERVAL };
+            return Ok(Requeue::After(interval));
+        }
+
+        let mut term = self.term.take().unwrap_or_else(Term::new);
+        term.stamps.clone_from(&input.stamps);
+        let result = self.round(&mut term, &seen, &input.apps).await;
+        self.term = Some(term);
+        result.map(Requeue::After).context("cannot record the state of the apps")
+    }
+
+    async fn next_event(&mut self) {
+        match &mut self.term {
+            Some(term) => term.receive_news(&self.apps).await,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+impl Coordinator {
     /// Plans, and gives the orders that are due. Returns the longest time until the next round.
-    async fn round(&self, term: &mut Term, seen: &Membership, records: &AppRecords) -> Duration {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the decisions cannot be written. The orders that need no write have been given then.
+    async fn round(
+        &self,
+        term: &mut Term,
+        seen: &Membership,
+        records: &AppRecords,
+    ) -> Result<Duration, AgentError> {
         let now = self.apps.clock.now();
         if std::mem::replace(&mut term.pause_count, seen.activity.pause_count)
             != seen.activity.pause_count
@@ -347,16 +372,16 @@ impl Coordinator {
             || term.full_members(seen).any(|member| member.stamps.holds_up_plans(now))
         {
             self.add_problems(&term.member_problems(now, seen));
-            return BUSY_INTERVAL;
+            return Ok(BUSY_INTERVAL);
         }
 
         let awaited = term.awaited_members(now, seen, records);
         if awaited.iter().any(|member| !member.is_suspect) {
-            return BUSY_INTERVAL;
+            return Ok(BUSY_INTERVAL);
         }
 
         let mut reports = term.known_reports(now, seen);
-        let grants = Arc::clone(&self.apps.grants.borrow());
+        let grants = Arc::clone(&self.apps.view.document().grants);
         for (node, known) in reports.iter_mut().filter(|it| seen.members[it.0].role.is_worker()) {
             let grant = grants.get(node).cloned().unwrap_or_default();
             self.check_worker(term, (*node, &grant), records, &mut known.report);
@@ -369,8 +394,8 @@ impl Coordinator {
             plan.steps.retain(|step| step.node().is_none_or(|node| !seen.is_suspect(node)));
         }
         if !awaited.is_empty() {
-            self.start_spares(term, &views, plans).await;
-            return BUSY_INTERVAL;
+            self.start_spares(term, &views, plans).await?;
+            return Ok(BUSY_INTERVAL);
         }
 
         let mut decisions = Decisions::default();
@@ -379,7 +404,8 @@ impl Coordinator {
             || term.members.values().any(|member| member.stamps.holds_up_plans(now));
         let mut wait = if is_unsettled { BUSY_INTERVAL } else { IDLE_INTERVAL };
         for (name, plan) in &mut plans {
-            let (record, view) = (&term.known[name].record, &views[name]);
+            let record = &term.known[name].record;
+            let view = &views[name];
             wait = wait.min(interval(view, plan));
             if awaits_news(record, (self.me, now.elapsed()), seen) {
                 plan.steps.retain(|step| !matches!(step, Step::Resume { .. }));
@@ -403,10 +429,11 @@ impl Coordinator {
         }
 
         self.report(term, seen, &plans, &reports);
-        match self.write(term, decisions).await {
-            WriteOutcome::Stored => {}
-            WriteOutcome::Outdated => return BUSY_INTERVAL,
-            WriteOutcome::Failed => drop_unrecorded_starts(&mut plans, &grants),
+        let written = self.write(term, decisions).await;
+        match written {
+            Ok(WriteOutcome::Stored) => {}
+            Ok(WriteOutcome::Outdated) => return Ok(BUSY_INTERVAL),
+            Err(_) => drop_unrecorded_starts(&mut plans, &grants),
         }
 
         term.hold_back_jobs(now, seen, &mut plans);
@@ -415,7 +442,7 @@ impl Coordinator {
             term.prefetch(name, &views, &members, &self.link);
         }
         self.apps.views.send_replace(Arc::new((views, members)));
-        wait
+        written.map(|_| wait)
     }
 
     /// Does the part of the plans that is right whatever a suspected member runs. It was perhaps the last
@@ -425,9 +452,9 @@ impl Coordinator {
         term: &mut Term,
         views: &BTreeMap<String, AppView>,
         mut plans: BTreeMap<String, ServicePlan>,
-    ) {
-        let (grants, mut decisions) =
-            (Arc::clone(&self.apps.grants.borrow()), Decisions::default());
+    ) -> Result<WriteOutcome, AgentError> {
+        let grants = Arc::clone(&self.apps.view.document().grants);
+        let mut decisions = Decisions::default();
         for (app, plan) in &mut plans {
             let (services, mut nodes) = (views[app].services_with_spares(), nodes(&views[app]));
             plan.steps.retain(|step| {
@@ -439,7 +466,7 @@ impl Coordinator {
             decisions.add(format!("place {app}"), changes);
         }
         self.order(term, &plans).await;
-        self.write(term, decisions).await;
+        self.write(term, decisions).await
     }
 
     fn check_worker(
@@ -500,8 +527,13 @@ impl Coordinator {
         };
         placed.extend(changed_unready(&known.record, view, may_recover));
         placed.extend(changed_data(app, known, reports));
-        let (grants, steps) = (Arc::clone(&self.apps.grants.borrow()), &plan.steps);
-        placed.extend(worker_reports::changed_slots((app, &known.record), steps, &grants, reports));
+        let grants = Arc::clone(&self.apps.view.document().grants);
+        placed.extend(worker_reports::changed_slots(
+            (app, &known.record),
+            &plan.steps,
+            &grants,
+            reports,
+        ));
         decisions.add(format!("place {app}"), placed);
         decisions
             .add(format!("jobs of {app}"), jobs::changes(known, view, plan, self.me, wall_clock()));
@@ -565,7 +597,7 @@ impl Coordinator {
             let spares = term.prefetches.get(name).into_iter().flat_map(|it| it.spares.warnings());
             let gateways = members.values().filter_map(gateway_problem);
             let report = term.known[name].report(name, plan, members, wall_clock());
-            let app = (name.as_str(), &term.known[name].record);
+            let app = (name.as_str(), &*term.known[name].record);
             let (volumes, problems) =
                 assess(app, (seen, members), &term.silent_since, wall_clock());
             self.notify_late(name, &volumes);
@@ -622,20 +654,19 @@ impl Coordinator {
         }
     }
 
-    async fn write(&self, term: &mut Term, decisions: Decisions) -> WriteOutcome {
+    async fn write(
+        &self,
+        term: &mut Term,
+        decisions: Decisions,
+    ) -> Result<WriteOutcome, AgentError> {
         let Decisions { notes, changes, events, hooks, recovered } = decisions;
         if changes.is_empty() {
-            return WriteOutcome::Stored;
+            return Ok(WriteOutcome::Stored);
         }
 
         let request = WriteRequest { note: notes.join("; "), changes };
-        let stamp = match self.link.write_if_current(request, term.stamps.current()).await {
-            Ok(Some(stamp)) => stamp,
-            Ok(None) => return WriteOutcome::Outdated,
-            Err(error) => {
-                tracing::warn!(%error, "the state of an app cannot be written");
-                return WriteOutcome::Failed;
-            }
+        let Some(stamp) = self.link.write_if_current(request, term.stamps.current()).await? else {
+            return Ok(WriteOutcome::Outdated);
         };
         // This write may reach a member before the orders of the same round.
         term.stamps.push(stamp);
@@ -647,7 +678,7 @@ impl Coordinator {
         for (event, details) in hooks {
             self.hooks.notify(event, details);
         }
-        WriteOutcome::Stored
+        Ok(WriteOutcome::Stored)
     }
 
     /// Orders the steps of all plans, each member's at once. One that does not answer gets its orders again

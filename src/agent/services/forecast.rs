@@ -14,7 +14,6 @@ use raptor_planner::services::plan::forecast::{AppForecast, Outage};
 use tokio::time::timeout;
 
 use crate::AgentContext;
-use crate::handle::Command;
 use crate::services::member_link::MemberLink as _;
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,7 +42,7 @@ async fn apps_without(
     agent: &AgentContext,
     dead: &BTreeSet<NodeId>,
 ) -> Result<AppForecast, AgentError> {
-    let records = agent.handle().ask(Command::AppsWithRemoved).await?;
+    let records = agent.cluster().apps_with_removed();
     if records.is_empty() {
         return Ok(AppForecast::default());
     }

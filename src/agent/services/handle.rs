@@ -11,9 +11,8 @@ use raptor_api::{
     AgentError, AppReport, CommandRequest, MemberReport, MetricFamily, MetricKind, PlanRequest,
     ReportedState, TaskAction,
 };
-use raptor_machines::config::{AcceptConfig, GatewayConfig};
-use raptor_model::exposure::MemberNetwork;
-use raptor_model::gateway::{GatewayMachine, GatewayStatus};
+use raptor_machines::config::AcceptConfig;
+use raptor_model::gateway::GatewayStatus;
 use raptor_model::snapshot::CopyReport;
 use raptor_model::{
     AppRecord, AppRecords, Attempt, ClusterId, JobTrigger, LogQuery, Moment, NodeId, Stamp,
@@ -21,12 +20,12 @@ use raptor_model::{
 };
 use raptor_planner::services::plan::{MemberViews, with_load};
 use raptor_planner::services::{AppView, Step, TaskState, Traffic, dry_run};
-use raptor_planner::workers::Grants;
 use raptor_runtime::Runtimes;
 use raptor_sys::clock::{Clock, wall_clock};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use crate::cluster::ViewReader;
 use crate::controller::FleetObservation;
 use crate::secrets::Vault;
 use crate::services::app::KnownApp;
@@ -38,7 +37,6 @@ use crate::services::logs::{AccessLogs, PreviousLogs};
 use crate::services::member_link::Membership;
 use crate::services::one_off::{OneOff, exec_with_options};
 use crate::services::published_ports::PublishedPorts;
-use crate::services::stamps::StampHistory;
 
 /// How long the answer with a member's tasks waits for a change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -54,26 +52,11 @@ pub type AppReports = Option<Arc<BTreeMap<String, AppReport>>>;
 type AppViews = Arc<(BTreeMap<String, AppView>, MemberViews)>;
 
 /// Connects the coordinator and the task manager with the event loop and the API.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct AppsHandle {
-    /// The apps in the document. `None` until this machine has the document.
-    pub records: Arc<watch::Sender<Option<Arc<AppRecords>>>>,
-    /// The event loop sets this together with `records`.
-    pub(crate) stamps: watch::Sender<StampHistory>,
-    /// Set by the event loop.
-    pub machine: Arc<watch::Sender<GatewayMachine>>,
-    /// Notified by the event loop when the members change.
-    pub changed: Arc<Notify>,
-    /// Set by the event loop.
-    pub dead_members: Arc<watch::Sender<BTreeSet<NodeId>>>,
+    pub(super) view: ViewReader,
     /// The protocol numbers and ports that containers may reach on members.
     pub published_ports: Arc<watch::Sender<PublishedPorts>>,
-    /// `gateway` of the document.
-    pub gateway_config: Arc<watch::Sender<GatewayConfig>>,
-    /// Of this member. The event loop sets it before `records`.
-    pub network: Arc<watch::Sender<MemberNetwork>>,
-    /// What each worker gets. The event loop sets it before `records`.
-    pub grants: Arc<watch::Sender<Arc<Grants>>>,
     /// From this machine's own file.
     pub accept: AcceptConfig,
     pub reports: Arc<watch::Sender<AppReports>>,
@@ -109,6 +92,30 @@ pub(super) struct Orders {
 }
 
 impl AppsHandle {
+    pub(crate) fn new(view: ViewReader, accept: AcceptConfig) -> Self {
+        Self {
+            view,
+            accept,
+            published_ports: Arc::default(),
+            reports: Arc::default(),
+            copies: Arc::default(),
+            gates: Gates::default(),
+            deploy_arrivals: DeployArrivals::default(),
+            has_had_apps: Arc::default(),
+            views: Arc::default(),
+            own: Arc::default(),
+            asked_at: Arc::default(),
+            local: Arc::default(),
+            clock: Clock::start(),
+        }
+    }
+
+    /// Returns the apps that the controllers see, or `None` until this member has the document.
+    pub fn records(&self) -> Option<Arc<AppRecords>> {
+        let view = self.view.current();
+        view.has_document.then(|| Arc::clone(&view.document.apps))
+    }
+
     /// True if the document has had an app since this agent started. Until then its coordinator sleeps.
     pub fn has_had_apps(&self) -> bool {
         self.has_had_apps.load(Ordering::Relaxed)
@@ -138,7 +145,7 @@ impl AppsHandle {
             );
             record.stopped.remove(job);
         }
-        let known = KnownApp::read(&record, vault, None);
+        let known = KnownApp::read(&Arc::new(record), vault, None);
         if !known.specs.contains_key(&request.revision) {
             return Err(AgentError::Invalid("this member cannot read the revision".to_owned()));
         }

@@ -9,8 +9,8 @@ use raptor_sys::task::spawn_blocking;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
+use crate::cluster::Cluster;
 use crate::exec::hooks;
-use crate::handle::{AgentHandle, Command};
 
 const WAITING_MAX: usize = 64;
 
@@ -39,19 +39,19 @@ impl AppHooks {
 
 pub(super) async fn run_hooks(
     home: &Home,
-    handle: &AgentHandle,
+    cluster: &Cluster,
     mut queue: mpsc::Receiver<(HookEvent, Value)>,
 ) {
     let home = sibling_home(home);
     while let Some((event, payload)) = queue.recv().await {
-        run(&home, handle, event, &payload).await;
+        run(&home, cluster, event, &payload).await;
     }
 }
 
-async fn run(home: &Home, handle: &AgentHandle, event: HookEvent, payload: &Value) {
+async fn run(home: &Home, cluster: &Cluster, event: HookEvent, payload: &Value) {
     // The configuration may have changed since the last event, and there are few.
-    let Ok(inputs) = handle.ask(Command::Fleet).await else { return };
-    let (place, layer) = (sibling_home(home), Arc::clone(&inputs.config));
+    let layer = Arc::clone(&cluster.document().config);
+    let place = sibling_home(home);
     let loaded = spawn_blocking(move || load::load(&place, None, Some(&layer))).await;
     match loaded {
         Ok(Ok(loaded)) => {

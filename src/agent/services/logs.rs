@@ -11,7 +11,7 @@ use futures_util::stream::{self, BoxStream, SelectAll};
 use raptor_api::error::chain;
 use raptor_api::{LogRecord, LogsRequest};
 use raptor_gateway::access_log;
-use raptor_model::{AppRecord, LogLine, LogQuery, TaskId, Timestamp};
+use raptor_model::{LogLine, LogQuery, TaskId, Timestamp};
 use raptor_runtime::TaskRuntime;
 use raptor_runtime::process::read_log;
 use raptor_sys::clock::wall_clock;
@@ -101,8 +101,8 @@ impl AppsHandle {
     ) -> BTreeMap<TaskId, Source<'a>> {
         let mut sources = BTreeMap::new();
         if request.access {
-            let records = self.records.borrow().clone().unwrap_or_default();
-            let specs = records.get(app).into_iter().flat_map(AppRecord::current_specs);
+            let records = self.view.apps();
+            let specs = records.get(app).into_iter().flat_map(|app| app.current_specs());
             let names = specs.flat_map(|spec| spec.services.keys());
             let ids = names.filter_map(|service| TaskId::new(app, service, 0, 0).ok());
             sources.extend(ids.map(|id| (id, Source::Gateway(&local.access_logs))));

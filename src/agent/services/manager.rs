@@ -12,21 +12,27 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use raptor_api::{FetchOrder, TaskAction};
-use raptor_model::gateway::ContainerNames;
+use raptor_machines::config::GatewayConfig;
+use raptor_model::exposure::MemberNetwork;
+use raptor_model::gateway::{ContainerNames, GatewayMachine};
 use raptor_model::service::Mount;
+use raptor_model::snapshot::CopyReport;
 use raptor_model::{
     AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, Name, NodeId, Revision,
     ServiceSpec, Stamp, TaskId, TaskPhase, TaskStatus, Timestamp,
 };
 use raptor_planner::services::{TaskState, Traffic};
+use raptor_planner::workers::Grants;
 use raptor_runtime::RuntimeKind;
 use raptor_runtime::process::enabled_plugins;
 use raptor_sys::clock::{random, wall_clock};
 use serde_json::json;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{self, JoinError, JoinSet};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::Instant;
 
+use crate::cluster::ClusterView;
+use crate::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::core::send_if_changed;
 use crate::secrets::Vault;
 use crate::services::app::{KnownApp, KnownApps};
@@ -76,6 +82,20 @@ pub(super) struct ManagerParts {
     pub(super) takeovers: Arc<Takeovers>,
 }
 
+/// The part of the view that decides about this member's tasks and its gateway.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct ManagerInput {
+    apps: Arc<AppRecords>,
+    /// The stamp also changes with the secrets.
+    stamp: Stamp,
+    grants: Arc<Grants>,
+    gateway: GatewayConfig,
+    dead_members: BTreeSet<NodeId>,
+    network: MemberNetwork,
+    machine: GatewayMachine,
+}
+
+/// Dropping the manager leaves the tasks as they are, for the next agent.
 pub(super) struct TaskManager {
     me: NodeId,
     socket: PathBuf,
@@ -86,8 +106,12 @@ pub(super) struct TaskManager {
     runtimes: BTreeMap<RuntimeKind, RuntimeState>,
     plugins: watch::Sender<BTreeSet<Name>>,
     known: KnownApps,
-    /// The stamp of the document from which `known` was read.
-    stamp: Stamp,
+    /// The input from which `known` was read.
+    input: ManagerInput,
+    orders: mpsc::Receiver<Orders>,
+    copies: watch::Receiver<CopyReport>,
+    /// The futures that watch the runtimes, the gateway and the firewall. The first run starts them.
+    watchers: JoinSet<()>,
     /// See [`raptor_api::MemberReport::instance`].
     instance: u32,
     tasks: BTreeMap<TaskId, ManagedTask>,
@@ -149,20 +173,68 @@ struct GivenHosts {
     hosts: Hosts,
 }
 
+impl Controller for TaskManager {
+    const NAME: &'static str = "tasks";
+    type Input = ManagerInput;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        ManagerInput {
+            apps: Arc::clone(&view.document.apps),
+            stamp: view.document.stamp,
+            grants: Arc::clone(&view.document.grants),
+            gateway: view.document.gateway.clone(),
+            dead_members: view.dead_members.clone(),
+            network: view.network.clone(),
+            machine: view.machine.clone(),
+        }
+    }
+
+    async fn reconcile(&mut self, input: &Self::Input) -> ReconcileResult {
+        if self.watchers.is_empty() {
+            self.watchers = self.spawn_watchers();
+        }
+        self.set_input(input);
+        self.update_tasks();
+
+        let mut requeue =
+            if self.resume_held() { Requeue::After(HELD_INTERVAL) } else { Requeue::OnChange };
+        if self.is_starting_up()
+            && let Some(deadline) = self.startup_deadline
+        {
+            requeue =
+                requeue.min(Requeue::After(deadline.saturating_duration_since(Instant::now())));
+        }
+        Ok(requeue)
+    }
+
+    async fn next_event(&mut self) {
+        let has_reported = self.apps.own.borrow().version > 0;
+        tokio::select! {
+            () = self.context.wake.notified() => {}
+            Ok(()) = self.copies.changed() => {}
+            Some(ended) = self.runners.join_next_with_id() => self.forget(ended),
+            () = self.fetches.forget_next() => {}
+            () = self.names.next_result() => {}
+            Some(orders) = self.orders.recv(), if has_reported => self.take_orders(orders),
+        }
+    }
+}
+
 impl TaskManager {
-    pub(super) fn new(parts: ManagerParts, local: &LocalTasks) -> Self {
+    pub(super) fn new(
+        parts: ManagerParts,
+        local: &LocalTasks,
+        orders: mpsc::Receiver<Orders>,
+    ) -> Self {
         let ManagerParts { me, socket, apps, hooks, preparer, guard, names, takeovers } = parts;
         let context = RunnerContext {
             me,
             preparer,
             guard,
-            metadata: MetadataGuard::new(
-                Arc::clone(&local.runtimes.docker),
-                apps.machine.subscribe(),
-            ),
+            metadata: MetadataGuard::new(Arc::clone(&local.runtimes.docker), apps.view.clone()),
             previous_logs: local.previous_logs.clone(),
             gateway: GatewayLink::new(Arc::clone(&local.gateway)),
-            records: Arc::clone(&apps.records),
+            view: apps.view.clone(),
             takeovers,
             gates: apps.gates.clone(),
             copies: Arc::clone(&apps.copies),
@@ -176,6 +248,7 @@ impl TaskManager {
         Self {
             me,
             socket,
+            copies: apps.copies.subscribe(),
             apps,
             hooks,
             firewall: Firewall::default(),
@@ -184,7 +257,9 @@ impl TaskManager {
             runtimes,
             plugins: watch::Sender::default(),
             known: KnownApps::new(),
-            stamp: Stamp::default(),
+            input: ManagerInput::default(),
+            orders,
+            watchers: JoinSet::new(),
             // The agent would not have started without randomness.
             instance: random().map_or(0, u32::from_le_bytes),
             tasks: BTreeMap::new(),
@@ -193,53 +268,6 @@ impl TaskManager {
             fetches: Fetches::default(),
             removed: BTreeSet::new(),
             startup_deadline: None,
-        }
-    }
-
-    /// Runs as long as the agent. Dropping it leaves the tasks as they are, for the next agent.
-    pub(super) async fn run(mut self, mut orders: mpsc::Receiver<Orders>) {
-        let mut stamps = self.apps.stamps.subscribe();
-        let mut proxies = self.apps.gateway_config.subscribe();
-        let mut secrets = self.context.preparer.vault.subscribe();
-        let (mut records, mut deaths) =
-            (self.apps.records.subscribe(), self.apps.dead_members.subscribe());
-        let (mut machine, mut copies) =
-            (self.apps.machine.subscribe(), self.apps.copies.subscribe());
-        let (mut network, mut grants) =
-            (self.apps.network.subscribe(), self.apps.grants.subscribe());
-        // Without the document, all tasks would seem to belong to removed apps.
-        if records.wait_for(Option::is_some).await.is_err() {
-            return;
-        }
-        let _watchers = self.spawn_watchers();
-        let wake = Arc::clone(&self.context.wake);
-        self.read_apps();
-        loop {
-            self.reconcile();
-            let has_held = self.resume_held();
-            let has_reported = self.apps.own.borrow().version > 0;
-            let deadline = self.startup_deadline.filter(|_| self.is_starting_up());
-            tokio::select! {
-                () = wake.notified() => {}
-                Ok(()) = records.changed() => self.read_apps(),
-                Ok(()) = stamps.changed() => {
-                    records.mark_unchanged();
-                    self.read_apps();
-                }
-                Ok(()) = deaths.changed() => {}
-                Ok(()) = machine.changed() => {}
-                Ok(()) = copies.changed() => {}
-                Ok(()) = proxies.changed() => {}
-                Ok(()) = secrets.changed() => {}
-                Ok(()) = network.changed() => {}
-                Ok(()) = grants.changed() => {}
-                Some(ended) = self.runners.join_next_with_id() => self.forget(ended),
-                () = self.fetches.forget_next() => {}
-                () = self.names.next_result() => {}
-                Some(orders) = orders.recv(), if has_reported => self.take_orders(orders),
-                () = sleep(HELD_INTERVAL), if has_held => {}
-                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
-            }
         }
     }
 
@@ -276,7 +304,7 @@ impl TaskManager {
     }
 
     /// Takes in the latest listings, then updates the gateway's table and the report.
-    fn reconcile(&mut self) {
+    fn update_tasks(&mut self) {
         for kind in RuntimeKind::ALL {
             self.observe(kind);
         }
@@ -313,10 +341,15 @@ impl TaskManager {
         true
     }
 
+    fn set_input(&mut self, input: &ManagerInput) {
+        let previous = std::mem::replace(&mut self.input, input.clone());
+        if previous.stamp != input.stamp || previous.apps != input.apps {
+            self.read_apps();
+        }
+    }
+
     fn read_apps(&mut self) {
-        self.stamp = self.apps.stamps.borrow().current();
-        let records: Arc<AppRecords> = self.apps.records.borrow().clone().unwrap_or_default();
-        let known = KnownApp::read_all(&records, &self.context.preparer.vault, &self.known);
+        let known = KnownApp::read_all(&self.input.apps, &self.context.preparer.vault, &self.known);
         // An app that was stopped, or has moved away, has networks here but no task.
         for (name, app) in std::mem::replace(&mut self.known, known) {
             if !self.known.contains_key(&name) && uses(&app, RuntimeKind::Docker) {
@@ -442,9 +475,9 @@ impl TaskManager {
             // The coordinator has given up, and may have started the task elsewhere.
             return;
         }
-        // A new value of a secret changes fingerprints, and no record.
-        self.read_apps();
-        if stamps.is_some_and(|stamps| !stamps.contains(&self.stamp)) {
+        // The order may depend on a write that has arrived since the last run.
+        self.set_input(&Self::input(&self.apps.view.current()));
+        if stamps.is_some_and(|stamps| !stamps.contains(&self.input.stamp)) {
             actions.retain(|action| matches!(action, TaskAction::Fetch(_)));
         }
         if let Some(order) = one_off {
@@ -471,7 +504,7 @@ impl TaskManager {
                 TaskAction::Cancel { task } => self.change(&task, KnownTask::cancel),
             }
         }
-        self.reconcile();
+        self.update_tasks();
         // The coordinator may have given up just now.
         let _ = done.send(());
     }
@@ -647,7 +680,8 @@ impl TaskManager {
         for (id, task) in self.tasks.iter().filter(|(id, _)| !id.is_one_off()) {
             by_app.entry(id.app()).or_default().push(task.known.borrow().clone());
         }
-        let (mut table, network) = (Vec::new(), &self.apps.network.borrow().clone());
+        let mut table = Vec::new();
+        let network = &self.input.network;
         // If two apps want one port, every gateway must give it to the same one: the first in the table.
         let mut by_age: Vec<_> = self.known.iter().collect();
         by_age.sort_by_key(|(_, known)| known.record.created_at);
@@ -678,15 +712,14 @@ impl TaskManager {
             port_owners: port_owners.map(|(id, _)| id.clone()).collect(),
             listeners: table,
             workers: self
-                .apps
+                .input
                 .grants
-                .borrow()
                 .iter()
                 .map(|(node, it)| (*node, it.access.clone()))
                 .collect(),
-            dead: self.apps.dead_members.borrow().clone(),
-            machine: self.apps.machine.borrow().clone(),
-            config: self.apps.gateway_config.borrow().clone(),
+            dead: self.input.dead_members.clone(),
+            machine: self.input.machine.clone(),
+            config: self.input.gateway.clone(),
             containers: self.tasks.values().filter_map(ManagedTask::names).collect(),
         })
     }
@@ -699,7 +732,7 @@ impl TaskManager {
         if published.reports.is_some() {
             let running = self.known.values().flat_map(|known| {
                 let specs = known.target_spec().into_iter().chain(known.replaced_spec());
-                specs.map(|spec| (&**spec, &known.record))
+                specs.map(|spec| (&**spec, &*known.record))
             });
             let ports = PublishedPorts::new(published.outcomes(), running);
             send_if_changed(&self.apps.published_ports, &ports);
@@ -824,15 +857,15 @@ impl TaskManager {
                 blocked_ports: self.firewall.blocked(published.outcomes()),
                 process_problem: self.runtimes[&RuntimeKind::Process].watch.problem(),
                 gateway_problem: self.context.gateway.problem(),
-                is_unprivileged: !self.apps.machine.borrow().may_change_network,
+                is_unprivileged: !self.input.machine.may_change_network,
                 is_gateway_root: self.context.gateway.is_root(),
                 metadata_problem: self.context.metadata.problem(),
                 tasks,
                 fetches: self.fetches.reports(),
                 listeners: published.reports.clone().unwrap_or_default(),
-                network: self.apps.network.borrow().clone(),
+                network: self.input.network.clone(),
                 copies: self.apps.copies.borrow().clone(),
-                stamp: self.stamp,
+                stamp: self.input.stamp,
             })
         });
     }

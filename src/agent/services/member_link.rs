@@ -14,7 +14,6 @@ use raptor_planner::services::plan::{MemberView, MemberViews};
 use crate::AgentContext;
 use crate::controller::FleetObservation;
 use crate::controller::observer::Activity;
-use crate::handle::Command;
 
 /// What the coordinator is chosen for.
 const SUBJECT: &str = "apps";
@@ -136,14 +135,14 @@ impl Membership {
 pub(super) trait MemberLink: Send + Sync {
     async fn membership(&self) -> Result<Membership, AgentError>;
 
-    /// See [`Command::WriteIfCurrent`]. Returns when the records show the write, or the next plan would repeat it.
+    /// See [`crate::cluster::Cluster::write_if_current`]. Returns when the view has the write, or the next plan would repeat it.
     async fn write_if_current(
         &self,
         request: WriteRequest,
         expected: Stamp,
     ) -> Result<Option<Stamp>, AgentError>;
 
-    /// Returns when the records show all that the document of `node` had at the time of the call.
+    /// Returns when the view has all that the document of `node` had at the time of the call.
     async fn pull(&self, node: NodeId) -> Result<(), AgentError>;
 
     fn record(&self, kind: EventKind, app: &str, text: String, error: Option<String>);
@@ -162,7 +161,7 @@ pub(super) trait MemberLink: Send + Sync {
 #[async_trait]
 impl MemberLink for AgentContext {
     async fn membership(&self) -> Result<Membership, AgentError> {
-        Ok(Membership::of(&self.handle().ask(Command::Fleet).await?))
+        Ok(Membership::of(&self.cluster().observe().await?))
     }
 
     async fn write_if_current(
@@ -170,17 +169,14 @@ impl MemberLink for AgentContext {
         request: WriteRequest,
         expected: Stamp,
     ) -> Result<Option<Stamp>, AgentError> {
-        let stamp =
-            self.handle().ask(|reply| Command::WriteIfCurrent { request, expected, reply }).await?;
-        self.handle().ask(Command::AwaitPublication).await?;
-        Ok(stamp)
+        self.cluster().write_if_current(request, expected).await
     }
 
     async fn pull(&self, node: NodeId) -> Result<(), AgentError> {
         if node != self.me() {
             self.peers().pull(node).await?;
         }
-        self.handle().ask(Command::AwaitPublication).await
+        self.cluster().flush().await
     }
 
     fn record(&self, kind: EventKind, app: &str, text: String, error: Option<String>) {

@@ -66,7 +66,6 @@ use raptor_sys::docker::DockerClient;
 use tokio::sync::mpsc;
 
 use crate::AgentContext;
-use crate::controller::ControllerHandle;
 use crate::host::Host;
 use crate::secrets::Vault;
 use crate::services::coordinator::Coordinator;
@@ -74,9 +73,9 @@ use crate::services::handle::LocalTasks;
 use crate::services::hooks::{AppHooks, run_hooks};
 use crate::services::logs::{AccessLogs, PreviousLogs};
 use crate::services::manager::{ManagerParts, TaskManager};
-use crate::services::project_folder::ProjectFolders;
+use crate::services::project_folder::{ProjectCleaner, ProjectFolders};
 use crate::services::service_names::ServiceNames;
-use crate::services::takeover::Takeovers;
+use crate::services::takeover::{TakeoverController, Takeovers};
 use crate::services::task_spec::TaskPreparer;
 
 pub use copies::{serve_copier, serve_fence, serve_guard};
@@ -102,24 +101,23 @@ pub struct AppController {
 }
 
 impl AppController {
-    pub fn new(
-        home: Home,
-        cluster: ClusterId,
-        me: NodeId,
-        context: AgentContext,
-        controller: &ControllerHandle,
-    ) -> Self {
-        let (vault, apps) = (Arc::clone(&controller.vault), controller.apps.clone());
-        Self { home, cluster, me, context, vault, apps }
+    pub fn new(context: AgentContext) -> Self {
+        Self {
+            home: context.home().clone(),
+            cluster: context.cluster().id(),
+            me: context.me(),
+            vault: Arc::clone(context.vault()),
+            apps: context.apps().clone(),
+            context,
+        }
     }
 
     pub async fn run(self) {
         // Most members never have an app, or tasks of an earlier agent.
         if !self.home.services_folder().exists() {
-            let mut records = self.apps.records.subscribe();
-            // `self` keeps the sender.
-            drop(records.wait_for(|apps| apps.as_ref().is_some_and(|apps| !apps.is_empty())).await);
+            self.apps.view.wait_for_apps(|apps| !apps.is_empty()).await;
         }
+
         let (hooks, events) = AppHooks::new(self.me);
         let coordinator = Coordinator {
             me: self.me,
@@ -128,12 +126,13 @@ impl AppController {
             apps: self.apps.clone(),
             hooks: hooks.clone(),
             vault: Arc::clone(&self.vault),
+            term: None,
         };
         tokio::join!(
-            coordinator.run(),
+            self.context.driver().run(coordinator),
             self.manage_tasks(hooks),
             copies::run(&self.context),
-            run_hooks(&self.home, self.context.handle(), events)
+            run_hooks(&self.home, self.context.cluster(), events)
         );
     }
 
@@ -185,15 +184,22 @@ impl AppController {
             previous_logs,
             access_logs: AccessLogs { gateway: home.gateway_folder(), owner: me.to_string() },
         });
+
+        let driver = self.context.driver();
         tokio::join!(
-            TaskManager::new(parts, local).run(queue),
+            driver.run(TaskManager::new(parts, local, queue)),
             async {
                 // A takeover stops the containers of the machine's owner.
                 if apps.accept.tasks {
-                    takeovers.run(self.context.handle()).await;
+                    driver
+                        .run(TakeoverController {
+                            takeovers,
+                            cluster: self.context.cluster().clone(),
+                        })
+                        .await;
                 }
             },
-            projects.remove_unused(apps)
+            driver.run(ProjectCleaner::new(projects, apps.clone()))
         );
     }
 

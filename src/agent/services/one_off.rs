@@ -34,9 +34,10 @@ impl AppsHandle {
     pub fn place_run(&self, PlaceRun { app, service }: &PlaceRun) -> Result<RunPlace, AgentError> {
         let refusal =
             |why: &str| AgentError::Conflict(format!("{app}/{service} cannot run: {why}"));
-        let (views, records) = (self.views.borrow().clone(), self.records.borrow().clone());
+        let records = self.view.apps();
+        let views = self.views.borrow().clone();
         let (views, members) = views.as_ref();
-        let record = records.as_ref().and_then(|records| records.get(app));
+        let record = records.get(app);
         // A deploy ends as soon as the document says so, and the round that wrote it a moment later.
         let view =
             views.get(app).filter(|view| record.is_some_and(|it| it.desired == view.desired));
@@ -67,14 +68,15 @@ impl AppsHandle {
         }
         let RunPlace { node, name, revision, volumes } = place;
         let CommandRequest { app, target, .. } = &run.command;
-        let find = |records: &Option<Arc<AppRecords>>| {
-            let record = records.as_ref()?.get(app)?;
+        let find = |records: &AppRecords| {
+            let record = records.get(app)?;
             let has_data = volumes.iter().all(|key| record.volumes.get(key) == Some(&node));
             record.spec(&revision).filter(|_| has_data).map(desired::with_jobs)
         };
-        let mut records = self.records.subscribe();
-        let _ = timeout(ARRIVAL_TIMEOUT, records.wait_for(|records| find(records).is_some())).await;
-        let found = find(&records.borrow());
+        let _ =
+            timeout(ARRIVAL_TIMEOUT, self.view.wait_for_apps(|records| find(records).is_some()))
+                .await;
+        let found = find(&self.view.apps());
         let (Some(mut spec), Some(local)) = (found, self.local.get()) else {
             let why = format!("{name} has not got the latest changes of {app}");
             return Err(AgentError::Unavailable(why));

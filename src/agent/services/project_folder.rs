@@ -21,7 +21,7 @@ use raptor_model::manifest::{
     location, project_paths, subtree,
 };
 use raptor_model::service::{Mount, MountSource};
-use raptor_model::{AppRecord, AppSpec, TaskSpec};
+use raptor_model::{AppRecord, AppRecords, AppSpec, TaskSpec};
 use raptor_planner::services::volumes::{AppVolume, project_volume};
 use raptor_runtime::NamedLocks;
 use raptor_store::secrets::AppKey;
@@ -29,12 +29,15 @@ use raptor_sys::file_lock::wait_for_folder;
 use raptor_sys::files::{FileError, create_folder, read_bounded, sync_folder, write_atomic};
 use raptor_sys::task::spawn_blocking;
 use serde::{Deserialize, Serialize};
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::ClusterView;
+use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::secrets::Vault;
 use crate::services::file_work::FileWork;
 use crate::services::handle::AppsHandle;
+use crate::services::known_task::OwnTasks;
 use crate::services::project_merge::{Changes, Merge, changes, set_attributes};
 
 /// How long a task waits for its files while no byte arrives, and the poll interval.
@@ -312,38 +315,23 @@ impl ProjectFolders {
         Ok(())
     }
 
-    /// Deletes the copies that no kept revision and no task needs, as long as the agent runs.
-    pub(super) async fn remove_unused(&self, apps: &AppsHandle) {
-        let (mut records, mut own) = (apps.records.subscribe(), apps.own.subscribe());
-        let mut last = None;
-        loop {
-            let needed = needed_copies(apps);
-            if needed != last {
-                for entry in fs::read_dir(&self.copies).into_iter().flatten().flatten() {
-                    let app = entry.file_name().to_string_lossy().into_owned();
-                    let guard = self.lock(&app).await;
-                    // A task may have got a new copy while this waited.
-                    let kept = needed_copies(apps).and_then(|mut needed| {
-                        needed.remove(&app).unwrap_or_else(|| Some(BTreeSet::new()))
-                    });
-                    let Some(kept) = kept else { continue };
-                    let folder = entry.path();
-                    let mut found = fs::read_dir(&folder).into_iter().flatten().flatten();
-                    let has_unused = found.any(|copy| !is_kept(&copy, &kept));
-                    let work = FileWork::RemoveCopies { folder, kept };
-                    if let Err(error) = work.run_with_rights::<()>(has_unused).await {
-                        tracing::warn!(%app, %error, "unused copies of an app's files stay");
-                    }
-                    drop(guard);
-                }
-                last = needed;
-            }
-            // `apps` keeps the senders.
-            tokio::select! {
-                _ = records.changed() => {}
-                _ = own.changed() => {}
-            }
-        }
+    /// Deletes the copies in the directory of one app that no kept revision and no task needs.
+    async fn remove_unused(
+        &self,
+        directory: &fs::DirEntry,
+        apps: &AppsHandle,
+    ) -> Result<(), String> {
+        let app = directory.file_name().to_string_lossy().into_owned();
+        let _guard = self.lock(&app).await;
+        // A task may have got a new copy while this waited for the lock.
+        let kept = needed_copies(apps)
+            .and_then(|mut needed| needed.remove(&app).unwrap_or_else(|| Some(BTreeSet::new())));
+        let Some(kept) = kept else { return Ok(()) };
+
+        let folder = directory.path();
+        let mut found = fs::read_dir(&folder).into_iter().flatten().flatten();
+        let has_unused = found.any(|copy| !is_kept(&copy, &kept));
+        FileWork::RemoveCopies { folder, kept }.run_with_rights(has_unused).await
     }
 }
 
@@ -456,10 +444,65 @@ fn copy_name(source: &MountSource) -> Option<String> {
     }
 }
 
-/// By app; none for an app with a task whose mounts are unknown. None at all before the document and the
-/// tasks are known.
-fn needed_copies(apps: &AppsHandle) -> Option<BTreeMap<String, Option<BTreeSet<String>>>> {
-    let records = apps.records.borrow().clone()?;
+/// Deletes the copies of project files that are no longer needed.
+pub(super) struct ProjectCleaner {
+    projects: ProjectFolders,
+    apps: AppsHandle,
+    tasks: watch::Receiver<OwnTasks>,
+    /// The copies that were needed at the last cleanup.
+    cleaned_for: Option<NeededCopies>,
+}
+
+impl ProjectCleaner {
+    pub(super) fn new(projects: ProjectFolders, apps: AppsHandle) -> Self {
+        Self { projects, tasks: apps.own.subscribe(), apps, cleaned_for: None }
+    }
+}
+
+impl Controller for ProjectCleaner {
+    const NAME: &'static str = "project-cleanup";
+    const BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(3600));
+    type Input = Arc<AppRecords>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        Arc::clone(&view.document.apps)
+    }
+
+    async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
+        let needed = needed_copies(&self.apps);
+        if needed == self.cleaned_for {
+            return Ok(Requeue::OnChange);
+        }
+
+        let mut result = Ok(Requeue::OnChange);
+        for directory in fs::read_dir(&self.projects.copies).into_iter().flatten().flatten() {
+            if let Err(error) = self.projects.remove_unused(&directory, &self.apps).await {
+                result =
+                    Err(anyhow::anyhow!("cannot clean up {}: {error}", directory.path().display()));
+            }
+        }
+        if result.is_ok() {
+            self.cleaned_for = needed;
+        }
+        result
+    }
+
+    async fn next_event(&mut self) {
+        // `self.apps` keeps the sender.
+        let _ = self.tasks.changed().await;
+    }
+
+    fn cooldown(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+}
+
+/// The names of the needed copies by app. `None` stands for an app with a task whose mounts are unknown.
+type NeededCopies = BTreeMap<String, Option<BTreeSet<String>>>;
+
+/// Returns `None` until the tasks of this member are known.
+fn needed_copies(apps: &AppsHandle) -> Option<NeededCopies> {
+    let records = apps.view.apps();
     let own = apps.own.borrow();
     let kept = records.iter().flat_map(|(app, record)| {
         let services = record.all_specs().flat_map(|spec| spec.services.values());

@@ -29,6 +29,7 @@ use raptor_sys::task::spawn_blocking;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
+use crate::cluster::ViewReader;
 use crate::exec::process;
 use crate::services::boot_marker;
 use crate::services::cloud_metadata::MetadataGuard;
@@ -80,7 +81,7 @@ pub(super) struct RunnerContext {
     pub(super) metadata: MetadataGuard,
     pub(super) previous_logs: PreviousLogs,
     pub(super) gateway: GatewayLink,
-    pub(super) records: Arc<watch::Sender<Option<Arc<AppRecords>>>>,
+    pub(super) view: ViewReader,
     pub(super) takeovers: Arc<Takeovers>,
     pub(super) gates: Gates,
     pub(super) copies: Arc<watch::Sender<CopyReport>>,
@@ -240,21 +241,21 @@ impl TaskRunner {
         let mut names: Vec<String> = volumes(spec).into_iter().map(|(.., name)| name).collect();
         // Each member has its own, whoever had the only one before.
         names.retain(|_| spec.service.replicas != Replicas::Global);
-        let is_here = |apps: &Option<Arc<AppRecords>>| {
-            let record = apps.as_ref().and_then(|apps| apps.get(app));
+        let is_here = |apps: &AppRecords| {
+            let record = apps.get(app);
             !record.is_some_and(|it| is_given_away((app, it), (service, &names), self.context.me))
         };
-        let mut records = self.context.records.subscribe();
+        let view = &self.context.view;
         self.unless_stopped(async {
             loop {
                 if spec.service.mounts.iter().any(Mount::is_local_data) {
                     self.context.gates.wait_until_data_is_accepted().await;
                 }
                 self.context.gates.pass(app).await;
-                if is_here(&records.borrow()) {
+                if is_here(&view.apps()) {
                     return Ok(());
                 }
-                if !matches!(timeout(OWNER_TIMEOUT, records.wait_for(is_here)).await, Ok(Ok(_))) {
+                if timeout(OWNER_TIMEOUT, view.wait_for_apps(is_here)).await.is_err() {
                     return Err(StepAbort::Failed(
                         "its data has gone to another member".to_owned(),
                     ));
@@ -302,7 +303,7 @@ impl TaskRunner {
         let projects = &self.context.preparer.projects;
         self.update(|task| "puts its files in place".clone_into(&mut task.stage));
         let _guard = self.unless_stopped(projects.lock(self.id.app())).await?;
-        let files = projects.put_in_place(spec, manifest, self.record()).await;
+        let files = projects.put_in_place(spec, manifest, AppRecord::clone(&self.record())).await;
         let TaskFiles { sources, notices } = files.map_err(StepAbort::Failed)?;
         spec.carried = sources;
         self.update(|task| (task.stage, task.notices) = (String::new(), notices));
@@ -549,9 +550,8 @@ impl TaskRunner {
     }
 
     /// What the document says about the task's app now.
-    fn record(&self) -> AppRecord {
-        let records = self.context.records.borrow();
-        records.as_ref().and_then(|apps| apps.get(self.id.app())).cloned().unwrap_or_default()
+    fn record(&self) -> Arc<AppRecord> {
+        self.context.view.apps().get(self.id.app()).cloned().unwrap_or_default()
     }
 
     fn update(&self, change: impl FnOnce(&mut KnownTask)) {

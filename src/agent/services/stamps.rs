@@ -3,13 +3,13 @@
 //! Stamps are hashes, so they have no order. The coordinator's document *covers* a stamp if it has had that stamp
 //! itself, or if it has pulled the document of the member that reported the stamp.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_model::{Moment, Stamp};
 
-/// A member that lags further behind costs one comparison of the documents.
-const HISTORY_LENGTH: usize = 16;
+use crate::cluster::StampHistory;
+
 /// How long a write that a member has reported may take to arrive here by itself.
 const PUSH_TIME: Duration = Duration::from_millis(200);
 /// A member that is ahead for this long is a problem for `status`.
@@ -17,29 +17,6 @@ const PROBLEM_TIME: Duration = Duration::from_secs(5);
 /// How long all planning waits for the writes of one member. Afterwards planning resumes, and that member rejects
 /// its orders until the coordinator has those writes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The latest stamps of this member's document.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct StampHistory {
-    newest_first: VecDeque<Stamp>,
-}
-
-impl StampHistory {
-    pub(crate) fn current(&self) -> Stamp {
-        self.newest_first.front().copied().unwrap_or_default()
-    }
-
-    /// Returns `false` if `stamp` is already the current stamp.
-    pub(crate) fn push(&mut self, stamp: Stamp) -> bool {
-        if self.newest_first.front() == Some(&stamp) {
-            return false;
-        }
-
-        self.newest_first.push_front(stamp);
-        self.newest_first.truncate(HISTORY_LENGTH);
-        true
-    }
-}
 
 /// How one member's document relates to the coordinator's.
 #[derive(Debug, Default)]
@@ -59,7 +36,7 @@ impl MemberStamps {
         // A pull leaves out writes whose time is far ahead of this member's clock.
         let has_pulled_all =
             self.pulled == Some(reported) && reported.newest_write <= own.current().newest_write;
-        if has_pulled_all || own.newest_first.contains(&reported) {
+        if has_pulled_all || own.iter().any(|stamp| stamp == reported) {
             self.covered = Some(reported);
         }
 
@@ -102,7 +79,7 @@ impl MemberStamps {
 
     /// The stamps with which the member may obey an order.
     pub(super) fn covered_by(&self, own: &StampHistory) -> BTreeSet<Stamp> {
-        own.newest_first.iter().copied().chain(self.covered).collect()
+        own.iter().chain(self.covered).collect()
     }
 }
 

@@ -24,7 +24,6 @@ use tokio::time::timeout;
 
 use crate::AgentContext;
 use crate::exec::process;
-use crate::handle::Command;
 use crate::host::Host;
 use crate::services::data_guard::{DataGuard, directory_identity, identity_of};
 use crate::services::foreign_containers::{self, ForeignContainer, PROJECT_LABEL};
@@ -66,7 +65,7 @@ pub(crate) async fn ask_all(
     agent: AgentContext,
     survey: Survey,
 ) -> Result<Vec<MemberInventory>, AgentError> {
-    let members = agent.handle().ask(Command::Members).await?;
+    let members = agent.cluster().members().await?;
     let limit = if survey.is_needed { NEEDED_TIMEOUT } else { OPTIONAL_TIMEOUT };
     let request = SurveyMember(survey);
     Ok(join_all(members.into_iter().map(|member| ask(&agent, member, &request, limit))).await)
@@ -124,7 +123,7 @@ pub(crate) async fn answer(
     }
 
     if survey.asks_engines {
-        let cluster = agent.handle().ask(Command::Status).await?.cluster_id;
+        let cluster = agent.cluster().id();
         let earlier = note.filter(|note| note.was_accepted).map(|note| note.takeover);
         let asking =
             ask_engine(agent.host(), &survey, cluster, earlier.as_ref(), guard, &mut inventory);

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
 use raptor_api::error::chain;
 use raptor_model::service::Runtime;
-use raptor_model::{AppRecord, AppSpec, ClusterId, NodeId, Takeover};
+use raptor_model::{AppRecord, AppRecords, AppSpec, ClusterId, NodeId, Takeover};
 use raptor_planner::services::survey::written_data;
 use raptor_runtime::STOP_GRACE;
 use raptor_sys::docker::{DockerClient, DockerError};
@@ -25,10 +25,11 @@ use raptor_sys::task::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
-use tokio::time::timeout;
 
+use crate::cluster::{Cluster, ClusterView};
+use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::core::problems::Subsystem;
-use crate::handle::{AgentHandle, Fact};
+use crate::handle::Fact;
 use crate::services::AppsHandle;
 use crate::services::foreign_containers::{self, ForeignContainer};
 
@@ -83,6 +84,45 @@ pub(super) struct Takeovers {
     lock: Mutex<()>,
 }
 
+/// Follows the outcome of each takeover, and brings Compose's containers back if it fails.
+pub(super) struct TakeoverController {
+    pub(super) takeovers: Arc<Takeovers>,
+    pub(super) cluster: Cluster,
+}
+
+impl Controller for TakeoverController {
+    const NAME: &'static str = "compose-takeover";
+    const BACKOFF: Backoff = Backoff::constant(RETRY_INTERVAL);
+    type Input = Arc<AppRecords>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        Arc::clone(&view.document.apps)
+    }
+
+    async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
+        // A task that has not seen the failure yet may be about to write its first note.
+        let lock = self.takeovers.lock.lock().await;
+        let notes = read_notes(&self.takeovers.folder);
+        drop(lock);
+
+        let mut requeue = Requeue::OnChange;
+        let mut problems = Vec::from_iter(notes.as_ref().err().cloned());
+        for (app, _) in notes.iter().flatten() {
+            match self.takeovers.follow(app).await {
+                Ok(next) => requeue = requeue.min(next),
+                Err(problem) => problems.push(problem),
+            }
+        }
+
+        let problem = (!problems.is_empty()).then(|| problems.join("; "));
+        self.cluster.announce(Fact::Problem(Subsystem::Takeover, problem.clone())).await;
+        match problem {
+            Some(problem) => Err(anyhow::Error::msg(problem)),
+            None => Ok(requeue),
+        }
+    }
+}
+
 impl Takeovers {
     pub(super) fn new(
         me: NodeId,
@@ -95,8 +135,8 @@ impl Takeovers {
     }
 
     /// The app's record, if it has taken a project on this member over.
-    fn record(&self, app: &str) -> Option<(AppRecord, Takeover)> {
-        let records = self.apps.records.borrow().clone()?;
+    fn record(&self, app: &str) -> Option<(Arc<AppRecord>, Takeover)> {
+        let records = self.apps.view.apps();
         let record = records.get(app)?;
         let takeover = record.takeover.as_ref().filter(|takeover| takeover.node == self.me)?;
         Some((record.clone(), takeover.clone()))
@@ -121,7 +161,7 @@ impl Takeovers {
         } else if app.services.get(service).is_some_and(|it| it.runtime == Runtime::Process) {
             return Ok(());
         }
-        let records = self.apps.records.borrow().clone().unwrap_or_default();
+        let records = self.apps.view.apps();
         let data = records.get(&app.name).map(|record| written_data(app, record, service));
         let Some(data) = data.filter(|data| !data.is_empty()) else { return Ok(()) };
         let docker = &self.docker;
@@ -223,49 +263,28 @@ impl Takeovers {
         written.map_err(|error| chain(&error))
     }
 
-    /// Follows the outcome of each takeover for ever, and tells `agent` what is wrong.
-    pub(super) async fn run(&self, agent: &AgentHandle) {
-        let mut records = self.apps.records.subscribe();
-        // Without the document, every app would seem to be removed. `self` keeps the sender.
-        drop(records.wait_for(Option::is_some).await);
-        loop {
-            records.mark_unchanged();
-            let (mut pause, mut problems) = (Duration::MAX, Vec::new());
-            // A task that has not seen the failure yet may be about to write its first note.
-            let lock = self.lock.lock().await;
-            let notes = read_notes(&self.folder).map_err(|why| problems.push(why));
-            drop(lock);
-            for app in notes.unwrap_or_default().keys() {
-                let next = self.follow(app).await.map_err(|problem| problems.push(problem));
-                pause = pause.min(next.unwrap_or(RETRY_INTERVAL));
-            }
-            let problem = (!problems.is_empty()).then(|| problems.join("; "));
-            // It fails only while the agent stops.
-            let _ = agent.set_fact(Fact::Problem(Subsystem::Takeover, problem)).await;
-            let _ = timeout(pause, records.changed()).await;
-        }
-    }
-
     /// Returns when to look again. The error is a problem for `status`.
-    async fn follow(&self, app: &str) -> Result<Duration, String> {
+    async fn follow(&self, app: &str) -> Result<Requeue, String> {
         let lock = self.lock.lock().await;
         let Some(mut note) = read_notes(&self.folder)?.remove(app) else {
-            return Ok(Duration::MAX);
+            return Ok(Requeue::OnChange);
         };
         match self.record(app).filter(|(record, _)| !record.is_takeover_failed()) {
-            Some((record, _)) if record.last_good.is_none() => Ok(Duration::MAX),
+            Some((record, _)) if record.last_good.is_none() => Ok(Requeue::OnChange),
             Some((record, _)) => {
                 if !note.was_accepted || !note.stopped.is_empty() {
                     (note.was_accepted, note.stopped) = (true, Vec::new());
                     self.save(app, &note).await?;
                 }
                 drop(lock);
-                self.check_stopped(app, &record, &note.takeover).await.map(|()| CHECK_INTERVAL)
+                self.check_stopped(app, &record, &note.takeover)
+                    .await
+                    .map(|()| Requeue::After(CHECK_INTERVAL))
             }
-            None if note.stopped.is_empty() => Ok(Duration::MAX),
-            None if !self.has_left(app) => Ok(ENDING_INTERVAL),
+            None if note.stopped.is_empty() => Ok(Requeue::OnChange),
+            None if !self.has_left(app) => Ok(Requeue::After(ENDING_INTERVAL)),
             None => match self.bring_back(app, note).await {
-                Ok(()) => Ok(Duration::MAX),
+                Ok(()) => Ok(Requeue::OnChange),
                 Err(why) => Err(format!(
                     "Compose's containers are not back after the takeover by {app} ({why}); run \
                      `docker compose up -d --force-recreate` in their folder"

@@ -12,7 +12,7 @@ use raptor_api::request::PerformActions;
 use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{AgentError, DocumentChange, MemberReport, ReportedState, WriteRequest};
 use raptor_gateway::client::GatewayClientError;
-use raptor_machines::config::Home;
+use raptor_machines::config::{AcceptConfig, Home};
 use raptor_model::gateway::{
     BackendAddress, BackendCounts, BackendState, ContainerNetwork, GatewayStatus, ListenerReport,
 };
@@ -32,6 +32,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use crate::cluster::ViewWriter;
+use crate::controller_driver::ControllerDriver;
 use crate::secrets::Vault;
 use crate::services::coordinator::Coordinator;
 use crate::services::data_guard::DataGuard;
@@ -386,6 +388,7 @@ pub(super) struct Member {
     /// Whether it can get images; with none, each prefetch hangs.
     pub(super) gets_images: Mutex<Option<bool>>,
     folder: TempDir,
+    pub(super) view: ViewWriter,
     agent: Mutex<Option<(AppsHandle, JoinSet<()>)>>,
 }
 
@@ -436,6 +439,7 @@ impl Cluster {
             lie: Mutex::new(|_| {}),
             gets_images: Mutex::default(),
             folder: tempfile::tempdir().unwrap(),
+            view: ViewWriter::new(key(number).node_id(), "member".parse().unwrap()),
             agent: Mutex::default(),
         };
         let (members, document) =
@@ -451,9 +455,14 @@ impl Cluster {
 
     /// Kills the agent before it, if there is one.
     pub(super) fn start_agent(self: &Arc<Self>, index: usize) {
-        let (member, apps) = (&self.members[index], AppsHandle::default());
-        apps.stamps.send_if_modified(|stamps| stamps.push(Stamp::default()));
-        apps.machine.send_modify(|machine| machine.may_change_network = true);
+        let member = &self.members[index];
+        member.view.update(|view| {
+            view.has_document = true;
+            view.stamps.push(Stamp::default());
+            view.machine.may_change_network = true;
+        });
+        let apps = AppsHandle::new(member.view.reader(), AcceptConfig::default());
+        let driver = ControllerDriver::new(member.view.reader());
         let (me, folder, vault) =
             (member.id, member.folder.path(), Arc::new(Vault::new(Vec::new())));
         // In a real agent, opening the runtimes creates this directory.
@@ -496,18 +505,16 @@ impl Cluster {
             previous_logs,
         });
         let mut futures = JoinSet::new();
-        futures.spawn(TaskManager::new(parts, local).run(queue));
-        futures.spawn(
-            Coordinator {
-                me,
-                cluster: cluster(),
-                link: self.clone(),
-                apps: apps.clone(),
-                hooks,
-                vault,
-            }
-            .run(),
-        );
+        futures.spawn(driver.run(TaskManager::new(parts, local, queue)));
+        futures.spawn(driver.run(Coordinator {
+            me,
+            cluster: cluster(),
+            link: self.clone(),
+            apps: apps.clone(),
+            hooks,
+            vault,
+            term: None,
+        }));
         *lock(&member.agent) = Some((apps, futures));
         self.edit(|_| {});
     }
@@ -525,13 +532,18 @@ impl Cluster {
     fn edit_document(&self, change: impl FnOnce(&mut Value)) {
         let mut document = lock(&self.document);
         change(&mut document);
-        for apps in self.members.iter().filter_map(|member| member.link().ok()) {
+        for member in &self.members {
             let records = records(&document);
             let all = (0..self.members.len()).map(|index| self.attributes(index));
             let workers = all.filter(|member| member.role.is_worker());
             let grants = workers.map(|worker| (worker.id, Grant::of(&worker, &records)));
-            apps.grants.send_replace(Arc::new(grants.collect()));
-            apps.records.send_replace(Some(Arc::new(records)));
+            let grants = Arc::new(grants.collect());
+            member.view.update(|view| {
+                let document = Arc::make_mut(&mut view.document);
+                document.grants = grants;
+                document.apps = Arc::new(records);
+                view.membership_version += 1;
+            });
         }
     }
 
@@ -581,7 +593,7 @@ impl Cluster {
         self.edit(|apps| drop(apps.as_object_mut().unwrap().remove(app)));
     }
 
-    pub(super) fn record(&self, app: &str) -> AppRecord {
+    pub(super) fn record(&self, app: &str) -> Arc<AppRecord> {
         records(&lock(&self.document))[app].clone()
     }
 

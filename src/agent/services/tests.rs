@@ -223,7 +223,7 @@ async fn hanging_engine_holds_up_neither_processes_nor_the_gateway() {
     }
     assert_eq!(member.gateway.ready(), ["tool.main.1.2".to_owned()].into());
     let mut log = member.apps().logs("tool", &LogsRequest::default());
-    member.apps().dead_members.send_replace([key(9).node_id()].into());
+    member.view.update(|view| view.dead_members = [key(9).node_id()].into());
     pass(1).await;
     assert!(matches!(log.try_recv(), Ok(LogEvent::Line(_))));
     assert_eq!(log.try_recv(), Ok(LogEvent::Past));
@@ -435,7 +435,7 @@ async fn only_the_time_of_the_task_itself_counts_against_it() {
     pass(85).await;
     assert_eq!(cluster.record("shop").failed.len(), 0);
     pass(10).await;
-    let reasons: Vec<String> = cluster.record("shop").failed.into_values().collect();
+    let reasons: Vec<String> = cluster.record("shop").failed.values().cloned().collect();
     assert_eq!(reasons, ["main: its health check or port 80 does not answer, after 90 s"]);
     assert_eq!(member.states(), ["shop.main.1.1 ready"]);
 }
@@ -512,7 +512,10 @@ async fn failed_update_is_rolled_back_with_its_last_lines() {
     let member = &cluster.members[0];
     cluster.deploy("shop", db("crash"));
     pass(2).await;
-    assert_eq!(cluster.record("shop").failed.into_values().collect::<Vec<_>>(), ["main: exited 3"]);
+    assert_eq!(
+        cluster.record("shop").failed.values().cloned().collect::<Vec<_>>(),
+        ["main: exited 3"]
+    );
     assert_eq!(member.apps().reports.borrow().as_ref().unwrap()["shop"].log, ["last words"]);
     assert_eq!(member.docker.started(), ["one", "crash", "one"]);
 }

@@ -30,7 +30,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::AgentContext;
-use crate::handle::Command;
 use crate::host::Host;
 use crate::secrets::Vault;
 use crate::services::data_guard::{DataGuard, directory_identity, identity_of};
@@ -75,18 +74,15 @@ struct EngineVolume {
 }
 
 impl OwnVolumes {
-    pub(crate) async fn of(agent: &AgentContext) -> Result<Self, AgentError> {
-        let apps = agent.handle().ask(Command::Apps).await?;
-        let folder = agent.home().volumes_folder();
-        let guard = agent.data_guard().clone();
-        Ok(Self {
+    pub(crate) fn of(agent: &AgentContext) -> Self {
+        Self {
             docker_binary: agent.host().docker_binary(),
-            folder,
-            guard,
+            folder: agent.home().volumes_folder(),
+            guard: agent.data_guard().clone(),
             me: agent.me(),
-            apps,
+            apps: agent.cluster().apps(),
             vault: Arc::clone(agent.vault()),
-        })
+        }
     }
 
     /// All folders, the volumes of the engine that `cluster` has made or used, and what apps miss here.

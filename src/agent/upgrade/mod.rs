@@ -27,6 +27,8 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
 
 use crate::AgentContext;
+use crate::cluster::ClusterView;
+use crate::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::handle::{Command, Fact};
 use crate::services::file_work::FileWork;
 use crate::services::gateway::{is_outdated, start_gateway};
@@ -58,8 +60,12 @@ pub(crate) fn stored_progress(home: &Home) -> UpgradeProgress {
 
 pub(crate) async fn run(agent: AgentContext, home: Home) {
     let state = UpgradeState::load(&home);
-    // It fails only when the agent stops.
-    let _ = Upgrader { agent, home, state, own_sha256: OnceCell::new() }.run().await;
+    let mut upgrader = Upgrader { agent: agent.clone(), home, state, own_sha256: OnceCell::new() };
+
+    // This fails only when the agent stops. The next agent then continues the trial.
+    if upgrader.finish_trial().await.is_ok() {
+        agent.driver().run(upgrader).await;
+    }
 }
 
 struct Upgrader {
@@ -69,8 +75,25 @@ struct Upgrader {
     own_sha256: OnceCell<String>,
 }
 
+impl Controller for Upgrader {
+    const NAME: &'static str = "upgrade";
+    type Input = Option<Upgrade>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        view.document.upgrade.clone()
+    }
+
+    async fn reconcile(&mut self, upgrade: &Self::Input) -> ReconcileResult {
+        if upgrade.is_some() && self.follow().await? {
+            return Ok(Requeue::After(POLL_INTERVAL));
+        }
+        Ok(Requeue::OnChange)
+    }
+}
+
 impl Upgrader {
-    async fn run(mut self) -> Result<(), AgentError> {
+    /// Continues the trial of a new binary, if the previous agent has begun one.
+    async fn finish_trial(&mut self) -> Result<(), AgentError> {
         if let Some(trial) = self.state.trial.clone() {
             self.report(UpgradePhase::Checking, "").await?;
             if launcher::is_trial() {
@@ -84,15 +107,7 @@ impl Upgrader {
             };
             self.end(failure).await?;
         }
-        let mut upgrades = self.agent.controller().upgrade.subscribe();
-        loop {
-            let has_upgrade = upgrades.borrow_and_update().is_some();
-            if has_upgrade && self.follow().await? {
-                sleep(POLL_INTERVAL).await;
-            } else {
-                upgrades.changed().await.map_err(|_| AgentError::stopping())?;
-            }
-        }
+        Ok(())
     }
 
     /// Takes the next step. False if there is no more until the document changes.
@@ -225,7 +240,7 @@ impl Upgrader {
         let (gateway, began) = (GatewayClient::new(&self.home.gateway_folder()), Instant::now());
         let mut is_retried = false;
         // Without apps a gateway ends by itself.
-        while !self.agent.handle().ask(Command::Apps).await.unwrap_or_default().is_empty()
+        while !self.agent.cluster().apps().is_empty()
             && gateway.status().await.is_ok_and(|status| is_outdated(&self.home, &status))
         {
             if began.elapsed() > Duration::from_millis(timeout_ms) {
@@ -268,7 +283,7 @@ impl Upgrader {
     async fn report(&mut self, phase: UpgradePhase, reason: &str) -> Result<(), AgentError> {
         (self.state.progress.phase, self.state.progress.reason) = (phase, reason.to_owned());
         let progress = self.state.progress.clone();
-        self.agent.handle().set_fact(Fact::Upgrade(progress)).await
+        self.agent.handle().ask(|reply| Command::SetFact(Fact::Upgrade(progress), reply)).await
     }
 
     async fn record_failure(&self, upgrade: &Upgrade, failure: &str) {
@@ -276,7 +291,7 @@ impl Upgrader {
         let changes = vec![DocumentChange::Set { path, value: failure.into() }];
         let request =
             WriteRequest { note: format!("stop the upgrade to {}", upgrade.version), changes };
-        if let Err(error) = self.agent.handle().ask(|reply| Command::Write(request, reply)).await {
+        if let Err(error) = self.agent.cluster().write(request).await {
             tracing::warn!(%error, "the failure of the upgrade is not in the document");
         }
     }

@@ -3,8 +3,8 @@
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{FieldChange, SecretKey};
 use raptor_planner::services::forks::leftovers;
-use raptor_store::document::Document;
 use raptor_store::document::testing::{self, at, key};
+use raptor_store::document::{Document, Records};
 
 use super::*;
 
@@ -93,7 +93,7 @@ fn writes(
         Scale(count) => vec![set(APP, &["scale", "db"], json!(count))],
         Remove => {
             let volume = VolumeReport::named(VOLUME, crate::VolumeDriver::Docker);
-            let apps = AppRecords::from([(APP.to_owned(), record.clone())]);
+            let apps = AppRecords::from([(APP.to_owned(), record.clone().into())]);
             let mut changes = removal_changes(APP, &apps, &[volume], now);
             for name in secrets.keys() {
                 changes.push(DocumentChange::Unset { path: format!("secrets.{name}") });
@@ -147,11 +147,15 @@ impl Partition {
     }
 
     fn record(&self, side: usize) -> AppRecord {
-        self.sides[side].1.apps_with_removed().remove(APP).unwrap_or_default()
+        Records::read(&self.sides[side].1)
+            .apps
+            .get(APP)
+            .map(|app| AppRecord::clone(app))
+            .unwrap_or_default()
     }
 
     fn secrets(&self, side: usize) -> Secrets {
-        let records = self.sides[side].1.secrets();
+        let records = Records::read(&self.sides[side].1).secrets;
         records
             .iter()
             .map(|(name, record)| (name.to_string(), record.current().unwrap().1.sealed.clone()))
@@ -187,7 +191,7 @@ impl Partition {
         let before = [self.record(0), self.record(1)];
         let [(_, left), (_, right)] = &mut self.sides[..] else { unreachable!() };
         testing::meet(left, right);
-        assert_eq!(records_with_removed(&left.value()), left.apps_with_removed());
+        assert_eq!(records_with_removed(&left.value()), *Records::read(left).apps);
         let stored = left.value()[APPS][APP].clone();
         let merged = self.record(0);
 
@@ -369,7 +373,7 @@ fn pending_deletion_survives_a_merge_and_ends_with_its_volume() {
     partition.heal();
     assert_eq!(partition.record(1).data.pending_deletions, pending);
 
-    let apps = AppRecords::from([(APP.to_owned(), partition.record(1))]);
+    let apps = AppRecords::from([(APP.to_owned(), partition.record(1).into())]);
     let deleted = DeletedVolume { name: VOLUME, node, had_files: true };
     partition.write(1, deleted.changes(&apps, &MachineRecords::new()));
     assert!(partition.record(1).data.pending_deletions.is_empty());

@@ -11,12 +11,13 @@ use raptor_agent::AgentFailure;
 use raptor_agent::bans::{self, logins};
 use raptor_agent::net::interface;
 use raptor_agent::services::{serve_copier, serve_fence, serve_file_work, serve_guard};
-use raptor_api::request::{GetMetrics, StopAgent};
-use raptor_api::{AgentStatus, ApiClient, ClientError, MetricFamily, metrics};
+use raptor_api::request::{GetMetrics, ListControllers, StopAgent};
+use raptor_api::{AgentStatus, ApiClient, ClientError, ControllerStatus, MetricFamily, metrics};
 use raptor_machines::compute::{SupervisorRecord, local};
 use raptor_machines::config::Home;
 use raptor_machines::initialise::{self, HomeError};
 use raptor_machines::machine_file::InitRequest;
+use raptor_model::Timestamp;
 use raptor_model::shell::hint_argument;
 use raptor_runtime::process;
 use raptor_sys::clock::wall_clock;
@@ -41,7 +42,7 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::operations::copy_archive::{LinkPolicy, ReceiveArguments, expand_home, pack};
 use crate::cli::operations::expiry;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{AlwaysJson, Report, Text, print};
+use crate::cli::output::{AlwaysJson, Report, Table, Text, format_duration, print, printable};
 use crate::cli::{agent_process, clone3_fallback};
 
 /// Longest JSON that `init` and `adopt` read, in bytes.
@@ -176,11 +177,49 @@ impl Report for Stopped {
     fn text(&self, _: &mut Text) {}
 }
 
-impl Report for AgentStatus {
+#[derive(Serialize)]
+struct AgentReport {
+    #[serde(flatten)]
+    agent: AgentStatus,
+    /// `None` if the agent has not listed them.
+    controllers: Option<Vec<ControllerStatus>>,
+}
+
+impl Report for AgentReport {
     fn text(&self, text: &mut Text) {
-        text.push_labelled(&status::problems_text(&self.own_problems()));
-        text.push(status::agent_text(self, wall_clock()));
+        let now = wall_clock();
+        text.push_labelled(&status::problems_text(&self.agent.own_problems()));
+        text.push(status::agent_text(&self.agent, now));
+        text.line("");
+        match &self.controllers {
+            Some(controllers) => text.push(controller_table(controllers, now)),
+            None => text.line("The agent did not list its controllers."),
+        }
     }
+}
+
+fn controller_table(controllers: &[ControllerStatus], now: Timestamp) -> String {
+    let mut table = Table::new(["CONTROLLER", "STATE", "RUNS", "LAST RUN", "RESULT"]);
+    for controller in controllers {
+        let state = match (controller.running_since, &controller.last_run) {
+            (Some(since), _) => format!("running for {}", format_duration(now.since(since))),
+            (None, Some(_)) => "idle".to_owned(),
+            (None, None) => "waiting for the document".to_owned(),
+        };
+
+        let mut row = vec![printable(&controller.name), state, controller.runs.to_string()];
+        if let Some(run) = &controller.last_run {
+            row.push(format!("{} ago", format_duration(now.since(run.finished_at))));
+            row.push(match &run.error {
+                Some(error) => format!("failed: {}", printable(error)),
+                None => "ok".to_owned(),
+            });
+        } else {
+            row.extend(["-", "-"].map(str::to_owned));
+        }
+        table.push(row);
+    }
+    table.render()
 }
 
 impl Report for Vec<MetricFamily> {
@@ -317,13 +356,18 @@ fn place(globals: &GlobalOptions) -> String {
     globals.connect.as_ref().map_or_else(home, ToString::to_string)
 }
 
-async fn status_of(globals: &GlobalOptions) -> Result<AgentStatus, CliError> {
+async fn status_of(globals: &GlobalOptions) -> Result<AgentReport, CliError> {
     if globals.connect.is_some() {
-        return Ok(agent::open(globals).await?.status);
+        let connection = agent::open(globals).await?;
+        let controllers = connection.client.call(&ListControllers).await.ok();
+        return Ok(AgentReport { agent: connection.status, controllers });
     }
-    client(globals)?.status().await.map_err(|error| {
+
+    let client = client(globals)?;
+    let agent = client.status().await.map_err(|error| {
         CliError::from(error).with_local_hint(no_answer_hint(&Home::new(&globals.home)))
-    })
+    })?;
+    Ok(AgentReport { agent, controllers: client.call(&ListControllers).await.ok() })
 }
 
 /// What helps if no agent answers in a home. `local` members have homes of their own, and `agent start`

@@ -86,7 +86,7 @@ pub(super) async fn run_reading<'a>(
     let only = &mut only.to_vec();
     if !only.is_empty() {
         let record = records(&connection.client.document().await?).remove(&reading.app.name);
-        *only = with_dependencies(record.as_ref(), &reading.app, only);
+        *only = with_dependencies(record.as_deref(), &reading.app, only);
         reading.builds.retain(|service, _| only.contains(service));
     }
     if !globals.dry_run {

@@ -612,7 +612,7 @@ async fn check_removable(
     with_volumes: bool,
 ) -> Result<(), CliError> {
     let all_apps = records_with_removed(&client.document().await?);
-    if !pending_deletions(&all_apps.iter().collect(), app).is_empty() {
+    if !pending_deletions(&all_apps, app).is_empty() {
         return Ok(());
     }
     if !with_volumes {

@@ -194,7 +194,7 @@ pub fn open(
 
 /// Whether a deploy has made the secret, for the values of a service or the files of an app.
 pub fn is_of_revision(document: &Value, name: &Name) -> bool {
-    deploy::records(document).values().flat_map(AppRecord::all_specs).any(|spec| {
+    deploy::records(document).values().flat_map(|app| app.all_specs()).any(|spec| {
         let sealed = spec.services.values().filter_map(|service| service.sealed.as_ref());
         sealed.chain(&spec.files_key).any(|known| known == name.as_str())
     })
@@ -238,8 +238,8 @@ pub fn openers(home: &Home) -> Result<Vec<Decryptor>, CliError> {
 
 /// The secrets in `document`. Leaves out secrets that cannot be read.
 pub fn records(document: &Value) -> SecretRecords {
-    let record = |(name, value): (&String, &Value)| -> Option<(Name, SecretRecord)> {
-        Some((name.parse().ok()?, serde_json::from_value(value.clone()).ok()?))
+    let record = |(name, value): (&String, &Value)| -> Option<(Name, Arc<SecretRecord>)> {
+        Some((name.parse().ok()?, Arc::new(serde_json::from_value(value.clone()).ok()?)))
     };
     let section = document.get(SECRETS).and_then(Value::as_object);
     section.into_iter().flatten().filter_map(record).collect()

@@ -3,16 +3,14 @@
 //! The members never delete these volumes by themselves. The removal may come from the other side of a network
 //! partition, and a merge must not delete data. Instead, `status` names the volumes until the user repeats the command.
 
-use std::collections::BTreeMap;
-
 use raptor_model::shell::hint_argument;
 use raptor_model::volume_history::PendingDeletion;
-use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind};
+use raptor_model::{AppRecords, Name, NodeId, Problem, ProblemKind};
 
 use crate::services::volumes::volumes_of;
 
 /// The volumes of `app` that remain to be deleted. `apps` includes the removed apps.
-pub fn pending_deletions(apps: &BTreeMap<&String, &AppRecord>, app: &str) -> Vec<PendingDeletion> {
+pub fn pending_deletions(apps: &AppRecords, app: &str) -> Vec<PendingDeletion> {
     let mut pending = Vec::new();
     for (name, record) in apps {
         // A new deploy of the app cancels the deletion.
@@ -34,7 +32,7 @@ pub fn pending_deletions(apps: &BTreeMap<&String, &AppRecord>, app: &str) -> Vec
 
 /// Describes the pending deletions of all apps for `status`. `name_of` returns `None` for a former member.
 pub fn deletion_problems(
-    apps: &BTreeMap<&String, &AppRecord>,
+    apps: &AppRecords,
     name_of: impl Fn(NodeId) -> Option<Name>,
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
@@ -67,6 +65,9 @@ pub fn deletion_remedy(app: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::AppRecord;
+    use std::sync::Arc;
+
     use raptor_model::AppRecords;
     use raptor_model::identity::testing::key;
 
@@ -80,11 +81,11 @@ mod tests {
         };
         let mut record = AppRecord::default();
         record.data.pending_deletions.push(deletion);
-        [("shop".to_owned(), record)].into()
+        [("shop".to_owned(), record.into())].into()
     }
 
     fn problems(apps: &AppRecords) -> Vec<Problem> {
-        deletion_problems(&apps.iter().collect(), |_| "web-1".parse().ok())
+        deletion_problems(apps, |_| "web-1".parse().ok())
     }
 
     #[test]
@@ -92,7 +93,7 @@ mod tests {
         let mut apps = interrupted_removal();
         assert!(problems(&apps)[0].message.contains("shop_db on web-1"));
 
-        apps.get_mut("shop").unwrap().desired = "a".into();
+        Arc::make_mut(apps.get_mut("shop").unwrap()).desired = "a".into();
         assert!(problems(&apps).is_empty());
     }
 
@@ -100,7 +101,7 @@ mod tests {
     fn pending_deletion_spares_a_volume_that_another_app_has_adopted() {
         let mut apps = interrupted_removal();
         let volumes = [("shop_db".to_owned(), key(1).node_id())].into();
-        apps.insert("store".to_owned(), AppRecord { volumes, ..AppRecord::default() });
+        apps.insert("store".to_owned(), AppRecord { volumes, ..AppRecord::default() }.into());
 
         assert!(problems(&apps).is_empty());
     }

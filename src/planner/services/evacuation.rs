@@ -392,7 +392,9 @@ impl<'a> LeavingMember<'a> {
 
         for (app, record) in &departure.apps {
             let mut leftovers = leftovers(app, record);
-            leftovers.retain(|leftover| !leftover.is_current_data_of(departure.apps.values()));
+            leftovers.retain(|leftover| {
+                !leftover.is_current_data_of(departure.apps.values().map(AsRef::as_ref))
+            });
 
             for (key, history) in &record.data.histories {
                 let Some(last) = history.last_on(self.node) else { continue };

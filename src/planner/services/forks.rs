@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId};
 use raptor_model::volume_history::{DataOrigin, Generation, VolumeHistory};
-use raptor_model::{AppRecord, Name, NodeId, Problem, ProblemKind, Timestamp};
+use raptor_model::{AppRecord, AppRecords, Name, NodeId, Problem, ProblemKind, Timestamp};
 
 use crate::services::copies::volume_groups;
 use crate::services::volumes::{
@@ -203,13 +203,13 @@ pub struct FormerOwner {
 /// Describes the leftovers of all apps for `status`. `find_member` returns `None` for a member that a user
 /// has removed, and whose data the user has thereby given up.
 pub fn leftover_problems(
-    apps: &BTreeMap<&String, &AppRecord>,
+    apps: &AppRecords,
     find_member: impl Fn(NodeId) -> Option<FormerOwner>,
     now: Timestamp,
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
     for leftover in apps.iter().flat_map(|(app, record)| leftovers(app, record)) {
-        if leftover.is_current_data_of(apps.values().copied()) {
+        if leftover.is_current_data_of(apps.values().map(AsRef::as_ref)) {
             continue;
         }
 
@@ -254,7 +254,7 @@ pub fn leftover_problems(
 /// Warns about old volumes whose fork has left the cluster with its holder. `name_of` returns `None` for a
 /// former member.
 pub fn lost_fork_problems(
-    apps: &BTreeMap<&String, &AppRecord>,
+    apps: &AppRecords,
     name_of: impl Fn(NodeId) -> Option<Name>,
 ) -> Vec<Problem> {
     let mut old_volumes = BTreeSet::new();

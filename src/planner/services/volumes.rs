@@ -398,7 +398,7 @@ mod tests {
             revisions: [("a".into(), spec.to_canonical_json().into())].into(),
             ..AppRecord::default()
         };
-        let found = app_volumes(&[("shop".to_owned(), record)].into());
+        let found = app_volumes(&[("shop".to_owned(), record.into())].into());
         let found: Vec<_> = found
             .iter()
             .map(|volume| (volume.name.as_str(), volume.services.join(" "), volume.node))
@@ -483,7 +483,7 @@ mod tests {
             revisions: [("a".into(), spec.to_canonical_json().into())].into(),
             ..AppRecord::default()
         };
-        let apps: AppRecords = [("shop".to_owned(), record)].into();
+        let apps: AppRecords = [("shop".to_owned(), record.into())].into();
         let data = data_by_member(&apps, &MachineRecords::new());
         assert_eq!(data[&one], "/srv of shop, shop.project of shop, shop_logs of shop");
         assert_eq!(data[&two], "shop_logs of shop");

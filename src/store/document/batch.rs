@@ -461,11 +461,12 @@ pub(super) fn verify(
         let author = author.or_else(|| NodeId::from_bytes(batch.author()).ok());
         author.is_some_and(|author| batch.is_signed_by(author, cluster))
     };
-    let threads = thread::available_parallelism().map_or(1, usize::from);
-    let share = batches.len().div_ceil(threads).max(SHARE_MIN);
-    let signed: Vec<bool> = if batches.len() <= share {
+    let signed: Vec<bool> = if batches.len() <= SHARE_MIN {
         batches.iter().map(is_signed).collect()
     } else {
+        // This reads several cgroup files, so a single write must not get here.
+        let threads = thread::available_parallelism().map_or(1, usize::from);
+        let share = batches.len().div_ceil(threads).max(SHARE_MIN);
         thread::scope(|scope| {
             let check = |part: &[Batch]| part.iter().map(is_signed).collect::<Vec<bool>>();
             let parts: Vec<_> = batches

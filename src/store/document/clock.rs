@@ -123,7 +123,7 @@ impl Document {
         for batch in &all {
             self.authors.add(batch);
         }
-        self.touch();
+        self.invalidate_all();
         Ok(true)
     }
 }

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::document::{CONFIG, Document, MEMBERS, MemberRecord};
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ipv4Addresses {
     pub range: Ipv4Range,
     /// The members that have a valid address.

@@ -9,6 +9,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use crate::document::batch::{Batch, BatchId, ChangeBody};
+use crate::document::changed_paths::ChangedPaths;
 use crate::document::clock::Hlc;
 
 /// Decides between two changes: the greater one counts. Birth is first, so removing a record beats a
@@ -257,12 +258,26 @@ impl MergedTree {
         self.change(place).map(|(batch, change)| LwwTimestamp::of(batch, &change))
     }
 
-    /// Appends the JSON at `node`: the object of what is below, else its own value. False when there is
-    /// nothing.
+    /// Appends the JSON at `node`: the object of its children, or else its own value. Returns false if it has neither.
     pub(super) fn write_json(&self, node: TreeNode, out: &mut String) -> bool {
-        let start = out.len();
+        if self.write_object(self.children(node), out) {
+            return true;
+        }
+
+        let Some(value) = self.own_value(node) else { return false };
+        out.push_str(value);
+        true
+    }
+
+    /// Returns the JSON that was written at `node` itself. Values below the node take precedence over it.
+    pub(super) fn own_value(&self, node: TreeNode) -> Option<&str> {
+        self.change(node.change?)?.1.value
+    }
+
+    /// Appends a JSON object. Returns false, and appends nothing, if none of the `fields` has a value.
+    fn write_object(&self, fields: Vec<(&str, TreeNode)>, out: &mut String) -> bool {
         let mut is_empty = true;
-        for (name, child) in self.children(node) {
+        for (name, child) in fields {
             let before = out.len();
             out.push(if is_empty { '{' } else { ',' });
             out.push_str(&serde_json::Value::from(name).to_string());
@@ -275,15 +290,37 @@ impl MergedTree {
         }
         if !is_empty {
             out.push('}');
-            return true;
         }
-        out.truncate(start);
-        let value =
-            node.change.and_then(|place| self.change(place)).and_then(|found| found.1.value);
-        value.is_some_and(|value| {
-            out.push_str(value);
-            true
-        })
+        !is_empty
+    }
+
+    /// Returns the JSON object at `node` without one of its fields, or `None` if it has no other fields.
+    pub(super) fn object_without(&self, node: TreeNode, omitted: &str) -> Option<String> {
+        let mut fields = self.children(node);
+        fields.retain(|(name, _)| *name != omitted);
+
+        let mut out = String::new();
+        self.write_object(fields, &mut out).then_some(out)
+    }
+
+    /// Returns the keys of a top-level `section` that `changes`, the changes of that section, may have affected.
+    /// After [`ChangedPaths::Everything`], keys that no longer exist are missing.
+    pub(super) fn changed_keys<'a>(
+        &'a self,
+        section: &str,
+        changes: &'a ChangedPaths,
+    ) -> Vec<&'a str> {
+        match changes {
+            ChangedPaths::Below(children) => children.keys().map(String::as_str).collect(),
+            ChangedPaths::Everything => {
+                let Some(section) = self.find(&[section]) else { return Vec::new() };
+                self.children(section).into_iter().map(|(key, _)| key).collect()
+            }
+        }
+    }
+
+    pub(super) fn json_at(&self, path: &[&str]) -> Option<String> {
+        self.json(self.find(path)?)
     }
 
     pub(super) fn json(&self, node: TreeNode) -> Option<String> {

@@ -11,10 +11,12 @@ mod authorship;
 mod batch;
 mod batch_builder;
 mod batch_sync;
+mod changed_paths;
 mod clock;
 mod history;
 mod ipv4_addresses;
 mod merged_tree;
+mod records;
 mod stamp;
 pub mod store;
 #[doc(hidden)]
@@ -44,14 +46,16 @@ pub use batch::{BATCH_SIZE_MAX, Batch, BatchError, BatchId};
 pub use batch_sync::{
     BatchReceiver, MESSAGE_SIZE_MAX, SyncError, SyncRequest, SyncResponse, frames,
 };
+pub use changed_paths::ChangedPaths;
 pub use clock::{Hlc, LEAD_MAX, agreed};
 pub use history::{HistoryEntry, LostUpdate, RecordedChange, RecordedValue, RevertError};
 pub use ipv4_addresses::Ipv4Addresses;
+pub use records::Records;
 pub use store::{DocumentStore, DocumentStoreError, OpenedStore};
 pub use typed_records::{
     ANCESTORS, APPS, BACKUPS, CERTIFICATES, CONFIG, DRAINED, HOST_KEYS, MACHINES, MEMBERS,
-    MalformedRecord, MemberRecord, RECOVERY, RESTORING, RETIRED, REVOKED_SSH_KEYS, SECRETS,
-    SSH_KEYS, THROWAWAY, TICKETS, TicketRecord, UPGRADES, VOLUMES,
+    MemberRecord, RECOVERY, RESTORING, RETIRED, REVOKED_SSH_KEYS, SECRETS, SSH_KEYS, THROWAWAY,
+    TICKETS, TicketRecord, UPGRADES, VOLUMES,
 };
 
 /// Most bytes of batches. Writes that would exceed it are refused; what other members have is taken.
@@ -70,7 +74,7 @@ pub struct Document {
     /// The newest time that was written or seen.
     newest: Hlc,
     digest: OnceLock<[u8; 32]>,
-    revision: u64,
+    changes: ChangedPaths,
 }
 
 #[derive(Debug, Default)]
@@ -112,7 +116,7 @@ impl Document {
             authors: VersionVector::default(),
             newest: Hlc::default(),
             digest: OnceLock::new(),
-            revision: 0,
+            changes: ChangedPaths::Everything,
         }
     }
 
@@ -125,14 +129,15 @@ impl Document {
         self.admitted.contains_key(node.as_bytes())
     }
 
-    /// A number that is new after every change, also after one that is not on disk yet.
-    pub fn revision(&self) -> u64 {
-        self.revision
+    /// Returns the paths that have changed since the last call, including changes that are not on disk yet.
+    pub fn take_changes(&mut self) -> ChangedPaths {
+        std::mem::replace(&mut self.changes, ChangedPaths::NOTHING)
     }
 
-    fn touch(&mut self) {
+    /// Call this after replacing the merged tree.
+    fn invalidate_all(&mut self) {
         self.digest.take();
-        self.revision += 1;
+        self.changes = ChangedPaths::Everything;
     }
 
     /// Whether the document has the effect of `batch`: it is there, or all of it was replaced.
@@ -190,7 +195,15 @@ impl Document {
     pub fn json(&self, path: &FieldPath) -> Option<Json> {
         let way = self.merged.way(path.keys());
         let depth = way.len() - 1;
-        let text = self.merged.json(*way.last()?);
+        let node = *way.last()?;
+        // The path leaves the tree here, so it can only lead into a list. Do not serialise a whole object to learn that.
+        if depth < path.keys().len()
+            && self.merged.own_value(node).is_none_or(|value| value == EMPTY_OBJECT)
+        {
+            return None;
+        }
+
+        let text = self.merged.json(node);
         let text = text.or_else(|| path.is_root().then(|| EMPTY_OBJECT.to_owned()))?;
         let rest = FieldPath::from_keys(path.keys().iter().skip(depth).cloned()).ok()?;
         Json::from_checked(&text).find(&rest)
@@ -246,7 +259,8 @@ impl Document {
         self.merged.apply(batch);
         outcome.entries.extend(recording.and_then(|recording| recording.finish(&self.merged)));
         self.staging.add(batch.id(), outcome, self.merged.take_dropped());
-        self.touch();
+        self.digest.take();
+        batch.visit(|path, _, _| self.changes.insert(path));
     }
 
     fn admit(&mut self, batch: &Batch) {
@@ -322,7 +336,7 @@ impl Document {
 
     /// Call this when batches are on disk, in the order in which they were returned.
     pub fn commit(&mut self, batches: &[Batch]) -> CommitResult {
-        self.touch();
+        self.digest.take();
         self.staging.confirm(batches)
     }
 
@@ -334,14 +348,6 @@ impl Document {
         self.merged = MergedTree::default();
         self.admitted.retain(|_, node| *node == self.genesis.founder);
         self.restore(&stored);
-    }
-
-    /// Returns a copy without the batches that wait for the disk.
-    pub fn committed(&self) -> Self {
-        let stored: Vec<Batch> = self.batches().cloned().collect();
-        let mut committed = Self::new(self.genesis.clone(), self.me);
-        committed.restore(&stored);
-        committed
     }
 
     /// Takes over batches from this machine's disk. They were checked before they were stored.
@@ -359,7 +365,7 @@ impl Document {
                 self.admitted.insert(*author, node);
             }
         }
-        self.touch();
+        self.invalidate_all();
     }
 
     /// All batches that are on disk, oldest first: what other members may get.

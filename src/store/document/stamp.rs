@@ -1,102 +1,134 @@
 //! Computes the [`Stamp`] of a document.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use raptor_model::Stamp;
 use sha2::{Digest as _, Sha256};
 
-use super::merged_tree::TreeNode;
-use super::{APPS, BatchId, DRAINED, Document, Hlc, MEMBERS, SECRETS, VOLUMES};
+use super::merged_tree::{MergedTree, TreeNode};
+use super::{APPS, ChangedPaths, DRAINED, MEMBERS, SECRETS, VOLUMES};
 
-/// The sections besides [`APPS`] that decide which tasks must run.
-const SECTIONS: [&str; 4] = [DRAINED, MEMBERS, SECRETS, VOLUMES];
+/// The sections that decide which tasks must run.
+const SECTIONS: [&str; 5] = [APPS, DRAINED, MEMBERS, SECRETS, VOLUMES];
 
 /// The fields of an app that only repeat what members have reported. If they counted, every placement would make
 /// all members report again.
 const OBSERVED_FIELDS: [&str; 3] = ["nodes", "slots", "unready"];
 
-impl Document {
-    /// Hashes the ids of the writes on which plans for services depend, including writes that are not on disk yet.
-    ///
-    /// A hash of the values would not do: after `scale` from 2 to 3 and back, a member that knows both writes would
-    /// look like a member that knows neither.
-    pub fn stamp(&self) -> Stamp {
-        let mut writes = BTreeMap::new();
-        for section in SECTIONS.iter().filter_map(|section| self.merged.find(&[section])) {
-            self.collect_writes(section, &mut writes);
+/// Hashes the ids of the writes on which plans for services depend. Each record has its own hash, so that a write
+/// costs only as much as the records that it touches.
+///
+/// A hash of the values would not do: after `scale` from 2 to 3 and back, a member that knows both writes would
+/// look like a member that knows neither.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct RecordStamps {
+    /// The stamps by section and key. A record without relevant writes has no entry.
+    sections: BTreeMap<&'static str, Arc<BTreeMap<String, Stamp>>>,
+    combined: Stamp,
+}
+
+impl RecordStamps {
+    pub(super) fn combined(&self) -> Stamp {
+        self.combined
+    }
+
+    pub(super) fn update(&mut self, tree: &MergedTree, changes: &ChangedPaths) {
+        if !SECTIONS.iter().any(|section| changes.affects(&[section])) {
+            return;
         }
 
-        if let Some(apps) = self.merged.find(&[APPS]) {
-            writes.extend(self.write_at(apps));
-            for (_, app) in self.merged.children(apps) {
-                writes.extend(self.write_at(app));
-                for (name, field) in self.merged.children(app) {
-                    if !OBSERVED_FIELDS.contains(&name) {
-                        self.collect_writes(field, &mut writes);
-                    }
-                }
+        let mut parts = Vec::new();
+        for section in SECTIONS {
+            let stamps = self.sections.entry(section).or_default();
+            if let Some(changes) = changes.child(section) {
+                update_section(Arc::make_mut(stamps), tree, section, changes);
+            }
+            parts.extend(tree.find(&[section]).and_then(|node| write_at(tree, node)));
+            parts.extend(stamps.values());
+        }
+        self.combined = combine(parts);
+    }
+}
+
+fn update_section(
+    stamps: &mut BTreeMap<String, Stamp>,
+    tree: &MergedTree,
+    section: &str,
+    changes: &ChangedPaths,
+) {
+    if *changes == ChangedPaths::Everything {
+        stamps.clear();
+    }
+
+    for key in tree.changed_keys(section, changes) {
+        stamps.remove(key);
+        let Some(record) = tree.find(&[section, key]) else { continue };
+
+        let mut writes = BTreeSet::from_iter(write_at(tree, record));
+        for (name, field) in tree.children(record) {
+            if section != APPS || !OBSERVED_FIELDS.contains(&name) {
+                collect_writes(tree, field, &mut writes);
             }
         }
-
-        let mut hash = Sha256::new();
-        for write in writes.keys() {
-            hash.update(write.0);
-        }
-        let digest = hash.finalize();
-        Stamp {
-            hash: u64::from_le_bytes(std::array::from_fn(|index| digest[index])),
-            newest_write: writes.values().max().map_or(0, |time| time.0),
+        if !writes.is_empty() {
+            stamps.insert(key.to_owned(), combine(writes));
         }
     }
+}
 
-    fn collect_writes(&self, node: TreeNode, writes: &mut BTreeMap<BatchId, Hlc>) {
-        writes.extend(self.write_at(node));
-        for (_, child) in self.merged.children(node) {
-            self.collect_writes(child, writes);
-        }
+fn collect_writes(tree: &MergedTree, node: TreeNode, writes: &mut BTreeSet<Stamp>) {
+    writes.extend(write_at(tree, node));
+    for (_, child) in tree.children(node) {
+        collect_writes(tree, child, writes);
     }
+}
 
-    fn write_at(&self, node: TreeNode) -> Option<(BatchId, Hlc)> {
-        let (batch, _) = self.merged.change(node.change?)?;
-        Some((batch.id(), batch.time()))
+/// Returns the stamp of the single write that has set or removed `node`.
+fn write_at(tree: &MergedTree, node: TreeNode) -> Option<Stamp> {
+    let (batch, _) = tree.change(node.change?)?;
+    Some(Stamp { hash: truncate(&batch.id().0), newest_write: batch.time().0 })
+}
+
+fn combine(stamps: impl IntoIterator<Item = Stamp>) -> Stamp {
+    let mut hash = Sha256::new();
+    let mut newest_write = 0;
+    for stamp in stamps {
+        hash.update(stamp.hash.to_le_bytes());
+        newest_write = newest_write.max(stamp.newest_write);
     }
+    Stamp { hash: truncate(&hash.finalize()), newest_write }
+}
+
+fn truncate(digest: &[u8]) -> u64 {
+    u64::from_le_bytes(std::array::from_fn(|index| digest[index]))
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
-    use crate::document::testing::{at, meet, pair, set, unset, write};
+    use crate::document::Records;
+    use crate::document::testing::{meet, pair, set, unset, write};
 
     #[test]
     fn stamp_follows_the_wishes_and_never_repeats() {
         let (key, mut document, _, mut other) = pair();
         write(&mut document, &key, &[set("apps.shop.desired", "one")]);
-        let first = document.stamp();
+        let first = Records::read(&document).stamp();
 
         write(
             &mut document,
             &key,
             &[set("apps.shop.nodes.web", json!([])), set("config.user.a", 1)],
         );
-        assert_eq!(document.stamp(), first);
+        assert_eq!(Records::read(&document).stamp(), first);
 
         write(&mut document, &key, &[set("apps.shop.scale.web", 3)]);
         write(&mut document, &key, &[unset("apps.shop.scale")]);
-        assert_ne!(document.stamp().hash, first.hash);
+        assert_ne!(Records::read(&document).stamp().hash, first.hash);
 
         meet(&mut document, &mut other);
-        assert_eq!(document.stamp(), other.stamp());
-    }
-
-    #[test]
-    fn committed_copy_lacks_a_write_that_waits_for_the_disk() {
-        let (key, mut document, ..) = pair();
-        write(&mut document, &key, &[set("apps.shop.desired", "one")]);
-        let stored = document.stamp();
-
-        document.write(&key, at(100), "", &[unset("apps.shop")]).unwrap();
-        assert_ne!(document.stamp(), stored);
-        assert_eq!(document.committed().stamp(), stored);
+        assert_eq!(Records::read(&document).stamp(), Records::read(&other).stamp());
     }
 }

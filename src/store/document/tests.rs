@@ -211,8 +211,7 @@ fn an_evicted_members_late_write_counts_for_all_and_the_next_write_undoes_it() {
     exchange(b, c, at(20));
     meet(c, a);
     assert_eq!(a.config_layer(), json!({"late": 1}));
-    assert!(!a.members().contains_key(&kb.node_id()));
-    assert!(a.admissions().contains_key(&kb.node_id()));
+    assert!(Records::read(a).members[&kb.node_id()].evicted);
     write_at(a, ka, 12, &[unset("config.late")]);
     meet(a, c);
     meet(b, a);
@@ -355,9 +354,10 @@ fn a_malformed_record_does_not_hide_the_others() {
     let broken = format!("members.{}", key(7).node_id());
     write(&mut a, &ka, &[set(&broken, 1), set("members.x", json!({})), set("future.key", 1)]);
     write(&mut a, &ka, &[set("tickets", json!([]))]);
-    assert_eq!(a.members().len(), 2);
-    assert!(a.members().contains_key(&kb.node_id()));
-    assert_eq!(a.malformed().len(), 3);
+    let records = Records::read(&a);
+    assert_eq!(records.members.len(), 2);
+    assert!(records.members.contains_key(&kb.node_id()));
+    assert_eq!(records.malformed.len(), 3);
     assert_eq!(a.get(&"future.key".parse().unwrap()), Some(json!(1)));
 }
 
@@ -386,7 +386,7 @@ fn any_signed_content_is_refused_or_merged() {
             if let Ok(batch) = Batch::decode(&bytes) {
                 let mut document = empty(&ka);
                 document.restore(&[valid.clone(), batch]);
-                let _ = (document.value(), document.members(), document.snapshot());
+                let _ = (document.value(), Records::read(&document), document.snapshot());
             }
         },
     );

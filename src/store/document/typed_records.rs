@@ -1,16 +1,9 @@
-//! Typed access to the records of the document. Invalid records are skipped and reported: one mistake must
-//! not make the rest unreadable.
+//! The top-level keys of the document, and the records that only the document defines.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::str::FromStr;
 
-use raptor_model::{
-    AppRecord, AppRecords, CertificateRecord, CertificateRecords, FieldPath, MachineRecord,
-    MachineRecords, Name, NodeId, RequestId, Role, SecretRecord, SecretRecords, Timestamp,
-    Tombstone, Tombstones,
-};
-use serde::de::DeserializeOwned;
+use raptor_model::{FieldPath, Name, NodeId, Role, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -133,53 +126,7 @@ pub struct TicketRecord {
     pub rest: Map<String, Value>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct MalformedRecord {
-    pub path: String,
-    pub why: String,
-}
-
 impl Document {
-    /// The members, without evicted ones.
-    pub fn members(&self) -> BTreeMap<NodeId, MemberRecord> {
-        let mut members = self.admissions();
-        members.retain(|_, admission| !admission.evicted);
-        members
-    }
-
-    pub fn admissions(&self) -> BTreeMap<NodeId, MemberRecord> {
-        let mut admissions: BTreeMap<_, MemberRecord> = self.records(MEMBERS, &mut Vec::new());
-        for admission in admissions.values_mut() {
-            admission.evicted |= admission.stolen;
-        }
-        admissions
-    }
-
-    pub fn machines(&self) -> MachineRecords {
-        self.records::<RequestId, MachineRecord>(MACHINES, &mut Vec::new())
-    }
-
-    pub fn retired(&self) -> Tombstones {
-        self.records::<RequestId, Tombstone>(RETIRED, &mut Vec::new())
-    }
-
-    pub fn tickets(&self) -> BTreeMap<String, TicketRecord> {
-        self.records(TICKETS, &mut Vec::new())
-    }
-
-    /// SSH host keys (OpenSSH `TYPE BASE64`) by host.
-    pub fn host_keys(&self) -> BTreeMap<String, Vec<String>> {
-        self.records(HOST_KEYS, &mut Vec::new())
-    }
-
-    pub fn secrets(&self) -> SecretRecords {
-        self.records::<Name, SecretRecord>(SECRETS, &mut Vec::new())
-    }
-
-    pub fn revoked_ssh_keys(&self) -> Vec<String> {
-        self.records::<String, String>(REVOKED_SSH_KEYS, &mut Vec::new()).into_values().collect()
-    }
-
     pub fn recovery_keys(&self) -> BTreeSet<String> {
         match self.get(&FieldPath::root().join(RECOVERY)) {
             Some(Value::Object(keys)) => keys.into_iter().map(|(key, _)| key).collect(),
@@ -195,73 +142,10 @@ impl Document {
         }
     }
 
-    /// All records that are skipped. No app is: see [`AppRecord::read`].
-    pub fn malformed(&self) -> Vec<MalformedRecord> {
-        let mut malformed = Vec::new();
-        self.records::<NodeId, MemberRecord>(MEMBERS, &mut malformed);
-        self.records::<RequestId, MachineRecord>(MACHINES, &mut malformed);
-        self.records::<RequestId, Tombstone>(RETIRED, &mut malformed);
-        self.records::<String, TicketRecord>(TICKETS, &mut malformed);
-        self.records::<String, Vec<String>>(HOST_KEYS, &mut malformed);
-        self.records::<Name, SecretRecord>(SECRETS, &mut malformed);
-        self.records::<String, CertificateRecord>(CERTIFICATES, &mut malformed);
-        malformed
-    }
-
-    /// Reads the records one by one, so that there is never a tree of all of them.
-    pub(super) fn records<K, V>(
-        &self,
-        section: &str,
-        malformed: &mut Vec<MalformedRecord>,
-    ) -> BTreeMap<K, V>
-    where
-        K: FromStr<Err: std::fmt::Display> + Ord,
-        V: DeserializeOwned,
-    {
-        let path = FieldPath::root().join(section);
-        let mut skip = |path: &FieldPath, why: String| {
-            malformed.push(MalformedRecord { path: path.to_string(), why });
-        };
-        let mut records = BTreeMap::new();
-        let Some(node) = self.merged.find(path.keys()) else { return records };
-        for (key, child) in self.merged.children(node) {
-            let Some(text) = self.merged.json(child) else { continue };
-            match (key.parse::<K>(), serde_json::from_str::<V>(&text)) {
-                (Ok(key), Ok(record)) => {
-                    records.insert(key, record);
-                }
-                (Err(error), _) => skip(&path.join(key), error.to_string()),
-                (_, Err(error)) => skip(&path.join(key), error.to_string()),
-            }
-        }
-        let is_other = |json: String| !json.starts_with('{') && json != "null";
-        if records.is_empty() && self.merged.json(node).is_some_and(is_other) {
-            skip(&path, "not an object".to_owned());
-        }
-        records
-    }
-
     /// The members whose tasks must go to others.
     pub fn drained(&self) -> BTreeSet<NodeId> {
         let drained = self.get(&FieldPath::root().join(DRAINED));
         let nodes = drained.as_ref().and_then(Value::as_object).into_iter().flatten();
         nodes.filter_map(|(node, _)| node.parse().ok()).collect()
-    }
-
-    pub fn certificates(&self) -> CertificateRecords {
-        self.records(CERTIFICATES, &mut Vec::new())
-    }
-
-    /// The deployed apps, and the [removed](AppRecord::is_removed) apps with the histories of their data.
-    pub fn apps_with_removed(&self) -> AppRecords {
-        let objects_in = |section: &str| {
-            let section = self.merged.find(&[section]);
-            let children = section.into_iter().flat_map(|node| self.merged.children(node));
-            children.filter_map(|(name, child)| {
-                let json = self.merged.json(child).filter(|json| json.starts_with('{'))?;
-                Some((name.to_owned(), json))
-            })
-        };
-        AppRecord::read_all(objects_in(APPS), objects_in(VOLUMES))
     }
 }

@@ -56,10 +56,8 @@ fn machine_destroyed_by_a_user_is_not_restored() {
     // The rule creates another machine and never restores the destroyed one.
     let second = wait_for_exactly(&sandbox, 3);
     assert_eq!(first.difference(&second).collect::<Vec<_>>(), ["local-2"]);
-    let home = sandbox.machine("local-1");
-    let remains = wait_until(MENDED, "what remains of it in the export", || {
-        let text = std::fs::read(home.join("agent/mutable_config.json")).unwrap_or_default();
-        let document: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
+    let remains = wait_until(MENDED, "its tombstone", || {
+        let document = sandbox.document_at("local-1");
         let retired = document["retired"].as_object().cloned().unwrap_or_default();
         let found = retired.into_iter().find(|(_, tombstone)| tombstone["name"] == "local-2");
         found.map(|(_, tombstone)| tombstone).ok_or("none")

@@ -175,9 +175,8 @@ fn age_itself_decrypts_a_secret_with_the_recovery_key() {
     assert!(founded.stderr.contains(&key), "{founded:?}");
     let value = "a longer value\nof two lines ".repeat(2000);
     sandbox.raptor(["secret", "set", "token"]).stdin(value.clone()).success();
-    let document = wait_until(SETTLED, "the export", || {
-        let path = sandbox.machine("local-1").join("agent/mutable_config.json");
-        let document: Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
+    let document = wait_until(SETTLED, "the secret in the document", || {
+        let document = sandbox.document_at("local-1");
         if document["secrets"]["token"].is_object() { Ok(document) } else { Err("not yet") }
     });
     let values = document["secrets"]["token"]["values"].as_object().unwrap();
@@ -198,8 +197,7 @@ fn age_itself_decrypts_a_secret_with_the_recovery_key() {
     sandbox.raptor(["secret", "recovery", "--new"]).success();
     let reported = sandbox.raptor(["secret", "recovery", "-o", "json"]).success().stdout_json();
     wait_until(SETTLED, "sealed to the new key", || {
-        let path = sandbox.machine("local-1").join("agent/mutable_config.json");
-        let document: Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
+        let document = sandbox.document_at("local-1");
         let values = document["secrets"]["token"]["values"].as_object().unwrap().clone();
         let keys = values.values().next().unwrap()["recovery"].clone();
         let only = json!([text(&reported["public"])]);

@@ -171,6 +171,13 @@ impl Sandbox {
         Some(format!("unix:{}", home.join("agent/agent.sock").display()))
     }
 
+    /// The document as the local machine `name` has it.
+    pub fn document_at(&self, name: &str) -> Value {
+        let client =
+            raptor_api::ApiClient::new(&self.machine(name).join("agent/agent.sock")).unwrap();
+        tokio::runtime::Runtime::new().unwrap().block_on(client.document()).unwrap()
+    }
+
     /// The tested binary, which uses only the agent of the local machine `name`.
     pub fn raptor_at<S: AsRef<OsStr>>(
         &self,

@@ -11,7 +11,6 @@ use raptor_planner::services::volumes::is_exclusive;
 use tokio::time::timeout;
 
 use crate::AgentContext;
-use crate::handle::Command;
 use crate::http::apps::{ANSWER_TIMEOUT, other_coordinator, retry_while_unavailable, within};
 
 /// A caller that has gone may be noticed only when something is sent to it.
@@ -40,7 +39,7 @@ pub(super) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunP
             return within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await;
         }
         let (app, place) = (&request.app, agent.apps().place_run(&request)?);
-        let apps = agent.handle().ask(Command::Apps).await?;
+        let apps = agent.cluster().apps();
         if !place.volumes.is_empty()
             && let Some(record) = apps.get(app)
         {
@@ -51,7 +50,7 @@ pub(super) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunP
             let free = place.volumes.iter().filter(is_free);
             let changes = free.filter_map(|key| history.set_owner(key, place.node)).collect();
             let write = WriteRequest { note: format!("place {app}"), changes };
-            agent.handle().ask(|reply| Command::Write(write, reply)).await?;
+            agent.cluster().write(write).await?;
         }
         Ok(place)
     })

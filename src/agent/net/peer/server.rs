@@ -231,7 +231,7 @@ impl PeerServer {
         use PeerRequest::{Exchange, PullEvents, Push, Sync};
         let is_provisional = || {
             self.directory.role(node) == Some(Role::Worker)
-                && !self.agent.apps().grants.borrow().contains_key(&node)
+                && !self.agent.cluster().document().grants.contains_key(&node)
         };
         let deadline = tokio::time::Instant::now() + ROLE_TIMEOUT;
         while !matches!(request, Exchange | Sync { .. } | Push | PullEvents { .. })

@@ -16,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::AgentContext;
-use crate::handle::Command;
 use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::owner::SnapshotPlan;
 use crate::services::copies::restore::tasks_with;
@@ -145,7 +144,7 @@ async fn save_fork(
         }
     }
 
-    let me = agent.handle().ask(Command::Status).await?.name;
+    let me = agent.cluster().own_name();
     let name = fork_name(&me);
     let plan = SnapshotPlan {
         kind: SnapshotKind::Fork,

@@ -16,8 +16,7 @@ use raptor_store::document::MACHINES;
 use serde_json::json;
 
 use crate::AgentContext;
-use crate::handle::Command;
-use crate::services::copies::{blocking, records};
+use crate::services::copies::blocking;
 
 /// Call this after the stores were published. After a failure, the next upkeep tries again.
 pub(super) async fn record(agent: &AgentContext) {
@@ -31,11 +30,11 @@ async fn write_changes(agent: &AgentContext) -> Result<(), AgentError> {
     // A machine is in the document before its note is written, so the notes must be read first.
     let mut noted = read_notes(agent).await?;
     noted.retain(|note| matches!(note, DataNote::Guest(_)));
-    let fleet = agent.handle().ask(Command::Fleet).await?;
+    let fleet = agent.cluster().observe().await?;
 
     let nested = fleet.computers.nested_in(me);
     let mut guests = BTreeSet::new();
-    for (request_id, machine) in &fleet.machines {
+    for (request_id, machine) in fleet.machines.iter() {
         let note = DataNote::Guest(*request_id);
         if noted.contains(&note) || machine.node.is_some_and(|node| nested.contains(&node)) {
             guests.insert(note);
@@ -47,7 +46,7 @@ async fn write_changes(agent: &AgentContext) -> Result<(), AgentError> {
         return Ok(());
     }
 
-    let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
+    let apps = agent.cluster().apps_with_removed();
     let mut changes = changed_snapshots(me, &apps, &agent.apps().copies.borrow().stores);
     if let Some((machine, guests)) = fleet.computers.unrecorded_guests(me, &fleet.machines) {
         let path = FieldPath::root().join(MACHINES).join(machine.to_string()).join(GUESTS);
@@ -58,7 +57,7 @@ async fn write_changes(agent: &AgentContext) -> Result<(), AgentError> {
     }
 
     let note = "record what this member holds".to_owned();
-    agent.handle().ask(|reply| Command::Write(WriteRequest { note, changes }, reply)).await
+    agent.cluster().write(WriteRequest { note, changes }).await
 }
 
 /// Updates the data notes for this member's `stores`.
@@ -66,8 +65,8 @@ pub(super) async fn note_snapshots(
     agent: &AgentContext,
     stores: &[StoreReport],
 ) -> Result<(), AgentError> {
-    let apps = records(agent);
-    let dead = agent.apps().dead_members.borrow().clone();
+    let apps = agent.cluster().apps();
+    let dead = agent.cluster().view().current().dead_members.clone();
 
     let mut wanted = BTreeSet::new();
     for StoreReport { id, snapshots, notice, .. } in stores {
@@ -149,7 +148,7 @@ mod tests {
         let holder = key(1).node_id();
         let mut removed = AppRecord::default();
         removed.data.kept_snapshots.entry(holder).or_default().has_named = true;
-        let apps = AppRecords::from([("shop".to_owned(), removed)]);
+        let apps = AppRecords::from([("shop".to_owned(), removed.into())]);
 
         assert!(matches!(
             changed_snapshots(holder, &apps, &[])[..],

@@ -23,12 +23,11 @@ mod worker_access;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use raptor_api::AgentError;
 use raptor_machines::config::Home;
-use raptor_model::AppRecords;
 use raptor_runtime::NamedLocks;
 use raptor_sys::files::{create_folder, write_atomic};
 use raptor_sys::sync::lock;
@@ -112,14 +111,10 @@ pub(super) async fn run(agent: &AgentContext) {
     tokio::join!(
         owner::run(agent),
         stores::rekey::run(agent),
-        stores::run(agent),
+        agent.driver().run(stores::StoreUpkeep::new(agent)),
         failover::run(agent),
-        offsite::run(agent)
+        agent.driver().run(offsite::VolumeBackups { agent: agent.clone() })
     );
-}
-
-fn records(agent: &AgentContext) -> Arc<AppRecords> {
-    agent.apps().records.borrow().clone().unwrap_or_default()
 }
 
 fn unavailable(error: &dyn std::error::Error) -> AgentError {

@@ -6,6 +6,7 @@
 //! again.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::snapshots::{Moved, PlanMoves, RestoreMode, RestoreSnapshots, VolumeRestore};
@@ -26,7 +27,6 @@ use tokio::sync::{OwnedMutexGuard, OwnedRwLockWriteGuard, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
-use crate::handle::Command;
 use crate::services::AppsHandle;
 use crate::services::app::KnownApp;
 use crate::services::copies::copier::CopierJob;
@@ -184,8 +184,8 @@ async fn run(
 async fn current(
     agent: &AgentContext,
     plan: &DataMove,
-) -> Result<(AppRecord, Vec<AppVolume>), AgentError> {
-    let apps = agent.handle().ask(Command::StagedApps).await?;
+) -> Result<(Arc<AppRecord>, Vec<AppVolume>), AgentError> {
+    let apps = agent.cluster().staged_apps().await?;
     let found = apps.get(&plan.app).and_then(|it| Some((it.clone(), plan.current_volumes(it)?)));
     found.ok_or_else(|| {
         AgentError::Conflict(format!(
@@ -199,7 +199,7 @@ struct Transfer<'a> {
     agent: &'a AgentContext,
     plan: &'a DataMove,
     /// As before the move.
-    record: AppRecord,
+    record: Arc<AppRecord>,
     volumes: Vec<AppVolume>,
     store: StoreId,
     session: Session<'a>,
@@ -369,7 +369,7 @@ impl Transfer<'_> {
     async fn give_away(&self) -> Result<(), AgentError> {
         let (agent, plan @ DataMove { app, target, .. }) = (self.agent, self.plan);
         // Another command may have removed the target since it received the data.
-        if !agent.handle().ask(Command::Members).await?.iter().any(|member| member.id == *target) {
+        if !agent.cluster().members().await?.iter().any(|member| member.id == *target) {
             return Err(AgentError::Conflict(format!("{} has left the cluster", plan.target_name)));
         }
 
@@ -390,20 +390,18 @@ impl Transfer<'_> {
         });
         let note = format!("move data of {app} to {}", plan.target_name);
         let request = WriteRequest { note, changes: changes.collect() };
-        let written = agent.handle().ask(|reply| Command::Write(request, reply)).await;
+        let written = agent.cluster().write(request).await;
         let is_given = |apps: &AppRecords| {
             let is_kept = |it: &AppRecord, key| it.volumes.get(key) == Some(&plan.source);
             !apps.get(app).is_some_and(|it| plan.keys.iter().all(|key| is_kept(it, key)))
         };
         // A change that the disk has refused may count all the same.
-        if !is_given(&*agent.handle().ask(Command::Apps).await?) {
+        if !is_given(&agent.cluster().apps()) {
             return Err(written
                 .err()
                 .unwrap_or(AgentError::Conflict("the write was undone".into())));
         }
-        let mut records = agent.apps().records.subscribe();
-        let arrived = records.wait_for(|apps| apps.as_deref().is_some_and(is_given));
-        arrived.await.map(drop).map_err(|_| AgentError::stopping())
+        Ok(())
     }
 
     /// Whether `name` is a project directory in which tasks may have written a path that has no owner. The
@@ -436,7 +434,7 @@ impl Transfer<'_> {
         };
         let holders = standbys(agent, &self.record).into_iter().filter(|it| *it != plan.target);
         let (_, round) = snapshot.take_anywhere(agent, holders).await?;
-        let own = OwnVolumes::of(agent).await?;
+        let own = OwnVolumes::of(agent);
         for volume in
             copied.iter().filter(|it| round.age.is_some() && !round.left_out.contains_key(&it.name))
         {

@@ -3,6 +3,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -13,7 +14,7 @@ use raptor_model::snapshot::{
     DataName, LeftOut, OwnerReport, Snapshot, SnapshotKind, StoreId, UNASKED_SIZE_MAX,
 };
 use raptor_model::time::backoff;
-use raptor_model::{AppRecord, NodeId, Timestamp};
+use raptor_model::{AppRecord, AppRecords, NodeId, Timestamp};
 use raptor_planner::services::copies::{
     VolumeGroup, epoch, holders_for_workers, policy, volume_group,
 };
@@ -27,13 +28,14 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 
 use crate::AgentContext;
-use crate::handle::Command;
+use crate::cluster::ClusterView;
+use crate::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::services::copies::copier::CopierJob;
 use crate::services::copies::guard::check_unwritten;
 use crate::services::copies::omissions::Omissions;
 use crate::services::copies::restore::clean_up;
 use crate::services::copies::session::{Session, resume_writers};
-use crate::services::copies::{blocking, forks, records};
+use crate::services::copies::{blocking, forks};
 use crate::services::project_folder::has_lost_path;
 use crate::services::volumes::{Content, OwnVolumes};
 
@@ -113,7 +115,7 @@ impl<'a> SnapshotPlan<'a> {
         &self,
         agent: &AgentContext,
     ) -> Result<(Vec<SourceVolume>, BTreeMap<String, LeftOut>), AgentError> {
-        let own = OwnVolumes::of(agent).await?;
+        let own = OwnVolumes::of(agent);
         let (mut sources, mut left_out) = (Vec::new(), BTreeMap::new());
         for volume in self.volumes {
             let (driver, name) = (VolumeDriver::of(volume), &volume.name);
@@ -231,7 +233,7 @@ impl<'a> SnapshotPlan<'a> {
             space: session.store.space,
             may_leave_out: self.kind.is_of_live_data() && self.stopped_at.is_none(),
             may_leave_out_slowest,
-            host: agent.handle().ask(Command::Status).await?.name.to_string(),
+            host: agent.cluster().own_name().to_string(),
             tag: if self.name.is_empty() { "scheduled" } else { self.name }.to_owned(),
         };
         let (password, count) = (session.store.password.clone(), sources.len());
@@ -346,7 +348,7 @@ pub(crate) async fn take_now(
     TakeSnapshot { app, kind, name, required, holder, .. }: &TakeSnapshot,
 ) -> Result<SnapshotReceipt, AgentError> {
     let _alone = agent.copies().work.lock(app).await;
-    let apps = records(agent);
+    let apps = agent.cluster().apps();
     let found =
         apps.get(app).and_then(|record| Some((record, volume_group(app, record, agent.me())?)));
     let (record, group) = found.filter(|_| kind.is_of_live_data()).ok_or_else(|| {
@@ -397,46 +399,69 @@ pub(crate) async fn take_now(
     Ok(receipt)
 }
 
-/// Keeps a [`Schedule`] for each app that has or has had data here, as long as the agent runs.
+/// Cleans up after the previous agent, and then takes snapshots for as long as the agent runs.
 pub(super) async fn run(agent: &AgentContext) {
-    let folder = agent.copies().scratch("");
-    let known = || -> Vec<String> {
-        let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
-        entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+    join_all(apps_with_scratch(agent).iter().map(|app| resume_writers(agent, app))).await;
+    agent.cluster().view().wait_for(|view| view.has_document).await;
+
+    let cleanups =
+        apps_with_scratch(agent).into_iter().map(|app| clean_up(agent.clone(), app).boxed());
+    let scheduler = SnapshotScheduler {
+        agent: agent.clone(),
+        schedules: BTreeMap::new(),
+        tasks: cleanups.collect(),
     };
-    join_all(known().iter().map(|app| resume_writers(agent, app))).await;
-    let (mut changes, mut futures) = (agent.apps().records.subscribe(), JoinSet::new());
-    let mut schedules = BTreeMap::<String, AbortHandle>::new();
-    drop(changes.wait_for(Option::is_some).await);
-    for app in known() {
-        futures.spawn(clean_up(agent.clone(), app).boxed());
+    agent.driver().run(scheduler).await;
+}
+
+/// Returns the apps that have a scratch directory on this member.
+fn apps_with_scratch(agent: &AgentContext) -> Vec<String> {
+    let entries = fs::read_dir(agent.copies().scratch("")).into_iter().flatten().flatten();
+    entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+}
+
+/// Runs a [`Schedule`] for each app that has or has had data here.
+struct SnapshotScheduler {
+    agent: AgentContext,
+    /// The task of each app's schedule.
+    schedules: BTreeMap<String, AbortHandle>,
+    tasks: JoinSet<()>,
+}
+
+impl Controller for SnapshotScheduler {
+    const NAME: &'static str = "snapshots";
+    type Input = Arc<AppRecords>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        Arc::clone(&view.document.apps)
     }
-    loop {
-        let (apps, me) = (records(agent), agent.me());
+
+    async fn reconcile(&mut self, apps: &Self::Input) -> ReconcileResult {
+        let agent = &self.agent;
+        let me = agent.me();
         let is_concerned = |app: &String| {
             apps.get(app).is_some_and(|record| {
                 record.volumes.values().any(|node| *node == me)
                     || !forks::own_leftovers(app, record, me).is_empty()
             })
         };
-        while futures.try_join_next().is_some() {}
-        for (app, schedule) in schedules.extract_if(.., |app, _| !is_concerned(app)) {
+        while self.tasks.try_join_next().is_some() {}
+        for (app, schedule) in self.schedules.extract_if(.., |app, _| !is_concerned(app)) {
             schedule.abort();
             agent.apps().copies.send_modify(|report| drop(report.owned.remove(&app)));
         }
         for app in apps.keys().filter(|app| is_concerned(app)) {
-            let start = || futures.spawn(Schedule::new(agent, app).run().boxed());
-            schedules.entry(app.clone()).or_insert_with(start);
+            let start = || self.tasks.spawn(Schedule::new(agent, app).run().boxed());
+            self.schedules.entry(app.clone()).or_insert_with(start);
         }
-        for app in known().into_iter().filter(|app| !apps.contains_key(app)) {
+
+        for app in apps_with_scratch(agent).into_iter().filter(|app| !apps.contains_key(app)) {
             let scratch = agent.copies().scratch(&app);
             resume_writers(agent, &app).await;
             // What stays is removed the next time.
             let _ = blocking(move || fs::remove_dir_all(scratch)).await;
         }
-        if changes.changed().await.is_err() {
-            return;
-        }
+        Ok(Requeue::OnChange)
     }
 }
 
@@ -471,11 +496,11 @@ impl Schedule {
 
     async fn run(mut self) {
         let agent = self.agent.clone();
-        let (mut changes, mut restored) =
-            (agent.apps().records.subscribe(), agent.copies().restored.subscribe());
+        let view = agent.cluster().view();
+        let mut restored = agent.copies().restored.subscribe();
         loop {
-            changes.mark_unchanged();
-            let record = records(&agent).get(&self.app).cloned().unwrap_or_default();
+            let apps = view.apps();
+            let record = apps.get(&self.app).cloned().unwrap_or_default();
             let group = volume_group(&self.app, &record, agent.me());
             self.plan(&record, group.as_ref());
             let has_fork = self.save_forks(&record).await;
@@ -487,14 +512,13 @@ impl Schedule {
             };
             if let Some((group, (_, standby))) = group.zip(next.filter(|it| it.0 <= Instant::now()))
             {
-                let is_standby = |apps: &Option<std::sync::Arc<raptor_model::AppRecords>>| {
-                    let record = apps.as_ref().and_then(|apps| apps.get(&app));
-                    record.is_some_and(|it| standbys(&agent, it).contains(&standby))
+                let is_standby = |apps: &AppRecords| {
+                    apps.get(&app).is_some_and(|record| standbys(&agent, record).contains(&standby))
                 };
                 tokio::select! {
                     () = self.copy(&record, &group, standby) => {}
                     () = is_restored => self.basis = None,
-                    () = async { drop(changes.wait_for(|apps| !is_standby(apps)).await) } => {}
+                    () = view.wait_for_apps(|apps| !is_standby(apps)) => {}
                 }
                 continue;
             }
@@ -502,7 +526,7 @@ impl Schedule {
                 next.map(|it| it.0).into_iter().chain(has_fork.then_some(self.fork_due.0)).min();
             let news = async {
                 tokio::select! {
-                    _ = changes.changed() => {}
+                    () = view.apps_changed(&apps) => {}
                     () = is_restored => self.basis = None,
                 }
             };

@@ -25,7 +25,6 @@ use tokio::time::timeout;
 
 use crate::AgentContext;
 use crate::controller::FleetObservation;
-use crate::handle::Command;
 use crate::services::copies::offsite;
 use crate::services::member_link::MemberLink as _;
 
@@ -33,7 +32,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lists the stores of all full members. Workers keep none.
 pub(crate) async fn list_all(agent: &AgentContext) -> Result<SnapshotList, AgentError> {
-    let mut members = agent.handle().ask(Command::Members).await?;
+    let mut members = agent.cluster().members().await?;
     members.retain(|member| !member.role.is_worker());
     let answers = members.iter().map(|member| async {
         let asking = timeout(LIST_TIMEOUT, agent.call(member.id, &ListOwnSnapshots));
@@ -75,13 +74,13 @@ pub(super) async fn prepare(
     request: &RecoverVolume,
 ) -> Result<PreparedRecovery, AgentError> {
     let mut list = list_all(agent).await?;
-    let seen = agent.handle().ask(Command::Fleet).await?;
+    let seen = agent.cluster().observe().await?;
     if seen.members.get(&agent.me()).is_some_and(|me| me.role.is_worker()) {
         return Err(AgentError::Forbidden(
             "this is a worker; run `raptor volume recover` on a full member".to_owned(),
         ));
     }
-    let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
+    let apps = agent.cluster().apps_with_removed();
     if let Some(target) = &request.from {
         list.stores = offsite::list(agent, target).await?.stores;
         accept_later_owners(&apps, &mut list.stores);
@@ -118,14 +117,11 @@ pub(super) async fn commit(
         .unwrap_or_default();
     let excluded = if plan.fits_placement { "" } else { ", which the app's placement excludes" };
     let note = format!("recovered {} on {owner}{excluded}{age}", names.join(", "));
-    let changes = generations(
-        (&plan, tenure, &restored),
-        &agent.handle().ask(Command::StagedApps).await?,
-        &seen,
-    )?;
+    let changes =
+        generations((&plan, tenure, &restored), &*agent.cluster().staged_apps().await?, &seen)?;
     if !changes.is_empty() {
         let request = WriteRequest { note: note.clone(), changes };
-        agent.handle().ask(|reply| Command::Write(request, reply)).await?;
+        agent.cluster().write(request).await?;
     }
     agent.journal().record(EventKind::Volume, app, note, None);
     Ok(Recovery { plan, restored })
@@ -260,8 +256,8 @@ fn generations(
     };
     let are_all_lost = plan.volumes.iter().flat_map(|it| &it.keys).all(|key| is_lost(&key));
     // The owner may have come back, and a person may have let it go on.
-    let is_unchanged = |it: &&AppRecord| tenure(it, plan.previous_owner) == planned_in;
-    let Some(record) = apps.get(app).filter(|it| are_all_lost && is_unchanged(it)) else {
+    let is_unchanged = |app: &AppRecord| tenure(app, plan.previous_owner) == planned_in;
+    let Some(record) = apps.get(app).filter(|app| are_all_lost && is_unchanged(app)) else {
         let why = format!("somebody else has recovered or removed {app} meanwhile");
         return Err(AgentError::Conflict(why));
     };

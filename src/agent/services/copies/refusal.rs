@@ -12,7 +12,6 @@ use raptor_planner::services::volumes::app_data;
 use tokio::time::timeout;
 
 use crate::AgentContext;
-use crate::handle::Command;
 
 /// How long a member refuses data. The refusal expires, so that a killed command leaves nothing behind.
 pub(crate) const REFUSAL_TIME: Duration = Duration::from_secs(60);
@@ -50,7 +49,7 @@ async fn check_is_unreachable(
     node: NodeId,
     cause: &str,
 ) -> Result<(), AgentError> {
-    let members = agent.handle().ask(Command::Members).await?;
+    let members = agent.cluster().members().await?;
     match members.iter().find(|member| member.id == node && member.status == Status::Alive) {
         Some(member) => Err(AgentError::Unavailable(format!(
             "{} has not confirmed that it has no data: {cause}",
@@ -71,7 +70,7 @@ pub(super) fn check_accepts_data(agent: &AgentContext) -> Result<(), AgentError>
 }
 
 async fn check_has_no_data(agent: &AgentContext, node: NodeId) -> Result<(), AgentError> {
-    let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
+    let apps = agent.cluster().apps_with_removed();
     let mut data = apps
         .iter()
         .flat_map(|(app, record)| app_data(app, record))
@@ -82,7 +81,7 @@ async fn check_has_no_data(agent: &AgentContext, node: NodeId) -> Result<(), Age
     }
     let Some(data) = data else { return Ok(()) };
 
-    let member = agent.handle().ask(|reply| Command::Find(node.to_string(), reply)).await;
+    let member = agent.cluster().find_member(node.to_string()).await;
     let name = member.map_or_else(|_| node.short(), |member| member.name.to_string());
     Err(AgentError::Conflict(format!("{data} has arrived on {name} meanwhile")))
 }

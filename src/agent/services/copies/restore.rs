@@ -28,7 +28,6 @@ use raptor_sys::task::spawn;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
-use crate::handle::Command;
 use crate::services::copies::copier::CopierJob;
 use crate::services::copies::forks::{check_complete, fork_name};
 use crate::services::copies::guard::check_unwritten;
@@ -109,9 +108,8 @@ pub(super) async fn clean_up(agent: AgentContext, app: String) {
         if lock(&agent.copies().staged).contains_key(&app) {
             return;
         }
-        if let Ok(own) = OwnVolumes::of(&agent).await
-            && remove_staged(&own, &list).await
-        {
+        let own = OwnVolumes::of(&agent);
+        if remove_staged(&own, &list).await {
             return;
         }
         drop(alone);
@@ -130,7 +128,7 @@ pub(crate) async fn restore(
     let _alone = timeout(limit, copies.lock_app(app)).await.map_err(|_| {
         AgentError::Unavailable(format!("it is busy with another move or snapshot of {app}"))
     })?;
-    let own = OwnVolumes::of(agent).await?;
+    let own = OwnVolumes::of(agent);
     let earlier = lock(&copies.staged).remove(app);
     let restored = restore_with(agent, &own, request, earlier).await;
     if !lock(&copies.staged).contains_key(app) {
@@ -269,7 +267,7 @@ async fn remove_unused(
             unused.push(volume.clone());
         }
     }
-    let known = own.apps.get(app).map(superseded_contents).unwrap_or_default();
+    let known = own.apps.get(app).map(|app| superseded_contents(app)).unwrap_or_default();
     let unsaved = save(agent, own, request, &unused, &known, restored).await?;
     unused.retain(|volume| !unsaved.contains_key(&volume.name));
     for volume in &unused {
@@ -284,7 +282,7 @@ async fn check(
     own: &OwnVolumes,
     request: &RestoreSnapshots,
 ) -> Result<(), AgentError> {
-    let all_apps = agent.handle().ask(Command::AppsWithRemoved).await?;
+    let all_apps = agent.cluster().apps_with_removed();
     for volume in &request.volumes {
         let name = &volume.name;
         check_name(&staged(volume))?;
@@ -412,7 +410,7 @@ async fn replace(
     restored: &mut Restored,
 ) -> Result<(), AgentError> {
     // The unpacking may have taken hours.
-    let own = OwnVolumes::of(agent).await?;
+    let own = OwnVolumes::of(agent);
     check(agent, &own, request).await?;
     let uses_of = |volume: &VolumeRestore| {
         let mut uses = own.uses(driver(volume), &volume.name);
@@ -460,11 +458,11 @@ async fn replace(
 
 /// Keeps scaling rules from removing this member while it has the unused volume `name`.
 async fn record_kept_volume(agent: &AgentContext, app: &str, name: &str) -> Result<(), AgentError> {
-    let machines = agent.handle().ask(Command::Fleet).await?.machines;
+    let machines = agent.cluster().document().machines.clone();
     let Some(change) = leave_data(&machines, agent.me(), name, app) else { return Ok(()) };
 
     let request = WriteRequest { note: format!("keep the volume {name}"), changes: vec![change] };
-    agent.handle().ask(|reply| Command::Write(request, reply)).await
+    agent.cluster().write(request).await
 }
 
 /// Moves the unpacked files into a volume that is never cleaned up, and returns its name. The exchange then
@@ -580,7 +578,7 @@ async fn take_snapshot(
     known_contents: &BTreeSet<String>,
 ) -> Result<Saved, AgentError> {
     let app = request.app.as_str();
-    let me = agent.handle().ask(Command::Status).await?.name;
+    let me = agent.cluster().own_name();
 
     // `--at before-restore` must still undo the last restore after a move.
     let prefix = if request.mode == RestoreMode::Replace { BEFORE_RESTORE } else { REPLACED };

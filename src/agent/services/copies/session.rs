@@ -22,7 +22,6 @@ use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::AgentContext;
-use crate::handle::Command;
 use crate::services::copies::copier::{Answer, CopierHandler, CopierJob, CopierRequest};
 use crate::services::copies::guard::{find_writers, note_in};
 use crate::services::copies::unavailable;
@@ -88,7 +87,7 @@ impl<'a> Session<'a> {
         (holder, store): (NodeId, &StoreId),
         may_create: bool,
     ) -> Result<Self, AgentError> {
-        let seen = agent.handle().ask(Command::Fleet).await?;
+        let seen = agent.cluster().observe().await?;
         let member = seen.members.get(&holder);
         let holder_name = member.map_or_else(|| holder.short(), |it| it.name.to_string());
         if !member.is_some_and(|it| matches!(it.status, Status::Alive | Status::Suspect)) {

@@ -15,12 +15,14 @@ use std::sync::Mutex;
 use std::time::Duration;
 use std::{fs, io};
 
+use anyhow::Context as _;
 use data_encoding::HEXLOWER;
 use raptor_api::AgentError;
 use raptor_api::snapshots::{OpenStore, SessionOutcome, StoreCheck, StoreSession};
 use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport, is_plain_name};
 use raptor_model::time::millis;
-use raptor_model::{AppRecords, EventKind, NodeId, Status, Timestamp};
+use raptor_model::volume_history::DataRecord;
+use raptor_model::{EventKind, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{
     Retention, is_past_grace, retain, unreplaced_copies, volume_group,
 };
@@ -34,17 +36,19 @@ use raptor_sys::sync::lock;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{Notify, OwnedMutexGuard};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use self::isolation::{WorkerUpkeep, author_role};
 use self::shares::Shares;
 use crate::AgentContext;
+use crate::cluster::ClusterView;
+use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::core::problems::Subsystem;
-use crate::handle::{Command, Fact};
+use crate::handle::Fact;
 use crate::http::peers::Caller;
 use crate::services::copies::copier::CopierJob;
 use crate::services::copies::forks::fork_of_removed_app;
-use crate::services::copies::{blocking, holdings, list_all, records, unavailable, worker_access};
+use crate::services::copies::{blocking, holdings, list_all, unavailable, worker_access};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -218,10 +222,10 @@ impl Stores {
         let failure =
             listed.as_ref().err().map(|error| format!("{error}; mount or repair that disk"));
         let mut stores = listed.unwrap_or_default();
-        let fork = fork_of_removed_app(&stores, &records(agent));
+        let fork = fork_of_removed_app(&stores, &agent.cluster().apps());
         // These fail only while the agent stops.
-        let _ = agent.handle().set_fact(Fact::Problem(Subsystem::Stores, failure)).await;
-        let _ = agent.handle().set_fact(Fact::Problem(Subsystem::Forks, fork)).await;
+        agent.cluster().announce(Fact::Problem(Subsystem::Stores, failure)).await;
+        agent.cluster().announce(Fact::Problem(Subsystem::Forks, fork)).await;
 
         let noted =
             if is_complete { holdings::note_snapshots(agent, &stores).await } else { Ok(()) };
@@ -545,8 +549,8 @@ impl Stores {
         agent: &AgentContext,
         store: &StoreId,
     ) -> Result<BTreeSet<String>, AgentError> {
-        let members = agent.handle().ask(Command::Members).await?;
-        let apps = agent.handle().ask(Command::AppsWithRemoved).await?;
+        let members = agent.cluster().members().await?;
+        let apps = agent.cluster().apps_with_removed();
         let Some(record) = apps.get(&store.app) else { return Ok(BTreeSet::new()) };
 
         let alive = members.iter().filter(|member| member.status == Status::Alive);
@@ -737,16 +741,6 @@ fn random_text() -> Result<String, AgentError> {
     Ok(HEXLOWER.encode(&random::<32>().map_err(|error| unavailable(&error))?))
 }
 
-/// Returns when an app was deployed or removed, or the history of a volume differs from that in `known`.
-async fn histories_changed(agent: &AgentContext, known: &AppRecords) {
-    let is_known = |apps: &AppRecords| {
-        let known = known.iter().map(|(name, app)| (name, &app.data));
-        apps.iter().map(|(name, app)| (name, &app.data)).eq(known)
-    };
-    let mut records = agent.apps().records.subscribe();
-    drop(records.wait_for(|apps| !apps.as_deref().is_none_or(is_known)).await);
-}
-
 /// Keeps up one store. A failure becomes the store's notice.
 async fn keep_up_or_note(agent: AgentContext, store: StoreId) {
     let stores = &agent.copies().stores;
@@ -758,35 +752,60 @@ async fn keep_up_or_note(agent: AgentContext, store: StoreId) {
     }
 }
 
-/// Keeps up all stores, as long as the agent runs.
-pub(super) async fn run(agent: &AgentContext) {
-    let stores = &agent.copies().stores;
-    // Without the document, no snapshot would seem to be needed.
-    drop(agent.apps().records.subscribe().wait_for(Option::is_some).await);
-    let mut worker_upkeep = WorkerUpkeep::default();
-    loop {
-        let known = records(agent);
+/// Checks and prunes all stores.
+pub(super) struct StoreUpkeep {
+    agent: AgentContext,
+    worker_upkeep: WorkerUpkeep,
+}
+
+impl StoreUpkeep {
+    pub(super) fn new(agent: &AgentContext) -> Self {
+        Self { agent: agent.clone(), worker_upkeep: WorkerUpkeep::default() }
+    }
+}
+
+impl Controller for StoreUpkeep {
+    const NAME: &'static str = "snapshot-stores";
+    const BACKOFF: Backoff = Backoff::constant(UPKEEP_INTERVAL);
+    type Input = BTreeMap<String, DataRecord>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        view.document.apps.iter().map(|(name, app)| (name.clone(), app.data.clone())).collect()
+    }
+
+    async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
+        let agent = &self.agent;
+        let stores = &agent.copies().stores;
         stores.publish(agent).await;
-        for store in stores.ids().unwrap_or_default() {
+
+        let ids = stores.ids();
+        for store in ids.iter().flatten().cloned() {
             // A record that this version cannot read may need any snapshot.
-            if records(agent).get(&store.app).is_some_and(|it| it.current_specs().next().is_none())
+            if agent
+                .cluster()
+                .apps()
+                .get(&store.app)
+                .is_some_and(|app| app.current_specs().next().is_none())
             {
                 continue;
             }
 
             if author_role(agent, &store).is_worker() {
                 let worker = store.owner;
-                worker_upkeep.take_turn(worker, keep_up_or_note(agent.clone(), store)).await;
+                self.worker_upkeep.take_turn(worker, keep_up_or_note(agent.clone(), store)).await;
             } else {
                 keep_up_or_note(agent.clone(), store).await;
             }
         }
         stores.publish(agent).await;
         holdings::record(agent).await;
-        tokio::select! {
-            _ = timeout(UPKEEP_INTERVAL, stores.changed.notified()) => {}
-            () = histories_changed(agent, &known) => {}
-        }
+
+        ids.context("cannot list the stores")?;
+        Ok(Requeue::After(UPKEEP_INTERVAL))
+    }
+
+    async fn next_event(&mut self) {
+        self.agent.copies().stores.changed.notified().await;
     }
 }
 

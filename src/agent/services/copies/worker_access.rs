@@ -9,7 +9,6 @@ use raptor_planner::services::copies::{UploadRefusal, WorkerUpload};
 
 use crate::AgentContext;
 use crate::http::peers::Caller;
-use crate::services::copies::records;
 
 /// Checks that the caller may open `store`. Every session begins here, including this member's own sessions.
 pub(super) fn check_open(
@@ -74,7 +73,7 @@ fn check_worker(
         return Err(foreign());
     }
     let worker = agent.worker(node).ok_or_else(foreign)?;
-    let apps = records(agent);
+    let apps = agent.cluster().apps();
     let record = apps.get(&store.app).ok_or_else(foreign)?;
 
     let upload = WorkerUpload { worker: &worker, holder: agent.me(), app: &store.app, record };

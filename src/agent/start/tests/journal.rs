@@ -6,6 +6,7 @@ use raptor_model::{EVENT_SIZE_MAX, Event, EventKind, NewEvent};
 use raptor_store::journal::{Journal, SeriesId, SignedEvent, pack};
 
 use super::*;
+use crate::journal::JournalHandle;
 
 fn event(kind: EventKind, id: &str) -> NewEvent {
     let (id, subject, text) = (id.to_owned(), "name".to_owned(), "text".to_owned());

@@ -16,7 +16,7 @@ use raptor_model::route_options::BasicAuth;
 use raptor_model::sealed::SealedValues;
 use raptor_model::secret::{APP_NOTE, refusal};
 use raptor_model::service::{HttpRoute, Placement};
-use raptor_model::{AppRecord, AppSpec, Name, SecretRecord, SecretRecords, ServiceSpec};
+use raptor_model::{AppSpec, Name, SecretRecord, SecretRecords, ServiceSpec};
 use raptor_store::document::SECRETS;
 use raptor_store::secrets::AppKey;
 use serde_json::{Value, json};
@@ -74,7 +74,7 @@ impl AppSecrets {
                 stored.extend(open(name.as_str()).ok().map(|text| (name.to_string(), text)));
             }
         }
-        let record: AppRecord = deploy::records(document).remove(app).unwrap_or_default();
+        let record = deploy::records(document).remove(app).unwrap_or_default();
         let kept = record.current_specs().chain(record.all_specs()).cloned().collect();
         let readers = full_members(document).len();
         Ok(Self { app: app.to_owned(), readers, key, records, kept, stored, new: BTreeMap::new() })

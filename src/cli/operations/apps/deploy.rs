@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{ErrorKind, Read};
+use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::deploy::{self, DeployOutcome, DeployResult};
@@ -157,7 +158,10 @@ impl Deployment {
         let client = &connection.client;
         let document = client.document().await?;
         let apps = deploy::records_with_removed(&document);
-        let record = apps.get(&reading.app.name).filter(|record| !record.is_removed()).cloned();
+        let record = apps
+            .get(&reading.app.name)
+            .filter(|record| !record.is_removed())
+            .map(|record| AppRecord::clone(record));
         let old = record.as_ref().and_then(deploy::running_spec);
         let mut secrets =
             AppSecrets::ask(globals, &connection, &document, &reading.app.name).await?;
@@ -176,7 +180,7 @@ impl Deployment {
         require_witness(&spec, &networks)?;
         let mut data = find_data(&connection, &apps, &machines, &reading, &mut spec).await?;
         let mut warnings = std::mem::take(&mut data.warnings);
-        let mut surveyed = apps.get(&spec.name).cloned().unwrap_or_default();
+        let mut surveyed = Arc::unwrap_or_clone(apps.get(&spec.name).cloned().unwrap_or_default());
         let mut data_writes = deploy::data_changes(&spec.name, &surveyed, &data);
         data_writes.extend(adoption_changes(&spec.name, &apps, &data));
         data.add_to(&mut surveyed);

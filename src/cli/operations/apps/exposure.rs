@@ -57,7 +57,7 @@ pub(super) fn refuse_taken_port(
     old: Option<&AppSpec>,
     spec: &AppSpec,
 ) -> Result<(), CliError> {
-    let running: Vec<&AppSpec> = apps.values().filter_map(running_spec).collect();
+    let running: Vec<&AppSpec> = apps.values().filter_map(|app| running_spec(app)).collect();
     let Some((service, port, other)) = taken_port(old, spec, &running) else { return Ok(()) };
     let hint = "publish another port, or take this one from the other app first";
     Err(CliError::user(format!("{service}: port {port} already leads to {other}")).with_hint(hint))

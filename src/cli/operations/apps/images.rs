@@ -409,7 +409,7 @@ async fn build_platforms(
         if is_named(&build.options) || (has_default && !is_named(&service.engine_options)) {
             continue;
         }
-        let last = record.as_ref().and_then(running_spec).and_then(|app| app.services.get(name));
+        let last = record.as_deref().and_then(running_spec).and_then(|app| app.services.get(name));
         let chosen = build_platform::choose(service, last, &own, &members);
         if let Some(warning) = chosen.warning {
             globals.note(&format!("warning: {name}: {warning}"));

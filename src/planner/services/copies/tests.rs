@@ -1,3 +1,5 @@
+use std::sync::Arc;
+
 use raptor_model::identity::testing::key;
 use raptor_model::lease::{Grantors, Lease, LeaseReport};
 use raptor_model::service::Mount;
@@ -131,7 +133,7 @@ fn only_the_latest_owner_starts_a_task_with_a_volume_that_has_changed_hands() {
 
 #[test]
 fn later_owner_counts_for_a_document_that_is_older_than_its_snapshots() {
-    let (record, apps) = (shop(), [("shop".to_owned(), shop())].into());
+    let (record, apps) = (shop(), [("shop".to_owned(), shop().into())].into());
     let volume = &volume_groups("shop", &record)[0].volumes[0];
     for (minute, expected) in [(9, "9"), (1, "5")] {
         let mut stores =
@@ -184,7 +186,7 @@ fn copy_of_an_owner_from_before_the_volume_came_back_is_older_than_that_of_the_o
 
 #[test]
 fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
-    let apps: AppRecords = [("shop".to_owned(), shop())].into();
+    let apps: AppRecords = [("shop".to_owned(), shop().into())].into();
     let members = [
         member(3, Role::Full),
         member(2, Role::Full),
@@ -458,7 +460,8 @@ fn shared_volume_is_recovered_once_and_from_its_newest_copy() {
     let stores = [store((1, 2), vec![snapshot(4, 0)]), of_blog];
     let members = [member(2, Role::Full), member(3, Role::Full)];
     let plan = |own: AppRecord| {
-        let apps = [("blog".to_owned(), other.clone()), ("shop".to_owned(), own)].into();
+        let apps =
+            [("blog".to_owned(), other.clone().into()), ("shop".to_owned(), own.into())].into();
         let plan = plan_recovery((&apps, "shop_db"), (&members, None), &stores, false).unwrap();
         (plan.owner, plan.volumes[0].copy.clone().map(|it| it.2.id), plan.volumes[0].in_use.clone())
     };
@@ -472,7 +475,8 @@ fn recovery_avoids_a_different_volume_of_the_same_name() {
     let mut stage = recovered(&[(1, 4, 2)]);
     let history = stage.data.histories.get_mut("shop_db").unwrap();
     history.generations.remove(&Generation::id_of(0, node(1)));
-    let mut apps: AppRecords = [("shop".to_owned(), shop()), ("stage".to_owned(), stage)].into();
+    let mut apps: AppRecords =
+        [("shop".to_owned(), shop().into()), ("stage".to_owned(), stage.into())].into();
     let stores = [store((1, 2), vec![snapshot(4, 0)])];
     let members = [member(2, Role::Full), member(3, Role::Full)];
     let recover = |wanted| plan_recovery((&apps, "shop_db"), (&members, wanted), &stores, false);
@@ -482,14 +486,14 @@ fn recovery_avoids_a_different_volume_of_the_same_name() {
     assert!(plan.volumes[0].copy.is_some());
     assert!(recover(Some(node(2))).unwrap_err().contains("stage has a different volume"));
 
-    apps.insert("shop".to_owned(), shop_that_fails_over());
-    apps.get_mut("stage").unwrap().volumes.remove("shop_cache");
+    apps.insert("shop".to_owned(), shop_that_fails_over().into());
+    Arc::make_mut(apps.get_mut("stage").unwrap()).volumes.remove("shop_cache");
     assert!(shared_volume(&apps, "shop", node(1)).unwrap().contains("on the standby"));
 }
 
 #[test]
 fn recovery_avoids_a_former_owner_with_a_leftover() {
-    let apps: AppRecords = [("shop".to_owned(), recovered(&[(1, 1, 2)]))].into();
+    let apps: AppRecords = [("shop".to_owned(), recovered(&[(1, 1, 2)]).into())].into();
     let stores = [store((2, 1), vec![snapshot(4, 1)])];
     let members = [member(1, Role::Full), member(3, Role::Full)];
     let recover = |wanted| plan_recovery((&apps, "shop_db"), (&members, wanted), &stores, false);
@@ -500,11 +504,11 @@ fn recovery_avoids_a_former_owner_with_a_leftover() {
 
 #[test]
 fn standby_of_a_silent_owner_counts_as_having_data() {
-    let apps: AppRecords = [("shop".to_owned(), shop())].into();
+    let apps: AppRecords = [("shop".to_owned(), shop().into())].into();
     assert_eq!(last_copies(&apps, |_| true), []);
     assert_eq!(last_copies(&apps, |it| it != node(1))[0].0, node(2));
     let named = AppRecord { snapshot_holders: [node(3)].into(), ..shop() };
-    assert_eq!(last_copies(&[("shop".to_owned(), named)].into(), |_| true)[0].0, node(3));
+    assert_eq!(last_copies(&[("shop".to_owned(), named.into())].into(), |_| true)[0].0, node(3));
 }
 
 /// [`shop`] with `failover: 2m`, and member 3 as the witness.
@@ -583,10 +587,10 @@ fn failover_needs_silence_and_a_fresh_copy() {
         (&volume_groups("shop", &record)[0], [store((1, 2), vec![snapshot(4, 0)])]);
     assert_eq!([19, 20].map(|it| is_fresh((&record, group), &stores, at(it))), [true, false]);
     assert!(!is_fresh((&record, group), &[], at(4)));
-    let mut apps = AppRecords::from([("shop".to_owned(), record.clone())]);
+    let mut apps = AppRecords::from([("shop".to_owned(), record.clone().into())]);
     assert_eq!(shared_volume(&apps, "shop", node(1)), None);
     // Its spec has the same names for its volumes.
-    apps.insert("other".to_owned(), shop());
+    apps.insert("other".to_owned(), shop().into());
     assert!(shared_volume(&apps, "shop", node(1)).unwrap().contains("the app other uses shop_"));
 }
 

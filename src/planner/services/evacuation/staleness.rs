@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::{AppRecord, AppRecords, MachineRecords, NodeId, Role};
+use raptor_model::{AppRecords, MachineRecords, NodeId, Role};
 
 use crate::services::forks::leftovers;
 use crate::services::volumes::app_data;
@@ -38,7 +38,7 @@ impl Contact<'_> {
         // These two members suffice for a failover, however many others are reachable. An evicted witness may not
         // know of its eviction.
         let mut found = BTreeSet::new();
-        for (_, grantors) in apps.values().flat_map(AppRecord::possible_grantors) {
+        for (_, grantors) in apps.values().flat_map(|app| app.possible_grantors()) {
             if unreachable.contains(&grantors.standby)
                 && !self.reachable.contains(&grantors.witness)
             {

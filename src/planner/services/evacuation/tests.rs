@@ -1,3 +1,5 @@
+use std::sync::Arc;
+
 use raptor_model::RequestId;
 use raptor_model::Role;
 use raptor_model::Timestamp;
@@ -48,7 +50,7 @@ fn removing(leaving: &[u64]) -> Departure {
     };
     let departure = Departure {
         leaving: leaving.iter().map(|number| (node(*number), name(*number))).collect(),
-        apps: [("shop".to_owned(), record)].into(),
+        apps: [("shop".to_owned(), record.into())].into(),
         reachable: [OWNER, STANDBY, THIRD].map(node).into(),
         ..Departure::default()
     };
@@ -57,7 +59,7 @@ fn removing(leaving: &[u64]) -> Departure {
 
 impl Departure {
     fn shop(&mut self) -> &mut AppRecord {
-        self.apps.get_mut("shop").unwrap()
+        Arc::make_mut(self.apps.get_mut("shop").unwrap())
     }
 
     fn with_snapshot(mut self, holder: u64, snapshot: Snapshot) -> Self {
@@ -319,7 +321,7 @@ fn old_volume_with_the_current_data_of_another_app_counts_only_for_that_app() {
         ..history.current().unwrap().clone()
     };
     history.generations.insert(moved_back.id(), moved_back);
-    departure.apps.insert("blog".to_owned(), AppRecord::default().with_data(data));
+    departure.apps.insert("blog".to_owned(), AppRecord::default().with_data(data).into());
 
     assert_eq!(departure.reasons(), [LossReason::Unreachable]);
 }

@@ -158,7 +158,11 @@ fn check_expires_when_a_later_recovery_goes_further_back() {
 fn gap_is_reported_until_the_former_owner_has_checked_its_files() {
     let problems = |story: &Story, is_reachable| {
         let member = |_| Some(FormerOwner { name: "a".parse().unwrap(), is_reachable });
-        leftover_problems(&[(&"shop".to_owned(), &story.record)].into(), member, at(20))
+        leftover_problems(
+            &[("shop".to_owned(), story.record.clone().into())].into(),
+            member,
+            at(20),
+        )
     };
     let story = Story::new().then(2, recovery_from(5));
 
@@ -168,7 +172,11 @@ fn gap_is_reported_until_the_former_owner_has_checked_its_files() {
     assert!(!back.is_warning() && back.remedy.contains("volume rm shop_db --node a"), "{back}");
 
     assert_eq!(
-        leftover_problems(&[(&"shop".to_owned(), &story.record)].into(), |_| None, at(20)),
+        leftover_problems(
+            &[("shop".to_owned(), story.record.clone().into())].into(),
+            |_| None,
+            at(20)
+        ),
         []
     );
     assert_eq!(problems(&story.first_owner_checks(true), false), []);
@@ -179,7 +187,7 @@ fn old_volume_is_reported_if_its_fork_was_removed_with_the_holder() {
     let problems = |story: &Story, removed: u64| {
         let name_of =
             |member: NodeId| if member == node(removed) { None } else { "a".parse().ok() };
-        lost_fork_problems(&[(&"shop".to_owned(), &story.record)].into(), name_of)
+        lost_fork_problems(&[("shop".to_owned(), story.record.clone().into())].into(), name_of)
     };
     let mut story = Story::new().then(2, recovery_from(5)).first_owner_checks(true);
     story.history().checks.get_mut(&first_generation()).unwrap().fork_holder = Some(node(3));

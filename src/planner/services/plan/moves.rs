@@ -304,7 +304,7 @@ mod tests {
     /// The plan for the first app: a line for each move and each service that stays.
     fn planned(records: &[AppRecord], members: &MemberViews, service: Option<&str>) -> Vec<String> {
         let spec = |record: &AppRecord| record.current_specs().next().unwrap().clone();
-        let apps = records.iter().map(|it| (spec(it).name, it.clone())).collect();
+        let apps = records.iter().map(|app| (spec(app).name, app.clone().into())).collect();
         let record = &records[0];
         let view = AppView {
             name: spec(record).name,

@@ -274,7 +274,7 @@ impl<'a> Place<'a> {
         // Apps can share a named volume, but not the paths of their project directories.
         let mut apps = Vec::new();
         if claim.kind != DataKind::ProjectPath {
-            apps.extend(situation.apps.values());
+            apps.extend(situation.apps.values().map(AsRef::as_ref));
         }
         apps.push(situation.record);
 

@@ -1,3 +1,5 @@
+use std::sync::Arc;
+
 use raptor_model::Attempt;
 use raptor_model::identity::testing::key;
 use raptor_model::service::{PublishedPort, PullPolicy, VolumeSpec};
@@ -192,7 +194,9 @@ fn members_of_one_computer_have_one_volume_and_another_app_decides_whose() {
     let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA).has(2, "shop_db", DATA);
     case.on(2).computer = 1.to_string();
     assert_eq!(case.plan().volumes["shop_db"], node(1));
-    case.apps.entry("other".to_owned()).or_default().volumes.insert("shop_db".to_owned(), node(2));
+    Arc::make_mut(case.apps.entry("other".to_owned()).or_default())
+        .volumes
+        .insert("shop_db".to_owned(), node(2));
     assert_eq!(case.plan().volumes["shop_db"], node(2));
 }
 
@@ -529,7 +533,7 @@ fn app_that_was_removed_continues_only_with_its_current_data() {
 #[test]
 fn renamed_app_does_not_start_on_the_volume_of_a_former_owner() {
     let mut case = Case::new(&["db:/db"]).has(1, "shop_db", DATA).has(2, "shop_db", DATA);
-    case.apps.insert("store".to_owned(), removed_after_recovery());
+    case.apps.insert("store".to_owned(), removed_after_recovery().into());
     assert_eq!(case.plan().volumes["shop_db"], node(2));
 
     case.db().placement.members = ["m1".to_owned()].into();
@@ -687,7 +691,7 @@ fn renamed_service_asks_only_about_its_unnamed_volume() {
 #[test]
 fn renamed_app_does_not_start_without_the_kept_volume() {
     let mut case = Case::new(&["db:/db"]);
-    case.apps.insert("store".to_owned(), removed_after_recovery());
+    case.apps.insert("store".to_owned(), removed_after_recovery().into());
     case.assert_refused("shop_db is missing on m2");
 
     let mut case = case.has(2, "shop_db", DATA);

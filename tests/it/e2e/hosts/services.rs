@@ -115,11 +115,7 @@ fn secret_is_a_file_in_the_container_and_nowhere_else() {
     sandbox.raptor(read).success().stdout_is(SECRET);
 
     let container = &app.list(&["ps"])[0];
-    let export = sandbox.machine("local-1").join("agent/mutable_config.json");
-    let document = wait_until(Duration::from_secs(60), "the app in the export", || {
-        let text = fs::read_to_string(&export).unwrap();
-        if text.contains("accepted") { Ok(text) } else { Err("not yet") }
-    });
+    let document = sandbox.document_at("local-1").to_string();
     for (place, text) in [
         ("inspect", docker(&["inspect", container])),
         ("logs", docker(&["logs", container])),

@@ -63,11 +63,8 @@ fn member_goes_back_by_itself_from_a_program_that_crashes_ends_or_hangs() {
 
     // The others remember the failure while its member is away.
     wait_for_warning(sandbox, "(not upgraded: local-1, local-2)", true);
-    let socket = sandbox.machine("local-2").join("agent/agent.sock");
     wait_until(LIMIT, "the failure in the document", || {
-        let client = raptor_api::ApiClient::new(&socket).unwrap();
-        let document = tokio::runtime::Runtime::new().unwrap().block_on(client.document()).unwrap();
-        let upgrades = document["upgrades"].to_string();
+        let upgrades = sandbox.document_at("local-2")["upgrades"].to_string();
         if upgrades.contains("not healthy within") { Ok(()) } else { Err(upgrades) }
     });
     sandbox.raptor(["upgrade", "--cancel"]).success();

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt as _;
@@ -12,7 +13,7 @@ use raptor_machines::config::Home;
 use raptor_model::lease::{Lease, LeaseAction, LeaseState};
 use raptor_model::snapshot::StoreId;
 use raptor_model::time::{backoff, millis};
-use raptor_model::{AppRecord, EventKind, NodeId, Status, Timestamp};
+use raptor_model::{AppRecord, AppRecords, EventKind, NodeId, Status, Timestamp};
 use raptor_planner::services::copies::{
     RecoveryPlan, SilentOwner, is_fresh, lease_terms, plan_failover, shared_volume, tenure,
     volume_group,
@@ -26,11 +27,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentContext;
+use crate::cluster::ClusterView;
 use crate::controller::FleetObservation;
-use crate::handle::Command;
+use crate::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::http::peers::Caller;
 use crate::services::copies::recovery::{commit, prepare, unpack};
-use crate::services::copies::{records, write_json};
+use crate::services::copies::write_json;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -116,15 +118,19 @@ impl GrantedLeases {
         RequestLease { store: id, lease, action }: RequestLease,
     ) -> Result<LeaseState, AgentError> {
         if let Caller::Worker(node) = agent.caller() {
-            let has_app =
-                agent.apps().grants.borrow().get(&node).is_some_and(|it| it.apps.contains(&id.app));
+            let has_app = agent
+                .cluster()
+                .document()
+                .grants
+                .get(&node)
+                .is_some_and(|it| it.apps.contains(&id.app));
             if id.owner != node || !has_app {
                 return Err(AgentError::Forbidden(
                     "a worker asks only for its own leases".to_owned(),
                 ));
             }
         }
-        let apps = records(agent);
+        let apps = agent.cluster().apps();
         let app =
             apps.get(&id.app).ok_or_else(|| AgentError::NotFound(format!("no app {}", id.app)))?;
         let mut leases = self.leases.lock().await;
@@ -169,7 +175,7 @@ impl GrantedLeases {
         RevokeLease { store: id, lease, silence }: RevokeLease,
     ) -> Result<(), AgentError> {
         let refuse = |why: &str| Err(AgentError::Conflict(why.to_owned()));
-        let apps = records(agent);
+        let apps = agent.cluster().apps();
         let stores = agent.copies().stores.list(agent.me()).await?;
         let found = apps
             .get(&id.app)
@@ -199,7 +205,7 @@ impl GrantedLeases {
         agent: &AgentContext,
         id: &StoreId,
     ) -> Result<(), AgentError> {
-        let current = records(agent).get(&id.app).map(|record| tenure(record, id.owner));
+        let current = agent.cluster().apps().get(&id.app).map(|record| tenure(record, id.owner));
         let mut has_agreed = false;
         self.change(id, |record, _| {
             has_agreed =
@@ -230,31 +236,54 @@ fn note_error(agent: &AgentContext, id: &StoreId, error: Option<String>) {
 }
 
 /// Watches each owner about whose failover this member decides.
-pub(super) async fn run(agent: &AgentContext) {
-    let (granted, me) = (&agent.copies().granted, agent.me());
-    let (mut changes, mut watchers) = (agent.apps().records.subscribe(), JoinSet::new());
-    let mut running = BTreeSet::new();
-    loop {
-        let (apps, leases) = (records(agent), granted.all().await);
+pub(super) struct OwnerWatchers {
+    agent: AgentContext,
+    /// The owners that have a task in `watchers`.
+    running: BTreeSet<StoreId>,
+    watchers: JoinSet<StoreId>,
+}
+
+impl OwnerWatchers {
+    pub(super) fn new(agent: &AgentContext) -> Self {
+        Self { agent: agent.clone(), running: BTreeSet::new(), watchers: JoinSet::new() }
+    }
+}
+
+impl Controller for OwnerWatchers {
+    const NAME: &'static str = "volume-failover";
+    type Input = Arc<AppRecords>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        Arc::clone(&view.document.apps)
+    }
+
+    async fn reconcile(&mut self, apps: &Self::Input) -> ReconcileResult {
+        let agent = &self.agent;
+        let granted = &agent.copies().granted;
+        let leases = granted.all().await;
         for id in leases.keys().filter(|id| !apps.contains_key(&id.app)) {
             granted.forget(id).await;
             note_error(agent, id, None);
         }
+
         let named = apps.iter().flat_map(|(app, record)| {
             record.grantors.keys().map(|owner| StoreId { app: app.clone(), owner: *owner })
         });
         for id in named.chain(leases.keys().cloned()) {
-            let record = leases.get(&id).and_then(|it| it.record);
-            if apps.get(&id.app).is_some_and(|app| decides((&id, app), record, me))
-                && running.insert(id.clone())
+            let record = leases.get(&id).and_then(|lease| lease.record);
+            if apps.get(&id.app).is_some_and(|app| decides((&id, app), record, agent.me()))
+                && self.running.insert(id.clone())
             {
-                watchers.spawn(watch_owner(agent.clone(), id).boxed());
+                self.watchers.spawn(watch_owner(agent.clone(), id).boxed());
             }
         }
+        Ok(Requeue::OnChange)
+    }
+
+    async fn next_event(&mut self) {
         tokio::select! {
-            Ok(()) = changes.changed() => {}
-            () = granted.changed.notified() => {}
-            Some(Ok(id)) = watchers.join_next() => drop(running.remove(&id)),
+            () = self.agent.copies().granted.changed.notified() => {}
+            Some(Ok(id)) = self.watchers.join_next() => drop(self.running.remove(&id)),
         }
     }
 }
@@ -278,9 +307,8 @@ async fn watch_owner(agent: AgentContext, id: StoreId) -> StoreId {
     let (mut was_silent, mut retry_at) = (false, Instant::now());
     loop {
         sleep(POLL_INTERVAL).await;
-        // The document itself: `records` may not have the failover that has just been written.
-        let Ok(apps) = agent.handle().ask(Command::Apps).await else { return id };
-        let Ok(seen) = agent.handle().ask(Command::Fleet).await else { return id };
+        let apps = agent.cluster().apps();
+        let Ok(seen) = agent.cluster().observe().await else { return id };
         let known = granted.all().await.remove(&id);
         let record = known.and_then(|it| it.record);
         let Some(app) = apps.get(&id.app).filter(|app| decides((&id, app), record, me)) else {
@@ -335,7 +363,7 @@ fn is_silent(seen: &FleetObservation, node: NodeId) -> bool {
 
 async fn fail_over(agent: &AgentContext, id: &StoreId, lease: Lease) -> Result<(), AgentError> {
     let refuse = |why: &str| AgentError::Conflict(why.to_owned());
-    let (apps, granted) = (records(agent), &agent.copies().granted);
+    let (apps, granted) = (agent.cluster().apps(), &agent.copies().granted);
     if let Some(why) = shared_volume(&apps, &id.app, id.owner) {
         return Err(refuse(&why));
     }
@@ -367,7 +395,7 @@ async fn fail_over(agent: &AgentContext, id: &StoreId, lease: Lease) -> Result<(
         restored = unpack(agent, &prepared.plan, None) => restored?,
         () = return_of(agent, id.owner) => return Err(refuse("its owner is back")),
     };
-    let old = agent.handle().ask(|reply| Command::Find(id.owner.to_string(), reply)).await?.name;
+    let old = agent.cluster().find_member(id.owner.to_string()).await?.name;
     let new = commit(agent, prepared, restored).await?.plan.owner_name;
     let text = format!("did a failover of {} from {old} to {new}", id.app);
     agent.journal().record(EventKind::Volume, &id.app, text, None);
@@ -375,7 +403,7 @@ async fn fail_over(agent: &AgentContext, id: &StoreId, lease: Lease) -> Result<(
 }
 
 async fn return_of(agent: &AgentContext, owner: NodeId) {
-    while agent.handle().ask(Command::Fleet).await.is_ok_and(|seen| is_silent(&seen, owner)) {
+    while agent.cluster().observe().await.is_ok_and(|seen| is_silent(&seen, owner)) {
         sleep(POLL_INTERVAL).await;
     }
 }

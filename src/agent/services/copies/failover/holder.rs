@@ -28,9 +28,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::AgentContext;
-use crate::handle::Command;
+use crate::cluster::ClusterView;
+use crate::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::services::copies::restore::tasks_with;
-use crate::services::copies::{records, write_json};
+use crate::services::copies::write_json;
 use crate::services::known_task::KnownTask;
 use crate::services::member_link::{ClusterMember, MemberLink as _, Membership};
 use crate::services::task_spec::in_memory_folder;
@@ -85,8 +86,11 @@ fn shared_holder(agent: &AgentContext, app: &str) -> Arc<SharedHolder> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => HolderRecord::default(),
             // It may have had a lease. No grantor renews this one, so a person must decide.
             read => read.unwrap_or_else(|_| {
-                let terms =
-                    records(agent).get(app).and_then(|it| lease_terms((app, it), agent.me()));
+                let terms = agent
+                    .cluster()
+                    .apps()
+                    .get(app)
+                    .and_then(|it| lease_terms((app, it), agent.me()));
                 HolderRecord { serial: 0, terms }
             }),
         };
@@ -130,7 +134,7 @@ pub(in crate::services::copies) async fn suspend(
 /// Fails if no grantor releases the lease.
 pub(crate) async fn suspend_for_removal(agent: &AgentContext, app: &str) -> Result<(), AgentError> {
     // The name becomes part of a path.
-    if !records(agent).contains_key(app) {
+    if !agent.cluster().apps().contains_key(app) {
         return Ok(());
     }
 
@@ -139,27 +143,65 @@ pub(crate) async fn suspend_for_removal(agent: &AgentContext, app: &str) -> Resu
     Ok(())
 }
 
-/// Keeps a [`Keeper`] for each app that fails over, or has done so.
-pub(super) async fn run(agent: &AgentContext) {
-    let (mut changes, mut keepers) = (agent.apps().records.subscribe(), JoinSet::new());
-    let path = lease_path(&agent.home().services_folder(), agent.me(), "");
-    let files = path.parent().into_iter().flat_map(fs::read_dir).flatten().flatten();
-    let app_of =
-        |file: fs::DirEntry| Some(file.path().to_str()?.strip_prefix(path.to_str()?)?.to_owned());
-    let mut wanted: BTreeSet<String> = files.filter_map(app_of).collect();
-    wanted.extend(records(agent).keys().filter(|app| record_path(agent, app).exists()).cloned());
-    let mut running = BTreeSet::new();
-    loop {
-        let apps = records(agent);
-        wanted.extend(apps.iter().filter(|(_, it)| may_fail_over(it)).map(|(app, _)| app.clone()));
-        for app in std::mem::take(&mut wanted).into_iter().filter(|app| running.insert(app.clone()))
-        {
-            keepers.spawn(Keeper::new(agent, app).run().boxed());
+/// Runs a [`Keeper`] for each app that fails over, or has done so.
+pub(super) struct LeaseKeepers {
+    agent: AgentContext,
+    has_started: bool,
+    /// The apps that have a task in `keepers`.
+    running: BTreeSet<String>,
+    keepers: JoinSet<String>,
+}
+
+impl LeaseKeepers {
+    pub(super) fn new(agent: &AgentContext) -> Self {
+        Self {
+            agent: agent.clone(),
+            has_started: false,
+            running: BTreeSet::new(),
+            keepers: JoinSet::new(),
         }
-        tokio::select! {
-            Ok(()) = changes.changed() => {}
-            Some(Ok(app)) = keepers.join_next() => drop(running.remove(&app)),
-            else => return,
+    }
+
+    /// Returns the apps for which an earlier agent has left a lease on disk.
+    fn inherited_leases(&self, apps: &AppRecords) -> BTreeSet<String> {
+        let path = lease_path(&self.agent.home().services_folder(), self.agent.me(), "");
+        let files = path.parent().into_iter().flat_map(fs::read_dir).flatten().flatten();
+        let app_of = |file: fs::DirEntry| {
+            Some(file.path().to_str()?.strip_prefix(path.to_str()?)?.to_owned())
+        };
+
+        let mut inherited: BTreeSet<String> = files.filter_map(app_of).collect();
+        inherited.extend(apps.keys().filter(|app| record_path(&self.agent, app).exists()).cloned());
+        inherited
+    }
+}
+
+impl Controller for LeaseKeepers {
+    const NAME: &'static str = "volume-leases";
+    type Input = Arc<AppRecords>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        Arc::clone(&view.document.apps)
+    }
+
+    async fn reconcile(&mut self, apps: &Self::Input) -> ReconcileResult {
+        let mut wanted =
+            if self.has_started { BTreeSet::new() } else { self.inherited_leases(apps) };
+        self.has_started = true;
+        wanted.extend(apps.keys().filter(|app| may_fail_over(&apps[*app])).cloned());
+
+        for app in wanted {
+            if self.running.insert(app.clone()) {
+                self.keepers.spawn(Keeper::new(&self.agent, app).run().boxed());
+            }
+        }
+        Ok(Requeue::OnChange)
+    }
+
+    async fn next_event(&mut self) {
+        match self.keepers.join_next().await {
+            Some(Ok(app)) => drop(self.running.remove(&app)),
+            _ => std::future::pending().await,
         }
     }
 }
@@ -203,10 +245,10 @@ impl Keeper {
     /// Returns the app when that fails over no more, and has neither a lease nor tasks that need one.
     async fn run(mut self) -> String {
         let (agent, shared) = (self.agent.clone(), Arc::clone(&self.shared));
-        let (mut changes, mut tasks) =
-            (agent.apps().records.subscribe(), agent.apps().own.subscribe());
+        let mut tasks = agent.apps().own.subscribe();
         loop {
-            let record = records(&agent).get(&self.app).cloned().unwrap_or_default();
+            let apps = agent.cluster().apps();
+            let record = apps.get(&self.app).cloned().unwrap_or_default();
             let report = self.reconcile(&mut *shared.holder.lock().await, &record).await;
             agent.apps().copies.send_if_modified(|all| match &report {
                 Some(report) => {
@@ -218,7 +260,7 @@ impl Keeper {
                 return self.app;
             }
             tokio::select! {
-                Ok(()) = changes.changed() => {}
+                () = agent.cluster().view().apps_changed(&apps) => {}
                 Ok(()) = tasks.changed() => {}
                 () = shared.changed.notified() => {}
                 () = sleep_until(self.next_request_at), if report.is_some() => {}
@@ -243,8 +285,7 @@ impl Keeper {
     ) -> Option<LeaseReport> {
         let (me, seen) = (self.agent.me(), self.agent.membership().await.unwrap_or_default());
         // The volume of a removed app can block the standby too.
-        let apps = self.agent.handle().ask(Command::AppsWithRemoved).await;
-        let apps = apps.map_or_else(|_| records(&self.agent), Arc::new);
+        let apps = self.agent.cluster().apps_with_removed();
         self.stored.get_or_insert(holder.record());
         let is_removed = |node| seen.members.contains_key(&me) && !seen.members.contains_key(&node);
         // The grantors may not know of a removal, so the fence stays armed until the tasks have stopped.

@@ -17,6 +17,9 @@ pub(super) use holder::{Holders, suspend};
 
 /// Runs as long as the agent.
 pub(super) async fn run(agent: &AgentContext) {
-    drop(agent.apps().records.subscribe().wait_for(Option::is_some).await);
-    tokio::join!(holder::run(agent), grantor::run(agent));
+    let driver = agent.driver();
+    tokio::join!(
+        driver.run(holder::LeaseKeepers::new(agent)),
+        driver.run(grantor::OwnerWatchers::new(agent))
+    );
 }

@@ -187,7 +187,7 @@ mod tests {
         let record = json!({
             "desired": "a", "revisions": {"a": spec.to_string()}, "volumes": {"shop_db": node(1)},
         });
-        [("shop".to_owned(), AppRecord::read(&record.to_string()))].into()
+        [("shop".to_owned(), AppRecord::read(&record.to_string()).into())].into()
     }
 
     fn store(holder: u64, minute: u64, kind: SnapshotKind) -> StoreReport {

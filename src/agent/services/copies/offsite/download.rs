@@ -9,23 +9,19 @@ use serde_json::{Value, json};
 
 use crate::AgentContext;
 use crate::backups::ancestors;
-use crate::handle::Command;
 use crate::images::local_images;
 use crate::project_fetcher::{PackList, manifests};
 use crate::services::copies::copier::{Answer, CopierHandler, CopierRequest};
 use crate::services::copies::offsite::catalog::{Catalog, Mirror, file_name};
 use crate::services::copies::offsite::folder::BackupFolder;
-use crate::services::copies::offsite::wait_for_target;
 use crate::services::copies::{blocking, unavailable};
 
 type Backup = (BackupFolder, Catalog);
 
 /// Those of this cluster and of the ones from which it was restored. There is at least one.
 async fn backups(agent: &AgentContext, target: &str) -> Result<Vec<Backup>, AgentError> {
-    wait_for_target(agent, target).await?;
-    let own = agent.handle().ask(Command::Status).await?.cluster_id;
-    let (earlier, mut found) =
-        (ancestors(&agent.handle().ask(Command::Document).await?), Vec::new());
+    let own = agent.cluster().id();
+    let (earlier, mut found) = (ancestors(&agent.cluster().export_document().await?), Vec::new());
     for cluster in [own].into_iter().chain(earlier.into_keys()) {
         let folder = BackupFolder::open(agent, target, cluster)?;
         found.extend(folder.catalog().await?.map(|catalog| (folder, catalog)));
@@ -104,7 +100,7 @@ pub(crate) async fn fetch_app_files(
     agent: &AgentContext,
     target: &str,
 ) -> Result<Vec<String>, AgentError> {
-    let (backups, apps) = (backups(agent, target).await?, agent.handle().ask(Command::Apps).await?);
+    let (backups, apps) = (backups(agent, target).await?, agent.cluster().apps());
     let (store, mut warnings) = (agent.project_files(), Vec::new());
     for manifest in manifests(&apps) {
         let project = async {

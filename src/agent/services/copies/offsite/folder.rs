@@ -32,7 +32,7 @@ impl BackupFolder {
         target: &str,
         cluster: ClusterId,
     ) -> Result<Self, AgentError> {
-        let found = agent.controller().backups.borrow().config.targets.get(target).cloned();
+        let found = agent.cluster().document().backups.config.targets.get(target).cloned();
         let unknown = || AgentError::Invalid(format!("`backup.targets` has no target {target:?}"));
         let target = open_target(&found.ok_or_else(unknown)?, agent.vault(), &agent.copies().home);
         let key = agent.vault().open(PROOF_SECRET).ok().and_then(|it| BackupMacKey::from_text(&it));

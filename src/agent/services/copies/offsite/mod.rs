@@ -7,20 +7,21 @@ mod download;
 mod folder;
 mod upload;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_api::snapshots::{BackUpVolumes, VolumesBackedUp};
 use raptor_api::{AgentError, WriteRequest};
-use raptor_machines::config::usable::of_document;
 use raptor_model::display::abridged_list;
-use raptor_store::document::CONFIG;
 use raptor_sys::clock::wall_clock;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::AgentContext;
-use crate::controller::backup_scheduler::{LastBackup, backup_member, volumes_record};
+use crate::cluster::ClusterView;
+use crate::cluster::backups::{BackupState, LastBackup, volumes_record};
+use crate::controller::backup_scheduler::backup_member;
 use crate::controller::observer::INITIAL_SYNC_MAX;
-use crate::handle::Command;
+use crate::controller_driver::{Controller, ReconcileResult, Requeue};
 
 pub(super) use download::BackedUpStore;
 pub(crate) use download::{fetch_app_files, list};
@@ -30,40 +31,41 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 const ERRORS_MAX: usize = 3;
 
-/// Backs up the volumes when they are due, as long as the agent runs.
-pub(super) async fn run(agent: &AgentContext) {
-    let mut changes = agent.controller().backups.subscribe();
-    loop {
-        let state = changes.borrow_and_update().clone();
-        let due =
-            state.volume_targets().filter_map(|it| Some((state.volumes_due_at(it)?, it))).min();
-        let wait = due.map_or(Duration::MAX, |(at, _)| at.since(wall_clock()));
-        let Some((_, target)) = due.filter(|_| wait.is_zero()) else {
-            let _ = timeout(wait, changes.changed()).await;
-            continue;
-        };
-        if check_responsible(agent).await.is_ok() {
-            // Its record has the error.
-            let _ = back_up(agent, target).await;
+/// Backs up the volumes when they are due.
+pub(super) struct VolumeBackups {
+    pub(super) agent: AgentContext,
+}
+
+impl Controller for VolumeBackups {
+    const NAME: &'static str = "volume-backups";
+    type Input = Arc<BackupState>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        Arc::clone(&view.document.backups)
+    }
+
+    async fn reconcile(&mut self, state: &Self::Input) -> ReconcileResult {
+        let due = state
+            .volume_targets()
+            .filter_map(|target| Some((state.volumes_due_at(target)?, target)));
+        let Some((due_at, target)) = due.min() else { return Ok(Requeue::OnChange) };
+
+        let wait = due_at.since(wall_clock());
+        if wait.is_zero() && check_responsible(&self.agent).await.is_ok() {
+            back_up(&self.agent, target).await?;
         }
-        sleep(POLL_INTERVAL).await;
+        Ok(Requeue::After(wait))
+    }
+
+    fn cooldown(&self) -> Duration {
+        POLL_INTERVAL
     }
 }
 
 async fn check_responsible(agent: &AgentContext) -> Result<(), AgentError> {
-    let fleet = agent.handle().ask(Command::Fleet).await?;
+    let fleet = agent.cluster().observe().await?;
     let replaced = || AgentError::Unavailable("another member writes the backups now".to_owned());
     (backup_member(&fleet) == Some(fleet.me)).then_some(()).ok_or_else(replaced)
-}
-
-/// The settings and secrets follow the document by a moment.
-async fn wait_for_target(agent: &AgentContext, target: &str) -> Result<(), AgentError> {
-    let document = agent.handle().ask(Command::Document).await?;
-    let wanted = of_document(&document[CONFIG], &["backup"]).backup.targets.remove(target);
-    let mut state = agent.controller().backups.subscribe();
-    let arrival = state.wait_for(|it| it.config.targets.get(target) == wanted.as_ref());
-    let _ = timeout(POLL_INTERVAL, arrival).await;
-    Ok(())
 }
 
 pub(crate) async fn back_up_now(
@@ -73,7 +75,7 @@ pub(crate) async fn back_up_now(
     // A member that has just started does not know its cluster yet.
     let deadline = Instant::now() + INITIAL_SYNC_MAX;
     let member = loop {
-        match backup_member(&agent.handle().ask(Command::Fleet).await?) {
+        match backup_member(&agent.cluster().observe().await?) {
             None if Instant::now() < deadline => sleep(POLL_INTERVAL / 20).await,
             member => break member,
         }
@@ -89,8 +91,8 @@ pub(crate) async fn back_up_now(
 async fn back_up(agent: &AgentContext, target: &str) -> Result<VolumesBackedUp, AgentError> {
     let name = volumes_record(target);
     let _alone = agent.copies().work.lock(&name).await;
-    wait_for_target(agent, target).await?;
-    let (started, state) = (wall_clock(), agent.controller().backups.borrow().clone());
+    let started = wall_clock();
+    let state = Arc::clone(&agent.cluster().document().backups);
     if state.volume_targets().all(|it| it != target) {
         return Err(AgentError::Invalid(format!("the backup target {target} takes no volumes")));
     }
@@ -116,9 +118,9 @@ async fn back_up(agent: &AgentContext, target: &str) -> Result<VolumesBackedUp, 
     }
     let request = WriteRequest {
         note: "backup".to_owned(),
-        changes: record.changes(&name, &agent.controller().backups.borrow().record(&name)),
+        changes: record.changes(&name, &agent.cluster().document().backups.record(&name)),
     };
-    if let Err(error) = agent.handle().ask(|reply| Command::Write(request, reply)).await {
+    if let Err(error) = agent.cluster().write(request).await {
         tracing::warn!(%error, "the result of a backup could not be recorded");
     }
     result

@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use zeroize::Zeroizing;
 
 use crate::AgentContext;
-use crate::handle::Command;
 use crate::images::local_images;
 use crate::project_fetcher::{PackList, manifests};
 use crate::services::copies::offsite::catalog::{Catalog, Mirror, file_name, password_name};
@@ -57,8 +56,8 @@ struct Upload<'a> {
 
 /// What fails for one app does not keep the others from the target.
 pub(super) async fn all(agent: &AgentContext, target: &str) -> Result<VolumesBackedUp, AgentError> {
-    let seen = agent.handle().ask(Command::Fleet).await?;
-    let cluster = agent.handle().ask(Command::Status).await?.cluster_id;
+    let seen = agent.cluster().observe().await?;
+    let cluster = agent.cluster().id();
     let folder = BackupFolder::open(agent, target, cluster)?;
     let mut upload = Upload {
         agent,
@@ -69,7 +68,7 @@ pub(super) async fn all(agent: &AgentContext, target: &str) -> Result<VolumesBac
         max_rate: of_document(&seen.config, &["volumes"]).volumes.max_rate,
         result: VolumesBackedUp::default(),
     };
-    let (apps, mut list) = (agent.handle().ask(Command::Apps).await?, list_all(agent).await?);
+    let (apps, mut list) = (agent.cluster().apps(), list_all(agent).await?);
     list.stores.retain(|store| !store.snapshots.is_empty());
     let answers = |node| seen.members.get(&node).is_some_and(|it| !list.silent.contains(&it.name));
     let is_wanted = |store: &&StoreReport| {
@@ -267,7 +266,7 @@ impl<'a> Upload<'a> {
     }
 
     async fn put_password(&mut self, folder: &str, password: &str) -> Result<(), AgentError> {
-        let document = self.agent.handle().ask(Command::Document).await?;
+        let document = self.agent.cluster().export_document().await?;
         let keys = recipients(&document).map_err(|error| unavailable(&error))?;
         let seed = Zeroizing::new(random().map_err(|error| unavailable(&error))?);
         let file =

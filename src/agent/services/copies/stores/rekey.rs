@@ -5,11 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use anyhow::Context as _;
 use data_encoding::HEXLOWER;
 use raptor_api::AgentError;
+use raptor_model::SecretRecords;
 use raptor_model::snapshot::StoreId;
 use raptor_snapshots::SnapshotError;
 use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
@@ -20,6 +23,8 @@ use tokio::time::{Instant, timeout};
 use super::isolation::{TURN_TIMEOUT, author_role};
 use super::{Catalog, SESSION_POLL_INTERVAL, Stores, UPKEEP_INTERVAL, random_text};
 use crate::AgentContext;
+use crate::cluster::ClusterView;
+use crate::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::services::copies::copier::CopierJob;
 use crate::services::copies::{blocking, unavailable};
 
@@ -51,20 +56,35 @@ pub(super) fn new_password(agent: &AgentContext) -> Result<String, AgentError> {
 
 /// Replaces outdated keys for as long as the agent runs.
 pub(in crate::services::copies) async fn run(agent: &AgentContext) {
-    let stores = &agent.copies().stores;
-    let mut secrets = agent.vault().subscribe();
-    let mut failed_at: BTreeMap<StoreId, Instant> = BTreeMap::new();
-    stores.remove_leftovers().await;
+    agent.copies().stores.remove_leftovers().await;
+    agent.driver().run(KeyRotation { agent: agent.clone(), failed_at: BTreeMap::new() }).await;
+}
 
-    loop {
+struct KeyRotation {
+    agent: AgentContext,
+    failed_at: BTreeMap<StoreId, Instant>,
+}
+
+impl Controller for KeyRotation {
+    const NAME: &'static str = "snapshot-keys";
+    type Input = Arc<SecretRecords>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        Arc::clone(&view.document.secrets)
+    }
+
+    async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
+        let agent = &self.agent;
+        let stores = &agent.copies().stores;
         let mut pause = UPKEEP_INTERVAL;
-        failed_at.retain(|_, at| at.elapsed() < RETRY_INTERVAL);
+        self.failed_at.retain(|_, at| at.elapsed() < RETRY_INTERVAL);
 
         // Workers go last, because a forged store can use up its whole timeout.
-        let mut ids = Vec::from_iter(stores.ids().unwrap_or_default());
+        let mut ids = Vec::from_iter(stores.ids().context("cannot list the stores")?);
         ids.sort_by_cached_key(|store| author_role(agent, store).is_worker());
         for store in ids {
-            if failed_at.contains_key(&store) || !stores.has_outdated_key(agent, &store).await {
+            if self.failed_at.contains_key(&store) || !stores.has_outdated_key(agent, &store).await
+            {
                 continue;
             }
             let Ok(Some(_alone)) = timeout(TURN_TIMEOUT, stores.exclusive(&store)).await else {
@@ -76,11 +96,11 @@ pub(in crate::services::copies) async fn run(agent: &AgentContext) {
             stores.remove_leftovers().await;
             if let Err(error) = result {
                 stores.note_rekey_failure(&store, &error).await;
-                failed_at.insert(store, Instant::now());
+                self.failed_at.insert(store, Instant::now());
             }
             stores.publish(agent).await;
         }
-        let _ = timeout(pause, secrets.changed()).await;
+        Ok(Requeue::After(pause))
     }
 }
 

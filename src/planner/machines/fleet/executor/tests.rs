@@ -1,3 +1,5 @@
+use std::sync::Arc;
+
 use raptor_model::AppRecords;
 use raptor_model::data_note::DataNote;
 use raptor_model::snapshot::StoreId;
@@ -384,7 +386,8 @@ fn copies_of_a_removed_owner_are_dispensable_only_after_a_move_to_a_reachable_me
         (generation(2, 1, DataOrigin::Unrelated), true),
     ] {
         let mut apps = AppRecords::new();
-        let histories = &mut apps.entry("shop".to_owned()).or_default().data.histories;
+        let histories =
+            &mut Arc::make_mut(apps.entry("shop".to_owned()).or_default()).data.histories;
         histories.entry("shop_db".to_owned()).or_default().generations =
             [(first.id(), first.clone()), (next.id(), next)].into();
         let found = vec![FoundVolume { name: "shop_db".to_owned(), ..FoundVolume::default() }];

@@ -20,7 +20,7 @@ fn snapshot_of_the_move() -> Snapshot {
 
 #[test]
 fn moved_volume_needs_a_copy_on_a_member_that_stays() {
-    let apps: AppRecords = [("shop".to_owned(), moved())].into();
+    let apps: AppRecords = [("shop".to_owned(), moved().into())].into();
     let leaving = BTreeSet::from([node(1)]);
     let holders = BTreeSet::from([1, 2, 3].map(node));
     let missing = |store: StoreReport| {
@@ -72,7 +72,7 @@ fn named_snapshot_that_only_the_new_owner_has_is_unprotected() {
 
 #[test]
 fn kept_volume_differs_from_the_files_of_its_former_owner() {
-    let apps: AppRecords = [("shop".to_owned(), moved())].into();
+    let apps: AppRecords = [("shop".to_owned(), moved().into())].into();
 
     let found = [1, 2, 3].map(|number| unused_data(&apps, "shop_db", node(number)));
 

@@ -31,7 +31,7 @@ fn project(has_moved: bool) -> AppRecords {
     if has_moved {
         add("./a", 2, 2);
     }
-    [("shop".to_owned(), record.with_data(data))].into()
+    [("shop".to_owned(), record.with_data(data).into())].into()
 }
 
 fn copy_by(author: u64, minute: u32, epoch: u64) -> StoreReport {

@@ -1,0 +1,143 @@
+//! How features read and write the state of the cluster (decision 64).
+//!
+//! The event loop publishes a [`ClusterView`] after each write that reaches the disk. Features read that view
+//! without waiting, and send their own writes through [`Cluster`].
+
+pub(crate) mod backups;
+mod document;
+mod view;
+
+use std::sync::Arc;
+
+use raptor_api::{AgentError, AgentStatus, WriteRequest};
+use raptor_model::{AppRecords, ClusterId, Genesis, Member, Name, NodeId, Stamp};
+use serde_json::Value;
+
+use crate::controller::FleetObservation;
+use crate::handle::{AgentHandle, Command, Fact};
+
+pub(crate) use document::{Description, DocumentMembers, DocumentView};
+pub(crate) use view::{ClusterView, StampHistory, ViewReader, ViewWriter};
+
+/// A feature's access to the cluster. Clones are cheap.
+///
+/// The asynchronous methods are requests to the event loop. All of them fail with [`AgentError::Stopping`] once
+/// the event loop has exited.
+#[derive(Clone)]
+pub(crate) struct Cluster {
+    genesis: Arc<Genesis>,
+    view: ViewReader,
+    event_loop: AgentHandle,
+}
+
+impl Cluster {
+    pub(crate) fn new(genesis: Genesis, view: ViewReader, event_loop: AgentHandle) -> Self {
+        Self { genesis: Arc::new(genesis), view, event_loop }
+    }
+
+    pub(crate) fn genesis(&self) -> &Genesis {
+        &self.genesis
+    }
+
+    pub(crate) fn id(&self) -> ClusterId {
+        self.genesis.cluster_id()
+    }
+
+    pub(crate) fn me(&self) -> NodeId {
+        self.view.current().me
+    }
+
+    pub(crate) fn own_name(&self) -> Name {
+        self.view.current().own_name.clone()
+    }
+
+    pub(crate) fn view(&self) -> &ViewReader {
+        &self.view
+    }
+
+    pub(crate) fn document(&self) -> Arc<DocumentView> {
+        self.view.document()
+    }
+
+    /// Returns the deployed apps.
+    pub(crate) fn apps(&self) -> Arc<AppRecords> {
+        self.view.apps()
+    }
+
+    /// Returns the deployed apps, and the removed apps with the histories of their data.
+    pub(crate) fn apps_with_removed(&self) -> Arc<AppRecords> {
+        Arc::clone(&self.document().apps_with_removed)
+    }
+
+    /// Like [`Self::apps`], but includes the writes that wait for the disk. A caller that is about to write must
+    /// check its preconditions against these.
+    pub(crate) async fn staged_apps(&self) -> Result<Arc<AppRecords>, AgentError> {
+        self.event_loop.ask(Command::StagedApps).await
+    }
+
+    /// Returns the whole document as JSON. This is expensive: prefer [`Self::document`].
+    pub(crate) async fn export_document(&self) -> Result<Value, AgentError> {
+        self.event_loop.ask(Command::Document).await
+    }
+
+    /// Returns which members are reachable now, and for how long. This is not part of the view, because it changes
+    /// with time alone: a copy would be wrong after a pause of the agent.
+    pub(crate) async fn observe(&self) -> Result<FleetObservation, AgentError> {
+        self.event_loop.ask(Command::Fleet).await
+    }
+
+    /// Returns the members as `raptor members` lists them.
+    ///
+    /// # Errors
+    ///
+    /// Fails until this member has received the document.
+    pub(crate) async fn members(&self) -> Result<Vec<Member>, AgentError> {
+        self.event_loop.ask(Command::Members).await
+    }
+
+    pub(crate) async fn agent_status(&self) -> Result<AgentStatus, AgentError> {
+        self.event_loop.ask(Command::Status).await
+    }
+
+    /// Finds a member by its name, its id, or a prefix of its id.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless exactly one member matches.
+    pub(crate) async fn find_member(&self, name_or_id: String) -> Result<Member, AgentError> {
+        self.event_loop.ask(|reply| Command::Find(name_or_id, reply)).await
+    }
+
+    /// Changes the document. Returns when the change is on disk and in the view.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this member is a worker, if the change is invalid, or if the disk rejects it.
+    pub(crate) async fn write(&self, request: WriteRequest) -> Result<(), AgentError> {
+        self.event_loop.ask(|reply| Command::Write(request, reply)).await
+    }
+
+    /// Like [`Self::write`], but only if the document still has the stamp `expected`. Returns the stamp directly
+    /// after the write, or `None` if the document had changed.
+    pub(crate) async fn write_if_current(
+        &self,
+        request: WriteRequest,
+        expected: Stamp,
+    ) -> Result<Option<Stamp>, AgentError> {
+        self.event_loop.ask(|reply| Command::WriteIfCurrent { request, expected, reply }).await
+    }
+
+    /// Waits until all writes that this member has received are in the view.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk rejects one of them.
+    pub(crate) async fn flush(&self) -> Result<(), AgentError> {
+        self.event_loop.ask(Command::Flush).await
+    }
+
+    /// Tells all members something about this member. An agent that is stopping drops the fact.
+    pub(crate) async fn announce(&self, fact: Fact) {
+        let _ = self.event_loop.ask(|reply| Command::SetFact(fact, reply)).await;
+    }
+}

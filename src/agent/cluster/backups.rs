@@ -1,0 +1,229 @@
+//! The backup targets in the document, the results of their last backups, and when the next backups are due.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raptor_api::DocumentChange;
+use raptor_machines::config::BackupConfig;
+use raptor_machines::config::artefact_store::digest_of;
+use raptor_model::{FieldPath, NodeId, Problem, ProblemKind, Timestamp};
+use raptor_store::document::BACKUPS;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+/// The delay after a failed archive.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The delay after a failed upload of volumes.
+const VOLUMES_RETRY_INTERVAL: Duration = Duration::from_secs(300);
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct BackupState {
+    /// `config.backup`.
+    pub config: BackupConfig,
+    /// `backups`, by target.
+    pub records: BTreeMap<String, LastBackup>,
+    /// The public recovery keys.
+    pub keys: Vec<String>,
+}
+
+/// `backups.<target>`: the results of the last backups.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct LastBackup {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tried_at: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<NodeId>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    /// Why an old backup could not be deleted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub left: Option<String>,
+    /// In a [`volumes_record`]: by volume, the moment whose data the target has.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes: BTreeMap<String, Timestamp>,
+}
+
+impl LastBackup {
+    /// The changes that make it the record `name` in place of `before`. Objects are merged, so what has ended
+    /// must be removed.
+    pub(crate) fn changes(&self, name: &str, before: &Self) -> Vec<DocumentChange> {
+        let path = FieldPath::root().join(BACKUPS).join(name);
+        let (now, earlier) = (json!(self), json!(before));
+        let ended = ["at", "error", "left"].into_iter();
+        let ended = ended.filter(|key| now[key].is_null() && !earlier[key].is_null());
+        let gone = before.volumes.keys().filter(|name| !self.volumes.contains_key(*name));
+        let unset = ended.map(|key| path.clone().join(key));
+        let unset = unset.chain(gone.map(|name| path.clone().join("volumes").join(name)));
+        let set = DocumentChange::Set { path: path.to_string(), value: json!(self) };
+        unset.map(|path| DocumentChange::Unset { path: path.to_string() }).chain([set]).collect()
+    }
+}
+
+/// Volumes have a record of their own, because they may take hours and must not hold up the archives. Its
+/// times are those at which an attempt began.
+pub(crate) fn volumes_record(target: &str) -> String {
+    format!("{target}:volumes")
+}
+
+impl BackupState {
+    pub(crate) fn record(&self, name: &str) -> LastBackup {
+        self.records.get(name).cloned().unwrap_or_default()
+    }
+
+    /// Changes with the folder that the volumes of a target go to. It is the `name` in their record.
+    pub(crate) fn volumes_place(&self, target: &str) -> Option<String> {
+        Some(digest_of(
+            json!([self.config.targets.get(target)?.url, self.keys]).to_string().as_bytes(),
+        ))
+    }
+
+    /// What is known of another address or recovery key does not count.
+    pub(crate) fn volumes(&self, target: &str) -> LastBackup {
+        let record = self.record(&volumes_record(target));
+        if record.name == self.volumes_place(target) { record } else { LastBackup::default() }
+    }
+
+    pub(crate) fn volume_targets(&self) -> impl Iterator<Item = &String> {
+        self.config.targets.iter().filter(|(_, target)| target.volumes).map(|(name, _)| name)
+    }
+
+    /// When the volumes of the target `name` are due: after each archive, which names what they must bring.
+    pub(crate) fn volumes_due_at(&self, name: &str) -> Option<Timestamp> {
+        let every = Some(Duration::from_millis(self.config.every_ms)).filter(|it| !it.is_zero())?;
+        let (archive, own) = (self.record(name).at, self.volumes(name));
+        match own.tried_at {
+            tried if archive > tried => archive,
+            tried => tried
+                .filter(|_| own.error.is_some())
+                .map(|at| at.after(every.min(VOLUMES_RETRY_INTERVAL))),
+        }
+    }
+
+    /// See [`raptor_model::snapshot::CopyStatus::backups`].
+    pub(crate) fn of_volume(&self, volume: &str) -> BTreeMap<String, Option<Timestamp>> {
+        let at = |name: &str| self.volumes(name).volumes.get(volume).copied();
+        self.volume_targets().map(|name| (name.clone(), at(name))).collect()
+    }
+
+    /// A warning if the volumes are two archives behind, and no error says why.
+    fn late_volumes(&self, name: &str) -> Option<Problem> {
+        let (archive, own) = (self.record(name).at?, self.volumes(name));
+        let limit = Duration::from_millis(self.config.every_ms).saturating_mul(2) + RETRY_INTERVAL;
+        let state = match own.at {
+            _ if own.error.is_some() || self.config.every_ms == 0 => return None,
+            Some(at) if archive.since(at) <= limit => return None,
+            Some(at) => format!("the volumes in {name} are from {} UTC", at.date_and_time()),
+            None => format!("{name} has no volumes yet"),
+        };
+        let message = format!("{state}: their upload has not ended");
+        let remedy = "wait, or raise `volumes.max_rate`";
+        Some(Problem::new(ProblemKind::Backup, message, remedy).warning_if(own.at.is_none()))
+    }
+
+    /// When the target `name` is due. `None` if it has no automatic backups.
+    pub(crate) fn due_at(&self, name: &str) -> Option<Timestamp> {
+        let every = Duration::from_millis(self.config.every_ms);
+        if every.is_zero() {
+            return None;
+        }
+        let record = self.record(name);
+        let next = record.at.map_or_else(Timestamp::default, |at| at.after(every));
+        match (&record.error, record.tried_at) {
+            (Some(_), Some(tried)) => Some(next.max(tried.after(every.min(RETRY_INTERVAL)))),
+            _ => Some(next),
+        }
+    }
+
+    pub fn problems(&self) -> impl Iterator<Item = Problem> {
+        let mut problems: Vec<Problem> =
+            self.volume_targets().filter_map(|name| self.late_volumes(name)).collect();
+        let archives = self.config.targets.keys().map(|name| ("", name, self.record(name)));
+        let volumes = self.volume_targets().map(|name| (" of volumes", name, self.volumes(name)));
+        for (part, name, record) in archives.chain(volumes) {
+            if let Some(why) = &record.error {
+                let message = format!("the backup{part} to {name} failed: {why}");
+                let effect = "tries again; check that target first";
+                problems.push(Problem::with_command(
+                    ProblemKind::Backup,
+                    message,
+                    "backup",
+                    effect,
+                ));
+            }
+            if let Some(why) = &record.left {
+                let message = format!("old backups in {name} could not be deleted: {why}");
+                let remedy = "allow raptor to delete files in that target";
+                problems.push(Problem::new(ProblemKind::Backup, message, remedy).warning());
+            }
+        }
+        problems.into_iter()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_machines::config::BackupTarget;
+
+    use super::*;
+
+    #[test]
+    fn backup_is_due_after_its_interval_and_sooner_after_a_failure() {
+        let at = |ms| Some(Timestamp::from_millis(ms));
+        let spec = |every_ms, record: Option<LastBackup>| BackupState {
+            config: BackupConfig { every_ms, ..BackupConfig::default() },
+            records: record.map(|record| ("a".to_owned(), record)).into_iter().collect(),
+            keys: Vec::new(),
+        };
+        let good = LastBackup { at: at(1_000), tried_at: at(1_000), ..LastBackup::default() };
+        let bad = LastBackup { tried_at: at(900_000), error: Some("x".to_owned()), ..good.clone() };
+        assert_eq!(spec(0, Some(good.clone())).due_at("a"), None);
+        assert_eq!(spec(500, None).due_at("a"), at(0));
+        assert_eq!(spec(500, Some(good)).due_at("a"), at(1_500));
+        assert_eq!(spec(500_000, Some(bad.clone())).due_at("a"), at(960_000));
+        assert_eq!(spec(2_000_000, Some(bad)).due_at("a"), at(2_001_000));
+    }
+
+    #[test]
+    fn volumes_follow_each_archive_and_status_tells_when_they_fall_behind() {
+        let at = |minutes: u64| Some(Timestamp::from_millis(minutes * 60_000));
+        let state = |archive, (done, tried), error: Option<&str>| {
+            let target = BackupTarget { volumes: true, ..BackupTarget::default() };
+            let targets = [("a".to_owned(), target)].into();
+            let error = error.map(str::to_owned);
+            let archive = LastBackup { at: archive, ..LastBackup::default() };
+            let mut state = BackupState {
+                config: BackupConfig { every_ms: 3_600_000, targets, ..BackupConfig::default() },
+                records: [("a".to_owned(), archive)].into(),
+                keys: Vec::new(),
+            };
+            let name = state.volumes_place("a");
+            let own =
+                LastBackup { at: done, tried_at: tried, error, name, ..LastBackup::default() };
+            state.records.insert(volumes_record("a"), own);
+            let renewed = BackupState { keys: vec!["new".to_owned()], ..state.clone() };
+            assert_eq!(renewed.volumes("a"), LastBackup::default());
+            let problems: Vec<String> = state.problems().map(|it| it.message).collect();
+            (state.volumes_due_at("a"), problems.concat())
+        };
+        assert_eq!(state(None, (None, None), None), (None, String::new()));
+        assert_eq!(state(at(60), (at(61), at(61)), None), (None, String::new()));
+        assert_eq!(state(at(120), (at(61), at(61)), None), (at(120), String::new()));
+        assert!(state(at(60), (None, None), None).1.starts_with("a has no volumes yet"));
+        assert!(state(at(240), (at(61), at(61)), None).1.contains("are from 1970-01-01 01:01"));
+        let failed = (at(126), "the backup of volumes to a failed: x".to_owned());
+        assert_eq!(state(at(120), (at(61), at(121)), Some("x")), failed);
+    }
+
+    #[test]
+    fn success_removes_the_error_from_the_document() {
+        let failed = LastBackup { error: Some("x".to_owned()), ..LastBackup::default() };
+        let changes = LastBackup::default().changes("a", &failed);
+        let path = FieldPath::root().join(BACKUPS).join("a").join("error").to_string();
+        assert_eq!(changes[0], DocumentChange::Unset { path });
+    }
+}

@@ -1,0 +1,270 @@
+//! The document in the form that features need. Each part is derived again only when a write touches its sources.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use raptor_api::member_overview;
+use raptor_machines::config::load::strip;
+use raptor_machines::config::usable::of_document;
+use raptor_machines::config::{Artefact, GatewayConfig};
+use raptor_model::secret::mark_stolen;
+use raptor_model::{
+    AppRecord, AppRecords, CertificateRecords, FieldPath, Labels, MachineRecords, MemberAttributes,
+    NodeId, Role, SecretRecords, Stamp, Tombstones,
+};
+use raptor_planner::machines::ADOPTED;
+use raptor_planner::services::volumes::data_by_member;
+use raptor_planner::upgrade::Upgrade;
+use raptor_planner::workers::{Grant, Grants};
+use raptor_store::document::{
+    APPS, BACKUPS, CONFIG, ChangedPaths, DRAINED, Document, Ipv4Addresses, MACHINES, MEMBERS,
+    MemberRecord, RECOVERY, Records, SECRETS, TicketRecord, UPGRADES, VOLUMES,
+};
+use serde_json::Value;
+
+use crate::cluster::backups::BackupState;
+
+/// The key of the configuration that holds the user's own values.
+const USER_VALUES: &str = "user";
+
+/// One state of the document. Successive states share their unchanged parts, so they are cheap to clone and to
+/// compare.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct DocumentView {
+    pub(crate) stamp: Stamp,
+    pub(crate) admissions: Arc<DocumentMembers>,
+    /// The tickets by id, including expired tickets.
+    pub(crate) tickets: Arc<BTreeMap<String, TicketRecord>>,
+    pub(crate) machines: Arc<MachineRecords>,
+    pub(crate) tombstones: Arc<Tombstones>,
+    /// The members whose tasks must move, because of `raptor drain` or because they are marked for removal.
+    pub(crate) drained: BTreeSet<NodeId>,
+    pub(crate) stand_ins: BTreeSet<NodeId>,
+    /// What full members have recorded about each worker. A worker's own facts could attract tasks.
+    pub(crate) workers: Arc<BTreeMap<NodeId, Description>>,
+    /// What each worker may run and read.
+    pub(crate) grants: Arc<Grants>,
+
+    /// The document's layer of the configuration, without the user's own values, which raptor ignores.
+    pub(crate) config: Arc<Value>,
+    pub(crate) gateway: GatewayConfig,
+    /// The artefacts of the configuration by name, or `None` if this version cannot read them.
+    pub(crate) artefacts: Option<Arc<BTreeMap<String, Artefact>>>,
+
+    pub(crate) secrets: Arc<SecretRecords>,
+    /// The public halves of the recovery keys.
+    pub(crate) recovery_keys: BTreeSet<String>,
+    /// Public SSH keys that machines must reject, by their digest.
+    pub(crate) revoked_ssh_keys: Arc<BTreeMap<String, String>>,
+    pub(crate) certificates: Arc<CertificateRecords>,
+
+    /// The deployed apps.
+    pub(crate) apps: Arc<AppRecords>,
+    /// The deployed apps, and the removed apps with the histories of their data.
+    pub(crate) apps_with_removed: Arc<AppRecords>,
+    /// The members that have data of services, each with a description of that data.
+    pub(crate) data: Arc<BTreeMap<NodeId, String>>,
+
+    pub(crate) backups: Arc<BackupState>,
+    pub(crate) upgrade: Option<Upgrade>,
+    /// The first record or revision that this version cannot read, and the reason.
+    pub(crate) unreadable: Option<String>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct DocumentMembers {
+    /// The current members. Their names are unique.
+    pub(crate) members: BTreeMap<NodeId, MemberRecord>,
+    pub(crate) evicted: BTreeMap<NodeId, MemberRecord>,
+    pub(crate) ipv4: Ipv4Addresses,
+}
+
+/// The attributes by which rules and placements select a member.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Description {
+    pub(crate) compute_type: String,
+    pub(crate) server_type: String,
+    pub(crate) labels: Labels,
+}
+
+impl DocumentView {
+    /// Derives the parts that `changes` affects. `records` must already contain these changes.
+    pub(crate) fn update(
+        &mut self,
+        document: &Document,
+        records: &Records,
+        changes: &ChangedPaths,
+    ) {
+        let affects =
+            |sections: &[&str]| sections.iter().any(|section| changes.affects(&[section]));
+
+        self.stamp = records.stamp();
+        self.tickets = Arc::clone(&records.tickets);
+        self.machines = Arc::clone(&records.machines);
+        self.tombstones = Arc::clone(&records.tombstones);
+        self.revoked_ssh_keys = Arc::clone(&records.revoked_ssh_keys);
+        self.certificates = Arc::clone(&records.certificates);
+        self.apps_with_removed = Arc::clone(&records.apps);
+
+        let has_new_config = affects(&[CONFIG]) && self.update_config(document);
+        if has_new_config || affects(&[BACKUPS, RECOVERY]) {
+            self.update_backups(document);
+        }
+        if affects(&[UPGRADES]) {
+            let upgrades = document.get(&FieldPath::root().join(UPGRADES));
+            self.upgrade = upgrades.as_ref().and_then(Upgrade::latest);
+        }
+
+        let has_new_members =
+            affects(&[MEMBERS]) || changes.affects(&[CONFIG, "mesh", "ipv4_range"]);
+        if has_new_members {
+            self.update_admissions(document, records);
+        }
+        if affects(&[MEMBERS, SECRETS]) {
+            self.update_secrets(records);
+        }
+        if affects(&[MACHINES, DRAINED]) {
+            self.update_lifecycles(document);
+        }
+
+        if affects(&[APPS, VOLUMES]) {
+            let mut apps = AppRecords::clone(&records.apps);
+            apps.retain(|_, app| !app.is_removed());
+            self.apps = Arc::new(apps);
+        }
+        if affects(&[APPS, VOLUMES, MACHINES]) {
+            self.data = Arc::new(data_by_member(&records.apps, &records.machines));
+        }
+        if has_new_members || affects(&[APPS, VOLUMES, MACHINES]) {
+            self.update_workers();
+        }
+        self.unreadable = self.find_unreadable(records);
+    }
+
+    /// Returns whether any setting has changed.
+    fn update_config(&mut self, document: &Document) -> bool {
+        let mut config = document.config_layer();
+        // An invalid value stays, so that validation reports it.
+        if config[USER_VALUES].is_object()
+            && let Some(settings) = config.as_object_mut()
+        {
+            settings.remove(USER_VALUES);
+        }
+        if config == *self.config {
+            return false;
+        }
+
+        self.gateway = of_document(&config, &["gateway"]).gateway;
+        self.artefacts = match config.get("artefacts") {
+            Some(artefacts) => serde_json::from_value(strip(artefacts)).ok().map(Arc::new),
+            None => Some(Arc::default()),
+        };
+        self.config = Arc::new(config);
+        true
+    }
+
+    fn update_backups(&mut self, document: &Document) {
+        self.recovery_keys = document.recovery_keys();
+
+        // Without readable results, every backup is due again.
+        let results = document.get(&FieldPath::root().join(BACKUPS));
+        let results = results.and_then(|value| serde_json::from_value(value).ok());
+        self.backups = Arc::new(BackupState {
+            config: of_document(&self.config, &["backup"]).backup,
+            records: results.unwrap_or_default(),
+            keys: self.recovery_keys.iter().cloned().collect(),
+        });
+    }
+
+    fn update_admissions(&mut self, document: &Document, records: &Records) {
+        let mut members = BTreeMap::clone(&records.members);
+        for member in members.values_mut() {
+            member.evicted |= member.stolen;
+        }
+
+        let ipv4 = Ipv4Addresses::new(document.ipv4_range(), &members);
+        let evicted = members.extract_if(.., |_, member| member.evicted).collect();
+        member_overview::make_names_unique(&mut members);
+        self.admissions = Arc::new(DocumentMembers { members, evicted, ipv4 });
+    }
+
+    fn update_secrets(&mut self, records: &Records) {
+        let stolen = self.admissions.evicted.iter().filter(|(_, member)| member.stolen);
+        let stolen = stolen.map(|(node, member)| (*node, member.name.clone())).collect();
+
+        let mut secrets = SecretRecords::clone(&records.secrets);
+        mark_stolen(&mut secrets, &stolen);
+        self.secrets = Arc::new(secrets);
+    }
+
+    fn update_lifecycles(&mut self, document: &Document) {
+        self.drained = document.drained();
+        self.stand_ins.clear();
+        for machine in self.machines.values() {
+            if machine.lifecycle.stand_in {
+                self.stand_ins.extend(machine.node);
+            }
+            if machine.lifecycle.removal.is_some() {
+                self.drained.extend(machine.node);
+            }
+        }
+    }
+
+    fn update_workers(&mut self) {
+        let mut workers = BTreeMap::new();
+        let mut grants = Grants::new();
+        for (&id, member) in
+            self.admissions.members.iter().filter(|(_, member)| member.role.is_worker())
+        {
+            let description = self.describe_worker(id);
+            let attributes = MemberAttributes {
+                id,
+                name: member.name.clone(),
+                role: Role::Worker,
+                labels: description.labels.clone(),
+            };
+
+            let mut grant = Grant::of(&attributes, &self.apps);
+            let ipv4 = self.admissions.ipv4.members.get(&id).map(|address| (*address).into());
+            grant.access.addresses = ipv4.into_iter().chain([id.address().into()]).collect();
+
+            workers.insert(id, description);
+            grants.insert(id, grant);
+        }
+        self.workers = Arc::new(workers);
+        self.grants = Arc::new(grants);
+    }
+
+    fn describe_worker(&self, node: NodeId) -> Description {
+        match self.machines.values().rfind(|machine| machine.node == Some(node)) {
+            Some(machine) => Description {
+                compute_type: machine.compute_type.clone(),
+                server_type: machine.server_type.clone(),
+                labels: machine.labels.clone(),
+            },
+            None => Description { compute_type: ADOPTED.to_owned(), ..Description::default() },
+        }
+    }
+
+    fn find_unreadable(&self, records: &Records) -> Option<String> {
+        // A record lacks fields if one member changed it while another removed it. That is harmless.
+        let malformed =
+            records.malformed.iter().find(|(_, reason)| !reason.starts_with("missing field"));
+        if let Some((path, reason)) = malformed {
+            return Some(format!("{path} ({reason})"));
+        }
+
+        self.apps.iter().find_map(|(name, app)| {
+            let error = parse_error(app)?;
+            // The rest of the message lists all keys that this version knows.
+            let reason = error.split(", expected").next()?;
+            Some(format!("the app {name} ({reason})"))
+        })
+    }
+}
+
+fn parse_error(app: &AppRecord) -> Option<String> {
+    let mut specs = app.current_revisions().filter_map(|revision| app.revisions.get(revision));
+    let spec_error = specs.find_map(|stored| stored.spec().err());
+    spec_error.map(ToString::to_string).or_else(|| app.unreadable.clone())
+}

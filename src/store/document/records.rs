@@ -1,0 +1,212 @@
+//! The parsed records of a document. An update parses only the records that a write has touched (decision 64).
+//!
+//! An invalid record is skipped and reported, because one mistake must not make the other records unreadable.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use raptor_model::{
+    AppRecord, AppRecords, CertificateRecord, CertificateRecords, FieldPath, MachineRecord,
+    MachineRecords, NodeId, Revision, SecretRecord, SecretRecords, Stamp, StoredSpec, Tombstone,
+    Tombstones,
+};
+use serde::de::DeserializeOwned;
+
+use super::merged_tree::MergedTree;
+use super::stamp::RecordStamps;
+use super::{
+    APPS, CERTIFICATES, ChangedPaths, Document, HOST_KEYS, MACHINES, MEMBERS, MemberRecord,
+    RETIRED, REVOKED_SSH_KEYS, SECRETS, TICKETS, TicketRecord, VOLUMES,
+};
+
+/// The field of an app that holds its revisions.
+const REVISIONS: &str = "revisions";
+
+/// The typed sections of a document. A clone is cheap, and later updates of the original do not affect it.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Records {
+    /// All members, including evicted members.
+    pub members: Arc<BTreeMap<NodeId, MemberRecord>>,
+    pub machines: Arc<MachineRecords>,
+    pub tombstones: Arc<Tombstones>,
+    /// The tickets by id, including expired tickets.
+    pub tickets: Arc<BTreeMap<String, TicketRecord>>,
+    /// SSH host keys (OpenSSH `TYPE BASE64`) by host.
+    pub host_keys: Arc<BTreeMap<String, Vec<String>>>,
+    /// Public SSH keys that machines must reject, by their digest.
+    pub revoked_ssh_keys: Arc<BTreeMap<String, String>>,
+    pub secrets: Arc<SecretRecords>,
+    pub certificates: Arc<CertificateRecords>,
+    /// The deployed apps, and the [removed](AppRecord::is_removed) apps with the histories of their data.
+    pub apps: Arc<AppRecords>,
+    /// Why each invalid record was skipped. Apps are never skipped: see [`AppRecord::read`].
+    pub malformed: BTreeMap<FieldPath, String>,
+    stamps: RecordStamps,
+}
+
+impl Records {
+    /// Parses the whole document.
+    pub fn read(document: &Document) -> Self {
+        let mut records = Self::default();
+        records.update(document, &ChangedPaths::Everything);
+        records
+    }
+
+    /// Parses the records that `changes` affects, and returns their number. Each revision of an app counts as a
+    /// record. `changes` must cover all writes since the last update: see [`Document::take_changes`].
+    pub fn update(&mut self, document: &Document, changes: &ChangedPaths) -> u64 {
+        let tree = &document.merged;
+        self.stamps.update(tree, changes);
+        self.malformed.retain(|path, _| {
+            let keys: Vec<&str> = path.keys().iter().map(String::as_str).collect();
+            !changes.affects(&keys)
+        });
+
+        let mut parser = Parser { tree, changes, malformed: &mut self.malformed, parsed_count: 0 };
+        parser.update_section::<MemberRecord, _, _>(MEMBERS, &mut self.members);
+        parser.update_section::<MachineRecord, _, _>(MACHINES, &mut self.machines);
+        parser.update_section::<Tombstone, _, _>(RETIRED, &mut self.tombstones);
+        parser.update_section::<TicketRecord, _, _>(TICKETS, &mut self.tickets);
+        parser.update_section::<Vec<String>, _, _>(HOST_KEYS, &mut self.host_keys);
+        parser.update_section::<String, _, _>(REVOKED_SSH_KEYS, &mut self.revoked_ssh_keys);
+        parser.update_section::<SecretRecord, _, _>(SECRETS, &mut self.secrets);
+        parser.update_section::<CertificateRecord, _, _>(CERTIFICATES, &mut self.certificates);
+        parser.update_apps(&mut self.apps);
+        parser.parsed_count
+    }
+
+    /// Identifies the writes on which plans for services depend.
+    pub fn stamp(&self) -> Stamp {
+        self.stamps.combined()
+    }
+}
+
+/// The state of one [`Records::update`].
+struct Parser<'a> {
+    tree: &'a MergedTree,
+    changes: &'a ChangedPaths,
+    malformed: &'a mut BTreeMap<FieldPath, String>,
+    parsed_count: u64,
+}
+
+impl Parser<'_> {
+    /// Parses the changed records of `section` as `Record`, and stores them as `Stored`.
+    fn update_section<Record, Key, Stored>(
+        &mut self,
+        section: &str,
+        records: &mut Arc<BTreeMap<Key, Stored>>,
+    ) where
+        Record: DeserializeOwned + Into<Stored>,
+        Key: FromStr<Err: Display> + Display + Ord + Clone,
+        Stored: Clone,
+    {
+        let Some(changes) = self.changes.child(section) else { return };
+        let records = Arc::make_mut(records);
+        if *changes == ChangedPaths::Everything {
+            records.clear();
+        }
+
+        let section_path = FieldPath::root().join(section);
+        for name in self.tree.changed_keys(section, changes) {
+            let key = parse_key::<Key>(name);
+            if let Ok(key) = &key {
+                records.remove(key);
+            }
+            let Some(json) = self.tree.json_at(&[section, name]) else { continue };
+
+            self.parsed_count += 1;
+            let record = serde_json::from_str::<Record>(&json).map_err(|error| error.to_string());
+            match (key, record) {
+                (Ok(key), Ok(record)) => {
+                    records.insert(key, record.into());
+                }
+                (Err(reason), _) | (_, Err(reason)) => {
+                    self.malformed.insert(section_path.join(name), reason);
+                }
+            }
+        }
+
+        if records.is_empty()
+            && self.tree.json_at(&[section]).is_some_and(|json| !is_object(&json) && json != "null")
+        {
+            self.malformed.insert(section_path, "not an object".to_owned());
+        }
+    }
+
+    fn update_apps(&mut self, apps: &mut Arc<AppRecords>) {
+        let mut names = BTreeSet::new();
+        for section in [APPS, VOLUMES] {
+            let Some(changes) = self.changes.child(section) else { continue };
+            names.extend(self.tree.changed_keys(section, changes).into_iter().map(str::to_owned));
+            if *changes == ChangedPaths::Everything {
+                names.extend(apps.keys().cloned());
+            }
+        }
+
+        for name in names {
+            let apps = Arc::make_mut(apps);
+            let previous = apps.remove(&name);
+            let deployed = self.read_app(&name, previous.as_deref());
+            let volumes = self.tree.json_at(&[VOLUMES, &name]).filter(|json| is_object(json));
+
+            self.parsed_count += 1;
+            if let Some(record) = AppRecord::combine(deployed, volumes.as_deref()) {
+                apps.insert(name, Arc::new(record));
+            }
+        }
+    }
+
+    /// Reads `apps.<name>`. The revisions are most of an app's size, so unchanged revisions come from `previous`.
+    fn read_app(&mut self, name: &str, previous: Option<&AppRecord>) -> Option<AppRecord> {
+        let app = self.tree.find(&[APPS, name])?;
+        if let Some(revisions) = self.read_revisions(name, previous)
+            && let Some(other_fields) = self.tree.object_without(app, REVISIONS)
+            && let Ok(record) = AppRecord::read_with_revisions(&other_fields, revisions)
+        {
+            return Some(record);
+        }
+
+        let json = self.tree.json(app).filter(|json| is_object(json))?;
+        Some(AppRecord::read(&json))
+    }
+
+    /// Returns `None` unless the app has revisions and all of them are strings.
+    fn read_revisions(
+        &mut self,
+        app: &str,
+        previous: Option<&AppRecord>,
+    ) -> Option<BTreeMap<Revision, StoredSpec>> {
+        let parent = self.tree.find(&[APPS, app, REVISIONS])?;
+        let mut revisions = BTreeMap::new();
+        for (name, node) in self.tree.children(parent) {
+            if !self.changes.affects(&[APPS, app, REVISIONS, name])
+                && let Some(spec) = previous.and_then(|record| record.revisions.get(name))
+            {
+                revisions.insert(name.into(), spec.clone());
+            } else if let Some(json) = self.tree.json(node) {
+                self.parsed_count += 1;
+                revisions.insert(name.into(), serde_json::from_str(&json).ok()?);
+            }
+        }
+        (!revisions.is_empty()).then_some(revisions)
+    }
+}
+
+/// Accepts only the canonical spelling of a key. If two spellings named one record, the order of the writes would
+/// decide which of them counts, and members would disagree.
+fn parse_key<Key: FromStr<Err: Display> + Display>(text: &str) -> Result<Key, String> {
+    let key: Key = text.parse().map_err(|error: Key::Err| error.to_string())?;
+    if key.to_string() != text {
+        return Err(format!("the key must be written as {key}"));
+    }
+    Ok(key)
+}
+
+fn is_object(json: &str) -> bool {
+    json.starts_with('{')
+}
+
+#[cfg(test)]
+mod tests;
