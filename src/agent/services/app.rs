@@ -1,9 +1,8 @@
 //! One app of the document: its current revisions, and how the planner and the API see it after the reports
 //! of all members.
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raptor_api::{
@@ -29,12 +28,16 @@ use crate::services::publish::{ListenerKey, place};
 /// By name.
 pub(super) type KnownApps = BTreeMap<String, Arc<KnownApp>>;
 
+/// The targets by revision and service.
+type Targets = BTreeMap<Revision, BTreeMap<String, ServiceTarget>>;
+
 /// An app of the document with the revisions that matter now.
 pub(super) struct KnownApp {
     pub(super) record: Arc<AppRecord>,
     pub(super) specs: BTreeMap<Revision, Arc<AppSpec>>,
-    pub(super) targets: BTreeMap<Revision, BTreeMap<String, ServiceTarget>>,
-    /// The versions of the secrets that are part of the fingerprints in `targets`, by name.
+    /// Computed on first use. Only the coordinator needs the targets of all services.
+    targets: OnceLock<Targets>,
+    /// The versions of the secrets that are part of the fingerprints, by name.
     secret_versions: BTreeMap<String, String>,
 }
 
@@ -61,20 +64,18 @@ impl KnownApp {
 
     /// Reads the desired and the last good revision. Those that `earlier` has are shared with it.
     pub(super) fn read(record: &Arc<AppRecord>, vault: &Vault, earlier: Option<&Self>) -> Self {
-        let (mut specs, mut targets) = (BTreeMap::new(), BTreeMap::new());
-        let secret_versions = RefCell::new(BTreeMap::new());
+        let mut specs = BTreeMap::new();
+        let mut secret_versions = BTreeMap::new();
         for revision in record.current_revisions() {
             let Some(stored) = record.revisions.get(revision) else { continue };
             let earlier = earlier.filter(|app| app.record.revisions.get(revision) == Some(stored));
             let known = earlier.and_then(|app| app.specs.get(revision)).cloned();
             match known.map_or_else(|| stored.spec().map(desired::with_jobs).map(Arc::new), Ok) {
                 Ok(spec) => {
-                    let services = desired::targets(record, &spec, &|secret| {
-                        let version = vault.version(secret).unwrap_or_default();
-                        secret_versions.borrow_mut().insert(secret.to_owned(), version.clone());
-                        version
-                    });
-                    targets.insert(revision.clone(), services);
+                    for secret in spec.services.values().flat_map(desired::versioned_secrets) {
+                        secret_versions
+                            .insert(secret.to_owned(), vault.version(secret).unwrap_or_default());
+                    }
                     specs.insert(revision.clone(), spec);
                 }
                 Err(error) => {
@@ -82,12 +83,24 @@ impl KnownApp {
                 }
             }
         }
-        Self {
-            record: Arc::clone(record),
-            specs,
-            targets,
-            secret_versions: secret_versions.into_inner(),
-        }
+        Self { record: Arc::clone(record), specs, targets: OnceLock::new(), secret_versions }
+    }
+
+    /// The version is empty if the secret does not exist.
+    fn secret_version(&self, secret: &str) -> String {
+        self.secret_versions.get(secret).cloned().unwrap_or_default()
+    }
+
+    fn targets(&self) -> &Targets {
+        self.targets.get_or_init(|| {
+            let mut targets = Targets::new();
+            for (revision, spec) in &self.specs {
+                let services =
+                    desired::targets(&self.record, spec, &|secret| self.secret_version(secret));
+                targets.insert(revision.clone(), services);
+            }
+            targets
+        })
     }
 
     /// The revision that describes a task which was started with `revision`. A task outlives its revision
@@ -101,8 +114,14 @@ impl KnownApp {
 
     /// What a task of a service runs in a revision.
     pub(super) fn fingerprint(&self, revision: &Revision, service: &str) -> Fingerprint {
-        let target = self.targets.get(revision).and_then(|services| services.get(service));
-        target.map(|target| target.fingerprint.clone()).unwrap_or_default()
+        match self.specs.get(revision) {
+            Some(spec) if spec.services.contains_key(service) => {
+                desired::fingerprint(&self.record, spec, service, &|secret| {
+                    self.secret_version(secret)
+                })
+            }
+            _ => Fingerprint::default(),
+        }
     }
 
     pub(super) fn fetch_order(
@@ -122,8 +141,9 @@ impl KnownApp {
     }
 
     pub(super) fn is_job(&self, revision: &Revision, service: &str) -> bool {
-        let target = self.targets.get(revision).and_then(|services| services.get(service));
-        target.is_some_and(|target| target.job.is_some())
+        self.specs
+            .get(revision)
+            .is_some_and(|spec| desired::job_kind(&self.record, spec, service).is_some())
     }
 
     /// The last good revision, while another is on its way. What it publishes must still work.
@@ -175,7 +195,7 @@ impl KnownApp {
             desired: self.record.desired.clone(),
             last_good: self.record.last_good.clone(),
             failed: self.record.failed.keys().cloned().collect(),
-            revisions: self.targets.clone(),
+            revisions: self.targets().clone(),
             tasks: tasks.collect(),
             fetches: fetches_of(name, members),
         }
@@ -184,7 +204,7 @@ impl KnownApp {
     fn task(&self, node: NodeId, member: &KnownReport, task: &MemberTask) -> TaskView {
         let TaskReport { id, revision, problem, .. } = &task.report;
         let revision = self.revision_of_task(revision);
-        let target = self.targets.get(revision).and_then(|targets| targets.get(id.service()));
+        let target = self.targets().get(revision).and_then(|targets| targets.get(id.service()));
         // A busy engine is silent for seconds, and the program may have crashed meanwhile.
         let state = match (task.condition, task.confirmed_for) {
             (TaskState::Ready { .. }, Some(lasted)) => TaskState::Ready { lasted },
@@ -221,8 +241,9 @@ impl KnownApp {
         for (job, _) in self.record.job_runs.iter().filter(|(_, runs)| is_active(runs)) {
             services.entry(job).or_insert(&unknown);
         }
+        let tasks = AppTasks::new(name, members);
         let report = |(service, spec): (&String, &ServiceSpec)| {
-            self.service_report(name, service, spec, plan, members, now)
+            self.service_report(&tasks, service, spec, plan, now)
         };
         AppReport {
             revision: plan.revision.clone(),
@@ -271,15 +292,14 @@ impl KnownApp {
 
     fn service_report(
         &self,
-        app: &str,
+        app_tasks: &AppTasks<'_>,
         service: &str,
         spec: &ServiceSpec,
         plan: &ServicePlan,
-        members: &KnownReports,
         now: Timestamp,
     ) -> ServiceReport {
-        let fingerprint = self.fingerprint(&plan.revision, service);
-        let target = self.targets.get(&plan.revision).and_then(|services| services.get(service));
+        let AppTasks { app, members, .. } = *app_tasks;
+        let target = self.targets().get(&plan.revision).and_then(|services| services.get(service));
         let has_ports = target.is_some_and(|target| target.has_ports);
         let is_ready = |task: &MemberTask| match task.condition {
             TaskState::Ready { .. } => true,
@@ -287,11 +307,11 @@ impl KnownApp {
             _ => false,
         };
         let (mut tasks, mut ready, mut problem) = (Vec::new(), 0, None);
-        for (_, member, task) in
-            tasks_of(app, members).filter(|(.., task)| task.report.id.service() == service)
-        {
+        for (member, task) in app_tasks.by_service.get(service).into_iter().flatten() {
             tasks.push(task_report(member, task));
-            if task.fingerprint != fingerprint || task.report.id.is_one_off() {
+            if target.is_none_or(|target| task.fingerprint != target.fingerprint)
+                || task.report.id.is_one_off()
+            {
                 // It is listed, and says nothing about the revision that is on its way.
                 continue;
             }
@@ -336,7 +356,7 @@ impl KnownApp {
             open,
             hash_key: spec.hash_key.as_ref().map(ToString::to_string),
             unpublished,
-            engine_problems: engine_problems(app, service, Some(spec), members),
+            engine_problems: engine_problems(app_tasks, service, Some(spec)),
             unreachable_nodes: BTreeSet::new(),
             note: notes.join("; "),
             tasks,
@@ -359,6 +379,23 @@ pub(super) struct KnownReport {
 
 /// The members that take part, with what they run.
 pub(super) type KnownReports = BTreeMap<NodeId, KnownReport>;
+
+/// The tasks of one app in the members' reports.
+struct AppTasks<'a> {
+    app: &'a str,
+    members: &'a KnownReports,
+    by_service: BTreeMap<&'a str, Vec<(&'a KnownReport, &'a MemberTask)>>,
+}
+
+impl<'a> AppTasks<'a> {
+    fn new(app: &'a str, members: &'a KnownReports) -> Self {
+        let mut by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (_, member, task) in tasks_of(app, members) {
+            by_service.entry(task.report.id.service()).or_default().push((member, task));
+        }
+        Self { app, members, by_service }
+    }
+}
 
 /// The tasks of an app, with their members.
 fn tasks_of<'a>(
@@ -404,11 +441,8 @@ fn aged(state: TaskState, age: Duration) -> TaskState {
 
 /// An app that was removed from the document, and still has tasks.
 pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
-    let mut services: BTreeMap<&str, Vec<TaskReport>> = BTreeMap::new();
-    for (_, member, task) in tasks_of(app, members) {
-        services.entry(task.report.id.service()).or_default().push(task_report(member, task));
-    }
-    let service = |(service, tasks): (&str, Vec<TaskReport>)| ServiceReport {
+    let tasks = AppTasks::new(app, members);
+    let report = |service: &str| ServiceReport {
         service: service.to_owned(),
         ready: 0,
         replicas: 0,
@@ -419,35 +453,48 @@ pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
         open: Vec::new(),
         hash_key: None,
         unpublished: Vec::new(),
-        engine_problems: engine_problems(app, service, None, members),
+        engine_problems: engine_problems(&tasks, service, None),
         unreachable_nodes: BTreeSet::new(),
         note: String::new(),
-        tasks,
+        tasks: tasks.by_service[service]
+            .iter()
+            .map(|(member, task)| task_report(member, task))
+            .collect(),
     };
-    AppReport { services: services.into_iter().map(service).collect(), ..AppReport::default() }
+    AppReport {
+        services: tasks.by_service.keys().copied().map(report).collect(),
+        ..AppReport::default()
+    }
 }
 
 /// See [`ServiceReport::engine_problems`]. A member without containers needs no engine.
 fn engine_problems(
-    app: &str,
+    tasks: &AppTasks<'_>,
     service: &str,
     spec: Option<&ServiceSpec>,
-    members: &KnownReports,
 ) -> BTreeSet<String> {
-    let is_container = |task: &MemberTask| {
-        let TaskReport { id, is_container, .. } = &task.report;
-        *is_container && id.app() == app && id.service() == service
+    let own_tasks = tasks.by_service.get(service).into_iter().flatten();
+    let containers = own_tasks.filter(|(_, task)| task.report.is_container);
+    let mut affected: Vec<&KnownReport> = containers.map(|(member, _)| *member).collect();
+
+    if let Some(spec) = spec
+        && spec.runtime != Runtime::Process
+    {
+        let is_nowhere = tasks.members.values().all(|member| !member.report.has_docker);
+        let named = &spec.placement.members;
+        affected.extend(
+            tasks
+                .members
+                .values()
+                .filter(|member| is_nowhere || named.contains(member.name.as_str())),
+        );
+    }
+
+    let problem = |member: &KnownReport| {
+        let why = member.report.docker_problem.as_ref()?;
+        Some(format!("Docker does not answer on {}: {why}", member.name))
     };
-    let named =
-        spec.filter(|spec| spec.runtime != Runtime::Process).map(|it| &it.placement.members);
-    let is_nowhere = members.values().all(|member| !member.report.has_docker);
-    let problem = |KnownReport { name, report, .. }: &KnownReport| {
-        let why = report.docker_problem.as_ref()?;
-        let is_named = named.is_some_and(|names| is_nowhere || names.contains(name.as_str()));
-        (is_named || report.tasks.iter().any(is_container))
-            .then(|| format!("Docker does not answer on {name}: {why}"))
-    };
-    members.values().filter_map(problem).collect()
+    affected.into_iter().filter_map(problem).collect()
 }
 
 fn task_report(member: &KnownReport, task: &MemberTask) -> TaskReport {

@@ -69,6 +69,11 @@ use crate::services::worker_reports::{self, WorkerTasks};
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// After a round, the coordinator rests for this many times the time that planning took, up to [`COOLDOWN_MAX`].
+/// Otherwise a stream of reports could leave the event loop no time to respond to probes.
+const COOLDOWN_FACTOR: u32 = 3;
+const COOLDOWN_MAX: Duration = Duration::from_millis(500);
+
 /// How long to wait for the first report of a member that answers others.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -131,6 +136,8 @@ pub(super) struct Term {
     stamps: StampHistory,
     /// How often the agent had been paused when it last restarted its watches of the members.
     pause_count: u64,
+    /// How long the last round computed before it wrote or ordered anything.
+    planning_time: Duration,
     known: KnownApps,
     serials: Serials,
     /// By app, the attempts that have failed and are not in the document yet.
@@ -346,6 +353,11 @@ impl Controller for Coordinator {
             None => std::future::pending().await,
         }
     }
+
+    fn cooldown(&self) -> Duration {
+        let planning_time = self.term.as_ref().map_or(Duration::ZERO, |term| term.planning_time);
+        (planning_time * COOLDOWN_FACTOR).min(COOLDOWN_MAX)
+    }
 }
 
 impl Coordinator {
@@ -429,6 +441,8 @@ impl Coordinator {
         }
 
         self.report(term, seen, &plans, &reports);
+        term.planning_time = self.apps.clock.now().since(now);
+
         let written = self.write(term, decisions).await;
         match written {
             Ok(WriteOutcome::Stored) => {}
@@ -715,6 +729,7 @@ impl Term {
             members: BTreeMap::new(),
             stamps: StampHistory::default(),
             pause_count: 0,
+            planning_time: Duration::ZERO,
             known: KnownApps::new(),
             serials: Serials::default(),
             failures: BTreeMap::new(),

@@ -66,8 +66,20 @@ pub fn owning_service(service: &str) -> &str {
 
 /// None for a server. `spec` has passed [`with_jobs`].
 pub fn job_kind(app: &AppRecord, spec: &AppSpec, name: &str) -> Option<JobKind> {
-    let service = spec.services.get(name)?;
-    let is_awaited = dependents(spec, name)
+    let dependents: Vec<&Dependency> =
+        spec.services.values().filter_map(|other| other.depends_on.get(name)).collect();
+    classify_job(app, name, spec.services.get(name)?, &dependents)
+}
+
+/// `dependents` are the dependencies of other services on this service.
+fn classify_job(
+    app: &AppRecord,
+    name: &str,
+    service: &ServiceSpec,
+    dependents: &[&Dependency],
+) -> Option<JobKind> {
+    let is_awaited = dependents
+        .iter()
         .any(|dependency| dependency.condition == DependencyCondition::CompletedSuccessfully);
     if is_awaited {
         return Some(JobKind::Awaited);
@@ -81,14 +93,17 @@ pub fn job_kind(app: &AppRecord, spec: &AppSpec, name: &str) -> Option<JobKind> 
 
 /// A server whose ports the file does not name also ends with status 0 when somebody stops it.
 fn may_be_job(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
-    command_hash(service).is_some() && !has_listened(app, name, service)
+    !is_server(service) && !has_listened(app, name, service)
 }
 
 /// Identifies what a service does across its images. None for one that has ports or is always restarted,
 /// which is a server whatever its program does.
 pub fn command_hash(service: &ServiceSpec) -> Option<String> {
-    let is_server = has_ports(service) || service.restart.condition == RestartCondition::Always;
-    (!is_server).then(|| digest(&json!([service.entrypoint, service.command])))
+    (!is_server(service)).then(|| digest(&json!([service.entrypoint, service.command])))
+}
+
+fn is_server(service: &ServiceSpec) -> bool {
+    has_ports(service) || service.restart.condition == RestartCondition::Always
 }
 
 fn has_listened(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
@@ -97,10 +112,6 @@ fn has_listened(app: &AppRecord, name: &str, service: &ServiceSpec) -> bool {
 
 fn has_ports(service: &ServiceSpec) -> bool {
     !service.ports.is_empty() || !service.expose.is_empty()
-}
-
-fn dependents<'a>(spec: &'a AppSpec, name: &'a str) -> impl Iterator<Item = &'a Dependency> {
-    spec.services.values().filter_map(move |other| other.depends_on.get(name))
 }
 
 fn job_of(service: &ServiceSpec, command: &LifecycleCommand) -> ServiceSpec {
@@ -134,7 +145,13 @@ pub fn targets(
     spec: &AppSpec,
     secret_version: &dyn Fn(&str) -> String,
 ) -> BTreeMap<String, ServiceTarget> {
+    let mut dependents_by_service: BTreeMap<&String, Vec<&Dependency>> = BTreeMap::new();
+    for (name, dependency) in spec.services.values().flat_map(|service| &service.depends_on) {
+        dependents_by_service.entry(name).or_default().push(dependency);
+    }
+
     let target = |(name, service): (&String, &ServiceSpec)| {
+        let dependents = dependents_by_service.get(name).map_or(&[][..], Vec::as_slice);
         let unnamed = unnamed_volumes(app, name, service);
         let target = ServiceTarget {
             replicas: replicas(app, name, service),
@@ -154,13 +171,13 @@ pub fn targets(
             ready_timeout: ready_timeout(&service.healthcheck),
             monitor: monitor_time(service),
             delay: Duration::from_millis(service.update.delay_ms).max(settling_time(service)),
-            on_failure: failure_action(spec, name, service),
+            on_failure: failure_action(service, dependents),
             has_data: service.has_local_data() || !unnamed.is_empty(),
             has_healthcheck: service.has_healthcheck(),
             slot_binds: unnamed,
             lacking: lacking(app, service),
             moved_to: app.moved.get(name).copied(),
-            job: job_kind(app, spec, name),
+            job: classify_job(app, name, service, dependents),
             may_be_job: may_be_job(app, name, service),
         };
         (name.clone(), target)
@@ -204,9 +221,8 @@ fn lacking(app: &AppRecord, service: &ServiceSpec) -> BTreeSet<NodeId> {
 }
 
 /// A service that others need only with `required: false` fails no deploy, as under Compose.
-fn failure_action(spec: &AppSpec, name: &str, service: &ServiceSpec) -> FailureAction {
-    let mut dependents = dependents(spec, name).peekable();
-    let is_optional = dependents.peek().is_some() && dependents.all(|need| !need.required);
+fn failure_action(service: &ServiceSpec, dependents: &[&Dependency]) -> FailureAction {
+    let is_optional = !dependents.is_empty() && dependents.iter().all(|need| !need.required);
     match service.update.failure_action {
         FailureAction::Rollback if is_optional => FailureAction::Continue,
         action => action,
@@ -226,7 +242,7 @@ fn replicas(app: &AppRecord, name: &str, service: &ServiceSpec) -> u32 {
 }
 
 /// Identifies what a task runs. It leaves out what can change while the task runs.
-fn fingerprint(
+pub fn fingerprint(
     app: &AppRecord,
     spec: &AppSpec,
     name: &str,
@@ -238,6 +254,14 @@ fn fingerprint(
     let names = std::iter::once(name).chain(restarted_with.map(|(other, _)| other.as_str()));
     let contents: Vec<Value> = names.map(|name| content(app, spec, name, secret_version)).collect();
     digest(&Value::from(contents)).into()
+}
+
+/// Returns the secrets whose versions are part of the service's [`fingerprint`].
+pub fn versioned_secrets(service: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let mounted = service.secrets.iter().map(|mount| mount.secret.as_str());
+    let referenced =
+        service.environment.values().filter_map(|value| value.strip_prefix(SECRET_REFERENCE));
+    mounted.chain(referenced)
 }
 
 fn digest(value: &Value) -> String {
@@ -280,12 +304,8 @@ fn content(
         })
         .collect();
     let networks: Vec<_> = service.networks.iter().map(|name| spec.networks.get(name)).collect();
-    let references = service.environment.values();
-    let secrets = service.secrets.iter().map(|mount| mount.secret.as_str());
-    let secrets =
-        secrets.chain(references.filter_map(|value| value.strip_prefix(SECRET_REFERENCE)));
     let secrets: BTreeMap<&str, String> =
-        secrets.map(|secret| (secret, secret_version(secret))).collect();
+        versioned_secrets(service).map(|secret| (secret, secret_version(secret))).collect();
     let content = json!([task, volumes, networks, secrets, app.restarts.get(name)]);
     // A fence knows a task by what it was started with.
     if needs_lease(spec, service) { json!([content, "lease"]) } else { content }

@@ -16,6 +16,7 @@ mod rollout;
 mod spares;
 mod stand_ins;
 mod standbys;
+mod task_index;
 mod view;
 
 use std::borrow::Cow;
@@ -27,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use crate::services::plan::fetches::FetchGate;
 use crate::services::plan::placement::{Placer, replicas};
 use crate::services::plan::rollout::{Rollout, retire};
+use crate::services::plan::task_index::TaskIndex;
 
 pub use drain::{DrainForecast, forecast_drain};
 pub use dry_run::dry_run;
@@ -152,7 +154,8 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
         is_settled: true,
         ..ServicePlan::default()
     };
-    jobs::discover(view, &mut plan);
+    let tasks = TaskIndex::new(view);
+    jobs::discover(&tasks, &mut plan);
     jobs::cancel_withdrawn(view, &mut plan);
     if view.takeover.is_some() && view.failed.contains(&view.desired) {
         // Compose's containers get their data back.
@@ -164,7 +167,7 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
     let mut gate = FetchGate::new(view, members);
     let may_start = gate.may_start_tasks(&placer);
     for service in services {
-        plan_service(view, members, service, may_start, &mut placer, &mut gate, &mut plan);
+        plan_service(&tasks, members, service, may_start, &mut placer, &mut gate, &mut plan);
     }
     let failed_fetch = gate.finish(&mut plan);
     let may_fail = view.is_attempt() && !view.is_member_missing;
@@ -192,7 +195,7 @@ pub fn plan(view: &AppView, members: &MemberViews) -> ServicePlan {
 }
 
 fn plan_service<'a>(
-    view: &'a AppView,
+    tasks: &TaskIndex<'a>,
     members: &'a MemberViews,
     (name, target): (&'a String, &'a ServiceTarget),
     may_start: bool,
@@ -200,6 +203,7 @@ fn plan_service<'a>(
     gate: &mut FetchGate<'a>,
     plan: &mut ServicePlan,
 ) {
+    let view = tasks.view;
     let wait = |plan: &mut ServicePlan, reason: String| {
         plan.waiting.push(Waiting { service: name.clone(), reason });
     };
@@ -209,7 +213,7 @@ fn plan_service<'a>(
         plan.is_complete = false;
         return;
     }
-    if let Some(reason) = jobs::blocker(view, name, target) {
+    if let Some(reason) = jobs::blocker(tasks, name, target) {
         wait(plan, reason);
         (plan.is_complete, plan.is_settled) = (false, false);
         return;
@@ -220,8 +224,8 @@ fn plan_service<'a>(
         revision: view.target(),
         target,
         good: view.good_service(name).map(|good| &good.fingerprint),
-        tasks: view.tasks.iter().filter(|task| task.service == *name).collect(),
-        foreign: foreign_holders(view, name, target),
+        tasks: tasks.of_service(name).to_vec(),
+        foreign: foreign_holders(tasks, name, target),
         can_start: may_start && missing_need.is_none(),
         view,
         members,
@@ -234,7 +238,7 @@ fn plan_service<'a>(
         wait(plan, need.to_string());
     }
     let is_late = |task: &TaskView| failure::is_spared(view, task) && task.has_given_up(target);
-    if view.is_attempt() && view.current_tasks(name).any(is_late) {
+    if view.is_attempt() && rollout.tasks.iter().copied().any(is_late) {
         wait(plan, SPARED.to_owned());
     }
     // A service that the deploy does not change is not to blame for it.
@@ -282,19 +286,24 @@ fn plan_removed(
 
 /// Tasks that hold data or ports of `target`, and must end first: those of removed services, and the old
 /// ones of a service for which `target` prepares that data.
-fn foreign_holders<'a>(view: &'a AppView, name: &str, target: &ServiceTarget) -> Vec<&'a TaskView> {
+fn foreign_holders<'a>(
+    tasks: &TaskIndex<'a>,
+    name: &str,
+    target: &ServiceTarget,
+) -> Vec<&'a TaskView> {
+    let view = tasks.view;
     let is_holder = |task: &&TaskView| {
         let gives_way = view.service(&task.service).is_none_or(|own| {
             let awaits =
                 |need: &Need| need.service == name && need.condition == Condition::Completed;
-            own.is_stop_first && own.fingerprint != task.fingerprint && own.needs.iter().any(awaits)
+            own.is_stop_first && own.needs.iter().any(awaits)
         });
         task.is_alive()
             && gives_way
             && !jobs::is_active(view, task)
             && task.holds.iter().any(|held| target.holds.iter().any(|own| own.overlaps(held)))
     };
-    view.tasks.iter().filter(is_holder).collect()
+    tasks.outdated.iter().copied().filter(is_holder).collect()
 }
 
 fn is_met(need: &Need, view: &AppView) -> bool {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raptor_model::service::FailureAction;
 
-use crate::services::plan::placement::{MemberViews, Placer, able_members};
+use crate::services::plan::placement::{MemberViews, Placer, why_no_member_is_able};
 use crate::services::plan::stand_ins::obstacle_to_leaving;
 use crate::services::plan::view::{
     AppView, JobKind, Need, ProgramState, ServiceTarget, TaskState, TaskView,
@@ -63,17 +63,15 @@ pub(super) fn find(
         return None;
     }
     // A global service runs wherever it can, perhaps nowhere.
-    let placed = services.iter().filter(|(_, target)| target.replicas > 0 && !target.is_global);
+    let mut placed = services.iter().filter(|(_, target)| target.replicas > 0 && !target.is_global);
     // A job that has begun has its member, and its outcome decides.
     let runs = |name: &str| view.current_tasks(name).any(|task| jobs::is_active(view, task));
     placed
-        .filter(|(name, _)| !runs(name))
         .find_map(|(name, target)| {
-            let why = able_members(members, target)
-                .err()
+            let why = why_no_member_is_able(members, target)
                 .or_else(|| misplaced_data(view, members, name, target))
                 .or_else(|| obstacle_to_leaving(view, members, name))?;
-            Some(fail(name, why, None))
+            (!runs(name)).then(|| fail(name, why, None))
         })
         .or_else(|| {
             Some(Step::Fail { attempt: view.desired.clone(), task: None, reason: obstacle? })

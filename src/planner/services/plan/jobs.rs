@@ -11,6 +11,7 @@ use raptor_model::{JobRun, JobState, Timestamp};
 use crate::services::plan::fetches::FetchGate;
 use crate::services::plan::placement::{MemberViews, Placer};
 use crate::services::plan::rollout::{Rollout, retire};
+use crate::services::plan::task_index::TaskIndex;
 use crate::services::plan::view::{
     AppView, Condition, EXIT_UNKNOWN, JobKind, JobRuns, Need, ProgramState, ServiceTarget,
     TaskState, TaskView,
@@ -141,14 +142,14 @@ pub(super) fn cancel_withdrawn(view: &AppView, plan: &mut ServicePlan) {
 }
 
 /// Finds the services whose tasks have all ended with status 0, although nothing said that they are jobs.
-pub(super) fn discover(view: &AppView, plan: &mut ServicePlan) {
+pub(super) fn discover(index: &TaskIndex<'_>, plan: &mut ServicePlan) {
+    let view = index.view;
     for (name, target) in view.revisions.values().flatten() {
         if !target.may_be_job || target.job.is_some() {
             continue;
         }
-        let is_own =
-            |task: &&TaskView| task.service == *name && task.fingerprint == target.fingerprint;
-        let tasks: Vec<&TaskView> = view.tasks.iter().filter(is_own).collect();
+        let mut tasks = index.of_service(name).to_vec();
+        tasks.retain(|task| task.fingerprint == target.fingerprint);
         let is_done = |task: &&TaskView| task.state == TaskState::Ended { exit_code: 0 };
         if tasks.is_empty() || tasks.len() < target.replicas as usize || !tasks.iter().all(is_done)
         {
@@ -172,18 +173,19 @@ pub(super) fn discover(view: &AppView, plan: &mut ServicePlan) {
 
 /// Why a server must stay as it is: it was a job a moment ago, or its update would take it away from a job
 /// that runs.
-pub(super) fn blocker(view: &AppView, name: &str, target: &ServiceTarget) -> Option<String> {
+pub(super) fn blocker(tasks: &TaskIndex<'_>, name: &str, target: &ServiceTarget) -> Option<String> {
     if target.job.is_some() {
         return None;
     }
-    let is_outdated =
-        |task: &TaskView| task.service == name && task.fingerprint != target.fingerprint;
-    let would_stop = view.tasks.iter().any(|task| is_outdated(task) && task.is_serving());
+    let would_stop = tasks
+        .of_service(name)
+        .iter()
+        .any(|task| task.fingerprint != target.fingerprint && task.is_serving());
     let needs_service = |job: &String| {
-        let mut targets = view.revisions.values().filter_map(|services| services.get(job));
+        let mut targets = tasks.view.revisions.values().filter_map(|services| services.get(job));
         targets.any(|job| job.needs.iter().any(|need| need.service == name))
     };
-    let mut running = view.tasks.iter().filter(|task| is_active(view, task));
+    let mut running = tasks.active_jobs.iter();
     let job =
         running.find(|job| job.service == name || (would_stop && needs_service(&job.service)))?;
     Some(format!("waits until the job {} has ended", job.service))

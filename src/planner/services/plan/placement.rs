@@ -197,6 +197,20 @@ pub(super) fn able_members<'a>(
     Ok(able)
 }
 
+/// Returns the error of [`able_members`], but stops at the first member that is able.
+pub(super) fn why_no_member_is_able(
+    members: &MemberViews,
+    target: &ServiceTarget,
+) -> Option<String> {
+    let is_able = |(node, member): (&NodeId, &MemberView)| {
+        member.is_alive && member.may_run(*node, target) && member.is_large_enough(target)
+    };
+    if members.iter().any(is_able) {
+        return None;
+    }
+    able_members(members, target).err()
+}
+
 pub(super) fn member_of(view: &AppView, service: &str) -> Option<NodeId> {
     let mut tasks = view.tasks.iter().filter(|task| task.service == service && task.is_alive());
     tasks.find(|task| task.traffic == Traffic::Open).map(|task| task.node)
@@ -239,6 +253,10 @@ pub(super) struct Placer<'a> {
     added: Vec<(NodeId, &'a str)>,
     /// The service and slot of the [`replicas`] on each member, with those that this plan adds.
     replicas: BTreeMap<NodeId, Vec<(&'a str, u32)>>,
+    /// For each service, the members on which `replicas` may have it. It saves a scan of all members.
+    hosts: BTreeMap<&'a str, BTreeSet<NodeId>>,
+    /// How many live tasks of the app each member has, including those in `added`.
+    task_counts: BTreeMap<NodeId, usize>,
     /// The members that keep room for replicas which are about to move, by service and slot.
     pub(super) reservations: BTreeMap<(&'a str, u32), NodeId>,
     /// The first service for which no member had room, as `SERVICE: WHY`.
@@ -249,19 +267,30 @@ pub(super) struct Placer<'a> {
 
 impl<'a> Placer<'a> {
     pub(super) fn new(view: &'a AppView, members: &'a MemberViews) -> Self {
-        let mut by_member = BTreeMap::<NodeId, Vec<_>>::new();
-        for (replica, node) in replicas(view) {
-            by_member.entry(node).or_default().push(replica);
-        }
-        Self {
+        let mut placer = Self {
             view,
             members,
             added: Vec::new(),
-            replicas: by_member,
+            replicas: BTreeMap::new(),
+            hosts: BTreeMap::new(),
+            task_counts: BTreeMap::new(),
             reservations: BTreeMap::new(),
             shortage: None,
             volumes: BTreeMap::new(),
+        };
+        for (replica, node) in replicas(view) {
+            placer.add_replica(replica, node);
         }
+        for task in view.tasks.iter().filter(|task| task.is_alive()) {
+            *placer.task_counts.entry(task.node).or_default() += 1;
+        }
+        placer
+    }
+
+    fn add_replica(&mut self, replica: (&'a str, u32), node: NodeId) {
+        let (service, _) = replica;
+        self.hosts.entry(service).or_default().insert(node);
+        self.replicas.entry(node).or_default().push(replica);
     }
 
     /// Chooses the member for a task that takes the place of `replaced`.
@@ -349,7 +378,7 @@ impl<'a> Placer<'a> {
     /// Keeps room on `node` for a replica that is about to move there.
     pub(super) fn reserve(&mut self, replica: (&'a str, u32), node: NodeId) {
         self.release(replica);
-        self.replicas.entry(node).or_default().push(replica);
+        self.add_replica(replica, node);
         self.reservations.insert(replica, node);
     }
 
@@ -363,9 +392,9 @@ impl<'a> Placer<'a> {
 
     pub(super) fn take(&mut self, replica: (&'a str, u32), target: &ServiceTarget, node: NodeId) {
         self.added.push((node, replica.0));
-        let replicas = self.replicas.entry(node).or_default();
-        if !replicas.contains(&replica) {
-            replicas.push(replica);
+        *self.task_counts.entry(node).or_default() += 1;
+        if self.replicas.get(&node).is_none_or(|replicas| !replicas.contains(&replica)) {
+            self.add_replica(replica, node);
         }
         // On each member, a global service has data of its own.
         for resource in target.binds.iter().filter(|_| !target.is_global) {
@@ -585,8 +614,8 @@ impl<'a> Placer<'a> {
     }
 
     fn crowding(&self, node: NodeId, service: &str) -> Crowding {
-        let same =
-            self.replicas.keys().filter(|other| shares_computer(self.members, node, **other));
+        let hosts = self.hosts.get(service).into_iter().flatten();
+        let same = hosts.filter(|other| shares_computer(self.members, node, **other));
         Crowding {
             on_computer: same.map(|other| self.count(*other, service) as usize).sum(),
             on_member: self.count(node, service) as usize,
@@ -617,8 +646,7 @@ impl<'a> Placer<'a> {
                 same.map(|(other, _)| self.count(*other, service)).sum()
             })
             .collect();
-        let others = self.view.tasks.iter().filter(|task| task.node == node && task.is_alive());
-        let neighbours = others.count() + self.added.iter().filter(|added| added.0 == node).count();
+        let neighbours = self.task_counts.get(&node).copied().unwrap_or(0);
         let has_folder =
             target.binds.iter().any(|resource| matches!(resource, HostResource::Folder(_)));
         let is_home = self.view.home == Some(node);

@@ -41,6 +41,10 @@ pub(super) fn obstacle_to_leaving(
     members: &MemberViews,
     service: &str,
 ) -> Option<String> {
+    if view.is_unchanged(service) {
+        return None;
+    }
+
     let leader = view.service(service)?.beside.as_deref().unwrap_or(service);
     let mut tasks =
         view.tasks.iter().filter(|task| task.service == leader && task.is_alive()).peekable();
@@ -50,7 +54,7 @@ pub(super) fn obstacle_to_leaving(
                 .get(&task.node)
                 .is_some_and(|member| view.would_pin_stand_in(leader, task.node, member))
         });
-    if !must_leave || view.is_unchanged(service) {
+    if !must_leave {
         return None;
     }
 
