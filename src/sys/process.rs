@@ -28,7 +28,7 @@ pub fn boot_id() -> String {
     text.unwrap_or_default().trim().to_owned()
 }
 
-/// Returns the id of this process, for use in messages to other members.
+/// Returns the id of this process. The simulation replaces it, so that messages which contain it are reproducible.
 pub fn process_id() -> u32 {
     simulation::current().map_or_else(std::process::id, |kernel| kernel.process_id())
 }

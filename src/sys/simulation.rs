@@ -26,7 +26,7 @@ pub trait Kernel: Send + Sync {
 
     fn process_id(&self) -> u32;
 
-    /// Replaces [`crate::files::file_id`] for a file that exists.
+    /// Returns a reproducible result for [`crate::files::file_id`]. Real inode numbers differ between runs.
     fn file_id(&self, path: &Path) -> String;
 
     fn fill_random(&self, bytes: &mut [u8]);

@@ -97,6 +97,11 @@ async fn sample_document(
         let Ok(document) = api.document().await else { continue };
 
         machine.state().secret_keys.extend(secret_keys(&document));
+        for (id, member) in document["members"].as_object().into_iter().flatten() {
+            if member["eviction_proof"][0] == agent.me().to_string() {
+                machine.state().evicted_members.insert(id.parse().unwrap());
+            }
+        }
 
         let apps = agent.apps().records();
         if apps == previous_apps && apps.as_deref().is_some_and(|apps| *apps != records(&document))

@@ -53,7 +53,7 @@ pub struct FleetObservation {
     pub unobserved: BTreeSet<NodeId>,
     /// The members whose agents have run for less than [`INITIAL_SYNC_MAX`].
     pub started_now: BTreeSet<NodeId>,
-    pub activity: Activity,
+    pub pauses: PauseHistory,
     /// The members that must not plan, because their disks take no changes or they cannot read all records.
     /// Empty if no other could.
     pub unable_to_plan: BTreeSet<NodeId>,
@@ -69,7 +69,7 @@ pub struct FleetObservation {
 /// How long this agent has run, and how often it was paused. During a pause, such as `SIGSTOP` or the sleep of a
 /// laptop, other members may have taken over its duties.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Activity {
+pub struct PauseHistory {
     pub pause_count: u64,
     /// How long the agent has run since its start, without pauses.
     pub running_time: Duration,
@@ -77,7 +77,7 @@ pub struct Activity {
     pub resumed_after: Option<Duration>,
 }
 
-impl Activity {
+impl PauseHistory {
     /// Returns whether the agent has run for less than `time` since a pause.
     pub fn has_resumed_within(&self, time: Duration) -> bool {
         self.resumed_after.is_some_and(|resumed_after| self.running_time < resumed_after + time)
@@ -414,7 +414,7 @@ mod tests {
             data: BTreeMap::new(),
             unobserved: BTreeSet::new(),
             started_now: BTreeSet::new(),
-            activity: Activity::default(),
+            pauses: PauseHistory::default(),
             unable_to_plan: BTreeSet::new(),
             full: BTreeSet::new(),
             me: key(1).node_id(),

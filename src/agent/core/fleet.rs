@@ -157,7 +157,7 @@ impl Core {
             data,
             unobserved,
             started_now,
-            activity: self.suspension.activity(self.read_clocks()),
+            pauses: self.suspension.pauses(self.read_clocks()),
             unable_to_plan,
             full,
             clocks,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raptor_model::{Moment, Timestamp};
 
-use crate::controller::observer::Activity;
+use crate::controller::observer::PauseHistory;
 
 /// A timer that fires this late indicates a suspension.
 const DELAY_MIN: Duration = Duration::from_secs(10);
@@ -27,8 +27,8 @@ pub(super) struct ClockReading {
 pub(super) struct SuspensionDetector {
     timer_due_at: Option<ClockReading>,
     resumed_at: Option<Moment>,
-    /// The activity up to the last timer.
-    activity: Activity,
+    /// The pauses up to the last timer.
+    pauses: PauseHistory,
     /// The total length of past pauses on the monotonic clock.
     paused_for: Duration,
 }
@@ -36,7 +36,7 @@ pub(super) struct SuspensionDetector {
 impl SuspensionDetector {
     /// Records that a timer has fired. A late timer reveals a pause.
     pub(super) fn record_timer(&mut self, now: ClockReading) {
-        self.activity = self.activity(now);
+        self.pauses = self.pauses(now);
         self.paused_for += self.current_pause(now.monotonic);
         if self.timer_due_at.is_some_and(|due_at| now.wall.since(due_at.wall) >= DELAY_MIN) {
             self.resumed_at = Some(now.monotonic);
@@ -54,14 +54,14 @@ impl SuspensionDetector {
     }
 
     /// Counts even short suspensions, including one that has ended so recently that no timer has fired since.
-    pub(super) fn activity(&self, now: ClockReading) -> Activity {
-        let mut activity =
-            Activity { running_time: self.running_time(now.monotonic), ..self.activity };
+    pub(super) fn pauses(&self, now: ClockReading) -> PauseHistory {
+        let mut pauses =
+            PauseHistory { running_time: self.running_time(now.monotonic), ..self.pauses };
         if self.timer_due_at.is_some_and(|due_at| now.wall.since(due_at.wall) >= PAUSE_MIN) {
-            activity.pause_count += 1;
-            activity.resumed_after = Some(activity.running_time);
+            pauses.pause_count += 1;
+            pauses.resumed_after = Some(pauses.running_time);
         }
-        activity
+        pauses
     }
 
     /// Returns how long the agent has run since its start, without pauses. Only in that time could it hear from
@@ -101,12 +101,13 @@ mod tests {
         detector.expect_timer(Duration::from_secs(2));
         let resumed = reading(30, 30);
         let running_time = Duration::from_secs(2) + PAUSE_MIN;
-        let expected = Activity { pause_count: 1, running_time, resumed_after: Some(running_time) };
+        let expected =
+            PauseHistory { pause_count: 1, running_time, resumed_after: Some(running_time) };
 
-        assert_eq!(detector.activity(resumed), expected);
+        assert_eq!(detector.pauses(resumed), expected);
 
         detector.record_timer(resumed);
-        assert_eq!(detector.activity(resumed), expected);
+        assert_eq!(detector.pauses(resumed), expected);
     }
 
     #[test]

@@ -373,8 +373,8 @@ impl Coordinator {
         records: &AppRecords,
     ) -> Result<Duration, AgentError> {
         let now = self.apps.clock.now();
-        if std::mem::replace(&mut term.pause_count, seen.activity.pause_count)
-            != seen.activity.pause_count
+        if std::mem::replace(&mut term.pause_count, seen.pauses.pause_count)
+            != seen.pauses.pause_count
         {
             term.request_new_reports(now, &self.link);
         }
@@ -985,12 +985,12 @@ impl Term {
         plans: &mut BTreeMap<String, ServicePlan>,
     ) {
         // After a pause, a member that looks dead may be healthy, and may have run the job meanwhile.
-        let is_reconnecting = seen.activity.has_resumed_within(REPLICATION_TIMEOUT)
+        let is_reconnecting = seen.pauses.has_resumed_within(REPLICATION_TIMEOUT)
             && seen
                 .members
                 .values()
                 .any(|member| !member.role.is_worker() && member.status != Status::Alive);
-        let running_time = seen.activity.running_time;
+        let running_time = seen.pauses.running_time;
 
         let earlier = std::mem::take(&mut self.pending_jobs);
         for (app, plan) in plans {

@@ -13,7 +13,7 @@ use raptor_planner::services::plan::{MemberView, MemberViews};
 
 use crate::AgentContext;
 use crate::controller::FleetObservation;
-use crate::controller::observer::Activity;
+use crate::controller::observer::PauseHistory;
 
 /// What the coordinator is chosen for.
 const SUBJECT: &str = "apps";
@@ -37,7 +37,7 @@ pub(super) struct Membership {
     pub(super) coordinator: Option<NodeId>,
     pub(super) members: BTreeMap<NodeId, ClusterMember>,
     pub(super) computers: Computers,
-    pub(super) activity: Activity,
+    pub(super) pauses: PauseHistory,
 }
 
 #[derive(Debug, Clone)]
@@ -115,7 +115,7 @@ impl Membership {
             coordinator: if seen.is_settled { coordinator(seen) } else { None },
             members,
             computers: seen.computers.clone(),
-            activity: seen.activity,
+            pauses: seen.pauses,
         }
     }
 

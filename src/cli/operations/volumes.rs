@@ -80,7 +80,7 @@ pub fn undeleted_volumes(
     members: &[Member],
 ) -> Vec<VolumeReport> {
     let mut volumes = Vec::new();
-    for deletion in pending_deletions(&apps, app) {
+    for deletion in pending_deletions(apps, app) {
         let driver =
             if deletion.is_container { VolumeDriver::Docker } else { VolumeDriver::Folder };
         let member = members.iter().find(|member| member.id == deletion.node);

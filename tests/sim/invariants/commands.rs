@@ -89,14 +89,9 @@ fn has_evicted(world: &World, command: &Command, machine: usize) -> bool {
         Operation::Evict(target, _) => {
             target == machine && (command.has_succeeded() || command.has_printed("it is evicted"))
         }
-        // `prune` evicts the members that it cannot reach.
-        Operation::Prune if machine != command.machine => {
-            let may_be_unreachable = world.faults.iter().any(|injected| {
-                let separates = injected.machine == machine
-                    || (injected.machine == command.machine && injected.fault == Fault::Partition);
-                separates && injected.time.contains(&command.time.start)
-            });
-            may_be_unreachable && command.has_succeeded() && !command.has_printed("nothing to do")
+        Operation::Prune => {
+            let evicted = &world.machines[command.machine].state().evicted_members;
+            world.members[machine].id.is_some_and(|id| evicted.contains(&id))
         }
         _ => false,
     }

@@ -217,7 +217,7 @@ fn discrepancy(world: &World, document: &Value) -> Option<Discrepancy> {
         members.iter().filter(|id| document["drained"][id.to_string()].is_null()).collect();
     for app in App::ALL {
         let record = records.get(app.name());
-        let wish = Wish::of(app, record);
+        let wish = Wish::of(app, record.map(AsRef::as_ref));
         let servers = world.servers(app);
 
         // Only an operator can help in these cases. `status` must say so.
@@ -332,7 +332,7 @@ fn check_commands_last(world: &World, document: &Value) -> Verdict {
             continue;
         }
 
-        let replicas = Wish::of(app, records(document).get(app.name())).replicas;
+        let replicas = Wish::of(app, records(document).get(app.name()).map(AsRef::as_ref)).replicas;
         let servers = world.servers(app);
         let has_won = match &last.operation {
             Operation::Deploy { version, .. } => {

@@ -60,7 +60,7 @@ struct Knowledge {
 
 impl Knowledge {
     fn wish(&self, app: App) -> Wish {
-        Wish::of(app, self.records.get(app.name()))
+        Wish::of(app, self.records.get(app.name()).map(AsRef::as_ref))
     }
 }
 
@@ -128,7 +128,7 @@ impl TaskLog {
             }
 
             for app in App::ALL {
-                let wish = Wish::of(app, records.get(app.name()));
+                let wish = Wish::of(app, records.get(app.name()).map(AsRef::as_ref));
                 if wish != knowledge.wish(app) {
                     knowledge.changed_at.insert(app, world.now);
                 }

@@ -99,6 +99,8 @@ pub struct State {
     gateway_table: GatewayTable,
     /// What the agents of this machine have ever had in their documents.
     pub secret_keys: BTreeSet<WrappedKey>,
+    /// The members whose eviction this machine has signed.
+    pub evicted_members: BTreeSet<NodeId>,
     /// The locked file of each lease that a fence watches.
     fences: BTreeMap<PathBuf, File>,
 }
@@ -132,6 +134,7 @@ impl Machine {
                 subscriber: None,
                 gateway_table: GatewayTable::default(),
                 secret_keys: BTreeSet::new(),
+                evicted_members: BTreeSet::new(),
                 fences: BTreeMap::new(),
             }),
             engine: Mutex::default(),

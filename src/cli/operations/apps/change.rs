@@ -118,6 +118,7 @@ impl ServiceWrite {
             let Ok(document) = client.document().await else { continue };
             let Some(record) = deploy::records(&document).remove(&self.app) else { continue };
 
+            // A deploy clears `moved`, but lets a move in progress continue.
             let current = record.moves.get(&self.service).or(record.moved.get(&self.service));
             if current != Some(&destination) {
                 return CliError::user(format!("could not {}", self.request.note))

@@ -235,7 +235,7 @@ pub struct ServiceTarget {
     pub slot_binds: BTreeMap<u32, BTreeSet<HostResource>>,
     /// Members that lack a path which it mounts.
     pub lacking: BTreeSet<NodeId>,
-    /// The member to which a user has moved its replicas.
+    /// The destination of the last `raptor service move` of this service. The next deploy clears it.
     pub moved_to: Option<NodeId>,
     /// None for a server.
     pub job: Option<JobKind>,

@@ -5,7 +5,6 @@ mod project_folder;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::time::Duration;
 
 use crate::e2e::secrets::files_with;
 use crate::e2e::services::Shop;

@@ -352,7 +352,7 @@ fn replicas_spread_again_when_it_is_quiet_and_never_fewer_serve() {
 
 #[test]
 fn replicas_that_a_person_has_moved_stay_together() {
-    let mut view = view(&[("web", ServiceTarget { moved_to: Some(node(1)), ..target(2) })]);
+    let mut view = view(&[("web", ServiceTarget { moved_to: Some(node(2)), ..target(2) })]);
     view.tasks = vec![task("web", 1, node(2)), task("web", 2, node(2))];
     view.is_quiet = true;
     assert_eq!(plan(&view, &members(3)).steps, []);
