@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use raptor_api::{ControllerRun, ControllerStatus};
+use raptor_api::{AgentError, ControllerRun, ControllerStatus};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::sync::lock;
 use tokio::task::yield_now;
@@ -51,8 +51,14 @@ pub(crate) trait Controller: Send {
     ///
     /// # Errors
     ///
-    /// After an error, the driver runs the controller again according to [`Self::BACKOFF`].
+    /// After an error, the controller runs again after [`Self::BACKOFF`], or earlier if something changes.
     fn reconcile(&mut self, input: &Self::Input) -> impl Future<Output = ReconcileResult> + Send;
+
+    /// Returns a failure that the controller retries on its own schedule, such as that of a backup. It is shown as
+    /// the result of each run for as long as it lasts, but causes no backoff.
+    fn lasting_failure(&self) -> Option<String> {
+        None
+    }
 
     /// Waits for a reason to run that is not in the view, such as a finished job. It must be cancel safe.
     fn next_event(&mut self) -> impl Future<Output = ()> + Send {
@@ -136,7 +142,7 @@ impl ControllerDriver {
                 result = controller.reconcile(&input) => result,
                 () = input_changed(), if C::CANCELS_OUTDATED_RUNS => continue,
             };
-            let requeue = self.record_result(C::NAME, started, &result, C::BACKOFF);
+            let requeue = self.record_result(&controller, started, &result);
 
             let cooldown = controller.cooldown();
             if cooldown.is_zero() {
@@ -162,20 +168,24 @@ impl ControllerDriver {
     }
 
     /// Returns when the controller must run again.
-    fn record_result(
+    fn record_result<C: Controller>(
         &self,
-        name: &'static str,
+        controller: &C,
         started: Instant,
         result: &ReconcileResult,
-        backoff: Backoff,
     ) -> Requeue {
-        let mut statuses = lock(&self.statuses);
-        let status = statuses.entry(name).or_default();
+        let error = match result {
+            Ok(_) => controller.lasting_failure(),
+            Err(error) => Some(format!("{error:#}")),
+        };
 
-        let error = result.as_ref().err().map(|error| format!("{error:#}"));
+        let mut statuses = lock(&self.statuses);
+        let status = statuses.entry(C::NAME).or_default();
         let previous_error = status.last_run.take().and_then(|run| run.error);
-        if error.is_some() && error != previous_error {
-            tracing::warn!(error, "the controller has failed, and will try again");
+        let is_stopping =
+            result.as_ref().is_err_and(|error| error.downcast_ref() == Some(&AgentError::Stopping));
+        if !is_stopping && error.is_some() && error != previous_error {
+            tracing::warn!(error, "the controller has failed");
         }
 
         status.runs += 1;
@@ -190,7 +200,7 @@ impl ControllerDriver {
             status.consecutive_failures = 0;
             return *requeue;
         }
-        let delay = backoff.delay(status.consecutive_failures);
+        let delay = C::BACKOFF.delay(status.consecutive_failures);
         status.consecutive_failures = status.consecutive_failures.saturating_add(1);
         Requeue::After(delay)
     }

@@ -13,7 +13,6 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use std::{fs, io};
 
-use anyhow::Context as _;
 use async_trait::async_trait;
 use data_encoding::{BASE64, BASE64URL};
 use futures_util::future::join_all;
@@ -46,7 +45,7 @@ use tokio::time::{Instant, sleep, timeout};
 use zeroize::Zeroizing;
 
 use crate::cluster::{Cluster, ClusterView};
-use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
+use crate::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::disks;
 use crate::net::PeerClient;
 use crate::secrets::Vault;
@@ -506,17 +505,17 @@ impl Images {
 pub(crate) struct ImageCleaner {
     images: Images,
     next_cleaning: Instant,
+    cleaning_error: Option<AgentError>,
 }
 
 impl ImageCleaner {
     pub(crate) fn new(images: Images) -> Self {
-        Self { images, next_cleaning: Instant::now() + CLEAN_INTERVAL }
+        Self { images, next_cleaning: Instant::now() + CLEAN_INTERVAL, cleaning_error: None }
     }
 }
 
 impl Controller for ImageCleaner {
     const NAME: &'static str = "image-cleanup";
-    const BACKOFF: Backoff = Backoff::constant(SPACE_CHECK_INTERVAL);
     type Input = ();
 
     fn input(_: &ClusterView) {}
@@ -524,10 +523,14 @@ impl Controller for ImageCleaner {
     async fn reconcile(&mut self, (): &Self::Input) -> ReconcileResult {
         self.images.free_images(0).await;
         if Instant::now() >= self.next_cleaning {
-            self.images.clean_once(wall_clock()).await.context("cannot remove unneeded images")?;
+            self.cleaning_error = self.images.clean_once(wall_clock()).await.err();
             self.next_cleaning = Instant::now() + CLEAN_INTERVAL;
         }
         Ok(Requeue::After(SPACE_CHECK_INTERVAL))
+    }
+
+    fn lasting_failure(&self) -> Option<String> {
+        self.cleaning_error.as_ref().map(|error| format!("cannot remove unneeded images: {error}"))
     }
 }
 

@@ -9,6 +9,7 @@ pub struct ControllerStatus {
     pub name: String,
     /// The number of finished runs.
     pub runs: u64,
+    /// The number of runs in a row that have ended with an error. It determines the delay before the next run.
     pub consecutive_failures: u32,
     /// When the current run began, or `None` between runs.
     pub running_since: Option<Timestamp>,
@@ -20,6 +21,6 @@ pub struct ControllerStatus {
 pub struct ControllerRun {
     pub finished_at: Timestamp,
     pub duration_ms: u64,
-    /// Why the run failed, or `None` if it succeeded.
+    /// Why the run failed, or an earlier failure that still lasts.
     pub error: Option<String>,
 }

@@ -243,6 +243,10 @@ impl Controller for BanEnforcer<'_> {
         let entries = u32::try_from(self.agent.bans().list().entries().len()).unwrap_or(u32::MAX);
         PAUSE_OF_ENTRY.saturating_mul(entries).max(PAUSE_MIN)
     }
+
+    fn lasting_failure(&self) -> Option<String> {
+        lock(&self.agent.bans().problem).clone()
+    }
 }
 
 async fn round(agent: &AgentContext, progress: &mut Progress) -> Result<Vec<String>, AgentError> {

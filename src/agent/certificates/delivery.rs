@@ -64,6 +64,10 @@ impl Controller for Delivery {
     fn cooldown(&self) -> Duration {
         BATCH_DELAY
     }
+
+    fn lasting_failure(&self) -> Option<String> {
+        self.problems.borrow().first().cloned()
+    }
 }
 
 impl Delivery {

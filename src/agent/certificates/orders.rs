@@ -122,6 +122,12 @@ impl Controller for Orders {
     fn cooldown(&self) -> Duration {
         BATCH_DELAY
     }
+
+    fn lasting_failure(&self) -> Option<String> {
+        let own = self.sources.own_certificates();
+        let mut ordered = self.sources.hosts().into_keys().filter(|host| !own.contains_key(host));
+        ordered.find_map(|host| Some(format!("{host}: {}", self.sources.record(&host).error?)))
+    }
 }
 
 impl Orders {

@@ -110,6 +110,15 @@ impl Controller for BackupScheduler {
         self.note(spec, me, outcomes).await.context("cannot record the result of a backup")?;
         Ok(Requeue::After(POLL_INTERVAL))
     }
+
+    fn lasting_failure(&self) -> Option<String> {
+        let state = &self.cluster.document().backups;
+        state
+            .config
+            .targets
+            .keys()
+            .find_map(|target| Some(format!("{target}: {}", state.record(target).error?)))
+    }
 }
 
 impl BackupScheduler {

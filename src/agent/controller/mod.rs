@@ -128,6 +128,13 @@ impl Controller for FleetController {
     fn cooldown(&self) -> Duration {
         BATCH_DELAY
     }
+
+    fn lasting_failure(&self) -> Option<String> {
+        if self.runner.is_none() {
+            return self.context.faults.borrow().first().map(ToString::to_string);
+        }
+        self.step_events.failing(self.clock.now())
+    }
 }
 
 impl FleetController {

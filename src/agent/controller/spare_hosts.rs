@@ -104,6 +104,5 @@ async fn watch(pool: PoolDriver, name: String, is_used: bool, cluster: Cluster) 
 }
 
 async fn publish(cluster: &Cluster, name: &str, state: Option<SpareState>) {
-    // This fails only while the agent stops.
     cluster.announce(Fact::SpareHost { name: name.to_owned(), state }).await;
 }

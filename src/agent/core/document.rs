@@ -15,6 +15,7 @@ use raptor_sys::task::spawn;
 use serde_json::json;
 
 use crate::cluster::{DocumentMembers, DocumentView};
+use crate::core::view::affects_secret_readers;
 use crate::core::{Core, CoreEvent};
 use crate::handle::ReplySender;
 use crate::state::StorageResult;
@@ -29,6 +30,8 @@ const PENDING_SIZE_MAX: usize = 64 * 1024 * 1024;
 
 /// Changes of the settings within this time cause a single export.
 const EXPORT_DELAY: Duration = Duration::from_millis(200);
+
+const CORRECTION_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Most problems about the document that `raptor status` shows.
 const NOTICES_MAX: usize = 20;
@@ -92,6 +95,17 @@ impl Core {
             Ok(batch) => self.store(batch.into_iter().collect(), None, done),
             Err(error) => done(self, Err(AgentError::Invalid(chain(&error)))),
         }
+    }
+
+    /// Writes a change that [`Core::refresh_members`] has found to be due. After a failure, a later refresh finds
+    /// the change again.
+    pub(super) fn write_correction(&mut self, note: &str, changes: &[FieldChange]) {
+        let retry = |core: &mut Self, result: Result<(), AgentError>| {
+            if result.is_err() {
+                core.refresh_by(core.now() + CORRECTION_RETRY_DELAY);
+            }
+        };
+        self.write(note, changes, Box::new(retry));
     }
 
     fn check_backlog(&self) -> Result<(), AgentError> {
@@ -207,6 +221,7 @@ impl Core {
     fn appended(&mut self, outcome: Result<(), String>, is_rewrite_due: bool) {
         let Some(write) = self.pending.pop_front() else { return };
         self.disk_problem = outcome.as_ref().err().cloned();
+        let previous = Arc::clone(&self.committed);
         let done = match outcome {
             Ok(()) => {
                 let committed = self.parts.document.commit(&write.batches);
@@ -235,6 +250,11 @@ impl Core {
             self.rewrite();
         }
         (write.done)(self, done);
+
+        // This must precede the coordinator's next round, so that a worker gets its keys before its tasks.
+        if affects_secret_readers(&previous, &self.committed) {
+            self.refresh_secrets();
+        }
     }
 
     fn pass_on(&mut self, batches: &[Batch], source: Option<NodeId>) {

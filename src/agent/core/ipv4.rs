@@ -28,8 +28,7 @@ impl Core {
             |node: &NodeId| document.members.get(node).is_some_and(|it| it.role == Role::Full);
         if self.living().into_iter().chain([me]).filter(may_write).min() == Some(me) {
             let changes = document.ipv4.corrections.clone();
-            // If it does not reach the disk, it stays due.
-            self.write("give IPv4 addresses to members", &changes, Box::new(|_, _| {}));
+            self.write_correction("give IPv4 addresses to members", &changes);
         }
     }
 

@@ -134,7 +134,6 @@ pub struct Core {
     exchanging: BTreeSet<NodeId>,
     refresh_at: Option<Moment>,
     refresh_delay: Duration,
-    refresh_secrets_at: Option<Moment>,
     sync_at: Moment,
     export_at: Option<Moment>,
     /// When the endpoints of the others must be saved.
@@ -240,7 +239,6 @@ impl Core {
             exchanging: BTreeSet::new(),
             refresh_delay: REFRESH_DELAY,
             refresh_at: Some(now),
-            refresh_secrets_at: None,
             sync_at: now + SYNC_INTERVAL,
             export_at: Some(now),
             remember_at: None,
@@ -324,7 +322,6 @@ impl Core {
             self.parts.mesh.poll_timeout(),
             self.parts.gossip.poll_timeout(),
             self.refresh_at,
-            self.refresh_secrets_at,
             self.export_at,
             self.remember_at,
             self.endpoint_tracker.scan_at,
@@ -368,9 +365,6 @@ impl Core {
             }
             self.refresh_delay = refresh_delay(self.now().since(now));
         }
-        if self.refresh_secrets_at.is_some_and(|due| due <= now) {
-            self.refresh_secrets();
-        }
         if self.export_at.is_some_and(|due| due <= now) {
             self.export_at = None;
             self.export_settings();
@@ -402,11 +396,6 @@ impl Core {
     /// Schedules a rebuild of the list of members. Many changes cause one rebuild.
     pub fn refresh_soon(&mut self) {
         self.refresh_by(self.now() + self.refresh_delay);
-    }
-
-    fn refresh_secrets_soon(&mut self) {
-        let due = self.now() + self.refresh_delay;
-        self.refresh_secrets_at.get_or_insert(due);
     }
 
     fn refresh_by(&mut self, due: Moment) {

@@ -94,8 +94,7 @@ impl Core {
             changes.extend(data_change(path, recorded, reports, is_full));
         }
         if !changes.is_empty() && self.disk_problem.is_none() {
-            // If it does not reach the disk, it stays due.
-            self.write("note the data of a module", &changes, Box::new(|_, _| {}));
+            self.write_correction("note the data of a module", &changes);
         }
     }
 }

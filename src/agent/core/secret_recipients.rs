@@ -31,10 +31,13 @@ enum RewrapError {
 impl Core {
     /// Encrypts the secrets that are due and assigned to this member.
     pub(super) fn refresh_secrets(&mut self) {
-        self.refresh_secrets_at = None;
         let secrets = Arc::clone(&self.staged.secrets);
-        self.refresh_authorized(&secrets);
         let me = self.me();
+        if self.document_members().evicted.contains_key(&me) {
+            return;
+        }
+
+        self.refresh_authorized(&secrets);
         let is_member = self.document_members().members.contains_key(&me);
         if secrets.is_empty() || !is_member || self.disk_problem.is_some() {
             return;
@@ -47,8 +50,7 @@ impl Core {
             match self.changes(&secrets, &rewrap) {
                 Ok(changes) => {
                     let note = format!("encrypt {} again", rewrap.secret);
-                    // If it does not reach the disk, it stays due.
-                    self.write(&note, &changes, Box::new(|_, _| {}));
+                    self.write_correction(&note, &changes);
                 }
                 Err(error) => {
                     let error = chain(&error);

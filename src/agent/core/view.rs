@@ -1,7 +1,7 @@
 //! Keeps the parsed document up to date, and publishes the [`crate::cluster::ClusterView`].
 //!
 //! The event loop has two states of the document. The *staged* state includes the writes that wait for the disk, so
-//! that a new write can build on them. The *committed* state is on disk, and is the only one that features see.
+//! that a new write can build on them. The *committed* state is on disk, and is the state that the view contains.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -45,8 +45,10 @@ impl Core {
         if has_new_members || previous.grants != self.committed.grants {
             self.publish_workers();
         }
-        if affects_secret_readers(&previous, &self.committed) {
-            self.refresh_secrets_soon();
+        if previous.apps != self.committed.apps
+            && !service_names(&previous).eq(service_names(&self.committed))
+        {
+            self.publish_names();
         }
 
         self.parts.controller.vault.replace(Arc::clone(&self.committed.secrets));
@@ -116,7 +118,7 @@ impl Core {
     }
 }
 
-/// Returns whether the two states differ in anything that [`Core::refresh_members`] reads.
+/// Returns whether the two states differ in the members, or in the records that describe them.
 fn affects_membership(old: &DocumentView, new: &DocumentView) -> bool {
     old.admissions != new.admissions
         || old.tickets != new.tickets
@@ -125,10 +127,15 @@ fn affects_membership(old: &DocumentView, new: &DocumentView) -> bool {
         || old.upgrade != new.upgrade
 }
 
-/// Returns whether the two states differ in anything else that [`Core::refresh_secrets`] reads.
-fn affects_secret_readers(old: &DocumentView, new: &DocumentView) -> bool {
+/// Returns whether secrets may need other readers, apart from a change of the members.
+pub(super) fn affects_secret_readers(old: &DocumentView, new: &DocumentView) -> bool {
     old.secrets != new.secrets
         || old.grants != new.grants
         || old.recovery_keys != new.recovery_keys
         || old.revoked_ssh_keys != new.revoked_ssh_keys
+}
+
+/// Returns each app with those of its services that have a DNS name.
+fn service_names(document: &DocumentView) -> impl Iterator<Item = (&String, Vec<&String>)> {
+    document.apps.iter().map(|(name, app)| (name, app.nodes.keys().collect()))
 }

@@ -34,8 +34,8 @@ impl Core {
         if self.own_role().is_worker() { Err(worker_refusal(&self.own_name())) } else { Ok(()) }
     }
 
-    /// Tells the peer table which members are workers. A staged worker is distrusted at once, but gets its grant
-    /// only when that is on disk.
+    /// Tells the peer table which members are workers. This includes staged workers, but their grants count only
+    /// when they are on disk.
     pub(super) fn publish_workers(&self) {
         let document = self.document_members();
         let mut recorded = RecordedMembers::default();

@@ -305,7 +305,8 @@ impl Decisions {
 
 impl Controller for Coordinator {
     const NAME: &'static str = "scheduler";
-    const BACKOFF: Backoff = Backoff { first: BUSY_INTERVAL, max: IDLE_INTERVAL };
+    // Orders that need no write must not wait long.
+    const BACKOFF: Backoff = Backoff { first: BUSY_INTERVAL, max: RETRY_INTERVAL };
     type Input = CoordinatorInput;
 
     fn input(view: &ClusterView) -> Self::Input {

@@ -218,6 +218,13 @@ impl Controller for TaskManager {
             Some(orders) = self.orders.recv(), if has_reported => self.take_orders(orders),
         }
     }
+
+    fn lasting_failure(&self) -> Option<String> {
+        let needed = self.runtimes.iter().filter(|(kind, _)| self.is_needed(**kind));
+        let mut problems = needed
+            .filter_map(|(kind, runtime)| Some(format!("{kind:?}: {}", runtime.watch.problem()?)));
+        problems.next().or_else(|| self.context.gateway.problem())
+    }
 }
 
 impl TaskManager {

@@ -33,7 +33,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::ClusterView;
-use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
+use crate::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::secrets::Vault;
 use crate::services::file_work::FileWork;
 use crate::services::handle::AppsHandle;
@@ -451,17 +451,17 @@ pub(super) struct ProjectCleaner {
     tasks: watch::Receiver<OwnTasks>,
     /// The copies that were needed at the last cleanup.
     cleaned_for: Option<NeededCopies>,
+    failure: Option<String>,
 }
 
 impl ProjectCleaner {
     pub(super) fn new(projects: ProjectFolders, apps: AppsHandle) -> Self {
-        Self { projects, tasks: apps.own.subscribe(), apps, cleaned_for: None }
+        Self { projects, tasks: apps.own.subscribe(), apps, cleaned_for: None, failure: None }
     }
 }
 
 impl Controller for ProjectCleaner {
     const NAME: &'static str = "project-cleanup";
-    const BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(3600));
     type Input = Arc<AppRecords>;
 
     fn input(view: &ClusterView) -> Self::Input {
@@ -474,17 +474,15 @@ impl Controller for ProjectCleaner {
             return Ok(Requeue::OnChange);
         }
 
-        let mut result = Ok(Requeue::OnChange);
+        self.failure = None;
         for directory in fs::read_dir(&self.projects.copies).into_iter().flatten().flatten() {
             if let Err(error) = self.projects.remove_unused(&directory, &self.apps).await {
-                result =
-                    Err(anyhow::anyhow!("cannot clean up {}: {error}", directory.path().display()));
+                self.failure =
+                    Some(format!("cannot clean up {}: {error}", directory.path().display()));
             }
         }
-        if result.is_ok() {
-            self.cleaned_for = needed;
-        }
-        result
+        self.cleaned_for = needed;
+        Ok(Requeue::OnChange)
     }
 
     async fn next_event(&mut self) {
@@ -494,6 +492,10 @@ impl Controller for ProjectCleaner {
 
     fn cooldown(&self) -> Duration {
         Duration::from_secs(1)
+    }
+
+    fn lasting_failure(&self) -> Option<String> {
+        self.failure.clone()
     }
 }
 

@@ -89,6 +89,11 @@ impl Controller for Upgrader {
         }
         Ok(Requeue::OnChange)
     }
+
+    fn lasting_failure(&self) -> Option<String> {
+        let progress = &self.state.progress;
+        (progress.phase == UpgradePhase::Failed).then(|| progress.reason.clone())
+    }
 }
 
 impl Upgrader {

@@ -189,7 +189,7 @@ impl Report for AgentReport {
     fn text(&self, text: &mut Text) {
         let now = wall_clock();
         text.push_labelled(&status::problems_text(&self.agent.own_problems()));
-        text.push(status::agent_text(&self.agent, now));
+        text.line(status::agent_text(&self.agent, now).trim_end());
         text.line("");
         match &self.controllers {
             Some(controllers) => text.push(controller_table(controllers, now)),
@@ -199,7 +199,7 @@ impl Report for AgentReport {
 }
 
 fn controller_table(controllers: &[ControllerStatus], now: Timestamp) -> String {
-    let mut table = Table::new(["CONTROLLER", "STATE", "RUNS", "LAST RUN", "RESULT"]);
+    let mut table = Table::new(["Controller", "State", "Runs", "Last run", "Result"]);
     for controller in controllers {
         let state = match (controller.running_since, &controller.last_run) {
             (Some(since), _) => format!("running for {}", format_duration(now.since(since))),

@@ -352,7 +352,7 @@ fn dry_run_of_agent_commands_stops_and_starts_no_agent() {
     let agent = |verb: &str| sandbox.raptor(["--home", &home, "agent", verb, "--dry-run"]);
     agent("stop").success().stdout_is(&format!("stop the agent of {home}\n"));
     agent("run").success().stdout_is(&format!("run the agent of {home}\n"));
-    sandbox.raptor(["--home", &home, "agent", "status"]).success();
+    sandbox.raptor(["--home", &home, "agent", "status"]).success().stdout_contains("module-health");
     let output = sandbox.raptor(["plan"]).success();
     output.stdout_contains("nothing to do: there are no rules (`raptor scale 3` creates one)\n");
 

@@ -395,7 +395,7 @@ impl Transfer<'_> {
             let is_kept = |it: &AppRecord, key| it.volumes.get(key) == Some(&plan.source);
             !apps.get(app).is_some_and(|it| plan.keys.iter().all(|key| is_kept(it, key)))
         };
-        // A change that the disk has refused may count all the same.
+        // The view decides, not the result: another write may have changed the owner as well.
         if !is_given(&agent.cluster().apps()) {
             return Err(written
                 .err()

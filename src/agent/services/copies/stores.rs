@@ -11,7 +11,7 @@ mod shares;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
 use std::path::PathBuf;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -223,7 +223,6 @@ impl Stores {
             listed.as_ref().err().map(|error| format!("{error}; mount or repair that disk"));
         let mut stores = listed.unwrap_or_default();
         let fork = fork_of_removed_app(&stores, &agent.cluster().apps());
-        // These fail only while the agent stops.
         agent.cluster().announce(Fact::Problem(Subsystem::Stores, failure)).await;
         agent.cluster().announce(Fact::Problem(Subsystem::Forks, fork)).await;
 
@@ -741,26 +740,37 @@ fn random_text() -> Result<String, AgentError> {
     Ok(HEXLOWER.encode(&random::<32>().map_err(|error| unavailable(&error))?))
 }
 
-/// Keeps up one store. A failure becomes the store's notice.
-async fn keep_up_or_note(agent: AgentContext, store: StoreId) {
+/// Keeps up one store. A failure becomes the store's notice, and its entry in `failures`.
+async fn keep_up_or_note(agent: AgentContext, store: StoreId, failures: UpkeepFailures) {
     let stores = &agent.copies().stores;
     if let Err(error) = stores.keep_up(&agent, &store).await {
         tracing::warn!(%store, %error, "a store of snapshots cannot be kept up");
+        lock(&failures).insert(store.clone(), error.to_string());
         let notice = Some((wall_clock(), error.to_string()));
         // The report tells if the catalog is at fault.
         let _ = stores.change(&store, |catalog| Ok(replace(&mut catalog.notice, notice))).await;
+    } else {
+        lock(&failures).remove(&store);
     }
 }
+
+/// Why the last upkeep of each store has failed. The upkeep of a worker's store may outlast a run.
+type UpkeepFailures = Arc<Mutex<BTreeMap<StoreId, String>>>;
 
 /// Checks and prunes all stores.
 pub(super) struct StoreUpkeep {
     agent: AgentContext,
     worker_upkeep: WorkerUpkeep,
+    failures: UpkeepFailures,
 }
 
 impl StoreUpkeep {
     pub(super) fn new(agent: &AgentContext) -> Self {
-        Self { agent: agent.clone(), worker_upkeep: WorkerUpkeep::default() }
+        Self {
+            agent: agent.clone(),
+            worker_upkeep: WorkerUpkeep::default(),
+            failures: Arc::default(),
+        }
     }
 }
 
@@ -792,20 +802,30 @@ impl Controller for StoreUpkeep {
 
             if author_role(agent, &store).is_worker() {
                 let worker = store.owner;
-                self.worker_upkeep.take_turn(worker, keep_up_or_note(agent.clone(), store)).await;
+                self.worker_upkeep
+                    .take_turn(
+                        worker,
+                        keep_up_or_note(agent.clone(), store, Arc::clone(&self.failures)),
+                    )
+                    .await;
             } else {
-                keep_up_or_note(agent.clone(), store).await;
+                keep_up_or_note(agent.clone(), store, Arc::clone(&self.failures)).await;
             }
         }
         stores.publish(agent).await;
         holdings::record(agent).await;
 
-        ids.context("cannot list the stores")?;
+        let ids = ids.context("cannot list the stores")?;
+        lock(&self.failures).retain(|store, _| ids.contains(store));
         Ok(Requeue::After(UPKEEP_INTERVAL))
     }
 
     async fn next_event(&mut self) {
         self.agent.copies().stores.changed.notified().await;
+    }
+
+    fn lasting_failure(&self) -> Option<String> {
+        lock(&self.failures).first_key_value().map(|(store, error)| format!("{store}: {error}"))
     }
 }
 

@@ -60,6 +60,13 @@ impl Controller for VolumeBackups {
     fn cooldown(&self) -> Duration {
         POLL_INTERVAL
     }
+
+    fn lasting_failure(&self) -> Option<String> {
+        let state = &self.agent.cluster().document().backups;
+        state
+            .volume_targets()
+            .find_map(|target| Some(format!("{target}: {}", state.volumes(target).error?)))
+    }
 }
 
 async fn check_responsible(agent: &AgentContext) -> Result<(), AgentError> {

@@ -102,6 +102,10 @@ impl Controller for KeyRotation {
         }
         Ok(Requeue::After(pause))
     }
+
+    fn lasting_failure(&self) -> Option<String> {
+        self.failed_at.keys().next().map(|store| format!("{store}: {FAILURE_NOTICE}"))
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
