@@ -288,7 +288,8 @@ async fn run_hooks(agent: AgentContext, first: Tick) {
 }
 
 async fn tick_hooks(agent: &AgentContext) -> anyhow::Result<Hooks> {
-    let (state, layer) = (agent.ring(), agent.cluster().document().config.clone());
+    let state = agent.ring();
+    let layer = agent.cluster().document().config.clone();
     let now = state.clock.now();
     if let Some(known) = &*lock(&state.hooks)
         && known.layer == layer

@@ -53,7 +53,8 @@ impl LastBackup {
     /// must be removed.
     pub(crate) fn changes(&self, name: &str, before: &Self) -> Vec<DocumentChange> {
         let path = FieldPath::root().join(BACKUPS).join(name);
-        let (now, earlier) = (json!(self), json!(before));
+        let now = json!(self);
+        let earlier = json!(before);
         let ended = ["at", "error", "left"].into_iter();
         let ended = ended.filter(|key| now[key].is_null() && !earlier[key].is_null());
         let gone = before.volumes.keys().filter(|name| !self.volumes.contains_key(*name));
@@ -94,8 +95,13 @@ impl BackupState {
 
     /// When the volumes of the target `name` are due: after each archive, which names what they must bring.
     pub(crate) fn volumes_due_at(&self, name: &str) -> Option<Timestamp> {
-        let every = Some(Duration::from_millis(self.config.every_ms)).filter(|it| !it.is_zero())?;
-        let (archive, own) = (self.record(name).at, self.volumes(name));
+        let every = Duration::from_millis(self.config.every_ms);
+        if every.is_zero() {
+            return None;
+        }
+
+        let archive = self.record(name).at;
+        let own = self.volumes(name);
         match own.tried_at {
             tried if archive > tried => archive,
             tried => tried
@@ -112,7 +118,8 @@ impl BackupState {
 
     /// A warning if the volumes are two archives behind, and no error says why.
     fn late_volumes(&self, name: &str) -> Option<Problem> {
-        let (archive, own) = (self.record(name).at?, self.volumes(name));
+        let archive = self.record(name).at?;
+        let own = self.volumes(name);
         let limit = Duration::from_millis(self.config.every_ms).saturating_mul(2) + RETRY_INTERVAL;
         let state = match own.at {
             _ if own.error.is_some() || self.config.every_ms == 0 => return None,
@@ -207,7 +214,7 @@ mod tests {
             state.records.insert(volumes_record("a"), own);
             let renewed = BackupState { keys: vec!["new".to_owned()], ..state.clone() };
             assert_eq!(renewed.volumes("a"), LastBackup::default());
-            let problems: Vec<String> = state.problems().map(|it| it.message).collect();
+            let problems: Vec<String> = state.problems().map(|problem| problem.message).collect();
             (state.volumes_due_at("a"), problems.concat())
         };
         assert_eq!(state(None, (None, None), None), (None, String::new()));

@@ -10,6 +10,7 @@ struct Probe<const CANCELS: bool> {
     run_time: Duration,
     cooldown: Duration,
     failures_left: u32,
+    lasting_failure: Option<String>,
     /// The input of each run that has finished.
     finished: Arc<Mutex<Vec<u64>>>,
 }
@@ -34,6 +35,10 @@ impl<const CANCELS: bool> Controller for Probe<CANCELS> {
             anyhow::bail!("the disk is full");
         }
         Ok(Requeue::OnChange)
+    }
+
+    fn lasting_failure(&self) -> Option<String> {
+        self.lasting_failure.clone()
     }
 
     fn cooldown(&self) -> Duration {
@@ -130,4 +135,15 @@ async fn failure_is_shown_and_retried_with_a_growing_delay() {
     assert_eq!(fixture.finished_after(5).await.len(), 5);
     assert_eq!(fixture.status().consecutive_failures, 0);
     assert_eq!(fixture.status().last_run.unwrap().error, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lasting_failure_is_shown_but_not_retried() {
+    let failure = Some("the last backup has failed".to_owned());
+    let fixture =
+        Fixture::start(Probe::<false> { lasting_failure: failure.clone(), ..Probe::default() });
+    fixture.publish(1).await;
+
+    assert_eq!(fixture.finished_after(60).await, [1]);
+    assert_eq!(fixture.status().last_run.unwrap().error, failure);
 }

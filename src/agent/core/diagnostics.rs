@@ -86,6 +86,14 @@ impl Core {
         self.parts.names.zone.replace(zone);
     }
 
+    #[cfg(test)]
+    pub(crate) fn has_dns_name(&self, app: &str, service: &str) -> bool {
+        self.parts
+            .names
+            .zone
+            .with(|zone| zone.services.get(app).is_some_and(|names| names.contains(service)))
+    }
+
     /// Pings a member. The answer goes to `reply`; it may never come.
     pub(super) fn echo(&mut self, request: &EchoRequest, reply: ReplySender<EchoReport>) {
         let found = self.find(&request.node);

@@ -68,7 +68,8 @@ async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, 
             all.push(silent(node, VolumeReport { apps: vec![volume.app], ..named }));
         }
     }
-    let (grants, placed) = (Arc::clone(&agent.cluster().document().grants), app_volumes(&apps));
+    let grants = Arc::clone(&agent.cluster().document().grants);
+    let placed = app_volumes(&apps);
     for (node, mut reports) in found {
         if grants.contains_key(&node) {
             // `volume rm` goes to the member that is said to have the volume.

@@ -42,7 +42,8 @@ const SETTLING_TIME: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often to poll a task that is still monitored after [`SETTLING_TIME`]. `update_config.monitor` can last for hours.
+/// How often to poll a task that is still monitored after [`SETTLING_TIME`].
+/// `update_config.monitor` can last for hours.
 const LONG_WATCH_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, PartialEq)]

@@ -135,7 +135,7 @@ impl Membership {
 pub(super) trait MemberLink: Send + Sync {
     async fn membership(&self) -> Result<Membership, AgentError>;
 
-    /// See [`crate::cluster::Cluster::write_if_current`]. Returns when the view has the write, or the next plan would repeat it.
+    /// See [`crate::cluster::Cluster::write_if_current`].
     async fn write_if_current(
         &self,
         request: WriteRequest,

@@ -490,6 +490,7 @@ impl Controller for ProjectCleaner {
         let _ = self.tasks.changed().await;
     }
 
+    /// Tasks change often during a deploy, and a cleanup is never urgent.
     fn cooldown(&self) -> Duration {
         Duration::from_secs(1)
     }

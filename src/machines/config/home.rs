@@ -183,6 +183,7 @@ impl Home {
         self.agent_folder().join("journal")
     }
 
+    /// A copy of the settings in the document. An agent reads it before it opens the document.
     pub fn export_file(&self) -> PathBuf {
         self.agent_folder().join("mutable_config.json")
     }

@@ -789,27 +789,18 @@ impl Controller for StoreUpkeep {
         stores.publish(agent).await;
 
         let ids = stores.ids();
-        for store in ids.iter().flatten().cloned() {
+        for store in ids.iter().flatten() {
             // A record that this version cannot read may need any snapshot.
-            if agent
-                .cluster()
-                .apps()
-                .get(&store.app)
-                .is_some_and(|app| app.current_specs().next().is_none())
-            {
+            let apps = agent.cluster().apps();
+            if apps.get(&store.app).is_some_and(|app| app.current_specs().next().is_none()) {
                 continue;
             }
 
-            if author_role(agent, &store).is_worker() {
-                let worker = store.owner;
-                self.worker_upkeep
-                    .take_turn(
-                        worker,
-                        keep_up_or_note(agent.clone(), store, Arc::clone(&self.failures)),
-                    )
-                    .await;
+            let upkeep = keep_up_or_note(agent.clone(), store.clone(), Arc::clone(&self.failures));
+            if author_role(agent, store).is_worker() {
+                self.worker_upkeep.take_turn(store.owner, upkeep).await;
             } else {
-                keep_up_or_note(agent.clone(), store, Arc::clone(&self.failures)).await;
+                upkeep.await;
             }
         }
         stores.publish(agent).await;

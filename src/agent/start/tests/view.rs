@@ -42,3 +42,22 @@ async fn write_parses_only_its_own_record() {
     machine.set("host_keys.host7", json!(["another key"])).await.unwrap();
     assert_eq!(parsed_records(agent).await, before + 1.0);
 }
+
+/// The test takes the place of the event loop, so no timer can make up for a missed update.
+#[tokio::test]
+async fn service_appears_in_the_view_and_in_dns_exactly_when_it_is_on_disk() {
+    let machine = Machine::new("a", true);
+    let mut agent =
+        start(Arc::new(System), machine.home(), AgentSettings::default()).await.unwrap();
+
+    let value = json!({"desired": "first", "nodes": {"web": [machine.node]}});
+    let changes = vec![DocumentChange::Set { path: "apps.shop".to_owned(), value }];
+    let (reply, _response) = tokio::sync::oneshot::channel();
+    agent.core.handle_command(Command::Write(WriteRequest { note: String::new(), changes }, reply));
+    assert!(agent.context.cluster().apps().is_empty());
+    assert!(!agent.core.has_dns_name("shop", "web"));
+
+    agent.core.stored(agent.sources.stored.recv().await.unwrap());
+    assert!(agent.context.cluster().apps().contains_key("shop"));
+    assert!(agent.core.has_dns_name("shop", "web"));
+}

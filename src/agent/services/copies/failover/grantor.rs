@@ -123,7 +123,7 @@ impl GrantedLeases {
                 .document()
                 .grants
                 .get(&node)
-                .is_some_and(|it| it.apps.contains(&id.app));
+                .is_some_and(|grant| grant.apps.contains(&id.app));
             if id.owner != node || !has_app {
                 return Err(AgentError::Forbidden(
                     "a worker asks only for its own leases".to_owned(),
@@ -363,7 +363,8 @@ fn is_silent(seen: &FleetObservation, node: NodeId) -> bool {
 
 async fn fail_over(agent: &AgentContext, id: &StoreId, lease: Lease) -> Result<(), AgentError> {
     let refuse = |why: &str| AgentError::Conflict(why.to_owned());
-    let (apps, granted) = (agent.cluster().apps(), &agent.copies().granted);
+    let apps = agent.cluster().apps();
+    let granted = &agent.copies().granted;
     if let Some(why) = shared_volume(&apps, &id.app, id.owner) {
         return Err(refuse(&why));
     }

@@ -21,7 +21,8 @@ type Backup = (BackupFolder, Catalog);
 /// Those of this cluster and of the ones from which it was restored. There is at least one.
 async fn backups(agent: &AgentContext, target: &str) -> Result<Vec<Backup>, AgentError> {
     let own = agent.cluster().id();
-    let (earlier, mut found) = (ancestors(&agent.cluster().export_document().await?), Vec::new());
+    let earlier = ancestors(&agent.cluster().export_document().await?);
+    let mut found = Vec::new();
     for cluster in [own].into_iter().chain(earlier.into_keys()) {
         let folder = BackupFolder::open(agent, target, cluster)?;
         found.extend(folder.catalog().await?.map(|catalog| (folder, catalog)));
@@ -100,7 +101,8 @@ pub(crate) async fn fetch_app_files(
     agent: &AgentContext,
     target: &str,
 ) -> Result<Vec<String>, AgentError> {
-    let (backups, apps) = (backups(agent, target).await?, agent.cluster().apps());
+    let backups = backups(agent, target).await?;
+    let apps = agent.cluster().apps();
     let (store, mut warnings) = (agent.project_files(), Vec::new());
     for manifest in manifests(&apps) {
         let project = async {

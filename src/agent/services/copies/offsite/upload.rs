@@ -68,7 +68,8 @@ pub(super) async fn all(agent: &AgentContext, target: &str) -> Result<VolumesBac
         max_rate: of_document(&seen.config, &["volumes"]).volumes.max_rate,
         result: VolumesBackedUp::default(),
     };
-    let (apps, mut list) = (agent.cluster().apps(), list_all(agent).await?);
+    let apps = agent.cluster().apps();
+    let mut list = list_all(agent).await?;
     list.stores.retain(|store| !store.snapshots.is_empty());
     let answers = |node| seen.members.get(&node).is_some_and(|it| !list.silent.contains(&it.name));
     let is_wanted = |store: &&StoreReport| {
