@@ -209,8 +209,9 @@ struct WatchedMember {
     /// Since when it answers the other members.
     since: Moment,
     watch: AbortHandle,
-    /// Since when `report` is known to predate a pause of this agent.
-    stale_since: Option<Moment>,
+    /// Since when `report` is known to predate a pause of this agent. This is a running time of the agent, so
+    /// that a second pause does not use up the wait for a new report.
+    stale_since: Option<Duration>,
     stamps: MemberStamps,
     /// The latest attempt to get the writes that only this member has.
     pull: Option<AbortHandle>,
@@ -377,11 +378,11 @@ impl Coordinator {
         if std::mem::replace(&mut term.pause_count, seen.pauses.pause_count)
             != seen.pauses.pause_count
         {
-            term.request_new_reports(now, &self.link);
+            term.request_new_reports(seen.pauses.running_time, &self.link);
         }
         term.watch_members(now, seen, &self.link);
         term.compare_stamps(now, &self.link);
-        if term.awaits_reports_after_pause(now, seen)
+        if term.awaits_reports_after_pause(seen)
             || term.full_members(seen).any(|member| member.stamps.holds_up_plans(now))
         {
             self.add_problems(&term.member_problems(now, seen));
@@ -892,7 +893,7 @@ impl Term {
     }
 
     /// While this agent was paused, another coordinator may have acted. The reports from before would not show that.
-    fn request_new_reports(&mut self, now: Moment, link: &Arc<dyn MemberLink>) {
+    fn request_new_reports(&mut self, running_time: Duration, link: &Arc<dyn MemberLink>) {
         while self.news_queue.try_recv().is_ok() {}
         // The queue may have held the log for which a failure waits. The next plan finds the failure again.
         self.failures.clear();
@@ -902,15 +903,17 @@ impl Term {
             member.watch = self
                 .futures
                 .spawn(watch_member(Arc::clone(link), *node, self.news.clone()).boxed());
-            member.stale_since.get_or_insert(now);
+            member.stale_since.get_or_insert(running_time);
         }
     }
 
     /// Returns whether a full member has yet to report since a pause of this agent. Suspected members count too,
     /// because the pause itself makes healthy members look silent.
-    fn awaits_reports_after_pause(&self, now: Moment, seen: &Membership) -> bool {
+    fn awaits_reports_after_pause(&self, seen: &Membership) -> bool {
         self.members.iter().any(|(node, watched)| {
-            watched.stale_since.is_some_and(|since| now.since(since) < FIRST_REPORT_TIMEOUT)
+            watched
+                .stale_since
+                .is_some_and(|since| seen.pauses.running_time < since + FIRST_REPORT_TIMEOUT)
                 && seen.members.get(node).is_some_and(|member| !member.role.is_worker())
         })
     }

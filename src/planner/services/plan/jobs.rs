@@ -70,8 +70,13 @@ fn next_state(
     (service, slot): (&str, u32),
     run: &JobRun,
 ) -> JobState {
-    let task = task_of(view, service, slot, run);
     let target = view.service(service);
+    // An outdated report may still show the task of the previous run, whose success says nothing about this run.
+    let task = task_of(view, service, slot, run).filter(|task| {
+        !view.outdated_reports.contains(&run.node)
+            || target.is_none_or(|target| target.fingerprint == task.fingerprint)
+    });
+
     if view.stopped.contains(service) && run.state != JobState::Succeeded {
         let is_done = task.is_some_and(|task| task.state == TaskState::Ended { exit_code: 0 });
         return if is_done && run.state.is_active() {

@@ -359,3 +359,17 @@ fn no_sequence_of_faults_repeats_overlaps_or_interrupts_a_job() {
     }
     assert!(runs > 600, "only {runs} runs");
 }
+
+#[test]
+fn outdated_report_of_the_previous_run_does_not_finish_the_next_run() {
+    let mut world = World::starting_without_docker(ProgramState::NotBegun);
+    let previous_task = TaskView {
+        fingerprint: "previous".into(),
+        state: TaskState::Ended { exit_code: 0 },
+        ..world.job().unwrap().clone()
+    };
+    world.view.outdated_reports.insert(previous_task.node);
+    world.view.tasks = vec![previous_task];
+
+    assert_eq!(observe(&world.view, &members(3)), JobRuns::new());
+}
