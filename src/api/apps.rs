@@ -56,6 +56,14 @@ pub struct AppStatus {
     pub problems: Vec<Problem>,
 }
 
+impl AppStatus {
+    /// Returns false if the coordinator has not responded. The services then have no tasks, and their counts are
+    /// meaningless.
+    pub fn has_known_tasks(&self) -> bool {
+        self.state != AppState::Unreachable
+    }
+}
+
 /// How far an app is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -111,7 +111,7 @@ fn app_problems(app: &AppStatus) -> Vec<Problem> {
     let mut problems = app.problems.clone();
     match app.state {
         AppState::Unreachable => {
-            return vec![unknown("the apps", "the member that plans is silent")];
+            return vec![unknown("the apps", "the coordinator is slow or unreachable")];
         }
         AppState::Failed => problems.push(deploy(format!("{name} has never been ready: {why}"))),
         AppState::RollingBack | AppState::RolledBack => {

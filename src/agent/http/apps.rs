@@ -356,7 +356,8 @@ fn status(
     let is_current = report.attempt == record.desired;
     let (state, error) = match failure {
         _ if known.is_none() => {
-            let error = "no member answers that knows; `raptor members` shows why".to_owned();
+            let error =
+                "the coordinator is slow or unreachable; `raptor status` shows why".to_owned();
             (AppState::Unreachable, Some(error))
         }
         Some(why) if record.last_good.is_none() => (AppState::Failed, Some(why.clone())),

@@ -18,7 +18,7 @@ use tokio::process::Command;
 use crate::cli::connect::agent;
 use crate::cli::error::{CliError, ErrorKind, ExitStatus, OTHER_VERSION};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::apps::ServiceSelector;
+use crate::cli::operations::apps::{ServiceSelector, check_tasks_known};
 use crate::cli::operations::copy_archive::Copied;
 use crate::cli::operations::journal::AuditedSession;
 use crate::cli::operations::login::{check_user, find_member, split_user};
@@ -133,6 +133,7 @@ impl Side {
         let numbered = place.rsplit_once('.').filter(|_| find(place).is_err());
         let numbered = numbered.and_then(|(name, slot)| Some((name, slot.parse::<u32>().ok()?)));
         let (app, service) = find(numbered.map_or(place, |(name, _)| name))?;
+        check_tasks_known(app)?;
         let name = format!("{}/{}", app.app, service.service);
         let mut tasks: Vec<_> = service.tasks.iter().collect();
         tasks.retain(|task| numbered.is_none_or(|(_, slot)| task.id.slot() == slot));

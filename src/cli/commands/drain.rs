@@ -23,7 +23,7 @@ use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::moves::{DataMoves, SizedMove, list};
 use crate::cli::operations::apps::readiness::keeps_crashing;
 use crate::cli::operations::apps::unreachable::await_stop;
-use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, wait_until};
+use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, check_tasks_known, wait_until};
 use crate::cli::operations::cordon::{begin_drain, end_drain};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text, printable};
@@ -240,7 +240,9 @@ pub async fn run(
         scope.bound.extend(data.moves.iter().flat_map(SizedMove::services));
         scope.bound.extend(data.staying.keys().cloned());
 
-        let remaining = scope.remaining(&client.apps().await?);
+        let apps = client.apps().await?;
+        apps.iter().try_for_each(check_tasks_known)?;
+        let remaining = scope.remaining(&apps);
         drained.moved = remaining.movable.keys().cloned().collect();
         drained.staying = remaining.with_data;
         ready_before = remaining.movable;

@@ -239,10 +239,15 @@ fn member_states(members: &[Member]) -> States {
 
 fn service_states(apps: &[AppStatus]) -> States {
     let mut states = States::new();
-    for AppStatus { app, state, revision, services, .. } in apps {
-        for it in services {
-            let state = json!({"state": state, "revision": revision, "ready": it.ready, "replicas": it.replicas});
-            states.insert(format!("{app}/{}", it.service), state);
+    for app in apps {
+        for service in &app.services {
+            let state = json!({
+                "state": app.state,
+                "revision": app.revision,
+                "ready": app.has_known_tasks().then_some(service.ready),
+                "replicas": app.has_known_tasks().then_some(service.replicas),
+            });
+            states.insert(format!("{}/{}", app.app, service.service), state);
         }
     }
     states

@@ -35,7 +35,7 @@ use crate::cli::operations::apps::change::{
 use crate::cli::operations::apps::moves::DataMoves;
 use crate::cli::operations::apps::unreachable::{Unconfirmed, suspend_failover};
 use crate::cli::operations::apps::{
-    CHANGE_TIMEOUT, CURRENT_APP, ServiceSelector, Waited, check_app, wait_until,
+    CHANGE_TIMEOUT, CURRENT_APP, ServiceSelector, Waited, check_app, check_tasks_known, wait_until,
 };
 use crate::cli::operations::confirm::confirm;
 use crate::cli::operations::journal::{self, AuditEvent};
@@ -248,6 +248,7 @@ pub async fn run(
         ServiceCommand::Inspect(one) => inspect(&apps, &one.target),
         ServiceCommand::Tasks(one) => {
             let (app, chosen) = one.target.find(&apps)?;
+            check_tasks_known(app)?;
             let services = chosen.map_or(app.services.as_slice(), std::slice::from_ref);
             let tasks: Vec<TaskReport> =
                 services.iter().flat_map(|service| service.tasks.clone()).collect();

@@ -43,8 +43,9 @@ struct Services(Vec<AppStatus>);
 struct ServiceRow<'a> {
     app: &'a str,
     service: &'a str,
-    ready: u32,
-    replicas: u32,
+    /// Both counts are `None` while the coordinator does not respond.
+    ready: Option<u32>,
+    replicas: Option<u32>,
     kind: ServiceKind,
     nodes: BTreeSet<&'a Name>,
     revision: &'a str,
@@ -65,8 +66,8 @@ impl Serialize for Services {
                 rows.push(ServiceRow {
                     app: &app.app,
                     service: &service.service,
-                    ready: service.ready,
-                    replicas: service.replicas,
+                    ready: app.has_known_tasks().then_some(service.ready),
+                    replicas: app.has_known_tasks().then_some(service.replicas),
                     kind: service.kind,
                     nodes: nodes(service),
                     revision: &app.revision,
@@ -178,7 +179,7 @@ fn table(apps: &[AppStatus]) -> String {
             table.push([
                 app.app.clone(),
                 service.service.clone(),
-                readiness(service),
+                if app.has_known_tasks() { readiness(service) } else { "?".to_owned() },
                 service.kind.name().to_owned(),
                 nodes.join(","),
                 app.revision.to_string(),

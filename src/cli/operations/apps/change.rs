@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raptor_api::deploy::{self, DeployResult, app_path};
 use raptor_api::jobs::trigger;
-use raptor_api::{ApiClient, AppState, AppStatus, DocumentChange, ServiceReport, WriteRequest};
+use raptor_api::{ApiClient, AppStatus, DocumentChange, ServiceReport, WriteRequest};
 use raptor_model::{
     AppRecord, Attempt, Deploy, EventKind, JobState, NodeId, Progress, Revision, Timestamp,
 };
@@ -19,7 +19,9 @@ use serde_json::{Value, json};
 use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::apps::unreachable::Unconfirmed;
-use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, exposure, follow, jobs, wait_until};
+use crate::cli::operations::apps::{
+    CHANGE_TIMEOUT, Waited, check_tasks_known, exposure, follow, jobs, wait_until,
+};
 use crate::cli::operations::journal::{self, AuditEvent, operator};
 
 const REPLICAS_MAX: u32 = 1_000;
@@ -215,10 +217,8 @@ fn run_again(target @ (app, service): AppService<'_>) -> ServiceWrite {
 
 pub fn restart(target: AppService<'_>) -> Result<ServiceWrite, CliError> {
     // Without the list of the old tasks, the restart would seem complete before it has begun.
-    if target.0.state == AppState::Unreachable {
-        let message = format!("cannot restart {}: its tasks are unknown", name_of(target));
-        return Err(CliError::remote(message).with_hint("`raptor status` says why; then try again"));
-    }
+    check_tasks_known(target.0)?;
+
     if target.1.job.is_some() {
         return Ok(run_again(target));
     }

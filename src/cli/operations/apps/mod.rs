@@ -68,6 +68,20 @@ pub fn check_app(apps: &[AppStatus], name: &str) -> Result<(), CliError> {
     Err(CliError::unknown("app", name, known, "`raptor services` lists all apps"))
 }
 
+/// Keeps a command from taking unknown tasks for missing tasks.
+///
+/// # Errors
+///
+/// Fails if the coordinator has not reported the tasks of `app`.
+pub fn check_tasks_known(app: &AppStatus) -> Result<(), CliError> {
+    if app.has_known_tasks() {
+        return Ok(());
+    }
+    let message =
+        format!("the tasks of {} are unknown: the coordinator is slow or unreachable", app.app);
+    Err(CliError::remote(message).with_hint("`raptor status` says why; then try again"))
+}
+
 /// The selector for the app of the current folder. No app has this name.
 pub const CURRENT_APP: &str = ".";
 

@@ -39,10 +39,12 @@ function Job({ job: { state, at, schedule } }) {
     ${schedule && html`<div class="muted small">schedule <code>${schedule}</code></div>`}`;
 }
 
-function serviceRow(app, report) {
+function serviceRow({ app, state }, report) {
   const { service, ready, replicas, published, unpublished, engine_problems, note, job, tasks } = report;
   const lately = tasks.find((task) => task.severity)?.note;
   const notes = [note, lately, ...unpublished.map((port) => port.message), ...(engine_problems ?? [])].filter(Boolean);
+  const isKnown = state !== "unreachable";
+  const count = isKnown ? `${ready} of ${replicas}` : "?";
   const shapes = tasks.map((task) => html`<${Shape} tone=${toneOf(task.state)} />`);
   return html`
     <tr key=${service}>
@@ -50,7 +52,7 @@ function serviceRow(app, report) {
       <td class="wrap">
         ${job
           ? html`<${Job} job=${job} />`
-          : html`<span class="ready">${ready} of ${replicas} ${shapes.length <= SHAPES_MAX && shapes}</span>`}
+          : html`<span class="ready">${count} ${shapes.length <= SHAPES_MAX && shapes}</span>`}
         ${notes.map((text) => html`<div class="muted small">${text}</div>`)}
       </td>
       <td class="wrap">
@@ -61,7 +63,7 @@ function serviceRow(app, report) {
         <td>
           <div class="buttons end">
             <${ActionButton} action=${restart(app, service)} />
-            <${ActionButton} action=${scale(app, service, replicas)} />
+            <${ActionButton} action=${scale(app, service, isKnown ? replicas : "")} />
           </div>
         </td>`}
     </tr>`;
@@ -79,7 +81,7 @@ function AppCard({ status, title }) {
     <${Card} kind="flush app" title=${title} aside=${aside}>
       ${error && html`<p class="failure">${error}</p>`}
       ${log.length > 0 && html`<pre>${log.join("\n")}</pre>`}
-      <${Table} label="Services of ${app}" columns=${columns}>${services.map((it) => serviceRow(app, it))}<//>
+      <${Table} label="Services of ${app}" columns=${columns}>${services.map((report) => serviceRow(status, report))}<//>
     <//>`;
 }
 
