@@ -132,6 +132,7 @@ fn apps(nodes: &[NodeId]) -> (Vec<AppView>, MemberViews) {
             labels: BTreeMap::new(),
             is_alive: true,
             is_suspect: false,
+            is_flapping: false,
             is_drained: false,
             has_docker: true,
             plugins: [].into(),

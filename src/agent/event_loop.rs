@@ -1,16 +1,21 @@
 //! The event loop. It waits for packets, requests, the disk and timers, and passes them to [`Core`].
+//!
+//! It has a thread of its own, so that a controller that computes or waits for the disk cannot make the member look
+//! dead (decision 65).
 
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use raptor_mesh::LagMeter;
 use raptor_model::Moment;
 use raptor_sys::clock::Clock;
-use tokio::sync::mpsc;
-use tokio::time::sleep_until;
+use raptor_sys::task::{RuntimeThread, spawn};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::core::{Core, CoreEvent, StopReason};
 use crate::handle::Command;
-use crate::host::{Host, HostEvent, Subscription};
+use crate::host::{HostEvent, Subscription};
 use crate::net::MappingReport;
 use crate::state::StorageResult;
 
@@ -20,6 +25,15 @@ const TICK: Duration = Duration::from_millis(10);
 /// Limit of requests that are handled before the socket is read again.
 const COMMAND_BATCH: usize = 32;
 
+/// How often the main thread shows the event loop that it is running.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// After this time without a heartbeat, the agent counts as paused. Its controllers then distrust what they knew.
+const HEARTBEAT_LATE: Duration = Duration::from_millis(1500);
+
+/// If the main thread is blocked for this long, the event loop stops too, so that other members take over.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(20);
+
 pub struct EventSources {
     pub commands: mpsc::Receiver<Command>,
     pub stored: mpsc::UnboundedReceiver<StorageResult>,
@@ -28,21 +42,58 @@ pub struct EventSources {
     pub clock: Clock,
 }
 
-pub async fn run(
+pub struct Stopped {
+    pub core: Core,
+    pub why: std::io::Result<StopReason>,
+}
+
+/// Runs the event loop on `thread` until the agent stops. The caller's thread counts as the main thread.
+pub async fn run_on(thread: &RuntimeThread, mut core: Core, sources: EventSources) -> Stopped {
+    let (heartbeat, last_heartbeat) = watch::channel(Instant::now());
+    let mut task = thread.enter(|| {
+        spawn(async move {
+            let why = run(&mut core, sources, last_heartbeat).await;
+            Stopped { core, why }
+        })
+    });
+
+    loop {
+        if let Ok(result) = timeout(HEARTBEAT_INTERVAL, &mut task).await {
+            // Only dropping `thread` could cancel the task, so an error is a panic.
+            return result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        }
+        heartbeat.send_replace(Instant::now());
+    }
+}
+
+async fn run(
     core: &mut Core,
-    host: &dyn Host,
     mut sources: EventSources,
+    mut last_heartbeat: watch::Receiver<Instant>,
 ) -> std::io::Result<StopReason> {
-    let Subscription { mut events, reports_addresses } = host.subscribe()?;
+    let Subscription { mut events, reports_addresses } = core.host().subscribe()?;
     core.watch_addresses(reports_addresses);
     let mut ports = core.published_ports();
     let mut commands = Vec::with_capacity(COMMAND_BATCH);
+    let mut lag = LagMeter::default();
+
     loop {
         if let Some(why) = core.stopping() {
             return Ok(why);
         }
-        let due = at_tick(core.next_timeout(), core.now());
-        let due = sources.clock.instant(due);
+
+        if last_heartbeat.borrow_and_update().elapsed() > HEARTBEAT_TIMEOUT {
+            tracing::warn!(
+                "the main thread is not running; this member is unreachable until it resumes"
+            );
+            // The sender is only dropped together with the agent.
+            let _ = last_heartbeat.changed().await;
+        }
+
+        let now = core.now();
+        let due = at_tick(core.next_timeout(), now);
+        core.set_slowdown(lag.factor(now));
+
         let (socket, channel, interface) = core.waits();
         tokio::select! {
             readable = socket.ready() => match readable {
@@ -56,7 +107,14 @@ pub async fn run(
             Some((destination, packet)) = channel.outgoing() => {
                 core.send_stream_packets(destination, packet);
             }
-            () = sleep_until(due) => core.handle_timeout(),
+            () = sleep_until(sources.clock.instant(due)) => {
+                let is_main_thread_running = last_heartbeat.borrow().elapsed() < HEARTBEAT_LATE;
+                if is_main_thread_running {
+                    core.handle_timeout();
+                } else {
+                    core.run_due_timers();
+                }
+            }
             count = sources.commands.recv_many(&mut commands, COMMAND_BATCH) => {
                 // The core has a handle itself, so the queue stays open while it runs.
                 debug_assert!(count > 0, "the queue closed while the core runs");
@@ -77,6 +135,9 @@ pub async fn run(
                 HostEvent::Terminate => core.end(),
             },
         }
+
+        let handled_at = core.now();
+        lag.record(handled_at, handled_at.since(due.max(now)));
     }
 }
 

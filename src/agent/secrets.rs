@@ -72,7 +72,24 @@ impl Vault {
     }
 
     pub fn open(&self, name: &str) -> Result<Zeroizing<String>, VaultError> {
-        let records = self.records.borrow();
+        self.open_in(&self.records(), name)
+    }
+
+    fn records(&self) -> Arc<SecretRecords> {
+        Arc::clone(&self.records.borrow())
+    }
+
+    /// Like [`Self::open`], for a caller that also reads the secret's record. The event loop may replace the vault's
+    /// records between two reads.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the secret does not exist, or if this member cannot decrypt it.
+    pub fn open_in(
+        &self,
+        records: &SecretRecords,
+        name: &str,
+    ) -> Result<Zeroizing<String>, VaultError> {
         let record = records.iter().find(|(known, _)| known.as_str() == name);
         let (_, value) =
             record.and_then(|(_, record)| record.current()).ok_or(VaultError::Unknown)?;
@@ -89,9 +106,11 @@ impl Vault {
 
     /// Refuses what `app` may not have. The error is for people.
     pub fn open_for(&self, app: &str, name: &str) -> Result<Zeroizing<String>, String> {
-        let refusal = refusal(&self.records.borrow(), name, app);
-        refusal
-            .map_or_else(|| self.open(name).map_err(|error| format!("secret {name}: {error}")), Err)
+        let records = self.records();
+        if let Some(reason) = refusal(&records, name, app) {
+            return Err(reason);
+        }
+        self.open_in(&records, name).map_err(|error| format!("secret {name}: {error}"))
     }
 
     /// `app` with the sealed values of one service in their places, if this member can read them.

@@ -20,6 +20,7 @@ use raptor_store::document::store::RepairNote;
 use raptor_store::document::{DocumentStoreError, OpenedStore};
 use raptor_sys::clock::{self, Clock, RandomError, wall_clock};
 use raptor_sys::file_lock::{FileLock, LockError};
+use raptor_sys::task::RuntimeThread;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -33,7 +34,7 @@ use crate::core::endpoints::{first_addresses, own_endpoints};
 use crate::core::membership::AgentInstance;
 use crate::core::{Core, CoreParts, StopReason};
 use crate::disks::DiskMonitor;
-use crate::event_loop::{self, EventSources};
+use crate::event_loop::{self, EventSources, Stopped};
 use crate::handle::AgentHandle;
 use crate::host::{Host, Socket};
 use crate::images::ImageCleaner;
@@ -72,6 +73,8 @@ pub struct AgentSettings {
 }
 
 pub struct StartedAgent {
+    /// Runs the event loop and QUIC. It is dropped first, so that it stops before the home is unlocked.
+    network_thread: RuntimeThread,
     home: Home,
     lock: FileLock,
     core: Core,
@@ -140,18 +143,17 @@ pub async fn start(
     let (lock, is_original, genesis) = lock_home(&*host, &home, &mut file, key.node_id()).await?;
     let OpenedStore { store, document, notes } = open_document(&home, &genesis, &key)?;
     let (storage, stored) = Storage::start(store, home.clone()).map_err(AgentFailure::System)?;
-    let mut socket = bind(&*host, &home, &mut file, settings.network.as_deref())?;
+    let network_thread = RuntimeThread::start("network").await.map_err(AgentFailure::System)?;
+    let mut socket =
+        network_thread.enter(|| bind(&*host, &home, &mut file, settings.network.as_deref()))?;
     let (clock, started_at) = (Clock::start(), wall_clock());
     let peer_table = Arc::new(PeerTable::default());
     let (channel, driver) = packet_channel(key.node_id(), CHANNEL_CAPACITY);
     let stream_settings =
         StreamSettings { seed: Some(clock::random()?), ..StreamSettings::default() };
-    let streams = StreamEndpoint::with_settings(
-        &key,
-        Arc::clone(&peer_table) as _,
-        channel,
-        stream_settings,
-    )?;
+    let trust = Arc::clone(&peer_table) as _;
+    let streams = network_thread
+        .enter(|| StreamEndpoint::with_settings(&key, trust, channel, stream_settings))?;
     let (handle, commands) = AgentHandle::new();
     let (inbox, reports) = mpsc::channel(INBOX_CAPACITY);
     let (moved, mapping, mapped) = map_port(settings.maps_port, &*socket);
@@ -208,6 +210,7 @@ pub async fn start(
         repairs: repairs(&notes),
     };
     Ok(StartedAgent {
+        network_thread,
         home,
         lock,
         core: Core::new(parts, started_at, inbox),
@@ -377,7 +380,8 @@ impl StartedAgent {
         background.spawn(self.peers.serve(self.streams.clone()).boxed());
         let fleet = controls_fleet.then(|| spawn_fleet_controllers(&self.context, self.queue));
 
-        let why = event_loop::run(&mut self.core, self.context.host(), self.sources).await;
+        let Stopped { core, why } =
+            event_loop::run_on(&self.network_thread, self.core, self.sources).await;
         let is_evicted = matches!(why, Ok(StopReason::Evicted));
         // Record an eviction before the slow steps, so that a reboot cannot bring the tasks back.
         let mut ended = why.map_err(AgentFailure::System).and_then(|why| match why {
@@ -401,7 +405,7 @@ impl StartedAgent {
         self.names.close();
         drop(fleet);
         // This waits for the disk.
-        drop(self.core);
+        drop(core);
         (self.lock, ended)
     }
 }

@@ -42,7 +42,9 @@ pub struct Mesh {
     pub(super) key: SecretKey,
     pub(super) own: Ipv6Addr,
     pub(super) cluster: ClusterId,
+    /// The settings in force. See [`Mesh::set_slowdown`].
     pub(super) settings: MeshSettings,
+    base_settings: MeshSettings,
     pub(super) random: StdRng,
     /// See [`Mesh::with_entropy`].
     entropy: fn() -> Option<[u8; 32]>,
@@ -122,6 +124,7 @@ impl Mesh {
             cluster,
             random,
             entropy: || None,
+            base_settings: settings.clone(),
             settings,
             key,
         }
@@ -131,6 +134,11 @@ impl Mesh {
     /// predicts them, and a machine that resumes from a snapshot repeats them.
     pub fn with_entropy(self, entropy: fn() -> Option<[u8; 32]>) -> Self {
         Self { entropy, ..self }
+    }
+
+    /// Multiplies the timeouts by `factor`, which comes from a [`crate::LagMeter`].
+    pub fn set_slowdown(&mut self, factor: u32) {
+        self.settings = self.base_settings.slowed_by(factor);
     }
 
     /// Sets the machines that the document names. If a machine is missing from the list, its link is closed

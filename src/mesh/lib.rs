@@ -36,6 +36,7 @@ pub mod route;
 mod session;
 mod settings;
 pub mod simulator;
+mod slowdown;
 pub mod socket;
 pub mod stream;
 mod timers;
@@ -59,6 +60,7 @@ pub use report::{AdvertisementReport, CostReport, LinkReport, MeshReport, RouteR
 pub use ring_topology::RingTopology;
 pub use route::Routes;
 pub use settings::MeshSettings;
+pub use slowdown::LagMeter;
 pub use socket::data_socket::SEND_BYTES_MAX;
 pub use socket::{MeshSocket, SocketError};
 pub use stream::endpoint::{KeepAlive, StreamEndpoint, StreamError};

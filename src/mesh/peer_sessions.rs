@@ -23,8 +23,7 @@ use crate::session::SessionIndices;
 use crate::timers::Timer;
 use crate::wire::{Frame, PROTOCOL_SESSION, Reader, RoutedPayload};
 
-/// An unanswered handshake is repeated after this time. The time doubles with each repetition.
-const RETRY_MIN: Duration = Duration::from_millis(300);
+/// The longest time until an unanswered handshake is repeated.
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// A handshake is given up if there was nothing to send for this long.
 const DEMAND: Duration = Duration::from_secs(5);
@@ -129,9 +128,9 @@ impl PeerSession {
     }
 
     /// Gives the peer some time to use the session it was offered.
-    pub(super) fn defer_retry(&mut self, now: Moment) {
+    pub(super) fn defer_retry(&mut self, until: Moment) {
         if self.attempt.is_none() {
-            self.retry_at = self.retry_at.max(now + RETRY_MIN);
+            self.retry_at = self.retry_at.max(until);
         }
     }
 
@@ -257,7 +256,7 @@ impl Mesh {
             handshaker.initiate(&link.static_key, HandshakePurpose::Session, timestamp, boot, seed);
         let Some((initiated, noise)) = begun else { return };
         let sessions = self.peer_sessions.by_address.entry(peer).or_default();
-        let pause = backoff(RETRY_MIN, RETRY_MAX, sessions.tries);
+        let pause = backoff(self.settings.session_retry, RETRY_MAX, sessions.tries);
         sessions.tries = sessions.tries.saturating_add(1);
         sessions.retry_at = now + with_jitter(pause, jitter);
         if let Some(before) = sessions.attempt.replace(PendingHandshake { index, initiated }) {
@@ -439,7 +438,7 @@ impl Mesh {
         self.peer_sessions.indices.insert(index, peer);
         let Some(sessions) = self.peer_sessions.by_address.get_mut(&peer) else { return };
         let before = sessions.next.replace((Arc::clone(&session), boot));
-        sessions.defer_retry(now);
+        sessions.defer_retry(now + self.settings.session_retry);
         if restarted {
             // The peer has lost its keys, and its timestamp is new. Packets under the old keys would be lost,
             // so the new keys are used at once.

@@ -31,8 +31,6 @@ const BUSY_PACKETS: u64 = 32;
 const ANSWER_WAIT_MIN: Duration = Duration::from_millis(50);
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);
 const ANSWER_WAIT_UNKNOWN: Duration = Duration::from_millis(250);
-/// After the first repetition, an unanswered ping is repeated at this interval.
-const REPEAT: Duration = Duration::from_millis(50);
 /// Shortest time without an answer before a link is suspect, and the margin added to the wait for an answer.
 const DOUBT_MIN: Duration = Duration::from_millis(400);
 const DOUBT: Duration = Duration::from_millis(350);
@@ -188,9 +186,9 @@ impl LinkQuality {
             let pause = match count {
                 _ if self.suspicion.since.is_some() => interval / 4,
                 1 => self.answer_wait(),
-                _ => REPEAT,
+                _ => Duration::ZERO,
             };
-            return last + pause;
+            return last + pause.max(settings.ping_retry);
         }
         let Some(proven) = self.proven_at else { return received_at };
         if self.suspicion.since.is_some() {

@@ -15,6 +15,8 @@ pub struct MeshSettings {
     pub rings: u8,
     /// A neighbour gets a ping after this much silence.
     pub ping_interval: Duration,
+    /// The shortest time until an unanswered ping is repeated.
+    pub ping_retry: Duration,
     /// While packets are sent, the last proof that they arrive may be at most this old.
     pub proof_interval: Duration,
     /// A link is closed after this much silence.
@@ -42,6 +44,8 @@ pub struct MeshSettings {
     pub advertise_interval: Duration,
     /// A link that neither side needs is closed after this time, or up to a third later.
     pub linger: Duration,
+    /// An unanswered end-to-end handshake is repeated after this time. The time doubles with each repetition.
+    pub session_retry: Duration,
     /// A session key is replaced after this time.
     pub rekey_after: Duration,
     /// A session key is refused after this time.
@@ -62,6 +66,7 @@ impl Default for MeshSettings {
         Self {
             rings: 3,
             ping_interval: Duration::from_millis(800),
+            ping_retry: Duration::from_millis(50),
             proof_interval: Duration::from_millis(500),
             link_timeout: Duration::from_secs(4),
             candidate_interval: Duration::from_millis(250),
@@ -75,6 +80,7 @@ impl Default for MeshSettings {
             flood_retry: Duration::from_millis(500),
             advertise_interval: Duration::from_secs(900),
             linger: Duration::from_secs(30),
+            session_retry: Duration::from_millis(300),
             rekey_after: Duration::from_secs(120),
             reject_after: Duration::from_secs(180),
             queue_timeout: Duration::from_millis(500),
@@ -83,6 +89,30 @@ impl Default for MeshSettings {
             mtu: MTU_MAX,
             suites: Suites::detect(),
             link_mode: LinkMode::Full,
+        }
+    }
+}
+
+impl MeshSettings {
+    /// Returns the settings of an overloaded member, which waits longer for responses and sends larger batches.
+    ///
+    /// The lifetimes of keys stay the same, because both ends must agree on them. So does the ping interval, or a link
+    /// would look silent when the factor drops.
+    pub(crate) fn slowed_by(&self, factor: u32) -> Self {
+        Self {
+            ping_retry: self.ping_retry * factor,
+            proof_interval: self.proof_interval * factor,
+            link_timeout: self.link_timeout * factor,
+            answer_timeout: self.answer_timeout * factor,
+            flood_delay: self.flood_delay * factor,
+            alarm_delay: self.alarm_delay * factor,
+            detour_delay: self.detour_delay * factor,
+            route_pause_max: self.route_pause_max * factor,
+            flood_retry: self.flood_retry * factor,
+            session_retry: self.session_retry * factor,
+            queue_timeout: self.queue_timeout * factor,
+            explore_interval: self.explore_interval * factor,
+            ..self.clone()
         }
     }
 }

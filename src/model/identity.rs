@@ -4,7 +4,7 @@
 //! and determines its mesh address.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
@@ -79,35 +79,8 @@ impl NodeId {
     /// Checks and wraps a public key. It must be a canonical point of the curve, not of small order, with an
     /// address in `fc00::/8`.
     pub fn from_bytes(bytes: &[u8; 32]) -> Result<Self, IdentityError> {
-        /// The limit keeps a peer that sends many valid keys from using up the memory.
-        const REMEMBERED_MAX: usize = 4096;
-
-        // The check decompresses a curve point, and the document repeats each member's id many times.
-        thread_local! {
-            static VALID_KEYS: RefCell<BTreeSet<[u8; 32]>> = const { RefCell::new(BTreeSet::new()) };
-        }
-
-        VALID_KEYS.with_borrow_mut(|valid| {
-            if !valid.contains(bytes) {
-                Self::check(bytes)?;
-                if valid.len() >= REMEMBERED_MAX {
-                    valid.clear();
-                }
-                valid.insert(*bytes);
-            }
-            Ok(Self(*bytes))
-        })
-    }
-
-    fn check(bytes: &[u8; 32]) -> Result<(), IdentityError> {
-        let key = VerifyingKey::from_bytes(bytes).map_err(|_| IdentityError::NotAKey)?;
-        if key.is_weak() {
-            return Err(IdentityError::NotAKey);
-        }
-        if derive_address(bytes).octets()[0] != ADDRESS_PREFIX {
-            return Err(IdentityError::NotInMesh);
-        }
-        Ok(())
+        checked_address(bytes)?;
+        Ok(Self(*bytes))
     }
 
     pub fn as_bytes(&self) -> &[u8; 32] {
@@ -116,7 +89,7 @@ impl NodeId {
 
     /// The address that follows from this key: the first 16 bytes of SHA-512(SHA-512(key)), as in cjdns.
     pub fn address(&self) -> Ipv6Addr {
-        derive_address(&self.0)
+        checked_address(&self.0).unwrap_or_else(|_| derive_address(&self.0))
     }
 
     /// The first eight characters: enough to distinguish machines in a log line.
@@ -138,6 +111,37 @@ impl NodeId {
         let signature = ed25519_dalek::Signature::from_bytes(&signature.0);
         key.verify_strict(&domain.frame(message), &signature).is_ok()
     }
+}
+
+/// Checks a public key, and returns its address. The result is cached: the check decompresses a curve point, the
+/// document repeats each member's id many times, and every packet needs an address.
+fn checked_address(key: &[u8; 32]) -> Result<Ipv6Addr, IdentityError> {
+    /// The limit keeps a peer that sends many valid keys from using up the memory.
+    const CACHE_SIZE_MAX: usize = 4096;
+
+    thread_local! {
+        static ADDRESSES: RefCell<BTreeMap<[u8; 32], Ipv6Addr>> = const { RefCell::new(BTreeMap::new()) };
+    }
+
+    if let Some(address) = ADDRESSES.with_borrow(|addresses| addresses.get(key).copied()) {
+        return Ok(address);
+    }
+
+    if VerifyingKey::from_bytes(key).map_err(|_| IdentityError::NotAKey)?.is_weak() {
+        return Err(IdentityError::NotAKey);
+    }
+    let address = derive_address(key);
+    if address.octets()[0] != ADDRESS_PREFIX {
+        return Err(IdentityError::NotInMesh);
+    }
+
+    ADDRESSES.with_borrow_mut(|addresses| {
+        if addresses.len() >= CACHE_SIZE_MAX {
+            addresses.clear();
+        }
+        addresses.insert(*key, address);
+    });
+    Ok(address)
 }
 
 impl fmt::Display for NodeId {

@@ -8,11 +8,16 @@ use std::any::Any;
 use std::pin::Pin;
 use std::{io, thread};
 
+use tokio::runtime::{Builder, Handle};
 use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::sleep;
 
 use crate::simulation;
+
+/// The usual stack size of a main thread on Linux. Only the used part takes memory.
+const MAIN_STACK_BYTES: usize = 8 * 1024 * 1024;
 
 /// Runs `future` in the background, like [`tokio::spawn`].
 #[track_caller]
@@ -84,6 +89,59 @@ impl QueueThread {
 
 impl Drop for QueueThread {
     fn drop(&mut self) {
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// A thread with a tokio runtime of its own, whose tasks keep running while other threads are busy or blocked.
+/// Dropping it cancels those tasks. A simulation uses the current runtime instead.
+#[derive(Debug)]
+pub struct RuntimeThread {
+    handle: Handle,
+    /// Dropping the sender stops the thread.
+    stop: Option<oneshot::Sender<()>>,
+    thread: Option<thread::JoinHandle<()>>,
+}
+
+impl RuntimeThread {
+    /// # Errors
+    ///
+    /// Fails if the operating system cannot create the thread or its event queue.
+    pub async fn start(name: &str) -> io::Result<Self> {
+        if simulation::current().is_some() {
+            return Ok(Self { handle: Handle::current(), stop: None, thread: None });
+        }
+
+        let (stop, stopped) = oneshot::channel();
+        let (report, started) = oneshot::channel();
+        let thread = thread::Builder::new()
+            .name(name.to_owned())
+            .stack_size(MAIN_STACK_BYTES)
+            .spawn(move || match Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => {
+                    let _ = report.send(Ok(runtime.handle().clone()));
+                    let _ = runtime.block_on(stopped);
+                    runtime.shutdown_background();
+                }
+                Err(error) => drop(report.send(Err(error))),
+            })?;
+
+        let handle = started.await.map_err(io::Error::other)??;
+        Ok(Self { handle, stop: Some(stop), thread: Some(thread) })
+    }
+
+    /// Calls `create` on the current thread. The sockets, timers and tasks that it creates belong to this runtime.
+    pub fn enter<T>(&self, create: impl FnOnce() -> T) -> T {
+        let _context = self.handle.enter();
+        create()
+    }
+}
+
+impl Drop for RuntimeThread {
+    fn drop(&mut self) {
+        self.stop = None;
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }

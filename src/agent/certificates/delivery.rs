@@ -99,7 +99,7 @@ impl Delivery {
             }
             let chain = held(&secrets, host)?.1.public.clone()?;
             // Members that may not read secrets answer with a self-signed certificate.
-            let key = self.sources.vault.open(&secret_name(host)).ok()?;
+            let key = self.sources.vault.open_in(&secrets, &secret_name(host)).ok()?;
             Some((host.clone(), TlsCertificate { chain, key: PrivateKeyPem::new(key.to_string()) }))
         };
         let certificates: BTreeMap<_, _> = hosts.keys().filter_map(certificate).collect();

@@ -53,6 +53,12 @@ pub struct FleetObservation {
     pub unobserved: BTreeSet<NodeId>,
     /// The members whose agents have run for less than [`INITIAL_SYNC_MAX`].
     pub started_now: BTreeSet<NodeId>,
+    /// The members that were repeatedly declared dead in the last minutes, although they were running.
+    pub flapping: BTreeSet<NodeId>,
+    /// The factor by which this member lengthens its timeouts because of overload, from 1 to 8.
+    pub slowdown: u32,
+    /// For each suspected member, the slowdown at the start of the suspicion.
+    pub suspicion_slowdowns: BTreeMap<NodeId, u32>,
     pub pauses: PauseHistory,
     /// The members that must not plan, because their disks take no changes or they cannot read all records.
     /// Empty if no other could.
@@ -85,6 +91,11 @@ impl PauseHistory {
 }
 
 impl FleetObservation {
+    /// Returns how long `node` gets to refute its current suspicion.
+    pub fn refutation_time_of(&self, node: NodeId) -> Duration {
+        self.refutation_time * self.suspicion_slowdowns.get(&node).copied().unwrap_or(1)
+    }
+
     pub fn accept(&self, node: NodeId) -> AcceptConfig {
         self.accepts.get(&node).copied().unwrap_or_default()
     }
@@ -414,6 +425,9 @@ mod tests {
             data: BTreeMap::new(),
             unobserved: BTreeSet::new(),
             started_now: BTreeSet::new(),
+            flapping: BTreeSet::new(),
+            slowdown: 1,
+            suspicion_slowdowns: BTreeMap::new(),
             pauses: PauseHistory::default(),
             unable_to_plan: BTreeSet::new(),
             full: BTreeSet::new(),

@@ -157,6 +157,9 @@ impl Core {
             data,
             unobserved,
             started_now,
+            flapping: self.members_with(&[Subsystem::Flapping]),
+            slowdown: self.parts.gossip.slowdown(),
+            suspicion_slowdowns: self.parts.gossip.suspicion_slowdowns().clone(),
             pauses: self.suspension.pauses(self.read_clocks()),
             unable_to_plan,
             full,
@@ -206,7 +209,7 @@ impl Core {
     }
 
     /// By the facts, also for this member, so that all members agree.
-    fn members_with(&self, problems: &[Subsystem]) -> BTreeSet<NodeId> {
+    pub(super) fn members_with(&self, problems: &[Subsystem]) -> BTreeSet<NodeId> {
         let has_one = |facts: &Facts| problems.iter().any(|problem| problem.has_problem(facts));
         let members = self.document_members().members.keys().copied();
         members.filter(|node| self.parts.gossip.facts(*node).is_some_and(has_one)).collect()

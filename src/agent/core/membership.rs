@@ -27,6 +27,7 @@ use crate::core::commands::ticket_path;
 use crate::core::endpoints::JOIN_PEERS_MAX;
 use crate::core::eviction_notice::{self, EVICTION_PROOF};
 use crate::core::fleet::is_restarting;
+use crate::core::problems::Subsystem;
 use crate::core::{Core, CoreEvent, StopReason};
 use crate::handle::ReplySender;
 use crate::join::{JoinRefusal, JoinRequest, JoinResponse, TicketCheck};
@@ -119,6 +120,8 @@ impl Core {
         self.parts.mesh.set_eviction_notices(notices);
         self.publish_workers();
         self.parts.gossip.set_workers(self.staged.workers.keys().copied());
+        let flapping = self.members_with(&[Subsystem::Flapping]);
+        self.parts.gossip.set_flapping_members(&flapping);
         self.parts.peer_table.replace(roles);
         self.parts.streams.drop_untrusted();
         self.refresh_interface();

@@ -117,6 +117,8 @@ pub struct Core {
     client: PeerClient,
     initial_sync: InitialSync,
     suspension: SuspensionDetector,
+    /// See [`Self::set_slowdown`].
+    slowdown: u32,
     endpoint_tracker: EndpointTracker,
     started_at: Timestamp,
     facts_version: u64,
@@ -228,6 +230,7 @@ impl Core {
             client,
             initial_sync: InitialSync::default(),
             suspension: SuspensionDetector::default(),
+            slowdown: 1,
             endpoint_tracker: EndpointTracker::default(),
             started_at,
             facts_version: 0,
@@ -295,6 +298,20 @@ impl Core {
         self.parts.clock.now()
     }
 
+    pub fn host(&self) -> &dyn Host {
+        &*self.parts.host
+    }
+
+    /// Multiplies the timeouts of the mesh and of gossip by `factor`.
+    pub fn set_slowdown(&mut self, factor: u32) {
+        if std::mem::replace(&mut self.slowdown, factor) != factor {
+            tracing::info!(factor, "adapting the timeouts to the lag of the event loop");
+            let now = self.now();
+            self.parts.mesh.set_slowdown(factor);
+            self.parts.gossip.set_slowdown(now, factor);
+        }
+    }
+
     /// The sources of packets that the event loop waits for.
     pub fn waits(&mut self) -> (&dyn Socket, &mut PacketChannelDriver, &mut Interface) {
         (&*self.parts.socket, &mut self.parts.packet_channel, &mut self.parts.interface)
@@ -334,6 +351,7 @@ impl Core {
         .unwrap_or(self.sync_at)
     }
 
+    /// Runs the due timers, and records that the agent is not paused.
     pub fn handle_timeout(&mut self) {
         self.suspension.record_timer(self.read_clocks());
         self.run_due_timers();
@@ -346,7 +364,7 @@ impl Core {
         ClockReading { monotonic: self.now(), wall: wall_clock() }
     }
 
-    fn run_due_timers(&mut self) {
+    pub fn run_due_timers(&mut self) {
         let now = self.now();
         if self.parts.mesh.poll_timeout().is_some_and(|due| due <= now) {
             self.parts.mesh.handle_timeout(now);

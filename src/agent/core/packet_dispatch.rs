@@ -219,6 +219,7 @@ impl Core {
                     self.refresh_soon();
                 }
                 GossipOutput::OwnFacts(facts) => self.meet_own_facts(&facts),
+                GossipOutput::BeganToFlap => self.publish_problems(),
                 GossipOutput::WantExchange { with } => self.exchange_with(with),
             }
         }

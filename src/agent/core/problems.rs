@@ -28,6 +28,8 @@ const SEE_LOG: &str = "`agent/agent.log` in raptor's home on this member may say
 const REPORT_PANIC: &str =
     "this is a bug in raptor: please report it with the output of `raptor agent logs MEMBER`";
 
+const CHECK_LOAD: &str =
+    "check its CPU, memory and network; the warning expires after five stable minutes";
 const FREE_SPACE: &str = "free space there; `docker system df` shows Docker's share";
 
 /// Shown on a member whose disk was copied.
@@ -61,6 +63,8 @@ pub enum Subsystem {
     /// The agent has restarted after a panic.
     Panic,
     RepeatedPanic,
+    /// The member was repeatedly declared dead, although its agent was running.
+    Flapping,
 }
 
 impl Subsystem {
@@ -108,6 +112,10 @@ impl Subsystem {
                 let message =
                     format!("the agent of {names} keeps restarting after a panic, last {text}");
                 Problem::new(ProblemKind::Member, message, REPORT_PANIC)
+            }
+            Self::Flapping => {
+                let message = format!("{names} repeatedly lost contact with the other members");
+                Problem::new(ProblemKind::Member, message, CHECK_LOAD).warning()
             }
             Self::Unreadable => {
                 let message =
@@ -171,6 +179,9 @@ impl Core {
         own.extend(self.parts.interface.overlap().map(|it| (Subsystem::Ipv4, it.to_owned())));
         own.extend(self.parts.names.report().problem.map(|it| (Subsystem::Names, it)));
         own.extend(self.last_panic.as_ref().and_then(|panic| panic.problem(wall_clock())));
+        if self.parts.gossip.is_flapping(self.now()) {
+            own.push((Subsystem::Flapping, String::new()));
+        }
         let https = self.parts.controller.https_problems.borrow().clone();
         own.extend(https.into_iter().map(|it| (Subsystem::Https, it)));
         own

@@ -33,7 +33,9 @@ use raptor_model::{
 };
 use raptor_planner::services::copies::keep_tasks_until_release;
 use raptor_planner::services::desired::owning_service;
-use raptor_planner::services::plan::{MemberViews, MoveOutcome, ProgramState, plan_all, with_load};
+use raptor_planner::services::plan::{
+    MemberViews, MoveOutcome, ProgramState, brake_rescheduling, plan_all, with_load,
+};
 use raptor_planner::services::{AppView, ServicePlan, Step, TaskState, TaskView, Traffic};
 use raptor_planner::workers::Grant;
 use raptor_sys::clock::wall_clock;
@@ -56,7 +58,7 @@ use crate::services::handle::AppsHandle;
 use crate::services::hooks::AppHooks;
 use crate::services::jobs;
 use crate::services::known_task::Serials;
-use crate::services::member_link::{ClusterMember, MemberLink, Membership};
+use crate::services::member_link::{ClusterMember, FIRST_REPORT_TIMEOUT, MemberLink, Membership};
 use crate::services::member_trouble::{
     firewall_warning, gateway_problem, name_member, note_full_members, note_unreachable_members,
     plugin_warnings, privilege_warnings, process_runtime_problem, protection_warnings,
@@ -74,10 +76,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const COOLDOWN_FACTOR: u32 = 3;
 const COOLDOWN_MAX: Duration = Duration::from_millis(500);
 
-/// How long to wait for the first report of a member that answers others.
-const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long a deploy waits for that report if no other member can run a service.
+/// How long a deploy waits for the first report of a member if no other member can run a service.
 const SLOW_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -338,7 +337,13 @@ impl Controller for Coordinator {
             // A dry run must not go by members that have changed since.
             self.apps.views.send_replace(Arc::default());
             self.apps.reports.send_replace(is_elected.then(Arc::default));
-            let interval = if seen.coordinator.is_some() { IDLE_INTERVAL } else { BUSY_INTERVAL };
+            let coordinator = seen.coordinator.and_then(|node| seen.members.get(&node));
+            let interval = match coordinator.map(|member| member.status) {
+                Some(Status::Alive) => IDLE_INTERVAL,
+                // A suspected coordinator loses its role after a while, without a change of the view.
+                Some(_) => RETRY_INTERVAL,
+                None => BUSY_INTERVAL,
+            };
             return Ok(Requeue::After(interval));
         }
 
@@ -391,6 +396,7 @@ impl Coordinator {
 
         let awaited = term.awaited_members(now, seen, records);
         if awaited.iter().any(|member| !member.is_suspect) {
+            self.add_problems(&term.member_problems(now, seen));
             return Ok(BUSY_INTERVAL);
         }
 
@@ -411,6 +417,8 @@ impl Coordinator {
             self.start_spares(term, &views, plans).await?;
             return Ok(BUSY_INTERVAL);
         }
+
+        brake_rescheduling(&mut plans, &views, &seen.loss_ages());
 
         let mut decisions = Decisions::default();
         let is_in_doubt = |it: &ClusterMember| it.status == Status::Suspect && !it.is_suspect;
@@ -761,12 +769,12 @@ impl Term {
         records: &AppRecords,
     ) -> Vec<&'a ClusterMember> {
         let mut awaited = Vec::new();
-        for node in self.unreported(now, FIRST_REPORT_TIMEOUT) {
+        for node in self.unreported(now, seen.first_report_timeout()) {
             let Some(member) = seen.members.get(node) else { continue };
-            // A worker without slots has no tasks, and must not hold up all plans by coming and going.
-            if !member.role.is_worker()
-                || records.values().any(|record| record.worker_slots.contains_key(node))
-            {
+            // A worker must not hold up all plans by coming and going. Without slots, it has no tasks.
+            let has_slots = records.values().any(|record| record.worker_slots.contains_key(node));
+            let is_new = now.since(self.members[node].since) < FIRST_REPORT_TIMEOUT;
+            if !member.role.is_worker() || (has_slots && is_new) {
                 awaited.push(member);
             }
         }
@@ -913,7 +921,7 @@ impl Term {
         self.members.iter().any(|(node, watched)| {
             watched
                 .stale_since
-                .is_some_and(|since| seen.pauses.running_time < since + FIRST_REPORT_TIMEOUT)
+                .is_some_and(|since| seen.pauses.running_time < since + seen.first_report_timeout())
                 && seen.members.get(node).is_some_and(|member| !member.role.is_worker())
         })
     }

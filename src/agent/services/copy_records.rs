@@ -265,6 +265,7 @@ mod tests {
             status_for: Duration::ZERO,
             is_restarting: false,
             is_suspect: false,
+            is_flapping: false,
             is_drained: false,
             is_full: false,
             computer: node,

@@ -18,17 +18,30 @@ use crate::controller::observer::PauseHistory;
 /// What the coordinator is chosen for.
 const SUBJECT: &str = "apps";
 
-/// The member that plans, among those that answer and can store. One whose agent has just started does not
-/// know enough yet.
+/// How long to wait for the first report of a reachable member, unless this member is overloaded.
+pub(super) const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Elects the coordinator among the reachable full members that can store changes.
+///
+/// An agent that has just started does not know enough yet, and a flapping member would keep losing the role. They are
+/// elected only if there is no other candidate.
 pub(crate) fn coordinator(seen: &FleetObservation) -> Option<NodeId> {
-    let able = seen
-        .members
-        .iter()
-        .filter(|(_, member)| member.status == Status::Alive && member.role == Role::Full)
-        .map(|(node, _)| *node)
-        .filter(|node| !seen.unable_to_plan.contains(node));
-    let settled = able.clone().filter(|node| !seen.started_now.contains(node));
-    choose(SUBJECT, settled).or_else(|| choose(SUBJECT, able))
+    let mut candidates = Vec::new();
+    for (node, member) in &seen.members {
+        // A new coordinator asks every member for a report. Under overload, that is too costly for one lost probe.
+        let may_be_slow = member.status == Status::Suspect
+            && !member.is_restarting
+            && seen.suspicion_slowdowns.get(node).is_some_and(|factor| *factor > 1)
+            && member.status_for < seen.refutation_time_of(*node);
+        let is_reachable = member.status == Status::Alive || may_be_slow;
+        if is_reachable && member.role == Role::Full && !seen.unable_to_plan.contains(node) {
+            candidates.push(*node);
+        }
+    }
+
+    let drawbacks = |node: &NodeId| (seen.started_now.contains(node), seen.flapping.contains(node));
+    let least = candidates.iter().map(drawbacks).min()?;
+    choose(SUBJECT, candidates.into_iter().filter(|node| drawbacks(node) == least))
 }
 
 #[derive(Debug, Clone, Default)]
@@ -38,6 +51,8 @@ pub(super) struct Membership {
     pub(super) members: BTreeMap<NodeId, ClusterMember>,
     pub(super) computers: Computers,
     pub(super) pauses: PauseHistory,
+    /// See [`FleetObservation::slowdown`].
+    pub(super) slowdown: u32,
 }
 
 #[derive(Debug, Clone)]
@@ -56,6 +71,7 @@ pub(super) struct ClusterMember {
     pub(super) is_restarting: bool,
     /// It has had time to refute a suspicion, and has not.
     pub(super) is_suspect: bool,
+    pub(super) is_flapping: bool,
     pub(super) is_drained: bool,
     pub(super) is_full: bool,
 }
@@ -76,6 +92,7 @@ impl ClusterMember {
             refuses_tasks: self.refuses_tasks,
             is_alive: self.answers() && report.is_some(),
             is_suspect: self.is_suspect,
+            is_flapping: self.is_flapping,
             is_drained: self.is_drained,
             has_docker: report.is_some_and(|report| report.has_docker),
             plugins: report.map(|report| report.plugins.clone()).unwrap_or_default(),
@@ -105,7 +122,8 @@ impl Membership {
                 is_restarting: member.is_restarting && member.status == Status::Suspect,
                 is_suspect: member.status == Status::Suspect
                     && !member.is_restarting
-                    && member.status_for >= seen.refutation_time,
+                    && member.status_for >= seen.refutation_time_of(*node),
+                is_flapping: seen.flapping.contains(node),
                 is_drained: seen.drained.contains(node),
                 is_full: seen.full.contains(node),
             };
@@ -116,7 +134,21 @@ impl Membership {
             members,
             computers: seen.computers.clone(),
             pauses: seen.pauses,
+            slowdown: seen.slowdown,
         }
+    }
+
+    pub(super) fn first_report_timeout(&self) -> Duration {
+        FIRST_REPORT_TIMEOUT * self.slowdown.max(1)
+    }
+
+    /// Returns for how long each member whose tasks are being replaced has been unreachable.
+    pub(super) fn loss_ages(&self) -> Vec<Duration> {
+        let lost = self
+            .members
+            .values()
+            .filter(|member| member.is_suspect || member.status == Status::Failed);
+        lost.map(|member| member.status_for).collect()
     }
 
     pub(super) fn is_suspect(&self, node: NodeId) -> bool {

@@ -618,6 +618,7 @@ impl MemberLink for Cluster {
             seen.coordinator =
                 seen.coordinator.or((is_alive && !role.is_worker()).then_some(member.id));
             let state = ClusterMember {
+                is_flapping: false,
                 name,
                 labels,
                 role,

@@ -20,6 +20,7 @@ use crate::http::server;
 use crate::join::{Ticket, check_ticket, join_with_ticket};
 
 mod eviction;
+mod overload;
 mod view;
 mod workers;
 

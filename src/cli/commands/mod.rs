@@ -290,7 +290,7 @@ impl Entry {
 
 pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CliError> {
     platform::check(raptor_model::Platform::OWN, &command, global.connect.is_some())?;
-    // One thread is enough for the agent: with more, each packet would wake another thread.
+    // The agent's controllers and API share one thread. Its event loop starts another one.
     let mut builder = match &command {
         Command::Agent(command) if !matches!(command, AgentCommand::Start(_)) => {
             tokio::runtime::Builder::new_current_thread()

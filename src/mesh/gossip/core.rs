@@ -10,10 +10,12 @@ use rand::{RngExt, SeedableRng};
 use raptor_model::{Facts, Moment, NodeId, SignedFacts, Status, Timestamp};
 
 use crate::gossip::broadcast::{Broadcast, BroadcastQueue, EncodedFacts, FactsStore};
+use crate::gossip::local_health::LocalHealth;
 use crate::gossip::member_list::MemberList;
 use crate::gossip::packet::{GossipPacket, SwimPacket};
 use crate::gossip::push_pull::StateDigest;
 use crate::gossip::swim::{GENERATION_MAX, MemberIdentity, Swim};
+use crate::gossip::timers::{GossipTimer, Timers};
 use crate::gossip::{GossipSettings, transmissions};
 
 /// Members contacted at once while some are not alive.
@@ -24,6 +26,8 @@ const REACH_INTERVAL_MAX: Duration = Duration::from_secs(5);
 const REACH_INTERVAL_ALONE: Duration = Duration::from_secs(1);
 /// How often a suspected member is notified again.
 const NOTICE_REPEATS: u8 = 2;
+/// A suspicion of a flapping member lasts this many times as long, because the member is probably slow again.
+const FLAPPING_SUSPICION_FACTOR: u32 = 4;
 /// Members that a leaving member notifies.
 const GOODBYES: usize = 16;
 
@@ -54,6 +58,8 @@ pub enum GossipOutput {
     /// machine with the same key. If they are newer, sign the own facts again with a version above theirs, or
     /// nobody will accept them.
     OwnFacts(Box<Facts>),
+    /// [`Gossip::is_flapping`] has become true.
+    BeganToFlap,
 }
 
 /// One agent's view of the members.
@@ -78,6 +84,9 @@ pub struct Gossip {
     pub(super) workers: BTreeSet<Ipv6Addr>,
     /// The members that a worker has called dead, and that have been silent since.
     pub(super) accused: BTreeSet<Ipv6Addr>,
+    flapping_members: BTreeSet<Ipv6Addr>,
+    suspicion_slowdowns: BTreeMap<NodeId, u32>,
+    health: LocalHealth,
     random: SmallRng,
     reach_interval: Duration,
     was_connected: bool,
@@ -107,6 +116,9 @@ impl Gossip {
             has_left: false,
             workers: BTreeSet::new(),
             accused: BTreeSet::new(),
+            flapping_members: BTreeSet::new(),
+            suspicion_slowdowns: BTreeMap::new(),
+            health: LocalHealth::new(identity.generation, settings.suspicion),
             random,
             reach_interval: REACH_INTERVAL_MIN,
             was_connected: false,
@@ -119,6 +131,7 @@ impl Gossip {
     pub fn set_members(&mut self, now: Moment, members: &BTreeSet<NodeId>) {
         let mut others = members.clone();
         others.remove(&self.me);
+        self.suspicion_slowdowns.retain(|node, _| others.contains(node));
         let change = self.members.set(now, &others);
         for address in &change.added {
             self.state_digest.touch(*address);
@@ -132,7 +145,7 @@ impl Gossip {
         self.swim.configure(self.settings.foca(self.members.len() + 1));
         if !change.added.is_empty() && !self.has_left {
             self.reach_interval = REACH_INTERVAL_MIN;
-            self.timers.replace(now, GossipTimer::ReachOut);
+            self.timers.replace(now, Duration::ZERO, GossipTimer::ReachOut);
         }
         self.settle(now);
     }
@@ -171,7 +184,34 @@ impl Gossip {
         self.members.iter().map(|(_, entry)| (entry.node, (entry.status, entry.since))).collect()
     }
 
-    /// How long a suspected member gets to answer one notice of the suspicion.
+    /// Sets the least factor for all timeouts. It comes from a [`crate::LagMeter`].
+    pub fn set_slowdown(&mut self, now: Moment, factor: u32) {
+        self.health.lag_factor = factor;
+        self.timers.set_slowdown(now, self.health.factor(now));
+    }
+
+    /// Returns the current factor for all timeouts, from 1 to 8.
+    pub fn slowdown(&self) -> u32 {
+        self.timers.slowdown()
+    }
+
+    /// Returns the suspected members, each with [`Self::slowdown`] at the start of its suspicion. Decisions that used
+    /// the current factor would be taken back whenever the factor rises.
+    pub fn suspicion_slowdowns(&self) -> &BTreeMap<NodeId, u32> {
+        &self.suspicion_slowdowns
+    }
+
+    /// Returns whether this member was repeatedly declared dead in the last minutes, although it was running.
+    pub fn is_flapping(&self, now: Moment) -> bool {
+        self.health.is_flapping(now)
+    }
+
+    /// Sets the members that report [`Self::is_flapping`]. They get more time to refute a suspicion.
+    pub fn set_flapping_members(&mut self, members: &BTreeSet<NodeId>) {
+        self.flapping_members = members.iter().map(NodeId::address).collect();
+    }
+
+    /// How long a suspected member gets to answer one notice of the suspicion, without a slowdown.
     pub fn refutation_time(&self) -> Duration {
         self.settings.suspicion / u32::from(NOTICE_REPEATS + 1)
     }
@@ -227,7 +267,7 @@ impl Gossip {
     fn pass_on(&mut self, now: Moment) {
         self.send_broadcasts(self.settings.gossip_fanout);
         if !self.broadcasts.is_empty() {
-            self.timers.insert(now + self.settings.gossip_interval, GossipTimer::Broadcasts);
+            self.timers.insert(now, self.settings.gossip_interval, GossipTimer::Broadcasts);
         }
     }
 
@@ -249,7 +289,7 @@ impl Gossip {
         let longest =
             if self.swim.is_connected() { REACH_INTERVAL_MAX } else { REACH_INTERVAL_ALONE };
         self.reach_interval = (self.reach_interval * 2).min(longest);
-        self.timers.insert(now + self.reach_interval, GossipTimer::ReachOut);
+        self.timers.insert(now, self.reach_interval, GossipTimer::ReachOut);
     }
 
     fn begin_exchange(&mut self, now: Moment) {
@@ -259,7 +299,7 @@ impl Gossip {
             self.outputs.push_back(GossipOutput::WantExchange { with });
         }
         let jitter = self.random.random_range(0.8..1.2);
-        self.timers.replace(now + self.exchange_interval.mul_f64(jitter), GossipTimer::Exchange);
+        self.timers.replace(now, self.exchange_interval.mul_f64(jitter), GossipTimer::Exchange);
     }
 
     fn give_notice(
@@ -275,9 +315,9 @@ impl Gossip {
                 GossipPacket::frame_suspected(identity.generation, incarnation),
             );
             if repeats > 0 {
-                let due = now + self.refutation_time();
                 self.timers.insert(
-                    due,
+                    now,
+                    self.refutation_time(),
                     GossipTimer::Notice { identity, incarnation, repeats: repeats - 1 },
                 );
             }
@@ -288,7 +328,7 @@ impl Gossip {
     pub(super) fn spread(&mut self, now: Moment, broadcast: &Broadcast) {
         self.broadcasts.add(broadcast, transmissions(self.members.len() + 1).get());
         if !self.timers.contains(&GossipTimer::Broadcasts) {
-            self.timers.insert(now, GossipTimer::Broadcasts);
+            self.timers.insert(now, Duration::ZERO, GossipTimer::Broadcasts);
         }
     }
 
@@ -311,9 +351,20 @@ impl Gossip {
         for address in self.swim.refresh() {
             self.report(now, address);
         }
+
+        if self.health.record_generation(now, self.swim.me().generation) {
+            self.outputs.push_back(GossipOutput::BeganToFlap);
+        }
+        self.timers.set_slowdown(now, self.health.factor(now));
+
         let effects = self.swim.take_effects();
-        for (timer, after) in effects.timers {
-            self.timers.insert(now + after, GossipTimer::Swim(timer));
+        for (timer, mut after) in effects.timers {
+            if let Timer::ChangeSuspectToDown { member_id, .. } = &timer
+                && self.flapping_members.contains(&member_id.address)
+            {
+                after *= FLAPPING_SUSPICION_FACTOR;
+            }
+            self.timers.insert(now, after, GossipTimer::Swim(timer));
         }
         let is_anybody_suspected = !self.members.seen_as(Status::Suspect).is_empty();
         for (address, body) in effects.sends {
@@ -333,7 +384,7 @@ impl Gossip {
         }
         let is_connected = self.swim.is_connected();
         if is_connected && !self.was_connected {
-            self.timers.replace(now, GossipTimer::Exchange);
+            self.timers.replace(now, Duration::ZERO, GossipTimer::Exchange);
         }
         self.was_connected = is_connected;
     }
@@ -341,11 +392,24 @@ impl Gossip {
     pub(super) fn report(&mut self, now: Moment, address: Ipv6Addr) {
         self.state_digest.touch(address);
         let Some(member) = self.swim.get(address) else { return };
+
+        if member.state() == State::Alive
+            && !self.workers.contains(&address)
+            && self.timers.cancel_suspicion(*member.id())
+        {
+            self.health.record_false_suspicion(now);
+        }
+
         if let Some((node, status)) = self.members.see(now, member) {
+            if status == Status::Suspect {
+                self.suspicion_slowdowns.insert(node, self.timers.slowdown());
+            } else {
+                self.suspicion_slowdowns.remove(&node);
+            }
             self.outputs.push_back(GossipOutput::StatusChanged { node, status });
             let is_gone = matches!(status, Status::Failed | Status::Left);
             if is_gone && !self.timers.contains(&GossipTimer::ReachOut) {
-                self.timers.insert(now + REACH_INTERVAL_MAX, GossipTimer::ReachOut);
+                self.timers.insert(now, REACH_INTERVAL_MAX, GossipTimer::ReachOut);
             }
         }
     }
@@ -357,7 +421,7 @@ impl Gossip {
         if self.has_left {
             return;
         }
-        self.timers.notice_pause(now);
+        self.record_message(now, source);
         self.accused.remove(&address);
         match GossipPacket::decode(packet) {
             Some(GossipPacket::Swim(packet)) => self.handle_swim(now, address, packet),
@@ -367,7 +431,7 @@ impl Gossip {
                 }
             }
             Some(GossipPacket::Suspected { generation, incarnation }) => {
-                self.handle_suspicion(address, generation, incarnation);
+                self.handle_suspicion(now, address, generation, incarnation);
             }
             Some(GossipPacket::Superseded { generation })
                 if generation > self.swim.me().generation
@@ -378,6 +442,14 @@ impl Gossip {
             Some(GossipPacket::Superseded { .. }) | None => {}
         }
         self.settle(now);
+    }
+
+    /// Call this before handling any message from a member.
+    pub(super) fn record_message(&mut self, now: Moment, source: NodeId) {
+        self.timers.notice_pause(now);
+        let is_worker =
+            self.members.address(source).is_some_and(|address| self.workers.contains(&address));
+        self.health.record_message(now, is_worker);
     }
 
     fn handle_swim(&mut self, now: Moment, source: Ipv6Addr, mut packet: SwimPacket) {
@@ -433,9 +505,19 @@ impl Gossip {
 
     /// Handles a failed probe by the sender: refutes the suspicion to all members, and answers the sender
     /// directly.
-    fn handle_suspicion(&mut self, source: Ipv6Addr, generation: u64, incarnation: Incarnation) {
+    fn handle_suspicion(
+        &mut self,
+        now: Moment,
+        source: Ipv6Addr,
+        generation: u64,
+        incarnation: Incarnation,
+    ) {
         let me = self.swim.me();
         if me.generation == generation {
+            // A worker must not be able to delay the detection of failures.
+            if !self.workers.contains(&source) {
+                self.health.record_suspicion(now, me, incarnation);
+            }
             self.swim.apply(vec![Member::new(me, incarnation, State::Suspect)], true);
         }
         self.swim.announce(source);
@@ -462,8 +544,7 @@ impl Gossip {
             Broadcast::FactsHeld { address, version } => {
                 if self.members.contains(address) && version > self.facts.version(address) {
                     self.partner = Some(source);
-                    let soon = now + self.settings.gossip_interval;
-                    self.timers.replace(soon, GossipTimer::Exchange);
+                    self.timers.replace(now, self.settings.gossip_interval, GossipTimer::Exchange);
                 }
             }
         }
@@ -503,150 +584,5 @@ impl Gossip {
             self.outputs.push_back(GossipOutput::FactsChanged { node, has_restarted });
         }
         is_kept
-    }
-}
-
-/// A timer that fires this late means that the process was paused or had no processor time.
-const PAUSE_MIN: Duration = Duration::from_millis(150);
-
-/// Extra time after a pause, in which waiting packets are read before any timeout applies.
-const GRACE: Duration = Duration::from_millis(50);
-
-#[derive(Debug, Clone)]
-pub(super) enum GossipTimer {
-    Swim(Timer<MemberIdentity>),
-    Broadcasts,
-    /// Contact members that are not alive.
-    ReachOut,
-    Exchange,
-    /// Notify a member again that it is suspected because it did not answer a probe.
-    Notice {
-        identity: MemberIdentity,
-        incarnation: Incarnation,
-        repeats: u8,
-    },
-    /// Greet a member again that a worker has called dead, or declare it dead after the last greeting.
-    Verify {
-        identity: MemberIdentity,
-        greetings: u8,
-    },
-}
-
-impl GossipTimer {
-    /// Whether the timer is useless while there are no updates. It then waits for the next other timer, so
-    /// that an idle process can sleep longer.
-    fn passes_on_news(&self) -> bool {
-        matches!(self, Self::Swim(Timer::PeriodicGossip(_)))
-    }
-}
-
-/// Timers by due time. Their clock stops while the process is not running.
-#[derive(Debug, Default)]
-pub(super) struct Timers {
-    queue: BTreeMap<(Moment, u64), GossipTimer>,
-    sequence: u64,
-}
-
-impl Timers {
-    pub(super) fn insert(&mut self, due: Moment, event: GossipTimer) {
-        self.sequence = self.sequence.wrapping_add(1);
-        self.queue.insert((due, self.sequence), event);
-    }
-
-    /// Moves the only timer of its type to `due`.
-    pub(super) fn replace(&mut self, due: Moment, event: GossipTimer) {
-        let kind = std::mem::discriminant(&event);
-        self.queue.retain(|_, queued| std::mem::discriminant(queued) != kind);
-        self.insert(due, event);
-    }
-
-    pub(super) fn contains(&self, event: &GossipTimer) -> bool {
-        let kind = std::mem::discriminant(event);
-        self.queue.values().any(|queued| std::mem::discriminant(queued) == kind)
-    }
-
-    pub(super) fn verifies(&self, address: Ipv6Addr) -> bool {
-        let mut timers = self.queue.values();
-        timers.any(
-            |it| matches!(it, GossipTimer::Verify { identity, .. } if identity.address == address),
-        )
-    }
-
-    /// When the next timer is due. Sending updates only counts if there are any.
-    pub(super) fn next_due(&self, has_news: bool) -> Option<Moment> {
-        let mut wanted = self.queue.iter().filter(|(_, event)| has_news || !event.passes_on_news());
-        wanted.next().map(|((due, _), _)| *due)
-    }
-
-    pub(super) fn pop_due(&mut self, now: Moment) -> Option<GossipTimer> {
-        let entry = self.queue.first_entry()?;
-        (entry.key().0 <= now).then(|| entry.remove())
-    }
-
-    pub(super) fn clear(&mut self) {
-        self.queue.clear();
-    }
-
-    /// Delays all timers by the length of a pause, because answers that came in time may still be unread in
-    /// the socket. (For the same reason Lifeguard, section IV-A, considers that the member itself may be
-    /// slow.)
-    pub(super) fn notice_pause(&mut self, now: Moment) {
-        let Some(due) = self.next_due(false) else { return };
-        let late = now.since(due);
-        if late >= PAUSE_MIN {
-            let queue = std::mem::take(&mut self.queue);
-            self.queue = queue
-                .into_iter()
-                .map(|((due, sequence), event)| ((due + late + GRACE, sequence), event))
-                .collect();
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn at(millis: u64) -> Moment {
-        Moment::at(Duration::from_millis(millis))
-    }
-
-    #[test]
-    fn gossip_timers_fire_in_order_of_due_time() {
-        let mut timers = Timers::default();
-        timers.insert(at(20), GossipTimer::Broadcasts);
-        timers.insert(at(10), GossipTimer::Exchange);
-        assert_eq!(timers.next_due(true), Some(at(10)));
-        assert!(timers.pop_due(at(9)).is_none());
-        assert!(matches!(timers.pop_due(at(20)), Some(GossipTimer::Exchange)));
-        assert!(matches!(timers.pop_due(at(20)), Some(GossipTimer::Broadcasts)));
-    }
-
-    #[test]
-    fn periodic_gossip_timer_is_ignored_without_pending_updates() {
-        let mut timers = Timers::default();
-        timers.insert(at(10), GossipTimer::Swim(Timer::PeriodicGossip(0)));
-        assert_eq!(timers.next_due(false), None);
-        timers.insert(at(1_000), GossipTimer::Exchange);
-        assert_eq!(
-            (timers.next_due(false), timers.next_due(true)),
-            (Some(at(1_000)), Some(at(10)))
-        );
-        timers.notice_pause(at(1_000));
-        assert_eq!(timers.next_due(true), Some(at(10)), "to wait for news is no pause");
-        assert!(matches!(timers.pop_due(at(1_000)), Some(GossipTimer::Swim(_))));
-    }
-
-    #[test]
-    fn long_pause_of_the_process_postpones_gossip_timers() {
-        let mut timers = Timers::default();
-        timers.insert(at(100), GossipTimer::Exchange);
-        timers.insert(at(500), GossipTimer::Broadcasts);
-        timers.notice_pause(at(200));
-        assert_eq!(timers.next_due(true), Some(at(100)), "a small delay is no pause");
-        timers.notice_pause(at(2_100));
-        assert_eq!(timers.next_due(true), Some(at(2_150)));
-        assert!(timers.pop_due(at(2_150)).is_some());
-        assert_eq!(timers.next_due(true), Some(at(2_550)));
     }
 }

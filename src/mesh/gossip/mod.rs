@@ -7,10 +7,12 @@
 
 mod broadcast;
 mod core;
+mod local_health;
 mod member_list;
 mod packet;
 mod push_pull;
 mod swim;
+mod timers;
 mod workers;
 
 use std::num::{NonZeroU8, NonZeroUsize};

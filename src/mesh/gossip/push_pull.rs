@@ -134,7 +134,7 @@ impl Gossip {
         request: &[u8],
     ) -> Result<Vec<u8>, GossipError> {
         self.members.address(source).ok_or(GossipError::NotAMember(source))?;
-        self.timers.notice_pause(now);
+        self.record_message(now, source);
         let response = match decode(source, request)? {
             PushPullRequest::Compare { fingerprint: theirs } => {
                 if theirs == self.fingerprint() {
@@ -163,7 +163,7 @@ impl Gossip {
         response: &[u8],
     ) -> Result<Option<Vec<u8>>, GossipError> {
         self.members.address(source).ok_or(GossipError::NotAMember(source))?;
-        self.timers.notice_pause(now);
+        self.record_message(now, source);
         let next = match decode(source, response)? {
             PushPullResponse::Same => {
                 let longest = self.settings.exchange_interval_max;

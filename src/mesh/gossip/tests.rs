@@ -315,3 +315,64 @@ fn gossip_state_can_move_between_threads() {
     fn assert_send<T: Send>() {}
     assert_send::<Gossip>();
 }
+
+/// Isolates the first member for `time`, and waits until the cluster has recovered.
+fn isolate_first(world: &mut GossipSimulation, time: Duration) {
+    world.cut(0..1, 1);
+    world.run(time);
+    world.cut(0..1, 0);
+    world.run(seconds(30));
+    assert!(world.all_alive());
+}
+
+fn flapping_members(world: &GossipSimulation) -> Vec<usize> {
+    let is_flapping =
+        |index: &usize| world.machines[*index].gossip.as_ref().unwrap().is_flapping(world.now);
+    (0..world.machines.len()).filter(is_flapping).collect()
+}
+
+#[test]
+fn only_the_member_that_was_absent_twice_flaps() {
+    for seed in 0..20 {
+        let mut world = GossipSimulation::settled(3, FaultProfile::default(), seed);
+        isolate_first(&mut world, seconds(12));
+        assert!(flapping_members(&world).is_empty(), "seed {seed}");
+
+        isolate_first(&mut world, seconds(12));
+        assert_eq!(flapping_members(&world), [0], "seed {seed}");
+
+        world.run(seconds(300));
+        assert!(flapping_members(&world).is_empty(), "seed {seed}");
+    }
+}
+
+#[test]
+fn flapping_member_is_suspected_for_longer_but_not_for_ever() {
+    let mut world = GossipSimulation::settled(2, FaultProfile::default(), 1);
+    let flapping = BTreeSet::from([world.id(0)]);
+    world.act(1, |gossip, _| gossip.set_flapping_members(&flapping));
+
+    world.kill(0);
+    world.run(seconds(12));
+    assert_eq!(world.status(1, 0), Some(Status::Suspect));
+    world.run(seconds(3));
+    assert_eq!(world.status(1, 0), Some(Status::Failed));
+}
+
+#[test]
+fn false_suspicion_lengthens_the_timeouts_but_real_deaths_do_not() {
+    let is_slow =
+        |world: &GossipSimulation| world.machines[0].gossip.as_ref().unwrap().slowdown() > 1;
+    let mut world = GossipSimulation::settled(5, FaultProfile::default(), 1);
+
+    world.cut(0..1, 1);
+    world.run(Duration::from_millis(2_100));
+    world.cut(0..1, 0);
+    assert!(world.run_until(seconds(3), is_slow));
+    world.run(seconds(30));
+
+    for index in 1..5 {
+        world.kill(index);
+    }
+    assert!(!world.run_until(seconds(30), is_slow));
+}

@@ -6,8 +6,9 @@ use std::net::Ipv6Addr;
 use foca::{Member, State};
 use raptor_model::{Moment, NodeId};
 
-use crate::gossip::core::{Gossip, GossipTimer};
+use crate::gossip::core::Gossip;
 use crate::gossip::swim::{GENERATION_MAX, MemberIdentity};
+use crate::gossip::timers::GossipTimer;
 
 /// How often an accused member is greeted. Together they take as long as a suspicion.
 const GREETINGS: u8 = 6;
@@ -54,8 +55,8 @@ impl Gossip {
         }
         if let Some(greetings) = greetings.checked_sub(1) {
             self.swim.announce(identity.address);
-            let due = now + self.settings.suspicion / u32::from(GREETINGS);
-            self.timers.insert(due, GossipTimer::Verify { identity, greetings });
+            let delay = self.settings.suspicion / u32::from(GREETINGS);
+            self.timers.insert(now, delay, GossipTimer::Verify { identity, greetings });
         } else {
             self.accused.remove(&identity.address);
             if self.members.contains(identity.address) {

@@ -12,8 +12,8 @@ use futures_util::future::{BoxFuture, Shared};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
     ConnectError, Connection, ConnectionError, ConnectionId, ConnectionIdGenerator, Endpoint,
-    EndpointConfig, IdleTimeout, Incoming, ServerConfig, TokioRuntime, TransportConfig,
-    TransportErrorCode, VarInt, VarIntBoundsExceeded,
+    EndpointConfig, IdleTimeout, Incoming, ServerConfig, TransportConfig, TransportErrorCode,
+    VarInt, VarIntBoundsExceeded,
 };
 use raptor_model::{NodeId, SecretKey};
 use ring::hmac;
@@ -22,6 +22,7 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use crate::stream::packet_channel::{OverlaySocket, PacketChannel, overlay_address};
+use crate::stream::runtime::PinnedRuntime;
 use crate::stream::tls::{TlsIdentity, TrustPolicy, peer_of};
 
 /// Most handshakes in progress, including those that are complete but not accepted yet. Further ones are
@@ -126,7 +127,7 @@ impl StreamEndpoint {
             config,
             Some(server),
             Arc::new(OverlaySocket::new(channel)),
-            Arc::new(TokioRuntime),
+            Arc::new(PinnedRuntime::current()),
         )
         .map_err(start_error)?;
         let connections = Arc::new(PeerConnections::default());

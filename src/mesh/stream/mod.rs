@@ -11,6 +11,7 @@ pub mod endpoint;
 pub mod frame;
 pub mod packet_channel;
 
+mod runtime;
 pub mod tls;
 
 #[cfg(test)]

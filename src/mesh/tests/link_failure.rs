@@ -187,3 +187,21 @@ fn route_avoids_a_lossy_direct_link() {
     let loss_ms = report.links.iter().map(|link| link.cost.loss_ms).fold(0.0, f64::max);
     assert!((8.0..60.0).contains(&loss_ms), "{loss_ms} ms");
 }
+
+#[test]
+fn overloaded_members_keep_a_link_whose_packets_are_late() {
+    let link_failures = |factor| {
+        let mut sim = NetworkSimulation::running(2, 1);
+        sim.run(seconds(3));
+        for index in 0..2 {
+            sim.with(index, |mesh| mesh.set_slowdown(factor));
+        }
+
+        sim.delay = seconds(3);
+        sim.run(seconds(20));
+        sim.count(0, |output| matches!(output, MeshOutput::LinkDown(_)))
+    };
+
+    assert!(link_failures(1) > 0);
+    assert_eq!(link_failures(4), 0);
+}

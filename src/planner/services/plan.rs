@@ -2,6 +2,7 @@
 //!
 //! Nothing of a plan is remembered: after a crash the next plan continues from the tasks that are there.
 
+mod brake;
 mod drain;
 mod dry_run;
 mod failure;
@@ -30,6 +31,7 @@ use crate::services::plan::placement::{Placer, replicas};
 use crate::services::plan::rollout::{Rollout, retire};
 use crate::services::plan::task_index::TaskIndex;
 
+pub use brake::brake_rescheduling;
 pub use drain::{DrainForecast, forecast_drain};
 pub use dry_run::dry_run;
 pub use moves::{DataMove, MovePlan, MovePlanner};

@@ -30,6 +30,9 @@ pub fn check_condition(world: &World, condition: &str) -> Result<(), String> {
             )
         }
         ["members", count] => count_is(world.survivors().len(), count),
+        [verb @ ("is" | "is-not"), left, right] => {
+            require((world.find(left) == world.find(right)) == (verb == "is"), "the opposite")
+        }
         ["rented", count] => count_is(world.cloud.instances().len(), count),
         ["created", count] => count_is(world.machines.len(), count),
         ["servers", app, count] => count_is(world.servers(App::parse(app)).len(), count),

@@ -402,6 +402,7 @@ fn is_lasting(world: &World, problem: &Problem) -> bool {
             world.faults.iter().any(|injected| matches!(injected.fault, Fault::WrongClock(_)))
         }
         ProblemKind::Task => problem.message.contains("restart"),
+        ProblemKind::Member => problem.message.contains("repeatedly lost contact"),
         _ => false,
     }
 }

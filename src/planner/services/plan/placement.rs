@@ -27,6 +27,8 @@ pub struct MemberView {
     pub is_alive: bool,
     /// Whether it has been silent for a moment, and may be dead.
     pub is_suspect: bool,
+    /// Whether it has repeatedly been unreachable in the last minutes.
+    pub is_flapping: bool,
     /// Whether its tasks must go to other members.
     pub is_drained: bool,
     pub has_docker: bool,
@@ -688,6 +690,7 @@ pub(super) mod testing {
             is_stand_in: false,
             is_alive: true,
             is_suspect: false,
+            is_flapping: false,
             is_drained: false,
             has_docker: true,
             plugins: [].into(),

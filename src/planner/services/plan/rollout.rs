@@ -287,8 +287,8 @@ impl<'a> Rollout<'a> {
     }
 
     /// The task of this revision in a place. There are two while a replica moves, or after a network was
-    /// split. The one that a user has moved stays, else the one with fewer replicas beside it, else the one that has
-    /// been ready for longer.
+    /// split. The one that a user has moved stays, else the one with fewer replicas beside it, else the one whose
+    /// member does not flap, else the one that has been ready for longer.
     fn current_in(&self, place: Place, leaving: &[&TaskView]) -> Option<&'a TaskView> {
         let mut best = None;
         for task in &self.tasks {
@@ -312,7 +312,12 @@ impl<'a> Rollout<'a> {
                 && !task.has_given_up(self.target);
             // A member that was unreachable during a move returns with older tasks, which must not undo the move.
             let has_arrived = self.target.moved_to == Some(task.node) && task.is_serving();
-            let rank = (has_arrived, may_work.then(|| Reverse(self.crowding(task))), progress);
+            let is_stable = self.members.get(&task.node).is_none_or(|member| !member.is_flapping);
+            let rank = (
+                has_arrived,
+                may_work.then(|| (Reverse(self.crowding(task)), is_stable)),
+                progress,
+            );
             // The first of equals, so that the next plan makes the same choice.
             if best.is_none_or(|(best, _)| rank > best) {
                 best = Some((rank, *task));

@@ -333,3 +333,15 @@ fn failed_takeover_stops_everything() {
     view.tasks.clear();
     assert!(plan(&view).steps.is_empty() && plan(&view).is_settled);
 }
+
+#[test]
+fn replacement_stays_when_a_flapping_member_returns() {
+    let state = TaskState::Ready { lasted: Duration::from_secs(5) };
+    let tasks = vec![ready(1, "1"), TaskView { node: node(2), ..task(1, "1", state) }];
+    let view = AppView { desired: "a".into(), ..update(target(1, "1"), target(1, "1"), tasks) };
+    let mut members = members(2);
+    assert_eq!(super::plan(&view, &members).steps[0].node(), Some(node(2)));
+
+    members.get_mut(&node(1)).unwrap().is_flapping = true;
+    assert_eq!(super::plan(&view, &members).steps, [drain("web.1.1")]);
+}

@@ -1,0 +1,150 @@
+//! Limits the rate of rescheduling after a mass failure (decision 65).
+//!
+//! Starting all lost tasks at once could overload the survivors until they look dead too. Unlike the eviction limiter
+//! of Kubernetes, this brake never stops rescheduling, because a lone survivor must be able to rebuild every app.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_model::NodeId;
+
+use crate::services::plan::{AppView, ServicePlan, Step, TaskState, TaskView, Waiting};
+
+/// The brake applies if this many members were lost within [`LOSS_WINDOW`].
+const LOSSES_MIN: usize = 2;
+const LOSS_WINDOW: Duration = Duration::from_secs(300);
+
+/// How many tasks may be starting on one member.
+const CONCURRENT_STARTS_MAX: usize = 8;
+
+/// A task stops counting as starting after this time, so that broken tasks cannot block the others.
+const START_TIME_MAX: Duration = Duration::from_secs(10);
+
+const REASON: &str = "waits for its turn, because several members have failed";
+
+/// Postpones the replacements that their members have no capacity to start now. Services without any task go first.
+/// `loss_ages` tells for how long each lost member has been unreachable.
+pub fn brake_rescheduling(
+    plans: &mut BTreeMap<String, ServicePlan>,
+    views: &BTreeMap<String, AppView>,
+    loss_ages: &[Duration],
+) {
+    if loss_ages.iter().filter(|age| **age < LOSS_WINDOW).count() < LOSSES_MIN {
+        return;
+    }
+
+    let mut starting = BTreeMap::<NodeId, usize>::new();
+    for task in views.values().flat_map(|view| &view.tasks).filter(|task| is_starting(task)) {
+        *starting.entry(task.node).or_default() += 1;
+    }
+
+    let mut queue = Vec::new();
+    for (app, plan) in plans.iter() {
+        queue.extend(replacements(app, &views[app], plan));
+    }
+    queue.sort_by_key(|replacement| !replacement.is_urgent);
+
+    for Replacement { app, service, node, step, .. } in queue {
+        let count = starting.entry(node).or_default();
+        if *count < CONCURRENT_STARTS_MAX {
+            *count += 1;
+        } else if let Some(plan) = plans.get_mut(&app) {
+            plan.steps.retain(|other| *other != step);
+            plan.waiting.push(Waiting { service, reason: REASON.to_owned() });
+        }
+    }
+}
+
+/// A start that may be postponed.
+struct Replacement {
+    app: String,
+    service: String,
+    node: NodeId,
+    step: Step,
+    /// Whether this would be the only task of its service.
+    is_urgent: bool,
+}
+
+/// Leaves out the starts that a deploy asks for. Jobs and tasks with data are left out too, because the plan records
+/// their member in the document. So are services that stop first, because their old task may just have made way.
+fn replacements(app: &str, view: &AppView, plan: &ServicePlan) -> Vec<Replacement> {
+    let mut services_with_tasks: BTreeSet<&String> =
+        view.tasks.iter().map(|task| &task.service).collect();
+    let mut replacements = Vec::new();
+
+    for step in &plan.steps {
+        let Step::Start { service, node, .. } = step else { continue };
+        let is_free = view.service(service).is_some_and(|target| {
+            target.job.is_none() && !target.is_bound() && !target.is_stop_first
+        });
+        if is_free && !view.is_changed(service) {
+            replacements.push(Replacement {
+                app: app.to_owned(),
+                service: service.clone(),
+                node: *node,
+                step: step.clone(),
+                is_urgent: services_with_tasks.insert(service),
+            });
+        }
+    }
+    replacements
+}
+
+fn is_starting(task: &TaskView) -> bool {
+    matches!(task.state, TaskState::Starting | TaskState::Unready { .. })
+        && task.age < START_TIME_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::services::plan::placement::testing::members;
+    use crate::services::plan::plan_all;
+    use crate::services::plan::tests::{ready, starting, target, update};
+
+    const TWO_LOSSES: [Duration; 2] = [Duration::ZERO; 2];
+
+    fn deployed(replicas: u32, tasks: Vec<TaskView>) -> AppView {
+        AppView {
+            desired: "a".into(),
+            ..update(target(replicas, "1"), target(replicas, "1"), tasks)
+        }
+    }
+
+    /// Returns how many tasks of each app a lone survivor starts.
+    fn start_counts(apps: &[AppView], loss_ages: &[Duration]) -> Vec<usize> {
+        let views =
+            apps.iter().enumerate().map(|(index, app)| (index.to_string(), app.clone())).collect();
+        let mut plans = plan_all(&views, &members(1));
+        brake_rescheduling(&mut plans, &views, loss_ages);
+        plans.values().map(|plan| plan.steps.len()).collect()
+    }
+
+    #[test]
+    fn only_several_recent_losses_limit_the_starts() {
+        let apps = [deployed(20, Vec::new())];
+        assert_eq!(start_counts(&apps, &TWO_LOSSES), [8]);
+        assert_eq!(start_counts(&apps, &[Duration::ZERO, LOSS_WINDOW]), [20]);
+    }
+
+    #[test]
+    fn service_without_a_task_goes_first() {
+        let apps = [deployed(20, vec![ready(1, "1")]), deployed(3, Vec::new())];
+        assert_eq!(start_counts(&apps, &TWO_LOSSES), [7, 1]);
+    }
+
+    #[test]
+    fn tasks_that_never_become_ready_do_not_stop_a_lone_survivor() {
+        let app = |age| {
+            deployed(20, (1..=8).map(|slot| TaskView { age, ..starting(slot, "1") }).collect())
+        };
+        assert_eq!(start_counts(&[app(Duration::ZERO)], &TWO_LOSSES), [0]);
+        assert_eq!(start_counts(&[app(START_TIME_MAX)], &TWO_LOSSES), [8]);
+    }
+
+    #[test]
+    fn deploy_is_not_limited() {
+        let app = update(target(0, "1"), target(20, "2"), Vec::new());
+        assert_eq!(start_counts(&[app], &TWO_LOSSES), [20]);
+    }
+}
