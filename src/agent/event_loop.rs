@@ -42,18 +42,18 @@ pub struct EventSources {
     pub clock: Clock,
 }
 
-pub struct Stopped {
+pub struct LoopExit {
     pub core: Core,
     pub why: std::io::Result<StopReason>,
 }
 
 /// Runs the event loop on `thread` until the agent stops. The caller's thread counts as the main thread.
-pub async fn run_on(thread: &RuntimeThread, mut core: Core, sources: EventSources) -> Stopped {
+pub async fn run_on(thread: &RuntimeThread, mut core: Core, sources: EventSources) -> LoopExit {
     let (heartbeat, last_heartbeat) = watch::channel(Instant::now());
     let mut task = thread.enter(|| {
         spawn(async move {
             let why = run(&mut core, sources, last_heartbeat).await;
-            Stopped { core, why }
+            LoopExit { core, why }
         })
     });
 
@@ -92,7 +92,7 @@ async fn run(
 
         let now = core.now();
         let due = at_tick(core.next_timeout(), now);
-        core.set_slowdown(lag.factor(now));
+        core.set_lag_factor(lag.factor(now));
 
         let (socket, channel, interface) = core.waits();
         tokio::select! {

@@ -34,7 +34,7 @@ use crate::core::endpoints::{first_addresses, own_endpoints};
 use crate::core::membership::AgentInstance;
 use crate::core::{Core, CoreParts, StopReason};
 use crate::disks::DiskMonitor;
-use crate::event_loop::{self, EventSources, Stopped};
+use crate::event_loop::{self, EventSources, LoopExit};
 use crate::handle::AgentHandle;
 use crate::host::{Host, Socket};
 use crate::images::ImageCleaner;
@@ -380,7 +380,7 @@ impl StartedAgent {
         background.spawn(self.peers.serve(self.streams.clone()).boxed());
         let fleet = controls_fleet.then(|| spawn_fleet_controllers(&self.context, self.queue));
 
-        let Stopped { core, why } =
+        let LoopExit { core, why } =
             event_loop::run_on(&self.network_thread, self.core, self.sources).await;
         let is_evicted = matches!(why, Ok(StopReason::Evicted));
         // Record an eviction before the slow steps, so that a reboot cannot bring the tasks back.

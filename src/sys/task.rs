@@ -54,7 +54,7 @@ pub fn spawn_blocking<T: Send + 'static>(
 /// queue's sender first.
 #[derive(Debug, Default)]
 pub struct QueueThread {
-    thread: Option<thread::JoinHandle<()>>,
+    _thread: JoinOnDrop,
 }
 
 impl QueueThread {
@@ -83,15 +83,7 @@ impl QueueThread {
                 handle(job, &mut queue);
             }
         })?;
-        Ok(Self { thread: Some(thread) })
-    }
-}
-
-impl Drop for QueueThread {
-    fn drop(&mut self) {
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
+        Ok(Self { _thread: JoinOnDrop(Some(thread)) })
     }
 }
 
@@ -100,9 +92,9 @@ impl Drop for QueueThread {
 #[derive(Debug)]
 pub struct RuntimeThread {
     handle: Handle,
-    /// Dropping the sender stops the thread.
-    stop: Option<oneshot::Sender<()>>,
-    thread: Option<thread::JoinHandle<()>>,
+    /// Dropping the sender stops the thread, so this field must come before the thread.
+    _stop: Option<oneshot::Sender<()>>,
+    _thread: JoinOnDrop,
 }
 
 impl RuntimeThread {
@@ -111,7 +103,7 @@ impl RuntimeThread {
     /// Fails if the operating system cannot create the thread or its event queue.
     pub async fn start(name: &str) -> io::Result<Self> {
         if simulation::current().is_some() {
-            return Ok(Self { handle: Handle::current(), stop: None, thread: None });
+            return Ok(Self { handle: Handle::current(), _stop: None, _thread: JoinOnDrop(None) });
         }
 
         let (stop, stopped) = oneshot::channel();
@@ -129,7 +121,7 @@ impl RuntimeThread {
             })?;
 
         let handle = started.await.map_err(io::Error::other)??;
-        Ok(Self { handle, stop: Some(stop), thread: Some(thread) })
+        Ok(Self { handle, _stop: Some(stop), _thread: JoinOnDrop(Some(thread)) })
     }
 
     /// Calls `create` on the current thread. The sockets, timers and tasks that it creates belong to this runtime.
@@ -139,10 +131,13 @@ impl RuntimeThread {
     }
 }
 
-impl Drop for RuntimeThread {
+/// Waits for a thread when it is dropped. A simulation has no thread.
+#[derive(Debug, Default)]
+struct JoinOnDrop(Option<thread::JoinHandle<()>>);
+
+impl Drop for JoinOnDrop {
     fn drop(&mut self) {
-        self.stop = None;
-        if let Some(thread) = self.thread.take() {
+        if let Some(thread) = self.0.take() {
             let _ = thread.join();
         }
     }

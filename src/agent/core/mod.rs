@@ -117,8 +117,8 @@ pub struct Core {
     client: PeerClient,
     initial_sync: InitialSync,
     suspension: SuspensionDetector,
-    /// See [`Self::set_slowdown`].
-    slowdown: u32,
+    /// The factor by which timeouts are lengthened because the event loop lags.
+    lag_factor: u32,
     endpoint_tracker: EndpointTracker,
     started_at: Timestamp,
     facts_version: u64,
@@ -230,7 +230,7 @@ impl Core {
             client,
             initial_sync: InitialSync::default(),
             suspension: SuspensionDetector::default(),
-            slowdown: 1,
+            lag_factor: 1,
             endpoint_tracker: EndpointTracker::default(),
             started_at,
             facts_version: 0,
@@ -303,8 +303,8 @@ impl Core {
     }
 
     /// Multiplies the timeouts of the mesh and of gossip by `factor`.
-    pub fn set_slowdown(&mut self, factor: u32) {
-        if std::mem::replace(&mut self.slowdown, factor) != factor {
+    pub fn set_lag_factor(&mut self, factor: u32) {
+        if std::mem::replace(&mut self.lag_factor, factor) != factor {
             tracing::info!(factor, "adapting the timeouts to the lag of the event loop");
             let now = self.now();
             self.parts.mesh.set_slowdown(factor);

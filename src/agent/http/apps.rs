@@ -37,7 +37,7 @@ use crate::http::app_logs;
 use crate::http::peers::Caller;
 use crate::http::server::Routes;
 use crate::services::forecast::forecast;
-use crate::services::{coordinator, survey};
+use crate::services::{elect_coordinator, survey};
 
 /// How long to wait for a new coordinator, and the time between two questions.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(7);
@@ -248,7 +248,7 @@ async fn all_reports(
 
 async fn other_coordinator(agent: &AgentContext) -> Result<Option<NodeId>, AgentError> {
     let seen = agent.cluster().observe().await?;
-    Ok(coordinator(&seen).filter(|node| *node != agent.me()))
+    Ok(elect_coordinator(&seen).filter(|node| *node != agent.me()))
 }
 
 async fn within<T>(
@@ -357,7 +357,8 @@ fn status(
     let (state, error) = match failure {
         _ if known.is_none() => {
             let error =
-                "the coordinator is slow or unreachable; `raptor status` shows why".to_owned();
+                "the coordinator is slow or unreachable; `raptor doctor` checks the members"
+                    .to_owned();
             (AppState::Unreachable, Some(error))
         }
         Some(why) if record.last_good.is_none() => (AppState::Failed, Some(why.clone())),

@@ -208,6 +208,8 @@ struct WatchedMember {
     /// Since when it answers the other members.
     since: Moment,
     watch: AbortHandle,
+    /// How long planning waits for the first report of `watch`.
+    report_timeout: Duration,
     /// Since when `report` is known to predate a pause of this agent. This is a running time of the agent, so
     /// that a second pause does not use up the wait for a new report.
     stale_since: Option<Duration>,
@@ -218,6 +220,19 @@ struct WatchedMember {
     tasks: WorkerTasks,
     /// The order to stop the tasks that do not count, while it is on its way.
     stopping: Option<AbortHandle>,
+}
+
+impl WatchedMember {
+    /// Lengthens a running wait for a report. An overload must not resume a wait that has expired.
+    fn adapt_report_timeout(&mut self, now: Moment, seen: &Membership) {
+        let waited = match self.stale_since {
+            Some(since) => seen.pauses.running_time.saturating_sub(since),
+            None => now.since(self.since),
+        };
+        if waited < self.report_timeout {
+            self.report_timeout = self.report_timeout.max(seen.first_report_timeout());
+        }
+    }
 }
 
 struct Failure {
@@ -383,7 +398,7 @@ impl Coordinator {
         if std::mem::replace(&mut term.pause_count, seen.pauses.pause_count)
             != seen.pauses.pause_count
         {
-            term.request_new_reports(seen.pauses.running_time, &self.link);
+            term.request_new_reports(seen, &self.link);
         }
         term.watch_members(now, seen, &self.link);
         term.compare_stamps(now, &self.link);
@@ -769,11 +784,16 @@ impl Term {
         records: &AppRecords,
     ) -> Vec<&'a ClusterMember> {
         let mut awaited = Vec::new();
-        for node in self.unreported(now, seen.first_report_timeout()) {
+        for (node, watched) in &self.members {
+            let waited = now.since(watched.since);
+            if watched.report.is_some() || waited >= watched.report_timeout {
+                continue;
+            }
+
             let Some(member) = seen.members.get(node) else { continue };
             // A worker must not hold up all plans by coming and going. Without slots, it has no tasks.
             let has_slots = records.values().any(|record| record.worker_slots.contains_key(node));
-            let is_new = now.since(self.members[node].since) < FIRST_REPORT_TIMEOUT;
+            let is_new = waited < FIRST_REPORT_TIMEOUT;
             if !member.role.is_worker() || (has_slots && is_new) {
                 awaited.push(member);
             }
@@ -901,7 +921,7 @@ impl Term {
     }
 
     /// While this agent was paused, another coordinator may have acted. The reports from before would not show that.
-    fn request_new_reports(&mut self, running_time: Duration, link: &Arc<dyn MemberLink>) {
+    fn request_new_reports(&mut self, seen: &Membership, link: &Arc<dyn MemberLink>) {
         while self.news_queue.try_recv().is_ok() {}
         // The queue may have held the log for which a failure waits. The next plan finds the failure again.
         self.failures.clear();
@@ -911,7 +931,10 @@ impl Term {
             member.watch = self
                 .futures
                 .spawn(watch_member(Arc::clone(link), *node, self.news.clone()).boxed());
-            member.stale_since.get_or_insert(running_time);
+            if member.stale_since.is_none() {
+                member.stale_since = Some(seen.pauses.running_time);
+                member.report_timeout = seen.first_report_timeout();
+            }
         }
     }
 
@@ -921,7 +944,7 @@ impl Term {
         self.members.iter().any(|(node, watched)| {
             watched
                 .stale_since
-                .is_some_and(|since| seen.pauses.running_time < since + seen.first_report_timeout())
+                .is_some_and(|since| seen.pauses.running_time < since + watched.report_timeout)
                 && seen.members.get(node).is_some_and(|member| !member.role.is_worker())
         })
     }
@@ -940,8 +963,11 @@ impl Term {
                     .entry(*node)
                     .or_insert_with(|| wall_clock().before(member.status_for));
             }
-            if let Some(watched) = self.members.get_mut(node).filter(|_| member.is_restarting) {
-                watched.since = now;
+            if let Some(watched) = self.members.get_mut(node) {
+                if member.is_restarting {
+                    watched.since = now;
+                }
+                watched.adapt_report_timeout(now, seen);
             }
             if member.answers() && !self.members.contains_key(node) {
                 let watch = self
@@ -953,6 +979,7 @@ impl Term {
                         report: None,
                         since: now,
                         watch,
+                        report_timeout: seen.first_report_timeout(),
                         stale_since: None,
                         stamps: MemberStamps::default(),
                         pull: None,

@@ -25,7 +25,7 @@ pub(super) const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// An agent that has just started does not know enough yet, and a flapping member would keep losing the role. They are
 /// elected only if there is no other candidate.
-pub(crate) fn coordinator(seen: &FleetObservation) -> Option<NodeId> {
+pub(crate) fn elect_coordinator(seen: &FleetObservation) -> Option<NodeId> {
     let mut candidates = Vec::new();
     for (node, member) in &seen.members {
         // A new coordinator asks every member for a report. Under overload, that is too costly for one lost probe.
@@ -51,7 +51,7 @@ pub(super) struct Membership {
     pub(super) members: BTreeMap<NodeId, ClusterMember>,
     pub(super) computers: Computers,
     pub(super) pauses: PauseHistory,
-    /// See [`FleetObservation::slowdown`].
+    /// The factor by which this member lengthens its timeouts because of overload.
     pub(super) slowdown: u32,
 }
 
@@ -130,7 +130,7 @@ impl Membership {
             members.insert(*node, member);
         }
         Self {
-            coordinator: if seen.is_settled { coordinator(seen) } else { None },
+            coordinator: if seen.is_settled { elect_coordinator(seen) } else { None },
             members,
             computers: seen.computers.clone(),
             pauses: seen.pauses,

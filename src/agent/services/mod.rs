@@ -83,7 +83,7 @@ pub use file_work::serve_file_work;
 pub(crate) use gateway::start_gateway;
 pub use handle::AppsHandle;
 pub use logs::{LogEvent, MergedLogs};
-pub(crate) use member_link::coordinator;
+pub(crate) use member_link::elect_coordinator;
 pub use task_directories::{TaskDirectories, WriteAccess, remember_access};
 
 /// Pause after the runtimes could not be opened.

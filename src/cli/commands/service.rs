@@ -298,6 +298,8 @@ impl Report for InspectedService {
 
 fn inspect<'a>(apps: &[AppStatus], target: &ServiceSelector) -> CommandResult<'a> {
     let (status, service) = target.find(apps)?;
+    check_tasks_known(status)?;
+
     let Some(service) = service.cloned() else { return Ok(AlwaysJson(status.clone()).into()) };
     let AppStatus { app, nodes, revision, state, error, log, .. } = status.clone();
     Ok(InspectedService { app, nodes, revision, state, error, log, service }.into())

@@ -211,6 +211,11 @@ impl Gossip {
         self.flapping_members = members.iter().map(NodeId::address).collect();
     }
 
+    /// Returns how many times as long as usual a suspicion of the member at `address` lasts.
+    pub(super) fn suspicion_factor(&self, address: Ipv6Addr) -> u32 {
+        if self.flapping_members.contains(&address) { FLAPPING_SUSPICION_FACTOR } else { 1 }
+    }
+
     /// How long a suspected member gets to answer one notice of the suspicion, without a slowdown.
     pub fn refutation_time(&self) -> Duration {
         self.settings.suspicion / u32::from(NOTICE_REPEATS + 1)
@@ -359,10 +364,8 @@ impl Gossip {
 
         let effects = self.swim.take_effects();
         for (timer, mut after) in effects.timers {
-            if let Timer::ChangeSuspectToDown { member_id, .. } = &timer
-                && self.flapping_members.contains(&member_id.address)
-            {
-                after *= FLAPPING_SUSPICION_FACTOR;
+            if let Timer::ChangeSuspectToDown { member_id, .. } = &timer {
+                after *= self.suspicion_factor(member_id.address);
             }
             self.timers.insert(now, after, GossipTimer::Swim(timer));
         }

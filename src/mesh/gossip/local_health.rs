@@ -20,7 +20,7 @@ const DEATH_NOTICE_DELAY_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub(super) struct LocalHealth {
-    /// See [`crate::LagMeter::factor`].
+    /// The slowdown that the lag of the event loop calls for, from 1 to 8.
     pub(super) lag_factor: u32,
     false_suspicions: Slowdown,
     /// The last suspicion of this member. Several members may send notices of the same suspicion.

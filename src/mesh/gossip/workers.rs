@@ -55,7 +55,8 @@ impl Gossip {
         }
         if let Some(greetings) = greetings.checked_sub(1) {
             self.swim.announce(identity.address);
-            let delay = self.settings.suspicion / u32::from(GREETINGS);
+            let suspicion = self.settings.suspicion * self.suspicion_factor(identity.address);
+            let delay = suspicion / u32::from(GREETINGS);
             self.timers.insert(now, delay, GossipTimer::Verify { identity, greetings });
         } else {
             self.accused.remove(&identity.address);

@@ -79,7 +79,8 @@ pub fn check_tasks_known(app: &AppStatus) -> Result<(), CliError> {
     }
     let message =
         format!("the tasks of {} are unknown: the coordinator is slow or unreachable", app.app);
-    Err(CliError::remote(message).with_hint("`raptor status` says why; then try again"))
+    Err(CliError::remote(message)
+        .with_hint("try again, or run `raptor doctor` to check the members"))
 }
 
 /// The selector for the app of the current folder. No app has this name.
