@@ -46,11 +46,7 @@ fn forgotten_files(folder: &Path, root_file: &str) -> Vec<String> {
             continue;
         }
         if path.is_dir() {
-            let beside = folder.join(format!("{stem}.rs"));
-            if beside.exists() {
-                continue;
-            }
-            forgotten.extend(forgotten_files(&path, "mod.rs"));
+            forgotten.extend(forgotten_files(&path, &format!("../{stem}.rs")));
         }
         if !code.contains(&format!("mod {stem};")) {
             forgotten.push(path.display().to_string());
@@ -64,7 +60,7 @@ fn test_file_without_a_mod_line_is_reported() {
     let folder = tempfile::tempdir().unwrap();
     fs::create_dir(folder.path().join("inner")).unwrap();
     fs::write(folder.path().join("main.rs"), "mod known;\nmod inner;\n// mod lost;\n").unwrap();
-    fs::write(folder.path().join("inner/mod.rs"), "").unwrap();
+    fs::write(folder.path().join("inner.rs"), "").unwrap();
     for name in ["known.rs", "lost.rs", "inner/deep.rs"] {
         fs::write(folder.path().join(name), "").unwrap();
     }

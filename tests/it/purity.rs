@@ -104,7 +104,7 @@ fn declared_test_files(files: &[(PathBuf, String)]) -> BTreeSet<PathBuf> {
     for (path, text) in files {
         let code = source::Source::parse(text).code;
         let folder = match path.file_name().and_then(|name| name.to_str()) {
-            Some("mod.rs" | "lib.rs" | "main.rs") => path.parent().unwrap().to_owned(),
+            Some("lib.rs" | "main.rs") => path.parent().unwrap().to_owned(),
             _ => path.with_extension(""),
         };
         for name in source::test_modules(&code).1 {
@@ -140,7 +140,7 @@ fn assert_sound(path: &str, text: &str) {
 fn io_in_a_pure_module_is_reported() {
     for (word, _) in IMPURE {
         assert_caught(
-            "src/mesh/gossip/mod.rs",
+            "src/mesh/gossip.rs",
             &format!("fn a() {{ {word}::b(); }}"),
             "module without I/O",
         );
@@ -152,7 +152,7 @@ fn io_in_a_pure_module_is_reported() {
     assert_sound("src/mesh/core.rs", "use std::net::SocketAddr;\nuse rand::rngs::SmallRng;");
     assert_sound("src/mesh/gossip/a.rs", "#[cfg(test)]\nmod tests {\n fn a() { std::fs::b(); }\n}");
     let files = [
-        (PathBuf::from("src/mesh/gossip/mod.rs"), "#[cfg(test)]\nmod sim;".to_owned()),
+        (PathBuf::from("src/mesh/gossip.rs"), "#[cfg(test)]\nmod sim;".to_owned()),
         (PathBuf::from("src/mesh/gossip/sim.rs"), "use std::collections::HashMap;".to_owned()),
     ];
     assert_eq!(check(&files), [""; 0]);
@@ -160,7 +160,7 @@ fn io_in_a_pure_module_is_reported() {
 
 #[test]
 fn unsafe_code_outside_the_allowed_files_is_reported() {
-    assert_caught("src/machines/ssh/mod.rs", "fn a() { unsafe { b() } }", "outside");
+    assert_caught("src/machines/ssh.rs", "fn a() { unsafe { b() } }", "outside");
     assert_caught("src/mesh/lib.rs", "#![allow(unsafe_code)]", "outside");
     for path in UNSAFE_FILES {
         assert_sound(path, "#![allow(unsafe_code)]\nfn a() { unsafe { b() } }");

@@ -161,7 +161,7 @@ fn assert_closed_to_strangers(user: &Client) {
         user.json(route, &Value::Null, 404);
         user.json(&route.replace(" /", " /api/"), &Value::Null, 404);
     }
-    user.json("GET /assets/../mod.rs", &Value::Null, 404);
+    user.json("GET /assets/../routes.rs", &Value::Null, 404);
     let at = |host: &str| Client { host: host.to_owned(), ..user.clone() };
     let refusal = at("evil.example").json("GET /", &Value::Null, 403);
     assert!(text(&refusal["message"]).contains(&user.address), "{refusal}");

@@ -1,7 +1,9 @@
 //! Tests every cloud driver against the stub in `tests/it/cloud`, with and without faults.
 
-#[path = "../../../../tests/it/cloud/mod.rs"]
-mod stub;
+#[path = "../../../../tests/it"]
+mod shared {
+    pub mod cloud;
+}
 
 use std::time::Duration;
 
@@ -9,9 +11,9 @@ use futures_util::StreamExt;
 use serde_json::json;
 
 use super::*;
-use crate::compute::cloud::tests::stub::faults::Weather;
-use crate::compute::cloud::tests::stub::world::LAG_MAX;
-use crate::compute::cloud::tests::stub::{ACCESS_KEY_ID, Dialect, Stub, TOKEN};
+use crate::compute::cloud::tests::shared::cloud::faults::Weather;
+use crate::compute::cloud::tests::shared::cloud::world::LAG_MAX;
+use crate::compute::cloud::tests::shared::cloud::{ACCESS_KEY_ID, Dialect, Stub, TOKEN};
 use crate::compute::conformance::{self, fresh_cluster, fresh_spec};
 use crate::compute::no_secrets;
 

@@ -30,10 +30,10 @@ use self::description::Description;
 use self::faults::{Fault, Weather};
 use self::world::World;
 
-const DIGITALOCEAN: &str = include_str!("../../descriptions/digitalocean.json");
-const HETZNER: &str = include_str!("../../descriptions/hetzner.json");
-const LINODE: &str = include_str!("../../descriptions/linode.json");
-const VULTR: &str = include_str!("../../descriptions/vultr.json");
+const DIGITALOCEAN: &str = include_str!("../descriptions/digitalocean.json");
+const HETZNER: &str = include_str!("../descriptions/hetzner.json");
+const LINODE: &str = include_str!("../descriptions/linode.json");
+const VULTR: &str = include_str!("../descriptions/vultr.json");
 
 pub use self::ec2::ACCESS_KEY_ID;
 

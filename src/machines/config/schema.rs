@@ -153,7 +153,7 @@ impl Default for AcceptConfig {
 
 /// The JSON Schema of the configuration, which a test generates from the types.
 pub fn schema() -> Value {
-    serde_json::from_str(include_str!("schema.json")).unwrap_or_default()
+    serde_json::from_str(include_str!("schema/schema.json")).unwrap_or_default()
 }
 
 /// The cluster that `spawn` creates.

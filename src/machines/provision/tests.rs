@@ -225,11 +225,11 @@ async fn headless_module_is_applied_once_and_can_be_rolled_back() {
     let world = World::new();
     let mut order = world.order();
     let mut own_name =
-        step("own-name", include_str!("../../../../provisioning/headless/own-name.apply.sh"));
+        step("own-name", include_str!("../../../provisioning/headless/own-name.apply.sh"));
     own_name.check =
-        Some(include_str!("../../../../provisioning/headless/own-name.check.sh").to_owned());
+        Some(include_str!("../../../provisioning/headless/own-name.check.sh").to_owned());
     own_name.undo =
-        Some(include_str!("../../../../provisioning/headless/own-name.undo.sh").to_owned());
+        Some(include_str!("../../../provisioning/headless/own-name.undo.sh").to_owned());
     fs::create_dir(world.path("etc")).unwrap();
     fs::write(world.path("etc/hosts"), "127.0.0.1\tlocalhost\n").unwrap();
     order.modules[0].steps = vec![own_name.clone(), step("bad", "exit 1")];

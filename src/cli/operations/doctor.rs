@@ -41,11 +41,11 @@ const LINKS_TIMEOUT: Duration = Duration::from_secs(10);
 
 const OUTPUT_LENGTH_MAX: u64 = 2 << 20;
 
-const SURVEY: &str = include_str!("survey.sh");
+const SURVEY: &str = include_str!("doctor/survey.sh");
 
 /// The logs of a machine in the bundle, and the scripts that print them.
 const LOGS: [(&str, &str); 2] =
-    [("agent.log", "agent_log 5000"), ("modules.log", include_str!("module_logs.sh"))];
+    [("agent.log", "agent_log 5000"), ("modules.log", include_str!("doctor/module_logs.sh"))];
 
 /// Key in the document's `backups` for the last `raptor backup`. The others are names of targets.
 pub const MANUAL_BACKUP: &str = "by hand";
