@@ -2,9 +2,9 @@
 //!
 //! [`raptor_store::bans`] makes the decisions. While the list is not in use, everything here sleeps.
 
-mod exchange;
+pub mod exchange;
 pub mod logins;
-pub(crate) mod requests;
+pub mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -30,11 +30,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
-use crate::AgentContext;
-use crate::cluster::ClusterView;
-use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
-use crate::core::problems::Subsystem;
-use crate::handle::{Command, Fact};
+use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
+use crate::cluster::handle::{Command, Fact};
+use crate::cluster::view::ClusterView;
+use crate::node::problems::Subsystem;
+use crate::server::context::AgentContext;
 
 /// How often the rules are checked, and the list is compared with another member's.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);

@@ -3,9 +3,12 @@
 //! The event loop publishes a [`ClusterView`] after each write that reaches the disk. Features read that view
 //! without waiting, and send their own writes through [`Cluster`].
 
-pub(crate) mod backups;
-mod document;
-mod view;
+pub mod backups;
+pub mod configuration_problems;
+pub mod controller_driver;
+pub mod document;
+pub mod handle;
+pub mod view;
 
 use std::sync::Arc;
 
@@ -13,11 +16,10 @@ use raptor_api::{AgentError, AgentStatus, WriteRequest};
 use raptor_model::{AppRecords, ClusterId, Genesis, Member, Name, NodeId, Stamp};
 use serde_json::Value;
 
-use crate::controller::FleetObservation;
-use crate::handle::{AgentHandle, Command, Fact};
-
-pub(crate) use document::{Description, DocumentMembers, DocumentView};
-pub(crate) use view::{ClusterView, StampHistory, ViewReader, ViewWriter};
+use crate::cluster::document::DocumentView;
+use crate::cluster::handle::{AgentHandle, Command, Fact};
+use crate::cluster::view::ViewReader;
+use crate::fleet::observer::FleetObservation;
 
 /// A feature's access to the cluster. Clones are cheap.
 ///

@@ -3,8 +3,6 @@
 //! [`System`] is the real machine. The simulation in `tests/sim` has the other implementation. Clocks, randomness
 //! and disks are replaced one level lower, by [`raptor_sys::simulation`].
 
-mod system;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -28,10 +26,9 @@ use raptor_snapshots::SnapshotError;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use crate::exec::ProcessEvent;
-pub use crate::services::copies::copier::{Answer, CopierHandler, CopierJob, CopierRequest};
-pub use crate::services::gateway::{Gateway, GatewayTable};
-pub use system::System;
+use crate::ingress::gateway::Gateway;
+use crate::process::program::ProcessEvent;
+use crate::volumes::copier::{CopierHandler, CopierJob};
 
 #[async_trait]
 pub trait Host: Send + Sync {
@@ -76,7 +73,7 @@ pub trait Host: Send + Sync {
     /// Returns the drivers with which this member creates and destroys machines.
     fn infrastructure(&self) -> Arc<dyn Infrastructure>;
 
-    /// Runs a program for `raptor exec`. [`crate::exec::process::run`] describes the arguments.
+    /// Runs a program for `raptor exec`. [`crate::process::program::run`] describes the arguments.
     async fn run_program(
         &self,
         home: &Home,

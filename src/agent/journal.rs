@@ -2,8 +2,8 @@
 //!
 //! It has no thread and no timer. The file is used on a thread of the blocking pool, by one caller at a time.
 
-pub(crate) mod hooks;
-pub(crate) mod replication;
+pub mod hooks;
+pub mod replication;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -29,9 +29,9 @@ use raptor_sys::task::{spawn, spawn_blocking};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::timeout;
 
-use crate::handle::{AgentHandle, Command};
+use crate::cluster::handle::{AgentHandle, Command};
 use crate::journal::replication::Outbox;
-use crate::net::PeerClient;
+use crate::peers::client::PeerClient;
 
 /// How long a writer waits for a second member to have its event. Its own member may be about to go.
 const COPY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -294,7 +294,7 @@ impl JournalHandle {
     }
 
     fn own<'v>(&self, view: &'v JournalView) -> Result<&'v JournalMember, AgentError> {
-        view.members.get(self.me().as_bytes()).ok_or_else(crate::core::not_synced)
+        view.members.get(self.me().as_bytes()).ok_or_else(crate::node::not_synced)
     }
 
     async fn view(&self) -> Result<JournalView, AgentError> {

@@ -26,10 +26,10 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use crate::AgentContext;
-use crate::cluster::ClusterView;
-use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
-use crate::exec::hooks;
+use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
+use crate::cluster::view::ClusterView;
+use crate::process::hooks;
+use crate::server::context::AgentContext;
 
 /// How long the monitor holds back its answer to [`NextLap`]. It is well below [`HOP_TIMEOUT`], so that a
 /// monitor that waits differs from one that hangs.

@@ -31,7 +31,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use crate::exec::process;
+use crate::process::program;
 
 /// How long a member that has just joined may take to get its keys.
 const KEY_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -320,7 +320,7 @@ mv "$new" "$file"
 /// `revoked` has the Base64 of a key in each line.
 pub async fn keep_authorized(user: &str, line: &str, revoked: &str) -> Result<(), String> {
     let argv = ["sh", "-c", SCRIPT, "sh", user, line, revoked].map(str::to_owned);
-    match process::output(&argv, Stdio::null(), TIMEOUT, OUTPUT_LENGTH_MAX).await? {
+    match program::output(&argv, Stdio::null(), TIMEOUT, OUTPUT_LENGTH_MAX).await? {
         (0, _) => Ok(()),
         (status, output) => Err(format!("exit status {status}: {}", output.trim())),
     }

@@ -4,8 +4,8 @@
 //! it has been healthy for a while ([`launcher`]); then it starts for good and replaces the gateway.
 
 pub mod launcher;
-pub(crate) mod library;
-mod state;
+pub mod library;
+pub mod state;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -26,12 +26,12 @@ use raptor_sys::task::spawn_blocking;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
 
-use crate::AgentContext;
-use crate::cluster::ClusterView;
-use crate::controller_driver::{Controller, ReconcileResult, Requeue};
-use crate::handle::{Command, Fact};
-use crate::services::file_work::FileWork;
-use crate::services::gateway::{is_outdated, start_gateway};
+use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
+use crate::cluster::handle::{Command, Fact};
+use crate::cluster::view::ClusterView;
+use crate::ingress::gateway::{is_outdated, start_gateway};
+use crate::server::context::AgentContext;
+use crate::tasks::file_work::FileWork;
 use crate::upgrade::library::Library;
 use crate::upgrade::state::{Trial, UpgradeState};
 

@@ -189,7 +189,7 @@ routes! {
     PUT    "/v1/images/files/{digest}"        PutImageFile => (), UNLIMITED;
     POST   "/v1/images/load"                  ImageContent => LoadReport, UNLIMITED;
 
-    // Between members. Workers get only the requests in `agent/net/peer/worker_responses.rs`.
+    // Between members. Workers get only the requests in `agent/peers/worker_responses.rs`.
     GET    "/v1/apps/reports"                 GetAppReports => Versioned<BTreeMap<String, AppReport>>, QUICK;
     GET    "/v1/apps/member"                  GetMemberReport => MemberReport, SLOW;
     POST   "/v1/apps/member"                  PerformActions => MemberReport, SLOW;

@@ -4,12 +4,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use raptor_agent::host::System;
-use raptor_agent::http::server;
-use raptor_agent::net::{DnsSettings, InterfaceChoice, InterfaceSettings, LinkPolicy, interface};
-use raptor_agent::start::{self, AgentSettings, Ending};
+use raptor_agent::daemon::system::System;
+use raptor_agent::daemon::{self, AgentFailure, AgentSettings, Ending};
+use raptor_agent::monitors::panics;
+use raptor_agent::net::dns::DnsSettings;
+use raptor_agent::net::interface::{self, InterfaceChoice, InterfaceSettings};
+use raptor_agent::net::link_policy::LinkPolicy;
+use raptor_agent::process::supervisor;
+use raptor_agent::server::routes;
 use raptor_agent::upgrade::launcher;
-use raptor_agent::{AgentFailure, panics, supervisor};
 use raptor_api::error::chain;
 use raptor_api::{ApiClient, ClientError};
 use raptor_machines::compute::SupervisorRecord;
@@ -70,7 +73,7 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
     }
     let (config, pin) = configuration(globals, &home)?;
     let settings = settings(&config, pin);
-    let start = async || start::start(Arc::new(System), home.clone(), settings.clone()).await;
+    let start = async || daemon::start(Arc::new(System), home.clone(), settings.clone()).await;
     let holder = |failure: &AgentFailure| match failure {
         AgentFailure::Lock(error) => holder(error),
         _ => None,
@@ -81,10 +84,10 @@ pub async fn run(globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
     };
     let path = home.socket_file();
     let listener =
-        server::listen(&home).map_err(|error| CliError::file("listen on", &path, &error))?;
+        routes::listen(&home).map_err(|error| CliError::file("listen on", &path, &error))?;
     let (stop, stopped) = oneshot::channel::<()>();
     let context = started.context.clone();
-    let serving = spawn(server::serve(listener, context, async {
+    let serving = spawn(routes::serve(listener, context, async {
         // If the sender is dropped, that also means: stop.
         let _ = stopped.await;
     }));

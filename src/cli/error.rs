@@ -354,7 +354,7 @@ impl From<ExitStatus> for ExitCode {
 mod tests {
     use std::path::PathBuf;
 
-    use raptor_agent::supervisor::EXIT_NO_RESTART;
+    use raptor_agent::process::supervisor::EXIT_NO_RESTART;
     use raptor_machines::provision::service::{InitSystem, service};
     use raptor_machines::ssh::InstallPaths;
 

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::body::Bytes;
-use raptor_agent::host::{
-    Answer, CopierHandler, CopierJob, CopierRequest, Gateway as _, GatewayTable, Host, System,
-};
+use raptor_agent::daemon::system::System;
+use raptor_agent::host::Host;
+use raptor_agent::ingress::gateway::{Gateway as _, GatewayTable};
+use raptor_agent::volumes::copier::{Answer, CopierHandler, CopierJob, CopierRequest};
 use raptor_api::AgentError;
 use raptor_gateway::client::GatewayClient;
 use raptor_machines::compute::{ConformanceOptions, conformance};

@@ -16,14 +16,15 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use engine::Engine;
 use futures_util::stream::poll_fn;
 use futures_util::{FutureExt as _, StreamExt as _};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
-use raptor_agent::exec::ProcessEvent;
-use raptor_agent::host::{
-    CopierHandler, CopierJob, Gateway, GatewayTable, Host, HostEvent, Socket, Subscription,
-};
+use raptor_agent::host::{Host, HostEvent, Socket, Subscription};
+use raptor_agent::ingress::gateway::{Gateway, GatewayTable};
+use raptor_agent::process::program::ProcessEvent;
+use raptor_agent::volumes::copier::{CopierHandler, CopierJob};
 use raptor_api::AgentError;
 use raptor_machines::config::Home;
 use raptor_machines::executor::spawned_key_file;
@@ -38,6 +39,7 @@ use raptor_sys::simulation::Kernel;
 use raptor_sys::sync::lock;
 use raptor_sys::{lease_file, memory_folder};
 use serde_json::Value;
+use socket::{Datagram, FakeSocket};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{advance, sleep};
 
@@ -45,8 +47,6 @@ use crate::agent::Call;
 use crate::cloud::Cloud;
 use crate::history::Fault;
 use crate::invariants::WrappedKey;
-use engine::Engine;
-use socket::{Datagram, FakeSocket};
 
 /// Every history begins on 2030-01-01, in Unix time.
 const EPOCH: Duration = Duration::from_secs(1_893_456_000);

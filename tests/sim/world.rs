@@ -12,7 +12,7 @@ use std::time::Duration;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
 use raptor::cli::embedded::{self, CommandHost, Output};
-use raptor_agent::AgentFailure;
+use raptor_agent::daemon::AgentFailure;
 use raptor_agent::host::HostEvent;
 use raptor_api::{AdmitRequest, ApiClient};
 use raptor_machines::initialise::{adopt, initialise, load};

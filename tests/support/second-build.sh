@@ -19,7 +19,7 @@ change src/model/version.rs 's/^\(pub const PROTOCOL: u32 = \)\([0-9]*\)/\1\2 + 
 change src/model/version.rs \
     's/ADDITIONS: .* = &\[/&Addition { protocol: PROTOCOL, section: "config", word: "flux" },/'
 change src/machines/program.rs 's/\(<raptor-protocols>[0-9]*-\)[0-9]*/\199/'
-change src/agent/core/fleet.rs 's/\.chain(restarts)/&.chain([("flux".to_owned(), json!([1]))])/'
+change src/agent/node/fleet.rs 's/\.chain(restarts)/&.chain([("flux".to_owned(), json!([1]))])/'
 for type in MemberReport:apps AppReport:apps AgentStatus:types; do
     # serde writes the tag as one more key, and ignores it when it reads.
     change "src/api/${type#*:}.rs" "s/^pub struct ${type%:*} {/#[serde(tag = \"flux\")]\n&/"

@@ -12,16 +12,16 @@ use raptor_store::bans::BanEntry;
 use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, timeout};
 
-use crate::AgentContext;
 use crate::bans::CHECK_INTERVAL;
-use crate::handle::Command;
+use crate::cluster::handle::Command;
+use crate::server::context::AgentContext;
 
 /// Entries in one request. The largest ones still fit into its body.
 const PAGE: usize = 400;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn run(agent: &AgentContext) {
+pub(crate) async fn run(agent: &AgentContext) {
     // The members that have got all changes since they were compared.
     let mut in_step = BTreeSet::<NodeId>::new();
     // Members start at different places, so that they do not all ask the same one.

@@ -18,8 +18,8 @@ use raptor_sys::process;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncSeekExt as _, BufReader};
 use tokio::time::{Instant, timeout};
 
-use crate::AgentContext;
 use crate::bans::{Bans, LOGINS_WAIT};
+use crate::server::context::AgentContext;
 
 const LOGS: [&str; 4] =
     ["/var/log/auth.log", "/var/log/auth.log.1", "/var/log/secure", "/var/log/messages"];
@@ -70,7 +70,7 @@ pub fn record_client(home: &Home) {
 /// Records that an operator is here from `address`. Each address is an empty file, so that this needs neither
 /// a lock nor a running agent. The command must work even if this fails; a member that cannot write refuses
 /// to add bans.
-pub(super) fn record(home: &Home, address: IpAddr) {
+pub(crate) fn record(home: &Home, address: IpAddr) {
     let (folder, now) = (folder(home), wall_clock());
     let path = folder.join(address.to_string());
     let is_recent = |at: Timestamp| at <= now && now.since(at) < LOGIN_RENEWAL;
@@ -102,13 +102,13 @@ fn recorded(home: &Home) -> Logins {
 }
 
 /// Brings the logins up to now into the list. Returns a problem if that takes long.
-pub(super) async fn refresh(bans: &Bans) -> Option<String> {
+pub(crate) async fn refresh(bans: &Bans) -> Option<String> {
     let problem = "sshd's log is still being read, so an operator may be shut out for a while";
     (!bans.logins.run(LOGINS_WAIT).await).then(|| problem.to_owned())
 }
 
 /// Reads logins whenever somebody asks, and each time only the new part of the logs.
-pub(super) async fn run(agent: &AgentContext) {
+pub(crate) async fn run(agent: &AgentContext) {
     let bans = agent.bans();
     let (mut journal_read_at, mut offsets) = (Timestamp::default(), BTreeMap::new());
     loop {

@@ -19,8 +19,8 @@ use raptor_sys::sync::lock;
 use raptor_sys::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::AgentContext;
 use crate::bans::{BanView, Bans, SHARED, logins, not_enforced, view, warnings};
+use crate::server::context::AgentContext;
 
 /// How long a person waits for another member, and for this one to enforce and store a change.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);

@@ -8,7 +8,7 @@ use raptor_model::gateway::GatewayMachine;
 use raptor_model::{AppRecords, Name, NodeId, Stamp};
 use tokio::sync::watch;
 
-use crate::cluster::DocumentView;
+use crate::cluster::document::DocumentView;
 
 /// A member that lags further behind costs one comparison of the documents.
 const STAMP_HISTORY_LENGTH: usize = 16;
@@ -57,7 +57,7 @@ impl StampHistory {
 }
 
 /// Publishes views. The event loop owns the only writer.
-pub(crate) struct ViewWriter {
+pub struct ViewWriter {
     sender: watch::Sender<Arc<ClusterView>>,
 }
 

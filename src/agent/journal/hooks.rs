@@ -10,10 +10,10 @@ use raptor_model::{Event, HookEvent, Hooks};
 use raptor_sys::task::spawn_blocking;
 use serde_json::json;
 
-use crate::cluster::{ClusterView, ViewReader};
-use crate::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
-use crate::exec::hooks::run_all;
+use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
+use crate::cluster::view::{ClusterView, ViewReader};
 use crate::journal::JournalHandle;
+use crate::process::hooks::run_all;
 
 /// Pause while the disk or a configuration file has a problem. The status names both.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);

@@ -15,8 +15,8 @@ use raptor_sys::task::spawn;
 use tokio::sync::mpsc;
 
 use crate::journal::{JournalHandle, JournalView};
-use crate::net::peer::PeerRequest;
-use crate::net::peer::client::{EXCHANGE_TIMEOUT, read, within, write};
+use crate::peers::PeerRequest;
+use crate::peers::client::{EXCHANGE_TIMEOUT, read, within, write};
 
 /// Largest message of events, in bytes.
 pub(crate) const MESSAGE_SIZE_MAX: usize = 512 * 1024;
@@ -34,7 +34,7 @@ pub(crate) const PULL_TIMEOUT: Duration = Duration::from_secs(60);
 const STORED: &[u8] = &[1];
 
 #[derive(Debug, Default)]
-pub(super) struct Outbox {
+pub(crate) struct Outbox {
     message: Vec<u8>,
     /// True if the neighbour must pull. It gets an empty message.
     is_hint: bool,
@@ -56,7 +56,7 @@ impl JournalHandle {
         }
     }
 
-    pub(super) fn pass_on(
+    pub(crate) fn pass_on(
         &self,
         view: &JournalView,
         events: &[SignedEvent],
@@ -153,7 +153,7 @@ impl JournalHandle {
         let view = self.view().await?;
         if !view.members.contains_key(source.as_bytes()) {
             // The events come with the next comparison of the documents.
-            return Err(crate::core::not_synced());
+            return Err(crate::node::not_synced());
         }
         // An evicted key can date its events as it likes, so only members are heard.
         if view.role(source) != Some(Role::Full) {

@@ -22,9 +22,9 @@ use raptor_store::document::Ipv4Addresses;
 use raptor_sys::clock::Clock;
 use raptor_sys::os::has_cap_net_admin;
 
+use crate::daemon::AgentFailure;
 use crate::host::Socket;
-use crate::state::ProtectedIpv4;
-use crate::{AgentFailure, state};
+use crate::node::storage::{self, ProtectedIpv4};
 
 /// When the interface is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -360,7 +360,7 @@ pub fn hold_firewall(home: &Home, settings: &InterfaceSettings) -> Result<usize,
     let members = members(home, file.peers.iter().map(|peer| peer.id.address()));
     let mut protection =
         AddressProtection::new(own, &settings.name).map_err(AgentFailure::System)?;
-    let ProtectedIpv4 { range, own, .. } = state::load_ipv4(home);
+    let ProtectedIpv4 { range, own, .. } = storage::load_ipv4(home);
     let settings = ProtectionSettings { range, own, ..ProtectionSettings::default() };
     protection.keep(members.iter().copied(), settings).map_err(AgentFailure::System)?;
     Ok(members.len())
@@ -394,9 +394,10 @@ pub fn release_firewall(home: &Home) -> Result<usize, AgentFailure> {
 }
 
 fn members(home: &Home, introducers: impl Iterator<Item = Ipv6Addr>) -> BTreeSet<IpAddr> {
-    let ipv6 = state::load_peers(home).into_iter().map(|peer| peer.id.address()).chain(introducers);
+    let ipv6 =
+        storage::load_peers(home).into_iter().map(|peer| peer.id.address()).chain(introducers);
     ipv6.map(IpAddr::V6)
-        .chain(state::load_ipv4(home).addresses.into_iter().map(IpAddr::V4))
+        .chain(storage::load_ipv4(home).addresses.into_iter().map(IpAddr::V4))
         .collect()
 }
 

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter,
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 
-use crate::handle::{AgentHandle, Command};
+use crate::cluster::handle::{AgentHandle, Command};
 
 /// The longest datagram of UDP.
 const DATAGRAM_SIZE_MAX: usize = 65_535;

@@ -18,9 +18,9 @@ use tokio::process::{ChildStderr, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
-use crate::services::file_work::FileWork;
-use crate::start::Ending;
-use crate::supervisor::{self, EXIT_RESTART, SUPERVISOR};
+use crate::daemon::Ending;
+use crate::process::supervisor::{self, EXIT_RESTART, SUPERVISOR};
+use crate::tasks::file_work::FileWork;
 use crate::upgrade::library::{Library, own_program};
 use crate::upgrade::state::{Trial, UpgradeState};
 

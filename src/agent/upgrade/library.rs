@@ -16,12 +16,12 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Library {
     folder: PathBuf,
     /// True for the one that `raptor slave` has installed, from which the init system starts the agent.
-    pub(super) is_installed: bool,
+    pub(crate) is_installed: bool,
 }
 
 impl Library {
     /// A member that runs from its user's program gets one in its home: that program is the user's.
-    pub(super) fn of(home: &Home) -> Self {
+    pub(crate) fn of(home: &Home) -> Self {
         let (path, own) = (home.root().display().to_string(), own_program());
         let root = path.strip_suffix(&InstallPaths::default().home());
         let installed = root.map(|root| PathBuf::from(InstallPaths::below(root).library()));
@@ -33,11 +33,11 @@ impl Library {
         }
     }
 
-    pub(super) fn current(&self) -> Option<PathBuf> {
+    pub(crate) fn current(&self) -> Option<PathBuf> {
         fs::canonicalize(self.folder.join("current/raptor")).ok()
     }
 
-    pub(super) fn program(&self, release: &str) -> PathBuf {
+    pub(crate) fn program(&self, release: &str) -> PathBuf {
         self.folder.join("releases").join(release).join("raptor")
     }
 
@@ -91,7 +91,7 @@ impl Library {
 }
 
 /// The real path of this program; empty if it is unknown.
-pub(super) fn own_program() -> PathBuf {
+pub(crate) fn own_program() -> PathBuf {
     installed_program(Path::new(OWN_PROGRAM)).unwrap_or_default()
 }
 

@@ -14,34 +14,34 @@ const SIZE_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct UpgradeState {
-    pub(super) progress: UpgradeProgress,
-    pub(super) trial: Option<Trial>,
+pub(crate) struct UpgradeState {
+    pub(crate) progress: UpgradeProgress,
+    pub(crate) trial: Option<Trial>,
 }
 
 /// A run of the new program as the child of the old one.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Trial {
+pub(crate) struct Trial {
     /// Its name in the library.
-    pub(super) release: String,
-    pub(super) sha256: String,
-    pub(super) timeout_ms: u64,
+    pub(crate) release: String,
+    pub(crate) sha256: String,
+    pub(crate) timeout_ms: u64,
     /// How often it has begun.
-    pub(super) starts: u32,
+    pub(crate) starts: u32,
     /// The tasks that were ready before, and the faults that the old agent had too.
-    pub(super) ready_tasks: BTreeSet<String>,
-    pub(super) known_faults: BTreeSet<String>,
+    pub(crate) ready_tasks: BTreeSet<String>,
+    pub(crate) known_faults: BTreeSet<String>,
     /// Why the new agent does not find itself healthy yet.
-    pub(super) fault: Option<String>,
+    pub(crate) fault: Option<String>,
     /// Fields of the other version.
     #[serde(flatten)]
-    pub(super) rest: Map<String, Value>,
+    pub(crate) rest: Map<String, Value>,
 }
 
 impl UpgradeState {
     /// Without a readable file the member keeps the current program, and follows the document anew.
-    pub(super) fn load(home: &Home) -> Self {
+    pub(crate) fn load(home: &Home) -> Self {
         let path = file_of(home);
         if !path.exists() {
             return Self::default();
@@ -55,20 +55,20 @@ impl UpgradeState {
         })
     }
 
-    pub(super) fn save(&self, home: &Home) -> Result<(), String> {
+    pub(crate) fn save(&self, home: &Home) -> Result<(), String> {
         let text = serde_json::to_vec_pretty(self).map_err(|error| error.to_string())?;
         write_atomic(&file_of(home), &text).map_err(|error| chain(&error))
     }
 
     /// The state after the upgrade has ended here, with `failure` if it has one.
-    pub(super) fn ended(upgrade: &str, failure: Option<String>) -> Self {
+    pub(crate) fn ended(upgrade: &str, failure: Option<String>) -> Self {
         let phase = if failure.is_some() { UpgradePhase::Failed } else { UpgradePhase::Done };
         let (upgrade, reason) = (upgrade.to_owned(), failure.unwrap_or_default());
         Self { progress: UpgradeProgress { upgrade, phase, reason }, trial: None }
     }
 
     /// The state after an upgrade to the program that runs here anyway.
-    pub(super) fn unchanged(upgrade: &str) -> Self {
+    pub(crate) fn unchanged(upgrade: &str) -> Self {
         let mut state = Self::ended(upgrade, None);
         "it had this program already".clone_into(&mut state.progress.reason);
         state

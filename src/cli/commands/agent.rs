@@ -7,10 +7,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use raptor_agent::AgentFailure;
 use raptor_agent::bans::{self, logins};
+use raptor_agent::daemon::AgentFailure;
 use raptor_agent::net::interface;
-use raptor_agent::services::{serve_copier, serve_fence, serve_file_work, serve_guard};
+use raptor_agent::tasks::file_work::serve_file_work;
+use raptor_agent::volumes::copier::serve_copier;
+use raptor_agent::volumes::failover::fence::serve_fence;
+use raptor_agent::volumes::guard::serve_guard;
 use raptor_api::request::{GetMetrics, ListControllers, StopAgent};
 use raptor_api::{AgentStatus, ApiClient, ClientError, ControllerStatus, MetricFamily, metrics};
 use raptor_machines::compute::{SupervisorRecord, local};

@@ -8,10 +8,9 @@ pub(super) mod write;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use raptor_agent::configuration_problems;
-use raptor_api::ApiClient;
-use raptor_api::DocumentLogLine;
+use raptor_agent::cluster::configuration_problems;
 use raptor_api::request::{GetDocumentEntry, GetDocumentLog};
+use raptor_api::{ApiClient, DocumentLogLine};
 use raptor_machines::config::durations::convert_durations;
 use raptor_machines::config::jsonc::inexact;
 use raptor_machines::config::trust::DIGEST_LENGTH;

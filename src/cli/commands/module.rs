@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::{Args, Subcommand};
-use raptor_agent::exec::{HookOutcome, HookRun, hooks};
+use raptor_agent::process::hooks::{self, HookOutcome, HookRun};
 use raptor_machines::config::error::nearest;
 use raptor_machines::config::module::found_in;
 use raptor_machines::config::{Home, InlineModule};

@@ -6,7 +6,7 @@ mod session;
 use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
-use raptor_agent::certificates::ROOT_SECRET;
+use raptor_agent::ingress::certificates::ROOT_SECRET;
 use raptor_api::deploy::{app_path, records, records_with_removed, removal_changes};
 use raptor_api::request::{GetSshInfo, ListCertificates, ListVolumes};
 use raptor_api::snapshots::PlanMoves;

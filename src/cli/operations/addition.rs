@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use raptor_agent::exec::{HookOutcome, hooks};
+use raptor_agent::process::hooks::{self, HookOutcome};
 use raptor_api::error::chain;
 use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::check_platform;

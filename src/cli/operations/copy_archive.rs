@@ -17,7 +17,7 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
-use raptor_agent::services::TaskDirectories;
+use raptor_agent::tasks::task_directories::TaskDirectories;
 use raptor_sys::os::O_PATH;
 use raptor_sys::untrusted_files::{UntrustedPath, locate_below, open_below, open_located};
 use rustix::fs::{FileType, Mode, OFlags, Stat, fchmod, readlinkat};

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_agent::join::{self, InvalidTicket, JoinError, Ticket};
+use raptor_agent::node::join::{self, InvalidTicket, JoinError, Ticket};
 use raptor_api::error::chain;
 use raptor_api::{ApiClient, BootstrapInfo, IssuedTicket, member_overview};
 use raptor_machines::compute::pool::has_pool_key;

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use raptor_agent::net::peer::PeerRequest;
+use raptor_agent::peers::PeerRequest;
 use raptor_api::bans::ListBans;
 use raptor_api::request::{
     GetAppReports, GetDocumentLog, GetFleetPlan, GetMemberReport, GetMesh, GetStatus, GetUpgrade,

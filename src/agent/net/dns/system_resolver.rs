@@ -21,9 +21,9 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::exec::is_systemd_unit;
 use crate::net::dns::answer::{DOMAIN, REVERSE_DOMAIN};
 use crate::net::dns::server::{DATAGRAM_LENGTH_MAX, read_message, write_message};
+use crate::process::program::is_systemd_unit;
 
 /// The socket of systemd-resolved (systemd-resolved.service(8)). The file remains when the service stops.
 const RESOLVED_SOCKET: &str = "/run/systemd/resolve/io.systemd.Resolve";

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use raptor_agent::configuration_problems;
+use raptor_agent::cluster::configuration_problems;
 use raptor_api::{DocumentChange, WriteRequest};
 use raptor_machines::config::{Problem, jsonc};
 use raptor_model::FieldChange;

@@ -1,6 +1,6 @@
 use std::os::unix::fs::{MetadataExt as _, symlink};
 
-use raptor_agent::services::{WriteAccess, remember_access};
+use raptor_agent::tasks::task_directories::{WriteAccess, remember_access};
 use raptor_machines::config::Home;
 
 use super::*;

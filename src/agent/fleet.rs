@@ -1,0 +1,342 @@
+//! The fleet controller: observes, plans and runs this member's steps whenever something changes.
+//!
+//! [`raptor_planner::machines`] makes the decisions, [`raptor_machines::executor`] performs them.
+
+pub mod fingerprint;
+pub mod hooks;
+pub mod observer;
+pub mod spare_hosts;
+pub mod step_events;
+pub mod step_runner;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::{AgentError, ApiClient};
+use raptor_machines::config::{Home, LoadedConfig, load};
+use raptor_machines::executor::create::sibling_home;
+use raptor_machines::executor::{ExecutorContext, ExecutorSettings, MachineExecutor};
+use raptor_machines::infrastructure::Infrastructure;
+use raptor_machines::ssh::SudoAuth;
+use raptor_model::{ClusterId, EventKind, Moment, NoProgress, NodeId, Problem, ProblemKind};
+use raptor_planner::machines::fleet::reconcile;
+use raptor_planner::machines::{BlockReason, FleetExecutor, FleetView, OperationId, StepOutcome};
+use raptor_sys::clock::{Clock, wall_clock};
+use raptor_sys::task::spawn;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::cluster::Cluster;
+use crate::cluster::configuration_problems::{is_of_absent_module, to_cluster_problem};
+use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
+use crate::cluster::document::DocumentView;
+use crate::cluster::handle::Fact;
+use crate::cluster::view::ClusterView;
+use crate::fleet::fingerprint::DriverFingerprints;
+use crate::fleet::hooks::{HookQueue, MembershipWatcher};
+use crate::fleet::observer::FleetObserver;
+use crate::fleet::spare_hosts::SpareHostMonitor;
+use crate::fleet::step_events::StepEvents;
+use crate::fleet::step_runner::{StepResult, StepRunner};
+use crate::journal::JournalHandle;
+use crate::node::problems::Subsystem;
+use crate::secrets::Vault;
+use crate::tasks::handle::AppsHandle;
+
+/// Time between two rounds: while steps are running, with rules, and without rules.
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
+const CALM_INTERVAL: Duration = Duration::from_secs(15);
+const IDLE_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Minimum time between two rounds, so that changes are batched.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+
+const CONCURRENT: usize = 8;
+
+/// Values that stay the same while an agent runs.
+pub(crate) struct ControllerContext {
+    pub(crate) infrastructure: Arc<dyn Infrastructure>,
+    pub(crate) home: Home,
+    pub(crate) cluster: Cluster,
+    pub(crate) client: ApiClient,
+    pub(crate) vault: Arc<Vault>,
+    pub(crate) faults: Arc<watch::Sender<Vec<Problem>>>,
+}
+
+pub(crate) struct FleetController {
+    context: ControllerContext,
+    clock: Clock,
+    executor: FleetExecutor,
+    observer: FleetObserver,
+    runner: Option<StepRunner>,
+    fingerprints: DriverFingerprints,
+    spare_hosts: SpareHostMonitor,
+    membership: MembershipWatcher,
+    hook_queue: Arc<HookQueue>,
+    step_events: StepEvents,
+    journal: JournalHandle,
+    reports: mpsc::Sender<(OperationId, StepResult)>,
+    finished_steps: mpsc::Receiver<(OperationId, StepResult)>,
+    requests: ControllerQueue,
+    /// The requests that the next run responds to.
+    received_requests: Vec<oneshot::Sender<FleetSnapshot>>,
+    /// The executor needs this signal, but it is never sent: the agent cancels the steps instead.
+    interrupt: watch::Sender<bool>,
+}
+
+#[derive(PartialEq)]
+pub(crate) struct FleetInput {
+    document: Arc<DocumentView>,
+    membership_version: u64,
+}
+
+impl Controller for FleetController {
+    const NAME: &'static str = "fleet";
+    const NEEDS_DOCUMENT: bool = false;
+    type Input = FleetInput;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        FleetInput {
+            document: Arc::clone(&view.document),
+            membership_version: view.membership_version,
+        }
+    }
+
+    async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
+        let now = self.clock.now();
+        let view = self.observe(now).await?;
+        for reply in self.received_requests.drain(..) {
+            let executor = self.runner.as_ref().map(|runner| runner.executor().clone());
+            let _ = reply.send(FleetSnapshot {
+                view: view.clone(),
+                cluster: self.context.cluster.id(),
+                executor,
+            });
+        }
+
+        Ok(Requeue::After(self.start_due_steps(now, view).await))
+    }
+
+    async fn next_event(&mut self) {
+        tokio::select! {
+            Some((id, result)) = self.finished_steps.recv() => self.report(self.clock.now(), id, result),
+            Some(reply) = self.requests.0.recv() => self.received_requests.push(reply),
+        }
+    }
+
+    fn cooldown(&self) -> Duration {
+        BATCH_DELAY
+    }
+
+    fn lasting_failure(&self) -> Option<String> {
+        if self.runner.is_none() {
+            return self.context.faults.borrow().first().map(ToString::to_string);
+        }
+        self.step_events.failing(self.clock.now())
+    }
+}
+
+impl FleetController {
+    pub(crate) fn new(
+        context: ControllerContext,
+        journal: JournalHandle,
+        requests: ControllerQueue,
+    ) -> Self {
+        let (reports, finished_steps) = mpsc::channel(CONCURRENT * 2);
+        Self {
+            context,
+            clock: Clock::start(),
+            executor: FleetExecutor::new(CONCURRENT),
+            observer: FleetObserver::new(),
+            runner: None,
+            fingerprints: DriverFingerprints::new(),
+            spare_hosts: SpareHostMonitor::default(),
+            membership: MembershipWatcher::default(),
+            hook_queue: Arc::default(),
+            step_events: StepEvents::default(),
+            journal,
+            reports,
+            finished_steps,
+            requests,
+            received_requests: Vec::new(),
+            interrupt: watch::Sender::new(false),
+        }
+    }
+
+    /// Plans, and starts the steps that are due. Returns the longest time until the next run.
+    async fn start_due_steps(&mut self, now: Moment, view: FleetView) -> Duration {
+        let plan = reconcile(&view);
+        self.spare_hosts.update(&view, self.runner.as_ref(), &self.context.cluster);
+        self.step_events.forget_obsolete(&view, &plan);
+        let failing = self.step_events.failing(now);
+        self.context.cluster.announce(Fact::Problem(Subsystem::Fleet, failing)).await;
+        if view.has_nothing_to_tend() {
+            return if self.membership.is_unsteady() { BUSY_INTERVAL } else { IDLE_INTERVAL };
+        }
+        if view.members.get(&view.me).is_some_and(|me| me.role.is_worker()) {
+            return IDLE_INTERVAL;
+        }
+        if let Some(runner) = &self.runner {
+            let is_local = sibling_home(&self.context.home) != self.context.home;
+            if plan.waits.iter().any(|wait| wait.why == BlockReason::NoDriver) {
+                self.fingerprints.hurry(now);
+            }
+            self.fingerprints.poll(now, &self.context.cluster, runner, is_local);
+            for order in self.executor.advance(now, &view, &plan) {
+                tracing::info!(step = ?order.step, "fleet: step started");
+                self.step_events.started(order.id, &order.step, &view);
+                let (runner, reports) = (runner.clone(), self.reports.clone());
+                spawn(async move {
+                    let done = runner.perform(order.step).await;
+                    let _ = reports.send((order.id, done)).await;
+                });
+            }
+        }
+        let is_calm = plan.is_calm() && !self.membership.is_unsteady();
+        if is_calm && self.executor.busy().is_empty() { CALM_INTERVAL } else { BUSY_INTERVAL }
+    }
+
+    async fn observe(&mut self, now: Moment) -> Result<FleetView, AgentError> {
+        let inputs = self.context.cluster.observe().await?;
+        let me = inputs.me;
+        let event = self.membership.observe(now, me, &inputs.members);
+        self.observer.set_config_layer(&inputs.config);
+        if self.observer.config_changed() || self.runner.is_none() {
+            self.runner = self.open_runner(me);
+            self.fingerprints.renew(now);
+        }
+        if let (Some(event), Some(runner)) = (event, &self.runner) {
+            runner.run_hooks(event, None);
+        }
+        Ok(self.observer.view(now, wall_clock(), inputs, self.executor.busy()))
+    }
+
+    fn open_runner(&mut self, me: NodeId) -> Option<StepRunner> {
+        let shared_home = sibling_home(&self.context.home);
+        let loaded = load::load(&shared_home, None, Some(self.observer.config_layer()));
+        let LoadedConfig { modules, mut config, warnings, .. } = match loaded {
+            Ok(loaded) => loaded,
+            Err(error) => {
+                // Only a local file can be the reason. Report it and read it again later.
+                let why = format!("this member does not manage the fleet: {error}");
+                let why = Problem::new(ProblemKind::Configuration, why, "correct that file");
+                if *self.context.faults.borrow() != [why.clone()] {
+                    tracing::warn!("{why}");
+                    self.context.faults.send_replace(vec![why]);
+                }
+                return None;
+            }
+        };
+        let problems = warnings.iter().filter(|problem| !is_of_absent_module(problem));
+        let faults: Vec<Problem> = problems.map(to_cluster_problem).collect();
+        if *self.context.faults.borrow() != faults {
+            for fault in &faults {
+                tracing::warn!("{fault}");
+            }
+            self.context.faults.send_replace(faults);
+        }
+
+        // A `local` member reads the operator's file, and a pending edit there must not rent a machine.
+        if shared_home != self.context.home
+            && let Ok(applied) =
+                load::load_without_file(&shared_home, Some(self.observer.config_layer()))
+        {
+            config.default_compute_type = applied.config.default_compute_type;
+        }
+        self.observer.set_defaults(&config, &modules);
+
+        let settings = ExecutorSettings {
+            concurrent: usize::from(config.spawn.concurrent),
+            identity_file: None,
+            sudo: SudoAuth::default(),
+            force: false,
+            confirm: None,
+            member: Some(me),
+        };
+        let executor = MachineExecutor::new(ExecutorContext {
+            infrastructure: Arc::clone(&self.context.infrastructure),
+            home: shared_home,
+            cluster: self.context.cluster.genesis().name.clone(),
+            config,
+            modules,
+            secrets: self.context.vault.source(),
+            settings,
+            progress: Arc::new(NoProgress),
+            interrupt: self.interrupt.subscribe(),
+        });
+        Some(StepRunner::new(executor, &self.context, Arc::clone(&self.hook_queue)))
+    }
+
+    fn report(&mut self, now: Moment, id: OperationId, done: StepResult) {
+        if let StepOutcome::Failed(why) = &done.outcome {
+            tracing::warn!(%why, "fleet: step failed");
+        }
+        let event = self.step_events.finished(now, id, &done.outcome, done.was_needless);
+        if let Some((machine, text, error)) = event {
+            self.journal.record(EventKind::Machine, &machine, text, error);
+        }
+        if let Some((compute_type, machines)) = done.listed {
+            self.observer.listed(now, compute_type, machines);
+        }
+        if let Some(request_id) = done.gone {
+            self.observer.mark_destroyed(request_id);
+        }
+        self.executor.finished(now, id, &done.outcome);
+    }
+}
+
+const ASKS: usize = 8;
+
+/// The controller's current state, for the handlers of requests.
+pub struct FleetSnapshot {
+    pub view: FleetView,
+    pub cluster: ClusterId,
+    /// `None` while this member's own configuration file is invalid.
+    pub executor: Option<MachineExecutor>,
+}
+
+#[derive(Clone)]
+pub struct ControllerHandle {
+    /// Changed by the event loop when the document, the members or the routes change.
+    pub watchers: watch::Sender<()>,
+    /// The secrets that this machine may read.
+    pub vault: Arc<Vault>,
+    /// Why the last download of each missing artefact has failed, by its SHA-256.
+    pub download_errors: watch::Sender<BTreeMap<String, String>>,
+    /// Problems of the configuration.
+    pub faults: Arc<watch::Sender<Vec<Problem>>>,
+    pub apps: AppsHandle,
+    /// Why this member's gateway cannot serve `https`.
+    pub https_problems: watch::Sender<Vec<String>>,
+    pub journal: JournalHandle,
+    asks: mpsc::Sender<oneshot::Sender<FleetSnapshot>>,
+}
+
+/// The controller's end of a [`ControllerHandle`].
+pub struct ControllerQueue(pub(crate) mpsc::Receiver<oneshot::Sender<FleetSnapshot>>);
+
+impl ControllerHandle {
+    pub fn new(vault: Vault, apps: AppsHandle, journal: JournalHandle) -> (Self, ControllerQueue) {
+        let (asks, queue) = mpsc::channel(ASKS);
+        (
+            Self {
+                watchers: watch::Sender::default(),
+                vault: Arc::new(vault),
+                download_errors: watch::Sender::default(),
+                faults: Arc::default(),
+                apps,
+                https_problems: watch::Sender::default(),
+                journal,
+                asks,
+            },
+            ControllerQueue(queue),
+        )
+    }
+
+    /// Returns `None` if no controller is running.
+    pub async fn snapshot(&self) -> Option<FleetSnapshot> {
+        let (reply, answer) = oneshot::channel();
+        self.asks.send(reply).await.ok()?;
+        answer.await.ok()
+    }
+}

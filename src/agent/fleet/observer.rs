@@ -1,0 +1,564 @@
+//! What the controller has observed, and since when: the document does not contain this. It includes the
+//! remaining lifetimes of machines, and whether a new agent has seen enough to act. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_machines::config::usable::of_document;
+use raptor_machines::config::{AcceptConfig, Config, Modules};
+use raptor_machines::needs::source_settings;
+use raptor_model::{
+    CreationLease, FleetLimits, Labels, Lifecycle, Machine, MachineRecords, Moment, Name, NodeId,
+    RemovalMark, RequestId, ScalingRules, Status, Timestamp, Tombstones,
+};
+use raptor_planner::computers::Computers;
+use raptor_planner::machines::{
+    Capacity, DriverListing, FleetView, ListedMachine, SeenMember, SourceSettings,
+};
+use raptor_store::document::MemberRecord;
+use serde_json::Value;
+
+/// Clocks that differ by less than this count as equal.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
+
+/// Minimum wait, so that the document is up to date.
+const INITIAL_SYNC_MIN: Duration = Duration::from_secs(3);
+
+/// Maximum wait. Members that have not answered by then count as missing.
+pub(crate) const INITIAL_SYNC_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub struct FleetObservation {
+    pub me: NodeId,
+    pub machines: Arc<MachineRecords>,
+    pub tombstones: Arc<Tombstones>,
+    pub members: BTreeMap<NodeId, SeenMember>,
+    pub config: Arc<Value>,
+    /// Why this member must not act yet.
+    pub not_synced: Option<String>,
+    /// Whether this member has had time to see who answers.
+    pub is_settled: bool,
+    /// How long a suspected member that runs needs to say so, unless packets are lost.
+    pub refutation_time: Duration,
+    /// The members whose tasks must go to others.
+    pub drained: BTreeSet<NodeId>,
+    /// See [`FleetView::serving`].
+    pub serving: BTreeSet<NodeId>,
+    /// The members on which a job is running or about to start.
+    pub running_jobs: BTreeSet<NodeId>,
+    /// See [`FleetView::data`].
+    pub data: BTreeMap<NodeId, String>,
+    /// The members that may have run while all reachable members were down.
+    pub unobserved: BTreeSet<NodeId>,
+    /// The members whose agents have run for less than [`INITIAL_SYNC_MAX`].
+    pub started_now: BTreeSet<NodeId>,
+    /// The members that were repeatedly declared dead in the last minutes, although they were running.
+    pub flapping: BTreeSet<NodeId>,
+    /// The factor by which this member lengthens its timeouts because of overload, from 1 to 8.
+    pub slowdown: u32,
+    /// For each suspected member, the slowdown at the start of the suspicion.
+    pub suspicion_slowdowns: BTreeMap<NodeId, u32>,
+    pub pauses: PauseHistory,
+    /// The members that must not plan, because their disks take no changes or they cannot read all records.
+    /// Empty if no other could.
+    pub unable_to_plan: BTreeSet<NodeId>,
+    /// The members with a full disk, also if it is only Docker's.
+    pub full: BTreeSet<NodeId>,
+    /// Current times of the neighbours' clocks.
+    pub clocks: Vec<Timestamp>,
+    /// What the members' own files let the cluster do there, as far as is known.
+    pub accepts: BTreeMap<NodeId, AcceptConfig>,
+    pub computers: Computers,
+}
+
+/// How long this agent has run, and how often it was paused. During a pause, such as `SIGSTOP` or the sleep of a
+/// laptop, other members may have taken over its duties.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PauseHistory {
+    pub pause_count: u64,
+    /// How long the agent has run since its start, without pauses.
+    pub running_time: Duration,
+    /// The running time at the end of the latest pause.
+    pub resumed_after: Option<Duration>,
+}
+
+impl PauseHistory {
+    /// Returns whether the agent has run for less than `time` since a pause.
+    pub fn has_resumed_within(&self, time: Duration) -> bool {
+        self.resumed_after.is_some_and(|resumed_after| self.running_time < resumed_after + time)
+    }
+}
+
+impl FleetObservation {
+    /// Returns how long `node` gets to refute its current suspicion.
+    pub fn refutation_time_of(&self, node: NodeId) -> Duration {
+        self.refutation_time * self.suspicion_slowdowns.get(&node).copied().unwrap_or(1)
+    }
+
+    pub fn accept(&self, node: NodeId) -> AcceptConfig {
+        self.accepts.get(&node).copied().unwrap_or_default()
+    }
+}
+
+/// The member `node` as the document and `me` see it, without its own facts.
+pub fn seen_member(
+    me: NodeId,
+    node: NodeId,
+    admission: &MemberRecord,
+    statuses: &BTreeMap<NodeId, (Status, Moment)>,
+    now: Moment,
+) -> SeenMember {
+    let (status, since) = match statuses.get(&node) {
+        _ if node == me => (Status::Alive, Moment::START),
+        Some(seen) => *seen,
+        None => (Status::Booting, now),
+    };
+    SeenMember {
+        name: admission.name.clone(),
+        role: admission.role,
+        status,
+        status_for: now.since(since),
+        added_at: admission.added_at,
+        request_id: admission.rest.get("request_id").and_then(|id| id.as_str()?.parse().ok()),
+        compute_type: String::new(),
+        server_type: String::new(),
+        labels: Labels::new(),
+        drives: None,
+        capacity: Capacity::default(),
+        is_restarting: false,
+    }
+}
+
+/// The last machine list of a driver.
+struct InstanceList {
+    at: Moment,
+    /// Each listed machine, with the time since when it is listed.
+    machines: BTreeMap<RequestId, (Name, bool, Moment)>,
+}
+
+/// Remembers how long leases, removal marks and machines have been seen, and builds the planner's [`FleetView`].
+/// The observer reads no clock; its caller passes in the time.
+pub struct FleetObserver {
+    leases: UnchangedSince<CreationLease>,
+    marks: UnchangedSince<RemovalMark>,
+    ttl: TtlTracker,
+    listings: BTreeMap<String, InstanceList>,
+    /// Since when there are rules or machines to manage.
+    managed_since: Option<Moment>,
+    config: Arc<Value>,
+    config_changed: bool,
+    /// The document's rules and limits, without invalid parts.
+    rules: ScalingRules,
+    limits: FleetLimits,
+    default_compute_type: String,
+    default_server_type: String,
+    sources: SourceSettings,
+}
+
+impl Default for FleetObserver {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl FleetObserver {
+    pub fn new() -> Self {
+        let defaults = Config::default();
+        Self {
+            leases: UnchangedSince::new(),
+            marks: UnchangedSince::new(),
+            ttl: TtlTracker::default(),
+            listings: BTreeMap::new(),
+            managed_since: None,
+            config: Arc::default(),
+            config_changed: true,
+            rules: defaults.rules,
+            limits: defaults.fleet,
+            default_compute_type: defaults.default_compute_type,
+            default_server_type: defaults.default_server_type,
+            sources: SourceSettings::default(),
+        }
+    }
+
+    pub fn config_layer(&self) -> &Value {
+        &self.config
+    }
+
+    /// Takes the configuration layer of the document.
+    pub(crate) fn set_config_layer(&mut self, layer: &Arc<Value>) {
+        if !Arc::ptr_eq(layer, &self.config) && *layer != self.config {
+            self.config_changed = true;
+            // Only the document counts, so that all members follow the same rules.
+            let config = of_document(layer, &["rules", "fleet"]);
+            self.rules = config.rules;
+            self.limits = config.fleet;
+        }
+        self.config = Arc::clone(layer);
+    }
+
+    /// True if the layer has changed since the last call.
+    pub(crate) fn config_changed(&mut self) -> bool {
+        std::mem::take(&mut self.config_changed)
+    }
+
+    pub(crate) fn set_defaults(&mut self, config: &Config, modules: &Modules) {
+        self.default_compute_type.clone_from(&config.default_compute_type);
+        self.default_server_type.clone_from(&config.default_server_type);
+        self.sources = source_settings(config, modules);
+    }
+
+    pub fn listed(&mut self, now: Moment, compute_type: String, machines: Vec<Machine>) {
+        let before = self.listings.remove(&compute_type);
+        let since = |request_id: &RequestId| {
+            let known = before.as_ref().and_then(|before| before.machines.get(request_id));
+            known.map_or(now, |(_, _, since)| *since)
+        };
+        let machines = machines
+            .into_iter()
+            .map(|machine| {
+                (machine.request_id, (machine.name, machine.running, since(&machine.request_id)))
+            })
+            .collect();
+        self.listings.insert(compute_type, InstanceList { at: now, machines });
+    }
+
+    /// Removes a destroyed machine from older lists; otherwise it would be destroyed again.
+    pub fn mark_destroyed(&mut self, request_id: RequestId) {
+        for listings in self.listings.values_mut() {
+            listings.machines.remove(&request_id);
+        }
+    }
+
+    /// The cluster's state at `now`; `wall` is the same moment as a date.
+    pub fn view(
+        &mut self,
+        now: Moment,
+        wall: Timestamp,
+        inputs: FleetObservation,
+        busy: BTreeSet<RequestId>,
+    ) -> FleetView {
+        self.set_config_layer(&inputs.config);
+        let clock = clock_for_expiry(wall, inputs.clocks);
+        let mut rules = self.rules.clone();
+        rules.retain(|_, rule| !rule.has_ended(wall));
+        let settled = inputs.members.values().map(|member| member.status_for).min();
+        let mut view = FleetView {
+            me: inputs.me,
+            now: wall,
+            rules,
+            limits: self.limits.clone(),
+            default_compute_type: self.default_compute_type.clone(),
+            default_server_type: self.default_server_type.clone(),
+            sources: self.sources.clone(),
+            computers: inputs.computers,
+            serving: inputs.serving,
+            running_jobs: inputs.running_jobs,
+            lease_known_for: track_unchanged(
+                &mut self.leases,
+                now,
+                &inputs.machines,
+                |lifecycle| lifecycle.lease.as_ref(),
+            ),
+            mark_known_for: track_unchanged(&mut self.marks, now, &inputs.machines, |lifecycle| {
+                lifecycle.removal.as_ref()
+            }),
+            time_left: self.ttl.time_left(now, clock, &inputs.machines),
+            machines: Arc::unwrap_or_clone(inputs.machines),
+            tombstones: Arc::unwrap_or_clone(inputs.tombstones),
+            settled_for: settled.unwrap_or_default(),
+            tended_for: Duration::ZERO,
+            members: inputs.members,
+            listings: self.show_listings(now),
+            busy,
+            data: inputs.data,
+            not_synced: inputs.not_synced,
+        };
+        if view.has_nothing_to_tend() {
+            self.managed_since = None;
+        } else {
+            view.tended_for = now.since(*self.managed_since.get_or_insert(now));
+        }
+        view
+    }
+
+    fn show_listings(&self, now: Moment) -> BTreeMap<String, DriverListing> {
+        let mut listings = BTreeMap::new();
+        for (compute_type, list) in &self.listings {
+            let mut machines = BTreeMap::new();
+            for (request_id, (name, running, since)) in &list.machines {
+                let (name, running) = (name.clone(), *running);
+                machines.insert(
+                    *request_id,
+                    ListedMachine { name, running, listed_for: now.since(*since) },
+                );
+            }
+            listings
+                .insert(compute_type.clone(), DriverListing { age: now.since(list.at), machines });
+        }
+        listings
+    }
+}
+
+/// Values from the machines' records, with the time since when each is unchanged.
+type UnchangedSince<T> = BTreeMap<RequestId, (T, Moment)>;
+
+/// Updates `known`: records since when the value that `field` returns is unchanged.
+fn track_unchanged<T: Clone + PartialEq>(
+    known: &mut UnchangedSince<T>,
+    now: Moment,
+    machines: &MachineRecords,
+    field: impl Fn(&Lifecycle) -> Option<&T>,
+) -> BTreeMap<RequestId, Duration> {
+    let mut before = std::mem::take(known);
+    for (request_id, record) in machines {
+        let Some(value) = field(&record.lifecycle) else { continue };
+        let earlier = before.remove(request_id).filter(|(earlier, _)| earlier == value);
+        known.insert(*request_id, earlier.unwrap_or_else(|| (value.clone(), now)));
+    }
+    known.iter().map(|(request_id, (_, since))| (*request_id, now.since(*since))).collect()
+}
+
+/// When this member first saw the requests of machines with a time to live, by its monotonic clock.
+#[derive(Debug, Default)]
+pub(crate) struct TtlTracker(BTreeMap<RequestId, Moment>);
+
+impl TtlTracker {
+    /// The remaining lifetime of each machine with a time to live, at `now`, when the wall clock shows
+    /// `wall`. A lifetime starts when this member sees the request. If the machine existed before that,
+    /// only the wall clock can tell.
+    fn time_left(
+        &mut self,
+        now: Moment,
+        wall: Timestamp,
+        machines: &MachineRecords,
+    ) -> BTreeMap<RequestId, Duration> {
+        self.0.retain(|request_id, _| machines.contains_key(request_id));
+        let mut left = BTreeMap::new();
+        for (request_id, record) in machines {
+            let Some(end) = record.lifecycle.expires_at else { continue };
+            if record.node.is_none() && record.is_meant_to_join() {
+                self.0.entry(*request_id).or_insert(now);
+            }
+            let rest = match self.0.get(request_id) {
+                Some(begun) => end.since(record.created_at).saturating_sub(now.since(*begun)),
+                None => end.since(wall),
+            };
+            left.insert(*request_id, rest);
+        }
+        left
+    }
+}
+
+/// The clock that decides whether a machine has expired: the median of this machine's clock, `own`, and those
+/// of its `neighbours`. Of two different clocks the earlier one counts, because a machine that runs too long
+/// does less harm than one that is destroyed early. [`raptor_store::document::agreed`] trusts the own
+/// clock instead.
+fn clock_for_expiry(own: Timestamp, mut neighbours: Vec<Timestamp>) -> Timestamp {
+    neighbours.push(own);
+    neighbours.sort_unstable();
+    let middle = neighbours.get((neighbours.len() - 1) / 2).copied().unwrap_or(own);
+    let is_near = own.since(middle).max(middle.since(own)) <= CLOCK_SKEW_MAX;
+    if is_near { own } else { middle }
+}
+
+/// The first sync with the other members. It is complete when all members were alive at the same time, so
+/// that a member that is missing later has really gone.
+#[derive(Debug, Default)]
+pub struct InitialSync {
+    is_over: bool,
+    /// The members with which the document was compared meanwhile.
+    compared: BTreeSet<NodeId>,
+}
+
+impl InitialSync {
+    pub fn note_comparison(&mut self, node: NodeId) {
+        if !self.is_over {
+            self.compared.insert(node);
+        }
+    }
+
+    /// True if all other members are alive and have been asked, so that waiting would bring nothing new.
+    pub fn has_asked_all(&self, me: NodeId, members: &BTreeMap<NodeId, SeenMember>) -> bool {
+        let mut others = members.iter().filter(|(node, _)| **node != me);
+        others.all(|(node, member)| member.status == Status::Alive && self.compared.contains(node))
+    }
+
+    /// True if an agent may act after running for this long, with these `members`. Once true, it stays true.
+    pub fn is_over(
+        &mut self,
+        running_for: Duration,
+        members: &BTreeMap<NodeId, SeenMember>,
+    ) -> bool {
+        let are_all_there = || members.values().all(|member| member.status == Status::Alive);
+        self.is_over |=
+            running_for >= INITIAL_SYNC_MAX || running_for >= INITIAL_SYNC_MIN && are_all_there();
+        // There are no other members to wait for.
+        self.is_over || members.len() <= 1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_model::{ClusterId, Moment};
+    use raptor_store::document::MemberRecord;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn invalid_rule_does_not_affect_other_rules() {
+        let mut observer = FleetObserver::new();
+        let config = json!({
+            "rules": {"default": {"min": 4, "max": 2}, "web": {"min": "three"}, "db": {"min": 1}},
+            "fleet": {"max": 3, "stabilization_window_ms": []},
+        });
+        let inputs = FleetObservation {
+            accepts: BTreeMap::new(),
+            computers: Computers::default(),
+            is_settled: true,
+            refutation_time: Duration::ZERO,
+            drained: BTreeSet::new(),
+            serving: BTreeSet::new(),
+            running_jobs: BTreeSet::new(),
+            data: BTreeMap::new(),
+            unobserved: BTreeSet::new(),
+            started_now: BTreeSet::new(),
+            flapping: BTreeSet::new(),
+            slowdown: 1,
+            suspicion_slowdowns: BTreeMap::new(),
+            pauses: PauseHistory::default(),
+            unable_to_plan: BTreeSet::new(),
+            full: BTreeSet::new(),
+            me: key(1).node_id(),
+            machines: Arc::default(),
+            tombstones: Arc::default(),
+            members: BTreeMap::new(),
+            config: Arc::new(config),
+            not_synced: None,
+            clocks: Vec::new(),
+        };
+        let view = observer.view(Moment::START, Timestamp::from_millis(0), inputs, BTreeSet::new());
+        let bounds = |name: &str| view.rules.get(name).map(|rule| (rule.min, rule.max));
+        assert_eq!(bounds("default"), Some((4, Some(4))), "nobody is taken away who is needed");
+        assert_eq!((bounds("web"), bounds("db")), (None, Some((1, None))));
+        assert_eq!(view.limits, FleetLimits { max: 3, ..FleetLimits::default() });
+        assert_eq!(view.not_synced, None);
+    }
+
+    #[test]
+    fn destroyed_machine_is_hidden_until_its_driver_lists_it_again() {
+        let request_id = RequestId::from_bytes([1; 10]);
+        let machine = Machine {
+            id: "one".to_owned(),
+            request_id,
+            cluster: ClusterId::derive(1, &"home".parse().unwrap()),
+            name: "local-1".parse().unwrap(),
+            running: false,
+            access: None,
+        };
+        let (mut observer, list) = (FleetObserver::new(), vec![machine]);
+        let is_listed = |observer: &FleetObserver| {
+            observer.show_listings(Moment::START)["local"].machines.contains_key(&request_id)
+        };
+        observer.listed(Moment::START, "local".to_owned(), list.clone());
+        assert!(is_listed(&observer));
+        observer.mark_destroyed(request_id);
+        assert!(!is_listed(&observer));
+        observer.listed(Moment::START, "local".to_owned(), list);
+        assert!(is_listed(&observer));
+    }
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn at(hours: u32) -> Timestamp {
+        Timestamp::from_millis(1_795_246_200_000).after(HOUR * hours)
+    }
+
+    /// A machine that lives two hours, requested at the hour `made` by the clock of who did.
+    fn machines(made: u32, is_there: bool) -> MachineRecords {
+        let record = json!({
+            "name": "web-1", "compute_type": "local", "server_type": "headless",
+            "created_at": at(made), "expires_at": at(made + 2),
+            "node": is_there.then(|| key(1).node_id()),
+        });
+        [(RequestId::from_bytes([1; 10]), serde_json::from_value(record).unwrap())].into()
+    }
+
+    fn left(tracker: &mut TtlTracker, now: u32, wall: u32, machines: &MachineRecords) -> Duration {
+        let left = tracker.time_left(Moment::at(HOUR * now), at(wall), machines);
+        left.into_values().next().unwrap()
+    }
+
+    #[test]
+    fn wrong_clocks_do_not_change_the_lifetime_of_an_observed_machine() {
+        for (made, wall) in [(10, 10), (3, 10), (10, 3), (20, 10)] {
+            let mut tracker = TtlTracker::default();
+            assert_eq!(left(&mut tracker, 5, wall, &machines(made, false)), HOUR * 2);
+            assert_eq!(left(&mut tracker, 6, wall + 1, &machines(made, true)), HOUR);
+            assert_eq!(left(&mut tracker, 7, 0, &machines(made, true)), Duration::ZERO);
+        }
+        // A member that started later has only the wall clock.
+        assert_eq!(left(&mut TtlTracker::default(), 0, 11, &machines(10, true)), HOUR);
+    }
+
+    #[test]
+    fn cluster_time_is_the_median_clock_or_the_earlier_of_two() {
+        let near = at(5).after(Duration::from_secs(50));
+        assert_eq!(clock_for_expiry(at(5), vec![]), at(5));
+        assert_eq!(clock_for_expiry(near, vec![at(5), at(5)]), near);
+        assert_eq!(clock_for_expiry(at(9), vec![at(5), at(5)]), at(5));
+        assert_eq!(clock_for_expiry(at(1), vec![at(5), at(5)]), at(5));
+        assert_eq!(clock_for_expiry(at(5), vec![at(9), at(5)]), at(5));
+        assert_eq!(
+            (clock_for_expiry(at(5), vec![at(9)]), clock_for_expiry(at(9), vec![at(5)])),
+            (at(5), at(5))
+        );
+    }
+
+    fn members(statuses: &[Status]) -> BTreeMap<NodeId, SeenMember> {
+        let nodes = (1..).map(|number| key(number).node_id());
+        let seen = nodes.zip(statuses).map(|(node, status)| {
+            let admission: MemberRecord = serde_json::from_value(serde_json::json!({
+                "name": "local-1", "role": "full", "added_at": "2026-11-22T08:00:00Z", "endpoints": [],
+            }))
+            .unwrap();
+            let statuses = BTreeMap::from([(node, (*status, Moment::START))]);
+            let me = key(99).node_id();
+            (node, seen_member(me, node, &admission, &statuses, Moment::START))
+        });
+        seen.collect()
+    }
+
+    #[test]
+    fn initial_sync_ends_when_all_members_are_alive_or_after_a_timeout() {
+        let all = members(&[Status::Alive, Status::Alive]);
+        let some = members(&[Status::Alive, Status::Suspect]);
+        let mut sync = InitialSync::default();
+        assert!(!sync.is_over(Duration::from_millis(2_999), &all));
+        assert!(!sync.is_over(Duration::from_secs(9), &some));
+        assert!(sync.is_over(Duration::from_secs(10), &some));
+        let mut sync = InitialSync::default();
+        assert!(sync.is_over(INITIAL_SYNC_MIN, &all));
+        assert!(sync.is_over(INITIAL_SYNC_MIN, &some), "who was there is missed");
+    }
+
+    #[test]
+    fn nobody_is_left_to_ask_when_the_document_was_compared_with_all_members() {
+        let (all, me) = (members(&[Status::Alive; 3]), key(1).node_id());
+        let mut sync = InitialSync::default();
+        sync.note_comparison(key(2).node_id());
+        assert!(!sync.has_asked_all(me, &all));
+        sync.note_comparison(key(3).node_id());
+        assert!(sync.has_asked_all(me, &all));
+        assert!(!sync.has_asked_all(me, &members(&[Status::Alive, Status::Suspect])));
+    }
+
+    #[test]
+    fn initial_sync_of_a_single_member_ends_at_once() {
+        let mut sync = InitialSync::default();
+        assert!(sync.is_over(Duration::ZERO, &members(&[Status::Alive])));
+        assert!(!sync.is_over(Duration::ZERO, &members(&[Status::Alive, Status::Alive])));
+    }
+}

@@ -1,0 +1,223 @@
+//! Decides what the journal and `raptor status` say about the steps of the fleet controller.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raptor_model::{MachineRecord, Moment, RequestId};
+use raptor_planner::machines::{FleetPlan, FleetStep, FleetView, OperationId, StepOutcome};
+
+/// A step that keeps failing is written once in this time.
+const FAILURE_INTERVAL: Duration = Duration::from_secs(15 * 60);
+
+/// A step that has failed so often in a row is a problem, until it succeeds or is not tried for a while.
+const FAILING_MIN: u32 = 3;
+const FAILING_KEPT: Duration = Duration::from_secs(10 * 60);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum StepKind {
+    Create,
+    /// Sets up a machine that has been created.
+    Enter,
+    CheckDisk,
+    Evict,
+    Destroy,
+    /// Destroys what a failed creation has left.
+    CleanUp,
+}
+
+impl StepKind {
+    /// Returns the verb that follows "could not".
+    fn verb(self) -> &'static str {
+        match self {
+            Self::Create | Self::Enter => "create",
+            Self::CheckDisk => "remove",
+            Self::Evict => "evict",
+            Self::Destroy | Self::CleanUp => "destroy",
+        }
+    }
+
+    /// Returns `None` if the success of the step is not worth an event.
+    fn past_tense(self) -> Option<&'static str> {
+        match self {
+            Self::Enter => Some("created"),
+            Self::Evict => Some("evicted"),
+            Self::Destroy => Some("destroyed"),
+            Self::Create | Self::CheckDisk | Self::CleanUp => None,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct StepSummary {
+    machine: String,
+    compute_type: String,
+    kind: StepKind,
+    /// What follows the machine's name.
+    details: String,
+    /// The recorded machine that the step removes.
+    removes: Option<RequestId>,
+}
+
+/// The failures in a row of one kind of step. The other fields describe the last failure.
+#[derive(Debug)]
+struct Streak {
+    count: u32,
+    at: Moment,
+    reason: String,
+    removes: Option<RequestId>,
+}
+
+/// The subject, text and error of an event.
+pub(crate) type StepEvent = (String, String, Option<String>);
+
+#[derive(Debug, Default)]
+pub(crate) struct StepEvents {
+    running: BTreeMap<OperationId, StepSummary>,
+    /// When a failure was last written, by verb and compute type: each attempt may have another name.
+    failures: BTreeMap<(&'static str, String), Moment>,
+    /// The consecutive failures of each kind of step, for each compute type.
+    streaks: BTreeMap<(StepKind, String), Streak>,
+}
+
+impl StepEvents {
+    pub(crate) fn started(&mut self, id: OperationId, step: &FleetStep, view: &FleetView) {
+        self.running.extend(summarise(step, view).map(|summary| (id, summary)));
+    }
+
+    /// `was_needless`: somebody else had done it before.
+    pub(crate) fn finished(
+        &mut self,
+        now: Moment,
+        id: OperationId,
+        outcome: &StepOutcome,
+        was_needless: bool,
+    ) -> Option<StepEvent> {
+        let StepSummary { machine, compute_type, kind, details, removes } =
+            self.running.remove(&id)?;
+        self.streaks.retain(|_, streak| now.since(streak.at) < FAILING_KEPT);
+        let step = (kind, compute_type.clone());
+        let count = self.streaks.remove(&step).map_or(1, |streak| streak.count.saturating_add(1));
+        let StepOutcome::Failed(why) = outcome else {
+            if was_needless {
+                return None;
+            }
+            let text = format!("{} {machine}{details}", kind.past_tense()?);
+            return Some((machine, text, None));
+        };
+        self.streaks.insert(step, Streak { count, at: now, reason: why.clone(), removes });
+        self.failures.retain(|_, written| now.since(*written) < FAILURE_INTERVAL);
+        let verb = kind.verb();
+        let key = (verb, compute_type);
+        if self.failures.contains_key(&key) {
+            return None;
+        }
+        self.failures.insert(key, now);
+        let text = format!("could not {verb} {machine}{details}");
+        Some((machine, text, Some(why.clone())))
+    }
+
+    /// Forgets the failures of steps that are no longer needed. Their remedies could do harm, such as destroying a
+    /// machine that has come back.
+    pub(crate) fn forget_obsolete(&mut self, view: &FleetView, plan: &FleetPlan) {
+        let lacks_machine =
+            plan.rules.iter().any(|rule| rule.alive < rule.min || rule.stand_ins > 0);
+        let must_go = |id: RequestId| {
+            view.machines.get(&id).is_some_and(|machine| {
+                machine.lifecycle.ending().is_some() || view.tombstones.contains_key(&id)
+            })
+        };
+
+        self.streaks.retain(|(kind, _), streak| match kind {
+            StepKind::Create | StepKind::Enter => lacks_machine,
+            _ => streak.removes.is_none_or(must_go),
+        });
+    }
+
+    /// Describes a step that keeps failing.
+    pub(crate) fn failing(&self, now: Moment) -> Option<String> {
+        let ((kind, compute_type), streak) = self.streaks.iter().find(|(_, streak)| {
+            streak.count >= FAILING_MIN && now.since(streak.at) < FAILING_KEPT
+        })?;
+        Some(format!(
+            "every attempt to {} a machine of {compute_type} fails: {}",
+            kind.verb(),
+            streak.reason
+        ))
+    }
+}
+
+fn summarise(step: &FleetStep, view: &FleetView) -> Option<StepSummary> {
+    let of = |record: &MachineRecord, kind, removes| {
+        let (compute_type, lifecycle) = (record.compute_type.clone(), &record.lifecycle);
+        let rule = lifecycle.rule.as_ref().map(|rule| format!(", rule {rule}")).unwrap_or_default();
+        let reason = lifecycle.ending().map(|it| format!(": {}", it.reason)).unwrap_or_default();
+        let details = format!(" ({compute_type}{rule}){reason}");
+        StepSummary { machine: record.name.to_string(), compute_type, kind, details, removes }
+    };
+    let unrecorded = |machine: String, compute_type: &str, kind| StepSummary {
+        machine,
+        compute_type: compute_type.to_owned(),
+        kind,
+        details: format!(" ({compute_type})"),
+        removes: None,
+    };
+    Some(match step {
+        FleetStep::Create { record, .. } => of(record, StepKind::Create, None),
+        FleetStep::Enter { record, .. } => of(record, StepKind::Enter, None),
+        FleetStep::CheckDisk { record, request_id, .. } => {
+            of(record, StepKind::CheckDisk, Some(*request_id))
+        }
+        FleetStep::Evict { node, .. } => {
+            let member = view.members.get(node)?;
+            match view.machines.iter().find(|(_, record)| record.node == Some(*node)) {
+                Some((request_id, record)) => of(record, StepKind::Evict, Some(*request_id)),
+                None => unrecorded(member.name.to_string(), &member.compute_type, StepKind::Evict),
+            }
+        }
+        FleetStep::Destroy { request_id, compute_type } => {
+            let Some(record) = view.machines.get(request_id) else {
+                let name = view.tombstones.get(request_id).map(|it| it.name.to_string());
+                let name = name.unwrap_or_else(|| request_id.to_string());
+                return Some(unrecorded(name, compute_type, StepKind::Destroy));
+            };
+            let has_existed =
+                record.node.is_some() || record.lifecycle.ending().is_some_and(|it| !it.failed);
+            let kind = if has_existed { StepKind::Destroy } else { StepKind::CleanUp };
+            of(record, kind, Some(*request_id))
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn finish(events: &mut StepEvents, minute: u64, outcome: &StepOutcome) -> Option<StepEvent> {
+        let (machine, compute_type) = (format!("web-{minute}"), "hetzner".to_owned());
+        let kind = StepKind::Enter;
+        events.running.insert(
+            1,
+            StepSummary { machine, compute_type, kind, details: String::new(), removes: None },
+        );
+        events.finished(Moment::at(Duration::from_secs(minute * 60)), 1, outcome, false)
+    }
+
+    #[test]
+    fn step_that_keeps_failing_is_written_once_in_a_while_and_each_success_at_once() {
+        let (mut events, failed) =
+            (StepEvents::default(), StepOutcome::Failed("no quota".to_owned()));
+        let written: Vec<StepEvent> =
+            (0..20).filter_map(|minute| finish(&mut events, minute, &failed)).collect();
+        let texts: Vec<&str> = written.iter().map(|(_, text, _)| text.as_str()).collect();
+        assert_eq!(texts, ["could not create web-0", "could not create web-15"]);
+        assert_eq!(written[0].2.as_deref(), Some("no quota"));
+        let at = |minute: u64| Moment::at(Duration::from_secs(minute * 60));
+        let failing = "every attempt to create a machine of hetzner fails: no quota";
+        assert_eq!(events.failing(at(20)).as_deref(), Some(failing));
+        assert_eq!(events.failing(at(30)), None);
+        let done = finish(&mut events, 20, &StepOutcome::Done);
+        assert_eq!(events.failing(at(20)), None);
+        assert_eq!(done, Some(("web-20".to_owned(), "created web-20".to_owned(), None)));
+    }
+}

@@ -1,0 +1,377 @@
+//! Runs single steps of a plan. The planner makes all decisions.
+//!
+//! One step probes a machine directly instead of through the mesh: on this computer or through SSH. If an
+//! agent answers, it gets the endpoints of the living members.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use raptor_api::deploy::leave_data;
+use raptor_api::request::Evict;
+use raptor_api::snapshots::PlanEvacuation;
+use raptor_api::{
+    AgentError, ApiClient, BootstrapInfo, BootstrapPeer, ClientError, DocumentChange, WriteRequest,
+};
+use raptor_machines::compute::ComputeCause;
+use raptor_machines::compute::pool::PoolError;
+use raptor_machines::config::Home;
+use raptor_machines::executor::machine_records::machines;
+use raptor_machines::executor::{
+    self, AgentLocation, DestroyResult, MachineExecutor, MachineSource, MachineToAdd, create,
+    destroy_instance, may_have_data, open_agent,
+};
+use raptor_machines::ssh::{Host, InstallPaths, OpenSshHost, SshTarget};
+use raptor_model::pool::POOL;
+use raptor_model::{
+    FieldPath, Genesis, HookEvent, Machine, MachineAccess, MachineRecord, MachineSpec, Member,
+    Name, NodeId, RequestId, Status,
+};
+use raptor_planner::machines::{ChangeSet, EvictionCheck, FleetStep, StepOutcome};
+use raptor_planner::services::evacuation::{DiskCheck, Loss, LossReason};
+use serde_json::json;
+use tokio::sync::OnceCell;
+
+use crate::fleet::ControllerContext;
+use crate::fleet::hooks::HookQueue;
+
+/// Time limit for one check: a login over a slow network and two answers.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+
+const PEERS_MAX: usize = 100;
+
+/// The app name that is recorded for a volume that belongs to no app. Real app names contain no spaces.
+const NO_APP: &str = "no app";
+
+pub(crate) struct StepResult {
+    pub(crate) outcome: StepOutcome,
+    pub(crate) listed: Option<(String, Vec<Machine>)>,
+    pub(crate) gone: Option<RequestId>,
+    /// True if the machine to destroy or the member to evict was gone already.
+    pub(crate) was_needless: bool,
+}
+
+/// Runs the steps of one agent. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct StepRunner {
+    executor: MachineExecutor,
+    pub(crate) genesis: Genesis,
+    pub(crate) client: ApiClient,
+    pub(crate) own: Home,
+    pub(crate) hook_queue: Arc<HookQueue>,
+}
+
+impl StepRunner {
+    pub(crate) fn new(
+        executor: MachineExecutor,
+        shared: &ControllerContext,
+        hook_queue: Arc<HookQueue>,
+    ) -> Self {
+        Self {
+            executor,
+            genesis: shared.cluster.genesis().clone(),
+            client: shared.client.clone(),
+            own: shared.home.clone(),
+            hook_queue,
+        }
+    }
+
+    pub(crate) fn executor(&self) -> &MachineExecutor {
+        &self.executor
+    }
+
+    /// Publishes this member's SSH key for a compute type whose machines have SSH access. Returns true on
+    /// success.
+    pub(crate) async fn publish_key(&self, compute_type: &str) -> bool {
+        let done = self.executor.publish_key(compute_type, &self.client).await;
+        done.inspect_err(|error| tracing::debug!("{}", executor::error_text(error))).is_ok()
+    }
+
+    pub(crate) async fn perform(&self, step: FleetStep) -> StepResult {
+        let (mut listed, mut gone, mut was_needless) = (None, None, false);
+        let done = match step {
+            FleetStep::Write(edits) => self.write(edits).await,
+            FleetStep::Create { request_id, record } => self.create(request_id, &record).await,
+            FleetStep::Enter { request_id, record } => self.enter(request_id, *record).await,
+            FleetStep::CheckDisk { request_id, record, check } => {
+                self.check_disk(request_id, &record, &check).await
+            }
+            FleetStep::Evict { node, check } => match self.evict(node, check).await {
+                Err(ClientError::Refused(AgentError::NotFound(_))) => {
+                    was_needless = true;
+                    Ok(())
+                }
+                evicted => evicted.map_err(anyhow::Error::from),
+            },
+            FleetStep::Destroy { request_id, compute_type } => {
+                let destroyed = self.destroy(request_id, &compute_type).await;
+                gone = destroyed.is_ok().then_some(request_id);
+                destroyed.map(|result| was_needless = !matches!(result, DestroyResult::Destroyed))
+            }
+            FleetStep::End { name } => self.end(&name),
+            FleetStep::Visit { request_id, record, answered } => {
+                match self.probe_over_ssh(request_id, *record).await {
+                    Ok(()) => self.write(answered).await,
+                    unanswered => unanswered,
+                }
+            }
+            FleetStep::List { compute_type } => match self.list(&compute_type).await {
+                Ok(machines) => {
+                    listed = Some((compute_type, machines));
+                    Ok(())
+                }
+                Err(error) => Err(error),
+            },
+        };
+        let outcome = match done {
+            Ok(()) => StepOutcome::Done,
+            Err(error) => StepOutcome::Failed(executor::error_text(&error)),
+        };
+        StepResult { outcome, listed, gone, was_needless }
+    }
+
+    async fn check_disk(
+        &self,
+        request_id: RequestId,
+        record: &MachineRecord,
+        check: &DiskCheck,
+    ) -> Result<()> {
+        let compute = self.executor.compute(&record.compute_type)?;
+        let found =
+            may_have_data(compute.as_ref(), request_id, check, &self.client, &OnceCell::new())
+                .await;
+        // A spare host that did not wake up must not stay reserved. Releasing a host never deletes a volume.
+        if found.is_err() && record.compute_type == POOL && record.node.is_none() {
+            return Ok(());
+        }
+        if found? {
+            bail!(
+                "{name} may have data that the reachable members have not heard of, so it stays: bring it \
+                 back, or give up that data with `raptor destroy --force {name}`",
+                name = record.name
+            );
+        }
+        Ok(())
+    }
+
+    async fn evict(&self, node: NodeId, check: EvictionCheck) -> Result<(), ClientError> {
+        let force = check == EvictionCheck::Skip;
+        let destroys_machine = check == EvictionCheck::RunningMachine;
+        if !force {
+            self.check_holds_no_data(node, destroys_machine).await?;
+        }
+        self.client.send_eviction(Evict { node: node.to_string(), force, destroys_machine }).await
+    }
+
+    /// The eviction repeats this check, but first makes the member refuse data for a minute. A rule tries again
+    /// and again, so it would never let a task with data start on a member that has to stay.
+    async fn check_holds_no_data(
+        &self,
+        node: NodeId,
+        destroys_machine: bool,
+    ) -> Result<(), ClientError> {
+        let members = self.client.members().await?;
+        let Some(member) = members.iter().find(|member| member.id == node) else { return Ok(()) };
+        let removal = PlanEvacuation::of_member(node, member.name.clone(), destroys_machine);
+        let plan = self.client.call(&removal).await?;
+        if plan.is_complete() {
+            return Ok(());
+        }
+
+        // A worker could invent volumes.
+        if !member.role.is_worker() {
+            self.record_unused_volumes(member, &plan.losses).await?;
+        }
+        Err(ClientError::Refused(AgentError::Conflict(format!(
+            "{name} stays, because its removal would give up {}; `raptor destroy {name}` says how to save that",
+            plan.remaining_data().join(", "),
+            name = member.name
+        ))))
+    }
+
+    /// Once the document has an unused volume, the rule keeps its machine and chooses another.
+    async fn record_unused_volumes(
+        &self,
+        member: &Member,
+        losses: &[Loss],
+    ) -> Result<(), ClientError> {
+        let records = machines(&self.client.document().await?);
+        let mut changes = Vec::new();
+        for loss in losses {
+            if loss.member == member.name && loss.reason == LossReason::Unused && loss.app.is_none()
+            {
+                changes.extend(leave_data(&records, member.id, &loss.data, NO_APP));
+            }
+        }
+        if changes.is_empty() {
+            return Ok(());
+        }
+
+        let note = format!("keep the unused volumes of {}", member.name);
+        self.client.write(&WriteRequest { note, changes }).await
+    }
+
+    async fn write(&self, edits: ChangeSet) -> Result<()> {
+        let mut changes = Vec::with_capacity(edits.edits.len());
+        for edit in edits.edits {
+            let path = FieldPath::from_keys(edit.path)?.to_string();
+            changes.push(match edit.value {
+                Some(value) => DocumentChange::Set { path, value },
+                None => DocumentChange::Unset { path },
+            });
+        }
+        let request = WriteRequest { note: edits.note, changes };
+        Ok(self.client.write(&request).await?)
+    }
+
+    async fn create(&self, request_id: RequestId, record: &MachineRecord) -> Result<()> {
+        let compute_type = &record.compute_type;
+        let compute = self.executor.compute(compute_type)?;
+        let keys = self.executor.authorized_keys(compute_type, Some(&self.client)).await;
+        let needs = self.executor.grant_to(compute.as_ref(), record, self.genesis.cluster_id());
+        let spec = MachineSpec {
+            request_id,
+            cluster: self.genesis.cluster_id(),
+            name: record.name.clone(),
+            labels: record.labels.clone(),
+            authorized_keys: keys?,
+            // This member reaches the driver, and a stopped machine of a rule must keep its data.
+            ends_at: None,
+            needs: needs.await?,
+        };
+        let machine = compute.create(&spec).await?;
+        let record = MachineRecord { access: machine.access, ..record.clone() };
+        self.run_hooks(HookEvent::AfterStartInstance, Some((request_id, &record)));
+        Ok(())
+    }
+
+    async fn enter(&self, request_id: RequestId, mut record: MachineRecord) -> Result<()> {
+        let jobs = vec![job(request_id, record.clone())];
+        let built = self.executor.build(jobs, Some(self.client.clone()));
+        let built = built.await?;
+        for outcome in built.outcomes {
+            if let Some(failure) = outcome.failure {
+                return Err(failure.error);
+            }
+            record.node = outcome.node;
+            record.access = outcome.access;
+        }
+        self.run_hooks(HookEvent::AfterSlave, Some((request_id, &record)));
+        self.run_hooks(HookEvent::AfterAssimilate, Some((request_id, &record)));
+        Ok(())
+    }
+
+    async fn destroy(&self, request_id: RequestId, compute_type: &str) -> Result<DestroyResult> {
+        let compute = self.executor.compute(compute_type)?;
+        // A machine of another cluster is not the one that the document has.
+        let cluster = Some(self.genesis.cluster_id());
+        match destroy_instance(compute.as_ref(), request_id, cluster).await {
+            // The machine gets its tombstone, and the next member that finds its claim releases the host.
+            Err(error)
+                if matches!(
+                    *error.cause,
+                    ComputeCause::Pool(
+                        PoolError::Ssh(_) | PoolError::Quarantined | PoolError::Unassigned
+                    )
+                ) =>
+            {
+                Ok(DestroyResult::NotFound)
+            }
+            result => Ok(result?),
+        }
+    }
+
+    /// Starts a separate process that destroys this machine, because that stops the agent.
+    fn end(&self, name: &Name) -> Result<()> {
+        create::destroy_from_outside(self.executor.home(), &self.own, name)
+    }
+
+    async fn list(&self, compute_type: &str) -> Result<Vec<Machine>> {
+        let compute = self.executor.compute(compute_type)?;
+        Ok(compute.list(self.genesis.cluster_id()).await?)
+    }
+
+    /// Checks the machine of a request. Fails if no agent of this cluster answers.
+    async fn probe_over_ssh(&self, request_id: RequestId, record: MachineRecord) -> Result<()> {
+        let visited =
+            tokio::time::timeout(PROBE_TIMEOUT, self.probe_agent(request_id, record)).await;
+        visited.unwrap_or_else(|_| Err(anyhow!("no answer within {} s", PROBE_TIMEOUT.as_secs())))
+    }
+
+    async fn probe_agent(&self, request_id: RequestId, record: MachineRecord) -> Result<()> {
+        let compute = self.executor().compute(&record.compute_type)?;
+        let found = compute.find(request_id).await?;
+        let found = found.filter(|machine| machine.cluster == self.genesis.cluster_id());
+        let machine = found.context("its driver does not list it")?;
+        let bootstrap = self.bootstrap(record.name.clone()).await?;
+        match machine.access {
+            Some(MachineAccess::Local { home }) => {
+                self.introduce_local(Home::new(home), bootstrap).await
+            }
+            Some(MachineAccess::Ssh { destination, identity_file, host_keys, .. }) => {
+                let title = record.name.to_string();
+                // The driver only knows the first host keys. They may have been replaced since.
+                let host_keys = match record.access {
+                    Some(MachineAccess::Ssh { host_keys: own, .. }) if !own.is_empty() => own,
+                    _ => host_keys,
+                };
+                let login = self.executor().spawned_login(
+                    title,
+                    request_id,
+                    destination,
+                    identity_file,
+                    host_keys,
+                );
+                introduce_remote(login, &bootstrap).await
+            }
+            None => bail!("its driver returns no way to reach it"),
+        }
+    }
+
+    async fn bootstrap(&self, name: Name) -> Result<BootstrapInfo> {
+        let members = self.client.members().await?;
+        let living = members
+            .into_iter()
+            .filter(|member| member.status == Status::Alive && !member.endpoints.is_empty());
+        let peers =
+            living.map(|member| BootstrapPeer { id: member.id, endpoints: member.endpoints });
+        let peers = peers.take(PEERS_MAX).collect();
+        Ok(BootstrapInfo { genesis: self.genesis.clone(), name, peers })
+    }
+
+    async fn introduce_local(&self, home: Home, bootstrap: BootstrapInfo) -> Result<()> {
+        // Ignore older messages in the log.
+        let log_start = std::fs::metadata(home.log_file()).map_or(0, |metadata| metadata.len());
+        let infrastructure = Arc::clone(self.executor.infrastructure());
+        let client = open_agent(AgentLocation::Local { infrastructure, home, log_start }).await?;
+        // An agent of another cluster refuses this.
+        Ok(client.call(&bootstrap).await?)
+    }
+}
+
+fn job(request_id: RequestId, record: MachineRecord) -> MachineToAdd {
+    MachineToAdd {
+        request_id,
+        record,
+        is_named: true,
+        origin: MachineSource::Created,
+        is_recorded: true,
+        provision: true,
+        join: true,
+    }
+}
+
+async fn introduce_remote(login: SshTarget, bootstrap: &BootstrapInfo) -> Result<()> {
+    let needs_sudo = !login.destination.is_root();
+    let host = OpenSshHost::connect(login).await?;
+    let layout = InstallPaths::default();
+    for (verb, input) in [("status", Vec::new()), ("adopt", json!(bootstrap).to_string().into())] {
+        let mut command = layout.agent_command(verb, needs_sudo);
+        command.stdin = input;
+        let output = host.run(command).await?;
+        if output.status != 0 {
+            bail!("its agent: {}", output.stderr_summary());
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,262 @@
+//! Certificates of services that are published as `https`. One member orders them (`orders`), and every
+//! member hands them to its gateway (`delivery`). [`raptor_planner::certificates`] decides when one is due.
+//!
+//! This file has what both controllers read from the document, and what users are shown.
+
+pub mod acme;
+pub mod authority;
+pub mod delivery;
+pub mod orders;
+pub mod probe;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::metrics::count;
+use raptor_api::{AppStatus, CertificateStatus, MetricFamily, MetricKind};
+use raptor_gateway::check_certificate;
+use raptor_machines::config::{CertificatesConfig, Home, load};
+use raptor_machines::executor::create::sibling_home;
+use raptor_model::certificate::secret_name;
+use raptor_model::gateway::{HTTPS_PORT, PrivateKeyPem, TlsCertificate};
+use raptor_model::service::OwnCertificate;
+use raptor_model::{
+    AppRecords, CertificateRecord, CertificateRecords, EncryptedValue, Name, Problem, ProblemKind,
+    SecretRecords, ServiceSpec,
+};
+use raptor_planner::certificates::{HeldCertificate, Validity, renewal_at};
+use raptor_sys::clock::wall_clock;
+use raptor_sys::task::spawn_blocking;
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use crate::cluster::Cluster;
+use crate::cluster::document::DocumentView;
+use crate::cluster::view::ViewReader;
+use crate::secrets::Vault;
+
+pub use raptor_model::secret::ROOT_SECRET;
+
+/// Changes often come together.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+
+/// How long before its end an own certificate is a problem.
+const NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
+
+/// Both parts are in PEM format.
+pub(crate) struct IssuedCertificate {
+    chain: String,
+    key: Zeroizing<String>,
+}
+
+/// The part of the view on which both controllers depend.
+#[derive(PartialEq)]
+pub(crate) struct CertificateInput {
+    apps: Arc<AppRecords>,
+    secrets: Arc<SecretRecords>,
+    orders: Arc<CertificateRecords>,
+    config: Arc<Value>,
+}
+
+impl CertificateInput {
+    fn of(document: &DocumentView) -> Self {
+        Self {
+            apps: Arc::clone(&document.apps),
+            secrets: Arc::clone(&document.secrets),
+            orders: Arc::clone(&document.certificates),
+            config: Arc::clone(&document.config),
+        }
+    }
+}
+
+/// Reads the latest view. An order takes long, and depends on its own earlier writes.
+struct Sources {
+    home: Home,
+    vault: Arc<Vault>,
+    view: ViewReader,
+    /// The document's part of the settings, and all of them.
+    settings: Option<(Value, CertificatesConfig)>,
+}
+
+impl Sources {
+    fn new(home: &Home, cluster: &Cluster, vault: Arc<Vault>) -> Self {
+        // `local` machines share the configuration file of their host.
+        Self { home: sibling_home(home), vault, view: cluster.view().clone(), settings: None }
+    }
+
+    /// The published hosts with the port that their visitors use.
+    fn hosts(&self) -> BTreeMap<String, u16> {
+        https_hosts(&self.view.apps())
+    }
+
+    fn own_certificates(&self) -> BTreeMap<String, OwnCertificate> {
+        own_certificates(&self.view.apps())
+    }
+
+    /// The settings of the document and of this machine's own file.
+    async fn settings(&mut self) -> CertificatesConfig {
+        let layer =
+            self.view.document().config.get("certificates").cloned().unwrap_or_else(|| json!({}));
+        if let Some((known, settings)) = &self.settings
+            && *known == layer
+        {
+            return settings.clone();
+        }
+        let (home, document) = (self.home.clone(), json!({ "certificates": layer }));
+        let loaded = spawn_blocking(move || load::load(&home, None, Some(&document))).await;
+        let error = match loaded {
+            Ok(Ok(loaded)) => {
+                let settings = loaded.config.certificates;
+                self.settings = Some((layer, settings.clone()));
+                return settings;
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!(%error, "the settings for certificates cannot be read");
+        self.settings.clone().map(|(_, settings)| settings).unwrap_or_default()
+    }
+
+    fn record(&self, host: &str) -> CertificateRecord {
+        self.view.document().certificates.get(host).cloned().unwrap_or_default()
+    }
+
+    fn secrets(&self) -> Arc<SecretRecords> {
+        Arc::clone(&self.view.document().secrets)
+    }
+}
+
+/// The hosts of all apps that are published as `https`, with the port that their visitors use.
+fn https_hosts(apps: &AppRecords) -> BTreeMap<String, u16> {
+    let mut hosts = BTreeMap::new();
+    for app in apps.values() {
+        for spec in app.current_specs() {
+            for port in spec.services.values().flat_map(|service| &service.ports) {
+                if let Some(route) =
+                    port.http.as_ref().filter(|route| route.https && !route.host.is_empty())
+                {
+                    hosts.insert(route.host.clone(), port.published.unwrap_or(HTTPS_PORT));
+                }
+            }
+        }
+    }
+    hosts
+}
+
+/// The hosts whose certificate comes from the Compose file. Nothing is ordered for them.
+fn own_certificates(apps: &AppRecords) -> BTreeMap<String, OwnCertificate> {
+    let mut hosts = BTreeMap::new();
+    for app in apps.values() {
+        let is_rolled_back =
+            app.failed.contains_key(&app.desired) && app.current_specs().count() > 1;
+        let specs = app.current_specs().skip(usize::from(is_rolled_back));
+        for route in
+            specs.flat_map(|spec| spec.services.values()).flat_map(ServiceSpec::http_routes)
+        {
+            if let Some(own) = &route.certificate {
+                hosts.entry(route.host.clone()).or_insert_with(|| own.clone());
+            }
+        }
+    }
+    hosts
+}
+
+fn open_own(vault: &Vault, host: &str, own: &OwnCertificate) -> Result<TlsCertificate, String> {
+    let open = |name| vault.open(name).map_err(|error| format!("the secret {name}: {error}"));
+    let (chain, key) = (open(&own.chain)?.to_string(), open(&own.key)?.to_string());
+    // One secret may hold both, and the chain is no secret to whoever gets it.
+    let blocks = chain.split_inclusive("-----END CERTIFICATE-----");
+    let chain =
+        blocks.filter_map(|it| Some(format!("{}\n", &it[it.find("-----BEGIN CERTIFICATE-")?..])));
+    let certificate = TlsCertificate { chain: chain.collect(), key: PrivateKeyPem::new(key) };
+    check_certificate(host, &certificate).map(|()| certificate)
+}
+
+fn own_status(vault: &Vault, host: String, own: &OwnCertificate) -> CertificateStatus {
+    let opened = open_own(vault, &host, own);
+    let expires_at = opened.as_ref().ok().and_then(|it| Some(Validity::of_pem(&it.chain)?.until));
+    let ends_soon = expires_at.is_some_and(|end| end < wall_clock().after(NOTICE));
+    let error =
+        opened.err().or_else(|| ends_soon.then(|| "it is your own; deploy a new one".into()));
+    let issuer = CertificateStatus::OWN.to_owned();
+    CertificateStatus { host, issuer, expires_at, renews_at: None, error }
+}
+
+/// The secret with the certificate of a host, and what is known about it without decrypting it.
+fn held<'s>(
+    secrets: &'s SecretRecords,
+    host: &str,
+) -> Option<(HeldCertificate, &'s EncryptedValue)> {
+    let name: Name = secret_name(host).parse().ok()?;
+    let record = secrets.get(&name)?;
+    let (_, value) = record.current()?;
+    let validity = Validity::of_pem(value.public.as_deref()?)?;
+    let is_exposed = !record.to_rotate().is_empty();
+    Some((HeldCertificate { validity, set_at: value.set_at, is_exposed }, value))
+}
+
+pub(crate) fn statuses(document: &DocumentView, vault: &Vault) -> Vec<CertificateStatus> {
+    let DocumentView { apps, secrets, certificates, .. } = document;
+    let own = own_certificates(apps);
+    let status = |host: String| {
+        if let Some(own) = own.get(&host) {
+            return own_status(vault, host, own);
+        }
+        let record = certificates.get(&host).cloned().unwrap_or_default();
+        let validity = held(secrets, &host).map(|(held, _)| held.validity);
+        CertificateStatus {
+            issuer: if validity.is_some() { record.issuer } else { record.asked },
+            expires_at: validity.map(|validity| validity.until),
+            renews_at: validity.map(|validity| renewal_at(&host, validity)),
+            error: record.error,
+            host,
+        }
+    };
+    https_hosts(apps).into_keys().map(status).collect()
+}
+
+/// When each certificate ends, for `raptor agent metrics`.
+pub(crate) fn metrics(document: &DocumentView, vault: &Vault) -> Option<MetricFamily> {
+    let name = "raptor_certificate_expiry_seconds";
+    let mut family =
+        MetricFamily::new(name, MetricKind::Gauge, "When a certificate ends, since 1970.");
+    let mut is_empty = true;
+    for status in statuses(document, vault) {
+        let Some(end) = status.expires_at else { continue };
+        family = family.with(&[("host", &status.host)], count(end.as_millis() / 1_000));
+        is_empty = false;
+    }
+    (!is_empty).then_some(family)
+}
+
+/// The orders that have failed.
+pub(crate) fn problems(document: &DocumentView, vault: &Vault) -> Vec<Problem> {
+    let failed =
+        statuses(document, vault).into_iter().filter(|certificate| certificate.error.is_some());
+    let problem = |certificate: CertificateStatus| {
+        let effect = match certificate.issuer.as_str() {
+            CertificateStatus::OWN => "shows more",
+            _ => "shows more; check that the name leads to a member, and port 80",
+        };
+        let text = certificate.problem()?;
+        Some(Problem::with_command(ProblemKind::Certificate, text, "service certificates", effect))
+    };
+    failed.filter_map(problem).collect()
+}
+
+/// Adds to each service what is wrong with the certificates of its hosts.
+pub(crate) fn add_notes(apps: &mut [AppStatus], certificates: &[CertificateStatus]) {
+    for service in apps.iter_mut().flat_map(|app| &mut app.services) {
+        for url in &service.published {
+            let Some(authority) = url.strip_prefix("https://") else { continue };
+            let host = authority.split([':', '/']).next().unwrap_or_default();
+            let certificate = certificates.iter().find(|certificate| certificate.host == host);
+            let Some(problem) = certificate.and_then(CertificateStatus::problem) else { continue };
+            if !service.note.is_empty() {
+                service.note.push_str("; ");
+            }
+            service.note.push_str(&problem);
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Orders certificates from an ACME server (RFC 8555) with the challenge HTTP-01. The answer to a challenge
+//! is its token with the thumbprint of the account's key, so that every gateway knows it beforehand.
+
+use std::fmt;
+use std::pin::Pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::http::Request;
+use instant_acme::{
+    Account, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeType,
+    Error, HttpClient, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
+};
+use raptor_api::error::chain;
+use raptor_machines::config::CertificatesConfig;
+use raptor_model::SecretRecords;
+use raptor_sys::http;
+use zeroize::Zeroizing;
+
+use crate::ingress::certificates::IssuedCertificate;
+
+pub(crate) use raptor_model::secret::ACCOUNT_SECRET;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How often the server is asked whether it is ready, and for how long.
+const POLLING: RetryPolicy = RetryPolicy::new()
+    .initial_delay(Duration::from_millis(200))
+    .backoff(1.5)
+    .timeout(Duration::from_secs(45));
+
+/// What all members may know about the account. It is stored as `THUMBPRINT DIRECTORY`.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct AccountId {
+    /// Of the account's key (RFC 7638).
+    pub(crate) thumbprint: String,
+    /// The URL of the server at which it is registered.
+    pub(crate) directory: String,
+}
+
+impl AccountId {
+    fn stored_in(secrets: &SecretRecords) -> Option<Self> {
+        let (_, record) = secrets.iter().find(|(name, _)| name.as_str() == ACCOUNT_SECRET)?;
+        let (_, value) = record.current()?;
+        let (thumbprint, directory) = value.public.as_deref()?.split_once(' ')?;
+        Some(Self { thumbprint: thumbprint.to_owned(), directory: directory.to_owned() })
+    }
+}
+
+impl fmt::Display for AccountId {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} {}", self.thumbprint, self.directory)
+    }
+}
+
+pub(crate) struct RegisteredAccount {
+    pub(crate) id: AccountId,
+    /// As JSON, with the account's secret key.
+    pub(crate) credentials: Zeroizing<String>,
+}
+
+pub(crate) fn thumbprint(secrets: &SecretRecords) -> Option<String> {
+    // Gateways answer every token, so they would pass the thief's challenges.
+    AccountId::stored_in(secrets)
+        .filter(|it| !is_stolen(secrets, &it.directory))
+        .map(|it| it.thumbprint)
+}
+
+pub(crate) fn is_stolen(secrets: &SecretRecords, directory: &str) -> bool {
+    raptor_model::secret::is_stolen(secrets, ACCOUNT_SECRET) && has_account(secrets, directory)
+}
+
+/// RFC 8555, 7.3.6. Until then the server remembers for weeks which hosts the account has proved.
+pub(crate) async fn deactivate(
+    settings: &CertificatesConfig,
+    credentials: &str,
+) -> Result<(), String> {
+    let Ok(credentials) = serde_json::from_str::<AccountCredentials>(credentials) else {
+        return Ok(());
+    };
+    let builder = Account::builder_with_http(client(settings)?);
+    match async { builder.from_credentials(credentials).await?.deactivate().await }.await {
+        Ok(()) => {
+            tracing::info!("the stolen ACME account is closed");
+            Ok(())
+        }
+        // It is closed already, or the thief has changed its key: asking again would not help.
+        Err(Error::Api(problem)) if matches!(problem.status, Some(400 | 401 | 403)) => {
+            tracing::warn!(%problem, "the ACME server refuses to close the stolen account");
+            Ok(())
+        }
+        Err(error) => Err(explain(&error)),
+    }
+}
+
+pub(crate) fn has_account(secrets: &SecretRecords, directory: &str) -> bool {
+    AccountId::stored_in(secrets).is_some_and(|account| account.directory == directory)
+}
+
+pub(crate) async fn register(settings: &CertificatesConfig) -> Result<RegisteredAccount, String> {
+    let contact = format!("mailto:{}", settings.contact);
+    let contact = [contact.as_str()];
+    let contact = if settings.contact.is_empty() { &contact[..0] } else { &contact[..] };
+    let account =
+        NewAccount { contact, terms_of_service_agreed: true, only_return_existing: false };
+    let builder = Account::builder_with_http(client(settings)?);
+    let (account, credentials) = builder
+        .create(&account, settings.directory.clone(), None)
+        .await
+        .map_err(|error| explain(&error))?;
+    let text = serde_json::to_string(&credentials).map_err(|error| error.to_string())?;
+    let id = AccountId {
+        thumbprint: account.key_thumbprint().to_owned(),
+        directory: settings.directory.clone(),
+    };
+    Ok(RegisteredAccount { id, credentials: Zeroizing::new(text) })
+}
+
+pub(crate) async fn order(
+    settings: &CertificatesConfig,
+    credentials: &str,
+    host: &str,
+) -> Result<IssuedCertificate, String> {
+    let credentials: AccountCredentials =
+        serde_json::from_str(credentials).map_err(|error| error.to_string())?;
+    let builder = Account::builder_with_http(client(settings)?);
+    let account = builder.from_credentials(credentials).await.map_err(|error| explain(&error))?;
+    let identifiers = [Identifier::Dns(host.to_owned())];
+    let order = account.new_order(&NewOrder::new(&identifiers)).await;
+    let mut order = order.map_err(|error| explain(&error))?;
+    match complete(&mut order).await {
+        Ok(issued) => Ok(issued),
+        Err(error) => Err(refusal(&mut order).await.unwrap_or_else(|| explain(&error))),
+    }
+}
+
+async fn complete(order: &mut Order) -> Result<IssuedCertificate, Error> {
+    let mut authorizations = order.authorizations();
+    while let Some(authorization) = authorizations.next().await {
+        let mut authorization = authorization?;
+        if authorization.status == AuthorizationStatus::Valid {
+            continue;
+        }
+        let challenge = authorization.challenge(ChallengeType::Http01);
+        challenge.ok_or(Error::Unsupported("the challenge HTTP-01"))?.set_ready().await?;
+    }
+    if order.poll_ready(&POLLING).await? != OrderStatus::Ready {
+        return Err(Error::Str("the order is not ready"));
+    }
+    let key = Zeroizing::new(order.finalize().await?);
+    let chain = order.poll_certificate(&POLLING).await?;
+    Ok(IssuedCertificate { chain, key })
+}
+
+/// What the server says about a challenge that failed.
+async fn refusal(order: &mut Order) -> Option<String> {
+    let mut authorizations = order.authorizations();
+    while let Some(Ok(mut authorization)) = authorizations.next().await {
+        let state = authorization.refresh().await.ok()?;
+        let mut problems = state.challenges.iter().filter_map(|challenge| challenge.error.as_ref());
+        if let Some(detail) = problems.find_map(|problem| problem.detail.clone()) {
+            return Some(detail);
+        }
+    }
+    None
+}
+
+/// Prefers the server's own message.
+fn explain(error: &Error) -> String {
+    match error {
+        Error::Api(problem) => problem.detail.clone().unwrap_or_else(|| problem.to_string()),
+        Error::Other(error) => chain(error.as_ref()),
+        error => error.to_string(),
+    }
+}
+
+fn client(settings: &CertificatesConfig) -> Result<Box<dyn HttpClient>, String> {
+    let builder = http::client_that_trusts(&settings.directory_root);
+    let client = builder.map_err(|error| error.to_string())?.timeout(REQUEST_TIMEOUT).build();
+    Ok(Box::new(AcmeHttp(client.map_err(|error| error.to_string())?)))
+}
+
+/// The client of all other requests, for `instant-acme`.
+struct AcmeHttp(reqwest::Client);
+
+impl HttpClient for AcmeHttp {
+    fn request(
+        &self,
+        request: Request<BodyWrapper<Bytes>>,
+    ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
+        let http = self.0.clone();
+        Box::pin(async move {
+            let (parts, body) = request.into_parts();
+            let Ok(body) = body.collect().await;
+            let request = Request::from_parts(parts, body.to_bytes());
+            let request = reqwest::Request::try_from(request).map_err(other)?;
+            let answer = http.execute(request).await.map_err(other)?;
+            Ok(BytesResponse::from(hyper::http::Response::<reqwest::Body>::from(answer)))
+        })
+    }
+}
+
+fn other(error: reqwest::Error) -> Error {
+    Error::Other(Box::new(error))
+}

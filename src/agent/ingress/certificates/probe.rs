@@ -1,0 +1,139 @@
+//! Checks a host as an ACME server does: finds its addresses, and asks each for the answer to a challenge.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use data_encoding::HEXLOWER;
+use futures_util::future::join_all;
+use hickory_proto::op::{Message, Query, ResponseCode};
+use hickory_proto::rr::{Name as DomainName, RecordType};
+use raptor_model::gateway::{ACME_CHALLENGE_PATH, HTTP_PORT};
+use raptor_model::root_cause::innermost;
+use raptor_planner::certificates::HostAnswer;
+use raptor_sys::clock::random;
+use raptor_sys::http;
+use reqwest::Response;
+use tokio::net::lookup_host;
+use tokio::time::timeout;
+
+use crate::net::dns::system_resolver::{self, Upstreams};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+const ADDRESSES_MAX: usize = 16;
+
+const ANSWER_BYTES_MAX: usize = 1024;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LookupError {
+    #[error("{host} cannot be looked up: {error}; does it have a DNS record?")]
+    Failed { host: String, error: io::Error },
+    #[error("{host} cannot be looked up: the DNS server does not answer")]
+    TimedOut { host: String },
+}
+
+/// What answers at each address of `host`. Empty if the host has no DNS record.
+pub(crate) async fn probe(
+    host: &str,
+    thumbprint: &str,
+) -> Result<BTreeMap<IpAddr, HostAnswer>, LookupError> {
+    let addresses = addresses_of(host).await?;
+    let asking = addresses.into_iter().take(ADDRESSES_MAX).map(|address| async move {
+        let answer = ask(host, address, thumbprint).await.unwrap_or_else(HostAnswer::Nobody);
+        (address, answer)
+    });
+    Ok(join_all(asking).await.into_iter().collect())
+}
+
+async fn addresses_of(host: &str) -> Result<BTreeSet<IpAddr>, LookupError> {
+    let error = match timeout(LOOKUP_TIMEOUT, lookup_host((host, HTTP_PORT))).await {
+        Ok(Ok(found)) => return Ok(found.map(|address| address.ip().to_canonical()).collect()),
+        Ok(Err(error)) => error,
+        Err(_) => return Err(LookupError::TimedOut { host: host.to_owned() }),
+    };
+    // The standard library gives a missing record and a failing server the same kind of error. The server's
+    // response code distinguishes them.
+    if has_no_record(&Upstreams::new(system_resolver::name_servers()), host).await {
+        return Ok(BTreeSet::new());
+    }
+    Err(LookupError::Failed { host: host.to_owned(), error })
+}
+
+/// True if a name server answers that `host` does not exist, or has no address (RFC 2308).
+async fn has_no_record(servers: &Upstreams, host: &str) -> bool {
+    let Ok(name) = DomainName::from_ascii(host) else { return false };
+    let mut query = Message::query();
+    query.metadata.recursion_desired = true;
+    query.add_query(Query::query(name, RecordType::A));
+    let Ok(query) = query.to_vec() else { return false };
+    let Some(bytes) = servers.ask_datagram(&query).await else { return false };
+    let Ok(response) = Message::from_vec(&bytes) else { return false };
+    match response.metadata.response_code {
+        ResponseCode::NXDomain => true,
+        // An alias of a name without addresses is answered with the alias alone.
+        ResponseCode::NoError => {
+            response.answers.iter().all(|record| record.record_type() != RecordType::A)
+        }
+        _ => false,
+    }
+}
+
+async fn ask(host: &str, address: IpAddr, thumbprint: &str) -> Result<HostAnswer, String> {
+    let token = HEXLOWER.encode(&random::<16>().map_err(|error| error.to_string())?);
+    let client = http::client(true)
+        .map_err(|error| error.to_string())?
+        .resolve(host, SocketAddr::new(address, HTTP_PORT))
+        .timeout(REQUEST_TIMEOUT)
+        .build()
+        .map_err(|error| innermost(&error))?;
+    let url = format!("http://{host}{ACME_CHALLENGE_PATH}{token}");
+    let answer = client.get(url).send().await.map_err(|error| innermost(&error.without_url()))?;
+    let is_ours = read(answer).await == format!("{token}.{thumbprint}").as_bytes();
+    Ok(if is_ours { HostAnswer::Gateway } else { HostAnswer::Other })
+}
+
+/// The beginning of the body.
+async fn read(mut answer: Response) -> Vec<u8> {
+    let mut body = Vec::new();
+    while let Ok(Some(piece)) = answer.chunk().await {
+        body.extend_from_slice(&piece);
+        if body.len() > ANSWER_BYTES_MAX {
+            break;
+        }
+    }
+    body
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UdpSocket;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn missing_record_is_distinguished_from_a_failing_name_server() {
+        let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let servers = Upstreams::new(vec![server.local_addr().unwrap()]);
+        for (code, is_missing) in [
+            (ResponseCode::NXDomain, true),
+            (ResponseCode::NoError, true),
+            (ResponseCode::ServFail, false),
+            (ResponseCode::Refused, false),
+        ] {
+            let respond = async {
+                let mut buffer = [0u8; 512];
+                let (length, client) = server.recv_from(&mut buffer).await.unwrap();
+                let mut message = Message::from_vec(&buffer[..length]).unwrap();
+                message.metadata.response_code = code;
+                server.send_to(&message.to_vec().unwrap(), client).await.unwrap();
+            };
+            let (found, ()) = tokio::join!(has_no_record(&servers, "shop.example.org"), respond);
+            assert_eq!(found, is_missing, "{code}");
+        }
+        assert!(!has_no_record(&Upstreams::default(), "shop.example.org").await, "no server");
+    }
+}

@@ -1,0 +1,90 @@
+//! Gives running containers the names of services that were deployed after them. Docker writes a container's
+//! `/etc/hosts` anew at each start, with the names that were known when it was created.
+
+use std::collections::BTreeMap;
+use std::fs::OpenOptions;
+use std::net::IpAddr;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use raptor_api::error::chain;
+use raptor_model::TaskId;
+use raptor_runtime::TaskRuntime;
+use raptor_sys::files::{self, FileError};
+use raptor_sys::task::spawn_blocking;
+
+use crate::tasks::file_work::FileWork;
+
+pub(crate) type Hosts = BTreeMap<String, IpAddr>;
+
+/// The container can write the file, too.
+const FILE_SIZE_MAX: u64 = 1024 * 1024;
+
+pub(crate) async fn update(docker: Arc<dyn TaskRuntime>, task: TaskId, hosts: Hosts) {
+    let updating = async {
+        let found = docker.hosts_file(&task).await.map_err(|error| chain(&error))?;
+        let Some(path) = found else { return Ok(()) };
+        // Usually nothing is missing, and reading needs no process outside the sandbox.
+        let (file, wanted) = (path.clone(), hosts.clone());
+        let is_complete = spawn_blocking(move || matches!(changed(&file, &wanted), Ok(None)));
+        if is_complete.await.unwrap_or(false) {
+            return Ok(());
+        }
+        FileWork::SetHosts { path, hosts }.run::<()>().await
+    };
+    if let Err(error) = updating.await {
+        tracing::warn!(%task, %error, "a container does not get the names of newer services");
+    }
+}
+
+/// In place, because the file is mounted.
+pub(crate) fn write(path: &Path, hosts: &Hosts) -> Result<(), FileError> {
+    let Some(text) = changed(path, hosts)? else { return Ok(()) };
+    let written = OpenOptions::new().write(true).open(path).and_then(|file| {
+        file.write_all_at(text.as_bytes(), 0)?;
+        file.set_len(text.len() as u64)
+    });
+    written.map_err(FileError::new("write", path))
+}
+
+fn changed(path: &Path, hosts: &Hosts) -> Result<Option<String>, FileError> {
+    let text = files::read_bounded(path, FILE_SIZE_MAX)?;
+    Ok(with_hosts(&String::from_utf8_lossy(&text), hosts))
+}
+
+/// None if it has them all. Of the lines with one name, the first is replaced: those of `--add-host` come
+/// before the container's own.
+fn with_hosts(text: &str, hosts: &Hosts) -> Option<String> {
+    let mut missing = hosts.clone();
+    let mut lines: Vec<String> = Vec::new();
+    for line in text.lines() {
+        let name = line.split_once('\t').map_or("", |(_, name)| name);
+        match missing.remove(name) {
+            Some(address) => lines.push(format!("{address}\t{name}")),
+            None => lines.push(line.to_owned()),
+        }
+    }
+    lines.extend(missing.iter().map(|(name, address)| format!("{address}\t{name}")));
+    Some(lines.join("\n") + "\n").filter(|changed| changed != text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_added_or_moved_and_the_rest_stays() {
+        let text = "127.0.0.1\tlocalhost\n172.18.128.2\tdb\n172.18.0.2\tf00d\n";
+        let hosts = |list: &[(&str, u8)]| -> Hosts {
+            list.iter()
+                .map(|(name, last)| ((*name).to_owned(), [172, 18, 128, *last].into()))
+                .collect()
+        };
+        assert_eq!(with_hosts(text, &hosts(&[("db", 2)])), None);
+        assert_eq!(
+            with_hosts(text, &hosts(&[("db", 4), ("wiki", 3)])).unwrap(),
+            "127.0.0.1\tlocalhost\n172.18.128.4\tdb\n172.18.0.2\tf00d\n172.18.128.3\twiki\n"
+        );
+    }
+}

@@ -1,0 +1,5 @@
+//! TODO
+
+pub mod disks;
+pub mod modules;
+pub mod panics;

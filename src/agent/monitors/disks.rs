@@ -1,0 +1,203 @@
+//! Watches the room on the disks with raptor's home and with Docker's data.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use raptor_sys::task::spawn_blocking;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::blobs::images::Images;
+use crate::cluster::Cluster;
+use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
+use crate::cluster::handle::Fact;
+use crate::cluster::view::ClusterView;
+use crate::node::problems::Subsystem;
+use crate::tasks::file_work::FileWork;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often an engine is looked for, until there is one.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How often a disk is checked that the agent's sandbox hides, as below `/home`. Each check costs a process.
+const HIDDEN_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Younger layers may be on their way to or from another machine.
+const TRANSFER_TIME: Duration = Duration::from_secs(10 * 60);
+
+const MIB: u64 = 1 << 20;
+
+/// With fewer, a change of the document cannot be written.
+const FREE_FILES_MIN: u64 = 16;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fill {
+    Roomy,
+    NearlyFull,
+    Full,
+}
+
+impl Fill {
+    /// A tenth suits most disks, but is too late on a tiny one and too early on a huge one. A level is left
+    /// later than it is reached, because each change goes to all members.
+    fn of((free, size): (u64, u64), before: Self) -> Self {
+        let low = (size / 10).clamp(32 * MIB, 20 * 1024 * MIB).min(size / 4);
+        let is_below = |limit: u64, level: Self| {
+            free < if before >= level { limit + limit / 4 } else { limit }
+        };
+        if is_below((low / 16).min(256 * MIB), Self::Full) {
+            Self::Full
+        } else if is_below(low, Self::NearlyFull) {
+            Self::NearlyFull
+        } else {
+            Self::Roomy
+        }
+    }
+}
+
+/// The free bytes and the size of the disk with `path`. None if this user cannot see it.
+pub(crate) async fn space(path: &Path) -> Option<(u64, u64)> {
+    let path = path.to_owned();
+    spawn_blocking(move || read_space(&path)).await.ok()?
+}
+
+pub(crate) fn read_space(path: &Path) -> Option<(u64, u64)> {
+    let disk = raptor_sys::disk::space(path)?;
+    let has_no_files_left = disk.free_files.is_some_and(|files| files < FREE_FILES_MIN);
+    let free = if has_no_files_left { 0 } else { disk.free_bytes };
+    (disk.total_bytes > 0).then_some((free, disk.total_bytes))
+}
+
+async fn measure(path: &Path, before: Fill) -> Fill {
+    space(path).await.map_or(Fill::Roomy, |space| Fill::of(space, before))
+}
+
+/// Reports disks that are full or nearly full, and deletes copies of image layers to free space.
+pub(crate) struct DiskMonitor {
+    cluster: Cluster,
+    images: Images,
+    home: PathBuf,
+    home_fill: Fill,
+    docker_fill: Fill,
+    docker_root: Option<PathBuf>,
+    /// Looks for `docker_root`. It is a separate task, because Docker may hang.
+    search: JoinSet<PathBuf>,
+    /// The last measurement of Docker's disk, if the agent's sandbox hides that disk.
+    hidden_space: Option<(u64, u64)>,
+    next_hidden_check: Instant,
+}
+
+impl DiskMonitor {
+    pub(crate) fn new(cluster: Cluster, images: Images, home: PathBuf) -> Self {
+        Self {
+            search: JoinSet::from_iter([find_docker_root(images.clone()).boxed()]),
+            cluster,
+            images,
+            home,
+            home_fill: Fill::Roomy,
+            docker_fill: Fill::Roomy,
+            docker_root: None,
+            hidden_space: None,
+            next_hidden_check: Instant::now(),
+        }
+    }
+
+    async fn measure_docker(&mut self) -> Fill {
+        if let Some(Ok(root)) = self.search.try_join_next() {
+            self.docker_root = Some(root);
+        }
+        let Some(root) = &self.docker_root else { return Fill::Roomy };
+
+        let visible_space = space(root).await;
+        if visible_space.is_none() && Instant::now() >= self.next_hidden_check {
+            self.next_hidden_check = Instant::now() + HIDDEN_INTERVAL;
+            self.hidden_space =
+                FileWork::Space(root.clone()).run().await.unwrap_or(self.hidden_space);
+        }
+        visible_space
+            .or(self.hidden_space)
+            .map_or(Fill::Roomy, |space| Fill::of(space, self.docker_fill))
+    }
+
+    async fn announce(&self) {
+        let Self { home_fill, docker_fill, .. } = *self;
+        let place = if home_fill >= docker_fill { "raptor's home" } else { "Docker's data" };
+        for (subsystem, has_problem) in [
+            (Subsystem::FullDisk, home_fill == Fill::Full),
+            (Subsystem::FullDockerDisk, docker_fill == Fill::Full && home_fill != Fill::Full),
+            (Subsystem::LowDisk, home_fill.max(docker_fill) == Fill::NearlyFull),
+        ] {
+            let problem = has_problem.then(|| place.to_owned());
+            self.cluster.announce(Fact::Problem(subsystem, problem)).await;
+        }
+    }
+}
+
+impl Controller for DiskMonitor {
+    const NAME: &'static str = "disks";
+    const NEEDS_DOCUMENT: bool = false;
+    type Input = ();
+
+    fn input(_: &ClusterView) {}
+
+    async fn reconcile(&mut self, (): &Self::Input) -> ReconcileResult {
+        let mut home_fill = measure(&self.home, self.home_fill).await;
+        if home_fill != Fill::Roomy {
+            let age = if home_fill == Fill::Full { CHECK_INTERVAL } else { TRANSFER_TIME };
+            self.images.free_layers(&[], age);
+            home_fill = measure(&self.home, self.home_fill).await;
+        }
+
+        let docker_fill = self.measure_docker().await;
+        if home_fill != self.home_fill || docker_fill != self.docker_fill {
+            self.home_fill = home_fill;
+            self.docker_fill = docker_fill;
+            self.announce().await;
+        }
+        Ok(Requeue::After(CHECK_INTERVAL))
+    }
+}
+
+async fn find_docker_root(images: Images) -> PathBuf {
+    sleep(CHECK_INTERVAL).await;
+    loop {
+        if let Some(root) = images.docker_root().await {
+            return root;
+        }
+        sleep(SEARCH_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_suit_tiny_and_huge_disks() {
+        for (free, size, expected) in [
+            (20, 60, Fill::Roomy),
+            (14, 60, Fill::NearlyFull),
+            (0, 60, Fill::Full),
+            (2_100, 20_000, Fill::Roomy),
+            (1_900, 20_000, Fill::NearlyFull),
+            (100, 20_000, Fill::Full),
+            (50_000, 2_000_000, Fill::Roomy),
+            (1_000, 2_000_000, Fill::NearlyFull),
+            (200, 2_000_000, Fill::Full),
+        ] {
+            assert_eq!(
+                Fill::of((free * MIB, size * MIB), Fill::Roomy),
+                expected,
+                "{free} of {size}"
+            );
+        }
+    }
+
+    #[test]
+    fn disk_at_a_limit_keeps_its_level() {
+        assert_eq!(Fill::of((16 * MIB, 60 * MIB), Fill::NearlyFull), Fill::NearlyFull);
+        assert_eq!(Fill::of((20 * MIB, 60 * MIB), Fill::Full), Fill::Roomy);
+    }
+}

@@ -1,0 +1,491 @@
+//! Answers requests from the API and from other members.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::error::chain;
+use raptor_api::{
+    AgentError, AgentStatus, DocumentChange, DocumentLogLine, IssuedTicket, LinkStatus, SshInfo,
+    TICKET_USES_MAX, TicketRequest, TicketRow, WriteRequest, member_overview,
+};
+use raptor_model::{
+    BUILD, FieldChange, FieldPath, Json, MachineAccess, Member, Moment, Name, NodeId, PROTOCOL,
+    SecretKey, Stamp, Status, Timestamp,
+};
+use raptor_store::document::store::{find_entry, read_history};
+use raptor_store::document::{HistoryEntry, SyncError, TICKETS, TicketRecord};
+use raptor_sys::clock::{self, wall_clock};
+use raptor_sys::process::process_id;
+use raptor_sys::task::{spawn, spawn_blocking};
+use serde_json::json;
+use tokio::sync::oneshot;
+
+use crate::cluster::document::DocumentMembers;
+use crate::cluster::handle::{Command, Fact, ReplySender};
+use crate::node::endpoints::BOOTSTRAP_PEERS_MAX;
+use crate::node::join::Ticket;
+use crate::node::{Core, StopReason, not_synced};
+use crate::process::program::CONFINED;
+
+const TICKET_TTL_MS_MAX: u64 = 7 * 24 * 3600 * 1000;
+
+const TICKET_KEPT: Duration = Duration::from_secs(24 * 3600);
+
+/// How long a machine may see no other member before that is reported.
+const ALONE_AFTER: Duration = Duration::from_secs(30);
+
+/// Shown by `raptor status` if the machine cannot create namespaces.
+const CONFINED_IN_PART: &str =
+    "partly: systemd cannot create namespaces here (a container without nesting)";
+
+impl Core {
+    pub fn handle_command(&mut self, command: Command) {
+        match command {
+            // An evicted machine cannot pass changes on, so the caller must use another member.
+            Command::Status(reply) if self.is_evicted() => {
+                answer(reply, Err(AgentError::stopping()));
+            }
+            Command::Write(_, reply) if self.is_evicted() => {
+                answer(reply, Err(AgentError::stopping()));
+            }
+            Command::Status(reply) => answer(reply, Ok(self.status())),
+            Command::Members(reply) => answer(reply, self.synced_members()),
+            Command::Admit(request, reply) => {
+                self.admit(&request, Vec::new(), BOOTSTRAP_PEERS_MAX, reply);
+            }
+            Command::Introduce(bootstrap, reply) => self.add_bootstrap_peers(&bootstrap, reply),
+            Command::Evict(name, reply) => self.evict(&name, reply),
+            Command::DeliverEviction(proof, reply) => answer(reply, Ok(self.receive_proof(&proof))),
+            Command::Rejoin(reply) => {
+                self.rejoin();
+                answer(reply, Ok(()));
+            }
+            Command::Document(reply) => answer(reply, Ok(self.parts.document.value())),
+            Command::Write(request, reply) => self.handle_write(&request, reply),
+            Command::WriteIfCurrent { request, expected, reply } => {
+                self.write_if_current(request, expected, reply);
+            }
+            Command::Flush(reply) => self.when_stored(Box::new(|_, result| answer(reply, result))),
+            Command::Fleet(reply) => answer(reply, Ok(self.fleet_inputs())),
+            Command::Journal(reply) => answer(reply, Ok(self.journal_view())),
+            Command::StagedApps(reply) => answer(reply, Ok(Arc::clone(&self.staged.apps))),
+            Command::BanView(reply) => answer(reply, self.ban_view()),
+            Command::SetFact(fact, reply) => {
+                match fact {
+                    Fact::Drives { scopes, is_complete } => self.set_drives(scopes, is_complete),
+                    Fact::LacksConsent { compute_type, lacks } => {
+                        self.set_lacks_consent(compute_type, lacks);
+                    }
+                    Fact::SpareHost { name, state } => self.set_spare_state(name, state),
+                    Fact::Problem(subsystem, problem) => self.set_problem(subsystem, problem),
+                    Fact::ModuleReports(reports) => self.set_module_reports(reports),
+                    Fact::Upgrade(progress) => self.set_upgrade_progress(progress),
+                }
+                answer(reply, Ok(()));
+            }
+            Command::DocumentText(reply) => {
+                let done = move |core: &mut Self, outcome: Result<(), AgentError>| {
+                    answer(reply, outcome.map(|()| core.parts.document.text()));
+                };
+                self.when_stored(Box::new(done));
+            }
+            Command::Log(limit, reply) => self.log(limit, reply),
+            Command::Entry(id, reply) => self.with_history(move |folder| {
+                let missing = || format!("the history of this member has no change {id:?}");
+                let entry = find_entry(folder, &id);
+                answer(reply, entry.ok_or_else(|| AgentError::NotFound(missing())));
+            }),
+            Command::Authorship(reply) => answer(reply, Ok(self.authorship())),
+            Command::Tickets(reply) => answer(reply, Ok(self.tickets())),
+            Command::CreateTicket(request, reply) => self.create_ticket(&request, reply),
+            Command::RevokeTicket(id, reply) => self.revoke_ticket(&id, reply),
+            Command::SshInfo(name, reply) => answer(reply, self.ssh_info(&name)),
+            Command::Find(name, reply) => answer(reply, self.find(&name)),
+            Command::Mesh(reply) => answer(reply, Ok(self.mesh_view())),
+            Command::Graph(reply) => answer(reply, Ok(self.mesh_graph())),
+            Command::Metrics(reply) => answer(reply, Ok(self.metrics())),
+            Command::Echo(request, reply) => self.echo(&request, reply),
+            Command::Upgrade(reply) => answer(reply, Ok(self.upgrade_observation())),
+            Command::Restart(reply) => {
+                answer(reply, Ok(()));
+                self.leave(StopReason::Restart, false);
+            }
+            Command::Stop { leave, reply } => {
+                answer(reply, Ok(()));
+                self.leave(StopReason::Asked, leave);
+            }
+            from_peer => self.handle_peer_command(from_peer),
+        }
+        self.drain_outputs();
+    }
+
+    fn handle_peer_command(&mut self, command: Command) {
+        let now = self.now();
+        let invalid = |error: &dyn std::error::Error| AgentError::Invalid(chain(error));
+        match command {
+            Command::Exchange { source, request, reply } => {
+                self.add_new_members();
+                let outcome = self.parts.gossip.handle_exchange_request(now, source, &request);
+                answer(reply, outcome.map_err(|error| invalid(&error)));
+            }
+            Command::ExchangeAnswer { source, answer: bytes, reply } => {
+                self.add_new_members();
+                let outcome = self.parts.gossip.handle_exchange_response(now, source, &bytes);
+                answer(reply, outcome.map_err(|error| invalid(&error)));
+            }
+            Command::Push { source, batches, reply } => self.push(source, batches, reply),
+            Command::Apply { source, batches, reply } => self.apply(source, batches, reply),
+            compare => self.handle_compare(compare),
+        }
+    }
+
+    /// Answers the steps of a comparison with another member's document.
+    fn handle_compare(&mut self, command: Command) {
+        let (document, clock) = (&self.parts.document, self.document_clock());
+        let invalid = |error: SyncError| AgentError::Invalid(chain(&error));
+        match command {
+            Command::Offer(reply) => answer(reply, Ok(document.offer(clock))),
+            Command::Summarise { offer, reply } => {
+                let salt = clock::random().map(u64::from_le_bytes);
+                let salt = salt.map_err(|error| AgentError::Unavailable(error.to_string()));
+                answer(
+                    reply,
+                    salt.and_then(|salt| document.summarise(&offer, clock, salt).map_err(invalid)),
+                );
+            }
+            Command::Compare { summary, reply } => {
+                answer(reply, document.request(&summary).map_err(invalid));
+            }
+            Command::Answer { request, reply } => {
+                answer(reply, document.answer(&request).map_err(invalid));
+            }
+            Command::Wanted { wanted, reply } => {
+                answer(reply, document.wanted(&wanted).map_err(invalid));
+            }
+            _ => {}
+        }
+    }
+
+    fn status(&self) -> AgentStatus {
+        let genesis = &self.parts.genesis;
+        let links = self
+            .parts
+            .mesh
+            .report()
+            .links
+            .into_iter()
+            .map(|link| LinkStatus {
+                name: self.document_members().members.get(&link.peer).map(|it| it.name.clone()),
+                node: link.peer,
+                endpoint: link.endpoint,
+                rtt_ms: link.rtt_ms,
+            })
+            .collect();
+        let (modules, module_problems) = self.module_status();
+        let mut status = AgentStatus {
+            node: self.me(),
+            name: self.own_name(),
+            role: self.own_role(),
+            cluster: genesis.name.clone(),
+            cluster_id: genesis.cluster_id(),
+            genesis: genesis.clone(),
+            build: BUILD.to_owned(),
+            protocol: PROTOCOL,
+            pid: process_id(),
+            started_at: self.started_at,
+            is_after_crash: self.is_after_crash,
+            endpoints: self.endpoints(),
+            document_updates: u64::try_from(self.parts.document.len()).unwrap_or(u64::MAX),
+            interface: self.parts.interface.summary(),
+            names: self.parts.names.report().summary,
+            confinement: std::env::var_os(CONFINED)
+                .map(|_| CONFINED_IN_PART.to_owned())
+                .unwrap_or_default(),
+            members: self.member_count(),
+            links,
+            recovery_keys: self.staged.recovery_keys.iter().cloned().collect(),
+            is_journal_incomplete: !self.parts.controller.journal.problems().is_empty(),
+            modules,
+            problems: Vec::new(),
+            warnings: Vec::new(),
+            details: Vec::new(),
+        };
+        status.set_problems([self.known_problems(), module_problems].concat());
+        status
+    }
+
+    /// Reports that no member answers, after enough time has passed. An eviction is a possible reason, because
+    /// members that only dial out no longer dial an evicted machine.
+    pub(crate) fn isolation_problem(&self) -> Option<String> {
+        let others = self.document_members().members.len().saturating_sub(1);
+        let is_early = self.now() < Moment::at(ALONE_AFTER);
+        if others == 0 || is_early || !self.living().is_empty() {
+            return None;
+        }
+        // Members that said goodbye explain the silence, and each is reported by itself.
+        if self.members().iter().filter(|member| member.status == Status::Left).count() == others {
+            return None;
+        }
+        let mut places = self.parts.remembered.iter().filter(|(node, _)| **node != self.me());
+        let place = places.find_map(|(_, endpoints)| endpoints.first());
+        let place = place.map(|place| format!(", for example {place},")).unwrap_or_default();
+        Some(format!(
+            "none of the other members answers at its last address{place} or in this \
+             machine's networks: they or the network are down, UDP is blocked, or they have evicted this \
+             machine; to find out and reconnect, run `raptor members` on a computer that reaches all members, \
+             and if they will not return, `raptor prune` removes them"
+        ))
+    }
+
+    fn synced_members(&self) -> Result<Vec<Member>, AgentError> {
+        if self.is_ready() { Ok(self.members()) } else { Err(not_synced()) }
+    }
+
+    pub(crate) fn find(&self, name: &str) -> Result<Member, AgentError> {
+        member_overview::find(&self.synced_members()?, name).cloned()
+    }
+
+    fn rejoin(&mut self) {
+        let now = self.now();
+        self.parts.mesh.dial_missing(now);
+        let members: Vec<_> = self.document_members().members.keys().copied().collect();
+        let me = self.me();
+        for node in members.into_iter().filter(|node| *node != me) {
+            self.exchange_with(node);
+            self.sync_with(node);
+        }
+    }
+
+    fn handle_write(&mut self, request: &WriteRequest, reply: ReplySender<()>) {
+        let changes: Result<Vec<FieldChange>, _> = request.changes.iter().map(change).collect();
+        match changes {
+            Ok(changes) => {
+                let done = move |_: &mut Self, outcome| answer(reply, outcome);
+                self.write(&request.note, &changes, Box::new(done));
+            }
+            Err(error) => answer(reply, Err(error)),
+        }
+    }
+
+    fn log(&self, limit: usize, reply: ReplySender<Vec<DocumentLogLine>>) {
+        let DocumentMembers { members, evicted, .. } = self.document_members();
+        let names: BTreeMap<NodeId, Name> = members
+            .iter()
+            .chain(evicted)
+            .map(|(node, admission)| (*node, admission.name.clone()))
+            .collect();
+        self.with_history(move |folder| {
+            let line = |entry: HistoryEntry| DocumentLogLine {
+                id: entry.id,
+                time: entry.time,
+                name: names.get(&entry.author).cloned(),
+                author: entry.author,
+                note: entry.note,
+                paths: entry.changes.into_iter().map(|change| change.path).collect(),
+            };
+            answer(reply, Ok(read_history(folder, limit).into_iter().map(line).collect()));
+        });
+    }
+
+    fn write_if_current(
+        &mut self,
+        request: WriteRequest,
+        expected: Stamp,
+        reply: ReplySender<Option<Stamp>>,
+    ) {
+        if self.staged.stamp != expected {
+            return answer(reply, Ok(None));
+        }
+
+        let (stored, is_stored) = oneshot::channel();
+        self.handle_command(Command::Write(request, stored));
+        let stamp = self.staged.stamp;
+        spawn(async move {
+            if let Ok(result) = is_stored.await {
+                answer(reply, result.map(|()| Some(stamp)));
+            }
+        });
+    }
+
+    /// Calls `read` with the folder of the history, once that has every acknowledged write. Nobody waits for
+    /// these files but the caller.
+    fn with_history(&self, read: impl FnOnce(&Path) + Send + 'static) {
+        let (folder, recorded) = (self.parts.home.document_folder(), self.parts.storage.recorded());
+        spawn(async move {
+            // After a crash of the thread, the files have all that they will get.
+            let _ = recorded.await;
+            let _ = spawn_blocking(move || read(&folder)).await;
+        });
+    }
+
+    fn tickets(&self) -> Vec<TicketRow> {
+        let row = |(id, ticket): (String, TicketRecord)| TicketRow {
+            id,
+            created_by: ticket.created_by,
+            created_at: ticket.created_at,
+            expires_at: ticket.expires_at,
+            uses_left: ticket.uses_left,
+            role: ticket.role,
+            rest: ticket.rest,
+        };
+        let now = wall_clock();
+        let tickets = BTreeMap::clone(&self.staged.tickets).into_iter();
+        tickets
+            .filter(|(_, ticket)| member_overview::ticket_fault(ticket, now).is_none())
+            .map(row)
+            .collect()
+    }
+
+    fn create_ticket(&mut self, request: &TicketRequest, reply: ReplySender<IssuedTicket>) {
+        if !(1..=TICKET_TTL_MS_MAX).contains(&request.ttl_ms) {
+            let reason = "a ticket is valid for at most 7 days".to_owned();
+            return answer(reply, Err(AgentError::Invalid(reason)));
+        }
+        if !(1..=TICKET_USES_MAX).contains(&request.uses) {
+            let reason = format!("a ticket is valid for 1 to {TICKET_USES_MAX} machines");
+            return answer(reply, Err(AgentError::Invalid(reason)));
+        }
+        let mut refused = None;
+        let key = SecretKey::generate(|seed| match clock::random() {
+            Ok(random) => *seed = random,
+            // Without randomness no ticket can be created.
+            Err(error) => {
+                refused = Some(error.to_string());
+                *seed = *self.parts.key.to_seed();
+            }
+        });
+        if let Some(reason) = refused {
+            return answer(reply, Err(AgentError::Unavailable(reason)));
+        }
+        let now = wall_clock();
+        let ticket = Ticket {
+            genesis: self.parts.genesis.clone(),
+            host: self.me(),
+            endpoints: self.endpoints(),
+            expires_at: now.after(Duration::from_millis(request.ttl_ms)),
+            key,
+        };
+        let id = ticket.id().short();
+        let record = json!({
+            "key": ticket.id(),
+            "created_by": self.me(),
+            "created_at": now,
+            "expires_at": ticket.expires_at,
+            "uses_left": request.uses,
+            "role": request.role,
+        });
+        let made = IssuedTicket {
+            id: id.clone(),
+            ticket: ticket.to_text(&self.parts.key),
+            expires_at: ticket.expires_at,
+        };
+        let path = ticket_path(&id);
+        let done = move |_: &mut Self, outcome: Result<(), AgentError>| {
+            answer(reply, outcome.map(|()| made));
+        };
+        let mut changes = self.ended_tickets(now);
+        changes.push(FieldChange::Set { path, value: record });
+        self.write(&format!("create ticket {id}"), &changes, Box::new(done));
+    }
+
+    fn ended_tickets(&self, now: Timestamp) -> Vec<FieldChange> {
+        let is_over = |ticket: &TicketRecord| ticket.expires_at.after(TICKET_KEPT) < now;
+        let over = self.staged.tickets.iter().filter(|(_, ticket)| is_over(ticket));
+        over.map(|(id, _)| FieldChange::Unset { path: ticket_path(id) }).collect()
+    }
+
+    fn revoke_ticket(&mut self, id: &str, reply: ReplySender<()>) {
+        let now = wall_clock();
+        let fault = match self.staged.tickets.get(id) {
+            None => Some(format!("there is no ticket {id:?}")),
+            Some(ticket) => member_overview::ticket_fault(ticket, now),
+        };
+        if let Some(reason) = fault {
+            return answer(reply, Err(AgentError::NotFound(reason)));
+        }
+        let path = ticket_path(id).join(member_overview::REVOKED_AT);
+        let change = FieldChange::Set { path, value: json!(now) };
+        let done = move |_: &mut Self, outcome| answer(reply, outcome);
+        self.write(&format!("revoke ticket {id}"), &[change], Box::new(done));
+    }
+
+    fn ssh_info(&self, name: &str) -> Result<SshInfo, AgentError> {
+        let member = self.find(name)?;
+        let facts = self.parts.gossip.facts(member.id);
+        // A machine whose host keys were known in advance was created by a driver.
+        let made =
+            self.staged.machines.iter().find_map(|(request_id, record)| match &record.access {
+                Some(MachineAccess::Ssh { host_keys, .. })
+                    if record.node == Some(member.id) && !host_keys.is_empty() =>
+                {
+                    Some((*request_id, host_keys.clone()))
+                }
+                _ => None,
+            });
+        let (request_id, host_keys) = made.unzip();
+
+        // A worker could announce another machine's address, and so have the user's command run there.
+        let hosts = if member.role.is_worker() && host_keys.is_none() {
+            Vec::new()
+        } else {
+            member.endpoints.iter().map(std::net::SocketAddr::ip).collect()
+        };
+        Ok(SshInfo {
+            request_id,
+            host_keys: host_keys.unwrap_or_default(),
+            node: member.id,
+            name: member.name,
+            port: facts.and_then(|facts| facts.ssh_port),
+            user: facts.and_then(|facts| facts.ssh_user.clone()).filter(|user| is_login(user)),
+            hosts,
+            labels: member.labels,
+        })
+    }
+}
+
+/// True if the text is a plain user name. `ssh` gets it as an argument.
+fn is_login(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=32).contains(&name.len()) && !name.starts_with('-') && name.bytes().all(is_allowed)
+}
+
+pub(crate) fn ticket_path(id: &str) -> FieldPath {
+    FieldPath::root().join(TICKETS).join(id)
+}
+
+/// Sends an answer. The caller may have stopped waiting.
+fn answer<T>(reply: ReplySender<T>, outcome: Result<T, AgentError>) {
+    let _ = reply.send(outcome);
+}
+
+fn change(change: &DocumentChange) -> Result<FieldChange, AgentError> {
+    let parse = |path: &str| {
+        path.parse::<FieldPath>().map_err(|error| AgentError::Invalid(format!("{path:?}: {error}")))
+    };
+    Ok(match change {
+        DocumentChange::Set { path, value } => {
+            FieldChange::Set { path: parse(path)?, value: value.clone() }
+        }
+        DocumentChange::SetExact { path, json } => {
+            let value = Json::parse(json);
+            let value = value.map_err(|error| AgentError::Invalid(format!("{path}: {error}")))?;
+            FieldChange::SetExact { path: parse(path)?, value }
+        }
+        DocumentChange::Unset { path } => FieldChange::Unset { path: parse(path)? },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn login_name_cannot_be_an_option_or_contain_special_characters() {
+        assert!(is_login("root") && is_login("ec2-user") && is_login("a.b_c"));
+        for name in ["", "-oProxyCommand=x", "a b", "a@b", "a\nb", &"x".repeat(33)] {
+            assert!(!is_login(name), "{name:?}");
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Collects what the members' facts and machine records say about the computers that they run on.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use raptor_model::NodeId;
+use raptor_planner::computers::{Computers, Location, Site, recorded_guests};
+use raptor_sys::files::file_id;
+use serde_json::{Value, json};
+
+use crate::node::Core;
+use crate::node::fleet::drives_of;
+
+/// Key in the facts: see [`Location::root`].
+const ROOT: &str = "root";
+
+pub(crate) fn root_fact() -> (String, Value) {
+    (ROOT.to_owned(), json!(file_id(Path::new("/"))))
+}
+
+impl Core {
+    pub(crate) fn computers(&self) -> Computers {
+        let records = &self.committed;
+        let site = |compute_type: &str, scope: &str| {
+            // The built-in compute types are not in the document, and are named after their drivers.
+            let driver = records.config["compute_types"][compute_type]["driver"].as_str();
+            Site::new(driver.unwrap_or(compute_type), scope)
+        };
+
+        let existing: BTreeSet<NodeId> =
+            records.machines.values().filter_map(|machine| machine.node).collect();
+        let mut locations = BTreeMap::<NodeId, Location>::new();
+        for machine in records.machines.values() {
+            if let Some(node) = machine.node {
+                locations.entry(node).or_default().guests = &recorded_guests(machine) & &existing;
+            }
+            if let (Some(node), Some(scope)) = (machine.node, &machine.lifecycle.driver_scope) {
+                locations.entry(node).or_default().site = site(&machine.compute_type, scope);
+            }
+        }
+
+        for (node, admission) in &self.document_members().members {
+            // A worker that lies could make two computers look like one, and so steer the copies.
+            if admission.role.is_worker() {
+                continue;
+            }
+            let Some(facts) = self.parts.gossip.facts(*node) else { continue };
+            let location = locations.entry(*node).or_default();
+            location.root = facts.rest.get(ROOT).and_then(Value::as_str).map(str::to_owned);
+            for (compute_type, scope) in drives_of(facts).iter().flatten() {
+                location.drives.extend(site(compute_type, scope));
+            }
+        }
+        Computers::new(&locations)
+    }
+}

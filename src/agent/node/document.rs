@@ -1,0 +1,414 @@
+//! Applies local and received changes to the document.
+//!
+//! A change is on disk before it is acknowledged or passed on.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::AgentError;
+use raptor_api::error::chain;
+use raptor_model::{FieldChange, FieldPath, Json, NodeId, Timestamp};
+use raptor_store::document::{Batch, CONFIG, LostUpdate, agreed};
+use raptor_sys::clock::{self, wall_clock};
+use raptor_sys::task::spawn;
+use serde_json::json;
+
+use crate::cluster::document::{DocumentMembers, DocumentView};
+use crate::cluster::handle::ReplySender;
+use crate::node::storage::StorageResult;
+use crate::node::view::affects_secret_readers;
+use crate::node::{Core, CoreEvent};
+
+/// Limits for updates that wait for a slow neighbour. Beyond them the documents are compared instead.
+const OUTBOX_COUNT_MAX: usize = 1_000;
+const OUTBOX_SIZE_MAX: usize = 1024 * 1024;
+
+/// Limits for updates that wait for the disk. Beyond them new changes are refused.
+const PENDING_COUNT_MAX: usize = 256;
+const PENDING_SIZE_MAX: usize = 64 * 1024 * 1024;
+
+/// Changes of the settings within this time cause a single export.
+const EXPORT_DELAY: Duration = Duration::from_millis(200);
+
+const CORRECTION_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Most problems about the document that `raptor status` shows.
+const NOTICES_MAX: usize = 20;
+
+/// How long each is shown.
+const NOTICE_KEPT: Duration = Duration::from_secs(24 * 3600);
+
+pub type WriteCallback = Box<dyn FnOnce(&mut Core, Result<(), AgentError>) + Send>;
+
+pub struct PendingWrite {
+    batches: Vec<Batch>,
+    bytes: usize,
+    attempt: u64,
+    source: Option<NodeId>,
+    /// The state of the document directly after this write.
+    view: Arc<DocumentView>,
+    done: WriteCallback,
+}
+
+#[derive(Debug, Default)]
+pub struct UnsentUpdates {
+    batches: Vec<Batch>,
+    bytes: usize,
+    /// True if there are too many to send: comparing documents will find them.
+    is_behind: bool,
+}
+
+impl UnsentUpdates {
+    fn add(&mut self, batches: &[Batch]) {
+        self.bytes += size(batches);
+        let count = self.batches.len() + batches.len();
+        if self.is_behind || self.bytes > OUTBOX_SIZE_MAX || count > OUTBOX_COUNT_MAX {
+            *self = Self { is_behind: true, ..Self::default() };
+        } else {
+            self.batches.extend_from_slice(batches);
+        }
+    }
+}
+
+fn size(batches: &[Batch]) -> usize {
+    batches.iter().map(|batch| batch.bytes().len()).sum()
+}
+
+impl Core {
+    /// The clock for the document: the own one, unless most neighbours disagree with it.
+    pub(crate) fn document_clock(&self) -> Timestamp {
+        agreed(wall_clock(), self.neighbours_clocks())
+    }
+
+    /// Writes `changes` as one signed update. `done` runs when it is on disk.
+    pub(crate) fn write(&mut self, note: &str, changes: &[FieldChange], done: WriteCallback) {
+        if !self.is_ready() {
+            return done(self, Err(crate::node::not_synced()));
+        }
+        let checked = self.check_full_role().and_then(|()| self.check_backlog());
+        if let Err(error) = checked.and_then(|()| self.check_all_can_read(changes)) {
+            return done(self, Err(error));
+        }
+        let now = self.document_clock();
+        match self.parts.document.write(&self.parts.key, now, note, changes) {
+            Ok(batch) => self.store(batch.into_iter().collect(), None, done),
+            Err(error) => done(self, Err(AgentError::Invalid(chain(&error)))),
+        }
+    }
+
+    /// Writes a change that [`Core::refresh_members`] has found to be due. After a failure, a later refresh finds
+    /// the change again.
+    pub(crate) fn write_correction(&mut self, note: &str, changes: &[FieldChange]) {
+        let retry = |core: &mut Self, result: Result<(), AgentError>| {
+            if result.is_err() {
+                core.refresh_by(core.now() + CORRECTION_RETRY_DELAY);
+            }
+        };
+        self.write(note, changes, Box::new(retry));
+    }
+
+    fn check_backlog(&self) -> Result<(), AgentError> {
+        let bytes: usize = self.pending.iter().map(|write| write.bytes).sum();
+        if self.pending.len() < PENDING_COUNT_MAX && bytes < PENDING_SIZE_MAX {
+            return Ok(());
+        }
+        Err(AgentError::Unavailable("the disk is too slow; try again later".to_owned()))
+    }
+
+    /// Accepts updates only from members: an evicted member could otherwise re-add itself. Until this machine
+    /// has the list of members, it also accepts those that were named when it joined.
+    fn check_source(&self, source: NodeId) -> Result<(), AgentError> {
+        let DocumentMembers { members, evicted, .. } = self.document_members();
+        let is_introduced = self.introduced.contains_key(&source) && !evicted.contains_key(&source);
+        if members.contains_key(&source) || is_introduced || !members.contains_key(&self.me()) {
+            return Ok(());
+        }
+        Err(AgentError::Forbidden(format!("{} is not a member", source.short())))
+    }
+
+    /// Handles updates that `source` sends by itself. They may build on others that have not arrived, such as
+    /// an eviction before a removal. If those were lost, half of a change would stay, so the documents are
+    /// compared.
+    pub(crate) fn push(&mut self, source: NodeId, batches: Vec<Batch>, reply: ReplySender<usize>) {
+        if self.check_source(source).is_ok() && self.parts.document.lacks_earlier(&batches) {
+            self.sync_with(source);
+            let _ = reply.send(Ok(0));
+            return;
+        }
+        self.apply(source, batches, reply);
+    }
+
+    /// Applies updates from `source` in one step. Answers when the new ones are on disk, with the number of
+    /// those that are too far ahead of this machine's clock; their author keeps them.
+    pub(crate) fn apply(&mut self, source: NodeId, batches: Vec<Batch>, reply: ReplySender<usize>) {
+        if let Err(error) = self.check_backlog().and_then(|()| self.check_source(source)) {
+            let _ = reply.send(Err(error));
+            return;
+        }
+        let now = self.document_clock();
+        let received = self.parts.document.receive(batches, now);
+        for error in received.refused {
+            tracing::warn!(node = %source.short(), %error, "an update was refused");
+        }
+        self.report_reverted(&received.reverted);
+        let ahead = received.ahead;
+        let done = move |_: &mut Self, outcome: Result<(), AgentError>| {
+            let _ = reply.send(outcome.map(|()| ahead));
+        };
+        self.store(received.batches, Some(source), Box::new(done));
+    }
+
+    /// Calls `done` when all that this machine shows is on disk.
+    pub(crate) fn when_stored(&mut self, done: WriteCallback) {
+        self.store(Vec::new(), None, done);
+    }
+
+    fn store(&mut self, batches: Vec<Batch>, source: Option<NodeId>, done: WriteCallback) {
+        if batches.is_empty() && !self.parts.document.is_staged() {
+            return done(self, Ok(()));
+        }
+        if !batches.is_empty() {
+            self.update_staged();
+        }
+
+        // What makes no difference to a change that waits for the disk must wait with it.
+        if self.parts.storage.append(batches.clone()) {
+            self.pending.push_back(PendingWrite {
+                bytes: size(&batches),
+                batches,
+                attempt: self.parts.storage.attempt(),
+                source,
+                view: Arc::clone(&self.staged),
+                done,
+            });
+        } else {
+            self.parts.document.abort();
+            self.update_staged();
+            let reason = "the thread that writes to disk has crashed".to_owned();
+            self.disk_problem = Some(reason.clone());
+            done(self, Err(AgentError::Bug(reason)));
+        }
+    }
+
+    /// Tries a disk again that refused a change, so that a repaired one is used without a new change.
+    pub(crate) fn retry_storage(&mut self) {
+        if self.disk_problem.is_some() && self.pending.is_empty() {
+            self.rewrite();
+        }
+    }
+
+    fn rewrite(&mut self) {
+        let document = &self.parts.document;
+        self.parts.storage.rewrite(|| document.snapshot());
+    }
+
+    pub fn stored(&mut self, stored: StorageResult) {
+        let had_problem = self.disk_problem.is_some();
+        match stored {
+            StorageResult::Rewritten(outcome) => self.disk_problem = outcome.err(),
+            StorageResult::Appended { outcome, is_rewrite_due } => {
+                self.appended(outcome, is_rewrite_due);
+            }
+        }
+        if had_problem != self.disk_problem.is_some() {
+            self.publish_problems();
+        }
+        self.drain_outputs();
+    }
+
+    /// The oldest pending write has ended.
+    fn appended(&mut self, outcome: Result<(), String>, is_rewrite_due: bool) {
+        let Some(write) = self.pending.pop_front() else { return };
+        self.disk_problem = outcome.as_ref().err().cloned();
+        let previous = Arc::clone(&self.committed);
+        let done = match outcome {
+            Ok(()) => {
+                let committed = self.parts.document.commit(&write.batches);
+                self.parts.storage.record(committed.entries);
+                self.report_lost(&committed.lost);
+                if !write.batches.is_empty() {
+                    self.commit_view(write.view);
+                }
+                self.pass_on(&write.batches, write.source);
+                Ok(())
+            }
+            Err(reason) => {
+                // All that waits builds on this change. The thread refuses it, too.
+                if write.attempt == self.parts.storage.attempt() {
+                    self.parts.document.abort();
+                    self.parts.storage.resume();
+                    self.update_staged();
+                }
+                Err(AgentError::Unavailable(format!(
+                    "{} cannot save the change: {reason}",
+                    self.own_name()
+                )))
+            }
+        };
+        if is_rewrite_due {
+            self.rewrite();
+        }
+        (write.done)(self, done);
+
+        // This must precede the coordinator's next round, so that a worker gets its keys before its tasks.
+        if affects_secret_readers(&previous, &self.committed) {
+            self.refresh_secrets();
+        }
+    }
+
+    fn pass_on(&mut self, batches: &[Batch], source: Option<NodeId>) {
+        if batches.is_empty() {
+            return;
+        }
+        for node in self.neighbours().into_iter().filter(|node| Some(*node) != source) {
+            self.outbox.entry(node).or_default().add(batches);
+            self.push_to(node);
+        }
+    }
+
+    /// Sends the queued updates to `node`, one message at a time.
+    fn push_to(&mut self, node: NodeId) {
+        if self.pushing.contains(&node) {
+            return;
+        }
+        let Some(outgoing) = self.outbox.remove(&node) else { return };
+        if outgoing.is_behind {
+            return self.sync_with(node);
+        }
+        let batches = outgoing.batches;
+        self.pushing.insert(node);
+        let (client, inbox) = (self.client.clone(), self.inbox.clone());
+        spawn(async move {
+            let pushed = client.push(node, &batches).await;
+            if let Err(error) = &pushed {
+                tracing::debug!(node = %node.short(), %error, "a push failed");
+            }
+            let _ = inbox.send(CoreEvent::Pushed(node, pushed.unwrap_or(0))).await;
+        });
+    }
+
+    /// Updates were sent, or sending failed. `ahead` of them are too far ahead of `node`'s clock.
+    pub fn pushed(&mut self, node: NodeId, ahead: usize) {
+        self.report_ahead(node, ahead);
+        self.pushing.remove(&node);
+        self.push_to(node);
+    }
+
+    /// Reports updates that `node` does not take yet because of their time.
+    pub(crate) fn report_ahead(&mut self, node: NodeId, ahead: usize) {
+        self.ahead_of = (ahead > 0).then_some(node);
+    }
+
+    pub(crate) fn ahead_problem(&self) -> Option<String> {
+        let node = self.ahead_of?;
+        Some(format!(
+            "the latest changes are only on this machine: their time is over 10 minutes ahead of {}'s \
+             clock; the others take them when this machine's clock is right",
+            self.name_of(node)
+        ))
+    }
+
+    /// Dates back what was written while this machine's clock was ahead.
+    pub(crate) fn redate(&mut self) {
+        let now = self.document_clock();
+        // While the neighbours' clocks are unknown, the own one may be behind.
+        if self.neighbours_clocks().is_empty() {
+            return;
+        }
+        match self.parts.document.redate(&self.parts.key, now) {
+            Ok(true) => {
+                self.ahead_of = None;
+                self.update_staged();
+                self.commit_view(Arc::clone(&self.staged));
+                self.rewrite();
+            }
+            Ok(false) => {}
+            Err(error) => {
+                tracing::warn!(%error, "changes with a wrong time could not be corrected");
+            }
+        }
+    }
+
+    fn report_reverted(&mut self, nodes: &BTreeSet<NodeId>) {
+        for node in nodes {
+            let name = self.name_of(*node);
+            tracing::warn!(%name, "a member's state went back in time");
+            if *node != self.me() {
+                self.notice(format!(
+                    "{name} was put back to an earlier state, or two machines use its key; its document is \
+                     complete again"
+                ));
+                continue;
+            }
+            let text = "this machine was put back to an earlier state; it took the missing changes from the \
+                        other members and new session keys";
+            self.notice(text.to_owned());
+            self.renew_keys();
+        }
+    }
+
+    /// For a machine that may have gone back in time: the same keys with the same counters would reveal what
+    /// is sent.
+    pub fn renew_keys(&mut self) {
+        match clock::random() {
+            Ok(seed) => {
+                let now = self.now();
+                self.parts.mesh.renew_keys(now, seed);
+                self.refresh_soon();
+            }
+            Err(error) => tracing::error!(%error, "no new session keys"),
+        }
+    }
+
+    fn report_lost(&mut self, lost: &[LostUpdate]) {
+        let config = FieldPath::root().join(CONFIG);
+        for lost in lost {
+            // Members' own records are corrected by themselves.
+            let Some(path) = lost.path.relative_to(&config) else { continue };
+            let value = lost.value.as_ref().map_or("its removal", |value| value.as_str());
+            let text = format!(
+                "{path}: {value} of {} was replaced at {} by a change on {}, which did not know of it: {:?}",
+                lost.written_at,
+                lost.replaced_at,
+                self.name_of(lost.by),
+                lost.note
+            );
+            tracing::warn!("{text}");
+            self.notice(text);
+        }
+    }
+
+    /// What happened to the document in the last day.
+    pub(crate) fn recent_notices(&self) -> impl Iterator<Item = String> {
+        let now = wall_clock();
+        let recent = self.notices.iter().filter(move |(at, _)| now.since(*at) < NOTICE_KEPT);
+        recent.map(|(_, text)| text.clone())
+    }
+
+    fn notice(&mut self, text: String) {
+        if self.notices.len() >= NOTICES_MAX {
+            self.notices.pop_front();
+        }
+        self.notices.push_back((wall_clock(), text));
+    }
+
+    fn name_of(&self, node: NodeId) -> String {
+        let DocumentMembers { members, evicted, .. } = self.document_members();
+        let admission = members.get(&node).or_else(|| evicted.get(&node));
+        admission.map_or_else(|| node.short(), |admission| admission.name.to_string())
+    }
+
+    pub(crate) fn export_settings_soon(&mut self) {
+        let due = self.now() + EXPORT_DELAY;
+        self.export_at.get_or_insert(due);
+    }
+
+    /// Saves the settings for the next agent, which needs them before it can open the document.
+    pub(crate) fn export_settings(&mut self) {
+        let settings = || Json::from(&json!({ CONFIG: *self.committed.config }));
+        if !self.parts.storage.export(settings) {
+            self.export_settings_soon();
+        }
+    }
+}

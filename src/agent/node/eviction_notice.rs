@@ -1,0 +1,168 @@
+//! Tells a member that was evicted while it was unreachable, in response to its first handshake (decision 47).
+//!
+//! A notice names the admission that has ended, so it has no effect once the key has been admitted again.
+//! A full member is believed, because it could evict the receiver anyway. A worker can only pass on the
+//! signature of the full member that wrote the eviction.
+
+use std::collections::BTreeMap;
+
+use raptor_api::request::DeliverEviction;
+use raptor_model::{ClusterId, NodeId, SecretKey, Signature, SigningDomain, Timestamp};
+use raptor_store::document::MemberRecord;
+use serde_json::{Value, json};
+
+use crate::node::{Core, StopReason};
+
+/// The field of a member's record that holds the signer and the signature of its eviction.
+pub(crate) const EVICTION_PROOF: &str = "eviction_proof";
+
+/// One admission of a key to a cluster.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Admission {
+    pub(crate) cluster: ClusterId,
+    pub(crate) node: NodeId,
+    pub(crate) added_at: Timestamp,
+}
+
+impl Admission {
+    /// Returns the value of [`EVICTION_PROOF`]. It is an array, so that no merge mixes two proofs.
+    pub(crate) fn sign_eviction(&self, key: &SecretKey) -> Value {
+        let signature = key.sign(SigningDomain::Eviction, &self.signed_bytes());
+        json!([key.node_id(), signature.to_text()])
+    }
+
+    fn signed_bytes(&self) -> Vec<u8> {
+        let added_at = self.added_at.as_millis().to_be_bytes();
+        [&self.cluster.as_bytes()[..], self.node.as_bytes(), &added_at].concat()
+    }
+
+    /// Returns whether `notice` ends this admission. `sender` is the authenticated member that sent it, if any.
+    fn is_ended_by(
+        &self,
+        notice: &[u8],
+        sender: Option<NodeId>,
+        is_full_member: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let Some((added_at, proof)) = notice.split_first_chunk() else { return false };
+        let added_at = Timestamp::from_millis(u64::from_be_bytes(*added_at));
+        if added_at < self.added_at {
+            return false;
+        }
+
+        sender.is_some_and(&is_full_member)
+            || Self { added_at, ..*self }.verified_signer(proof).is_some_and(is_full_member)
+    }
+
+    fn verified_signer(&self, proof: &[u8]) -> Option<NodeId> {
+        let (signer, signature) = proof.split_first_chunk()?;
+        let signer = NodeId::from_bytes(signer).ok()?;
+        let signature = Signature::from_bytes(signature.try_into().ok()?);
+        signer.verify(SigningDomain::Eviction, &self.signed_bytes(), &signature).then_some(signer)
+    }
+}
+
+/// Encodes `added_at (8) || signer (32) || signature (64)`. Without a proof, a notice has only the time.
+fn encode_notice(added_at: Timestamp, proof: Option<&Value>) -> Vec<u8> {
+    let mut notice = added_at.as_millis().to_be_bytes().to_vec();
+    if let Some(proof) = proof
+        && let Some(Ok(signer)) = proof[0].as_str().map(str::parse::<NodeId>)
+        && let Some(signature) = proof[1].as_str().and_then(Signature::from_text)
+    {
+        notice.extend_from_slice(signer.as_bytes());
+        notice.extend_from_slice(&signature.to_bytes());
+    }
+    notice
+}
+
+/// Returns the notice for each evicted member.
+pub(crate) fn notices(evicted: &BTreeMap<NodeId, MemberRecord>) -> BTreeMap<NodeId, Vec<u8>> {
+    evicted
+        .iter()
+        .map(|(node, record)| {
+            (*node, encode_notice(record.added_at, record.rest.get(EVICTION_PROOF)))
+        })
+        .collect()
+}
+
+impl Core {
+    /// Returns `None` unless the document lists `node` as a member.
+    pub(crate) fn admission_of(&self, node: NodeId) -> Option<Admission> {
+        let added_at = self.document_members().members.get(&node)?.added_at;
+        Some(Admission { cluster: self.parts.genesis.cluster_id(), node, added_at })
+    }
+
+    /// Handles a proof that the command line has carried here. Returns whether this member is evicted.
+    pub(crate) fn receive_proof(&mut self, proof: &DeliverEviction) -> bool {
+        let notice = encode_notice(proof.added_at, Some(&proof.eviction_proof));
+        self.receive_eviction_notice(None, &notice)
+    }
+
+    /// Returns whether this member believes the notice, and leaves.
+    pub(crate) fn receive_eviction_notice(
+        &mut self,
+        sender: Option<NodeId>,
+        notice: &[u8],
+    ) -> bool {
+        // A machine that is joining cannot check a notice yet, and runs no tasks.
+        let Some(admission) = self.admission_of(self.me()) else { return false };
+        let members = &self.document_members().members;
+        let is_full_member =
+            |node| members.get(&node).is_some_and(|member| !member.role.is_worker());
+
+        let is_ended = admission.is_ended_by(notice, sender, is_full_member);
+        if is_ended {
+            tracing::warn!(?sender, "the cluster has evicted this machine");
+            self.leave(StopReason::Evicted, false);
+        }
+        is_ended
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    const FULL: u64 = 1;
+    const WORKER: u64 = 2;
+
+    fn admission(added_ms: u64) -> Admission {
+        Admission {
+            cluster: ClusterId::derive(1, &"default".parse().unwrap()),
+            node: key(3).node_id(),
+            added_at: Timestamp::from_millis(added_ms),
+        }
+    }
+
+    /// Whether the member with `admission(10)` believes a notice.
+    fn is_believed(sender: u64, added_ms: u64, proof: Option<&Value>) -> bool {
+        let notice = encode_notice(Timestamp::from_millis(added_ms), proof);
+        admission(10)
+            .is_ended_by(&notice, Some(key(sender).node_id()), |node| node == key(FULL).node_id())
+    }
+
+    #[test]
+    fn eviction_notice_about_an_earlier_admission_is_ignored() {
+        assert!(is_believed(FULL, 10, None));
+        assert!(is_believed(FULL, 11, None));
+        assert!(!is_believed(FULL, 9, None));
+    }
+
+    #[test]
+    fn worker_can_pass_on_an_eviction_notice_but_cannot_forge_one() {
+        let own = admission(10);
+        assert!(is_believed(WORKER, 10, Some(&own.sign_eviction(&key(FULL)))));
+        assert!(!is_believed(WORKER, 10, None));
+        assert!(!is_believed(WORKER, 10, Some(&own.sign_eviction(&key(WORKER)))));
+
+        let cluster = ClusterId::derive(2, &"default".parse().unwrap());
+        for other in [
+            admission(9),
+            Admission { node: key(4).node_id(), ..own },
+            Admission { cluster, ..own },
+        ] {
+            assert!(!is_believed(WORKER, 10, Some(&other.sign_eviction(&key(FULL)))), "{other:?}");
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! What the journal needs to know about members and time.
+
+use raptor_model::{NodeId, Timestamp};
+use raptor_store::document::MemberRecord;
+use raptor_store::journal::cutoff;
+use raptor_sys::clock::wall_clock;
+
+use crate::cluster::document::DocumentMembers;
+use crate::journal::{JournalMember, JournalView};
+use crate::node::Core;
+use crate::node::problems::Subsystem;
+
+impl Core {
+    pub(crate) fn maintain_journal(&mut self) {
+        let journal = &self.parts.controller.journal;
+        journal.maintain(self.journal_cutoff());
+        // Always the same words: the disk's error may differ each time, and new facts go to all members.
+        let problem = (!journal.problems().is_empty()).then(|| "it may lack events".to_owned());
+        self.set_problem(Subsystem::Journal, problem);
+    }
+
+    pub(crate) fn journal_view(&self) -> JournalView {
+        let member = |(&node, record): (&NodeId, &MemberRecord)| {
+            let MemberRecord { role, added_at, evicted: is_evicted, .. } = *record;
+            let name = record.name.clone();
+            (*node.as_bytes(), JournalMember { node, name, role, is_evicted, added_at })
+        };
+        let DocumentMembers { members, evicted, .. } = self.document_members();
+        JournalView {
+            now: self.document_clock(),
+            cutoff: self.journal_cutoff(),
+            members: members.iter().chain(evicted).map(member).collect(),
+            neighbours: self.neighbours(),
+        }
+    }
+
+    /// Events are old only if the own clock and those of the neighbours agree on that.
+    fn journal_cutoff(&self) -> Timestamp {
+        cutoff(self.document_clock().min(wall_clock()))
+    }
+}

@@ -1,0 +1,315 @@
+//! Moves packets between the socket, the mesh, gossip and the streams.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv6Addr};
+
+use bytes::Bytes;
+use raptor_mesh::gossip::GossipOutput;
+use raptor_mesh::tun::address_protection::ContainerPorts;
+use raptor_mesh::{
+    AgentProtocol, ControlEvent, Endpoint, MeshOutput, SendError, TrustPolicy, interfaces,
+};
+use raptor_model::NodeId;
+use raptor_sys::task::spawn;
+
+use crate::node::{Core, CoreEvent};
+use crate::peers::client::SyncResult;
+
+impl Core {
+    pub fn receive_packets(&mut self) {
+        let now = self.now();
+        let mesh = &mut self.parts.mesh;
+        let received = self.parts.socket.receive(&mut |source, datagram| {
+            mesh.handle_datagram(now, source, datagram);
+        });
+        if let Err(error) = received {
+            tracing::debug!(%error, "reading the mesh socket failed");
+        }
+        self.drain_outputs();
+    }
+
+    /// Handles what the interface's threads deliver. `None` if only the data plane has events.
+    pub fn receive_arrivals(&mut self, first: Option<ControlEvent>) {
+        /// Limit per call, so that other work is not delayed.
+        const BATCH: usize = 256;
+        let now = self.now();
+        let mut next = first;
+        for _ in 0..BATCH {
+            match next {
+                Some(ControlEvent::Datagram { source, mut datagram }) => {
+                    self.parts.mesh.handle_datagram(now, source, &mut datagram);
+                }
+                Some(ControlEvent::Payload { source, protocol, mut payload }) => {
+                    self.parts.mesh.handle_payload(now, source, protocol, &mut payload);
+                }
+                Some(ControlEvent::Unsent { destination, protocol, payload }) => {
+                    let node = self.parts.peer_table.node_at(destination);
+                    let carried =
+                        node.map(|node| self.parts.mesh.carry(now, node, protocol, &payload));
+                    // If only the queue is full, the packet is lost like any other.
+                    if matches!(
+                        carried,
+                        None | Some(Err(SendError::NoRoute(_) | SendError::Unknown(_)))
+                    ) {
+                        self.parts.interface.refuse(&payload);
+                    }
+                }
+                None => {}
+            }
+            next = self.parts.interface.try_next();
+            if next.is_none() {
+                break;
+            }
+        }
+        self.parts.mesh.handle_plane_events(now);
+        self.drain_outputs();
+    }
+
+    /// Routes all members' addresses into the interface, with the MTU of their paths.
+    pub(crate) fn refresh_interface(&mut self) {
+        if !self.parts.interface.is_up() {
+            return self.publish_gateway_machine();
+        }
+        let me = self.me().address();
+        let members = self.parts.peer_table.addresses().into_iter().filter(|one| *one != me);
+        let document = &self.staged.admissions;
+        // Programs may still have connections to evicted members.
+        let former = document.evicted.keys().map(NodeId::address);
+        let published = self.parts.controller.apps.published_ports.borrow().clone();
+        let mut limited = BTreeSet::new();
+        for (node, member) in &document.members {
+            let ipv4 = document.ipv4.members.get(node).copied().map(IpAddr::V4);
+            for port in published.only_at(*node, member.name.as_str()) {
+                limited
+                    .extend(ipv4.into_iter().chain([node.address().into()]).map(|at| (at, port)));
+            }
+        }
+        let ports = ContainerPorts { everywhere: published.everywhere, limited };
+        let before = (self.parts.interface.addresses(), self.family_facts());
+        let protected = self.parts.interface.set_members(members, former, &document.ipv4, ports);
+        if before != (self.parts.interface.addresses(), self.family_facts()) {
+            self.refresh_soon();
+        }
+        self.publish_gateway_machine();
+        if protected != self.protected_ipv4 {
+            self.protected_ipv4 = protected;
+            self.write_peer_cache();
+        }
+    }
+
+    /// Follows what other programs have done to the machine's networks, such as switching IPv6 off.
+    pub(crate) fn check_interface(&mut self) {
+        self.parts.interface.scan();
+        self.refresh_interface();
+        let before = self.parts.interface.addresses();
+        self.parts.interface.check();
+        if before != self.parts.interface.addresses() {
+            self.refresh_soon();
+        }
+    }
+
+    pub fn send_stream_packets(&mut self, destination: Ipv6Addr, packet: Bytes) {
+        /// Limit per call, so that other work is not delayed.
+        const BATCH: usize = 64;
+        let now = self.now();
+        let mut next = Some((destination, packet));
+        for _ in 0..BATCH {
+            let Some((address, packet)) = next else { break };
+            // If it is lost, QUIC sends it again.
+            if let Some(node) = self.parts.peer_table.node_at(address) {
+                let _ = self.parts.mesh.send(now, node, AgentProtocol::Stream, &packet);
+            }
+            next = self.parts.packet_channel.try_outgoing();
+        }
+        self.flush_mesh();
+    }
+
+    /// Processes the output of mesh and gossip until there is none left.
+    pub fn drain_outputs(&mut self) {
+        loop {
+            self.flush_mesh();
+            if !self.flush_gossip() {
+                break;
+            }
+        }
+    }
+
+    pub fn flush_mesh(&mut self) {
+        while let Some(output) = self.parts.mesh.poll_output() {
+            match output {
+                MeshOutput::Transmit { destination, datagram } => {
+                    self.parts.socket.send(destination, &datagram);
+                }
+                MeshOutput::Announce { ports, datagram } => self.announce(&ports, &datagram),
+                MeshOutput::Deliver { source, protocol, payload } => {
+                    self.deliver(source, protocol, payload);
+                }
+                MeshOutput::JoinRequested { join_request, invitation, source: _, request } => {
+                    self.handle_join_request(join_request, invitation, &request);
+                }
+                MeshOutput::Unreachable { packet } => self.parts.interface.refuse(&packet),
+                MeshOutput::Evicted { sender, notice } => {
+                    self.receive_eviction_notice(Some(sender), &notice);
+                }
+                MeshOutput::LinkUp(node) => self.link_up(node),
+                MeshOutput::LinkDown(node) => {
+                    tracing::info!(node = %node.short(), "link down");
+                    if self.recently_evicted.remove(&node).is_some() {
+                        self.refresh_soon();
+                    }
+                    self.check_observed_addresses();
+                }
+                MeshOutput::ObservedAddress(_) => self.check_observed_addresses(),
+                MeshOutput::Echoed { token, by, is_end, hops, rtt } => {
+                    self.echo_finished(token, by, is_end, hops, rtt);
+                }
+                MeshOutput::RoutesChanged | MeshOutput::MtuChanged => {
+                    self.refresh_interface();
+                    self.wake_watchers();
+                }
+                MeshOutput::JoinAnswered { .. } => {}
+            }
+        }
+        self.parts.socket.flush();
+    }
+
+    /// Announces this machine in its local networks. Not needed for machines that share a computer, nor in an
+    /// existing network: those know each other's addresses.
+    fn announce(&mut self, ports: &[u16], datagram: &[u8]) {
+        if self.parts.is_external || self.parts.file.description.is_local() {
+            return;
+        }
+        for remote in interfaces::everybody(ports) {
+            // Keep it unchanged: an IPv6 address names its interface.
+            let destination = Endpoint { remote, local: None, offload: false };
+            self.parts.socket.send(destination, datagram);
+        }
+    }
+
+    fn deliver(&mut self, source: NodeId, protocol: AgentProtocol, payload: Bytes) {
+        match protocol {
+            AgentProtocol::Gossip => {
+                let now = self.now();
+                self.parts.gossip.handle_packet(now, source, &payload);
+            }
+            AgentProtocol::Stream => self.parts.packet_channel.incoming(source, payload),
+        }
+    }
+
+    /// Processes the output of gossip. Returns false if there was none.
+    fn flush_gossip(&mut self) -> bool {
+        let mut any = false;
+        while let Some(output) = self.parts.gossip.poll_output() {
+            any = true;
+            match output {
+                GossipOutput::Send { to, packet } => {
+                    let now = self.now();
+                    // If it is lost, the next probe or exchange makes up for it.
+                    let _ = self.parts.mesh.send(now, to, AgentProtocol::Gossip, &packet);
+                }
+                GossipOutput::StatusChanged { node, status } => {
+                    tracing::info!(node = %node.short(), %status, "status");
+                    self.refresh_soon();
+                }
+                GossipOutput::FactsChanged { node, has_restarted } => {
+                    // Without a link to it, the next request would be the first to find the connection dead.
+                    if has_restarted {
+                        self.client.replace_connection(node);
+                    }
+                    self.refresh_soon();
+                }
+                GossipOutput::OwnFacts(facts) => self.meet_own_facts(&facts),
+                GossipOutput::BeganToFlap => self.publish_problems(),
+                GossipOutput::WantExchange { with } => self.exchange_with(with),
+            }
+        }
+        any
+    }
+
+    fn link_up(&mut self, node: NodeId) {
+        tracing::info!(node = %node.short(), "link up");
+        let now = self.now();
+        self.parts.gossip.announce(now, node);
+        // An exchange over the link before this one gets no answer, and its time-out is long.
+        self.exchanging.remove(&node);
+        self.client.replace_connection(node);
+        self.exchange_with(node);
+        self.sync_with(node);
+    }
+
+    /// Starts a gossip exchange, unless there is one with `node` already.
+    pub(crate) fn exchange_with(&mut self, node: NodeId) {
+        if !self.exchanging.insert(node) {
+            return;
+        }
+        self.add_new_members();
+        let request = self.parts.gossip.exchange_request();
+        let (client, inbox) = (self.client.clone(), self.inbox.clone());
+        spawn(async move {
+            if let Err(error) = client.exchange(node, request).await {
+                tracing::debug!(node = %node.short(), %error, "an exchange failed");
+            }
+            let _ = inbox.send(CoreEvent::Exchanged(node)).await;
+        });
+    }
+
+    pub(crate) fn sync_with_random_member(&mut self) {
+        let living = self.living();
+        if living.is_empty() {
+            return;
+        }
+        let chosen = living[self.pick(living.len())];
+        self.sync_with(chosen);
+    }
+
+    /// Compares the document with `node`'s. If that is already running, it runs once more afterwards, because
+    /// it may have missed the latest changes.
+    pub(crate) fn sync_with(&mut self, node: NodeId) {
+        if let Some(once_more) = self.syncing.get_mut(&node) {
+            *once_more = true;
+            return;
+        }
+        self.syncing.insert(node, false);
+        let (client, inbox) = (self.client.clone(), self.inbox.clone());
+        let journal = self.parts.controller.journal.digest();
+        spawn(async move {
+            let synced = client.sync(node, journal).await;
+            if let Err(error) = &synced {
+                tracing::debug!(node = %node.short(), %error, "a sync failed");
+            }
+            let _ = inbox.send(CoreEvent::Synced(node, synced.ok())).await;
+        });
+    }
+
+    pub(crate) fn synced(&mut self, node: NodeId, synced: Option<SyncResult>) {
+        if let Some(synced) = synced {
+            self.initial_sync.note_comparison(node);
+            self.report_ahead(node, synced.ahead);
+            if let Some(digest) = synced.journal {
+                self.parts.controller.journal.compare(node, digest);
+            }
+            if synced.is_equal && !self.parts.repairs.is_empty() {
+                self.parts.repairs.clear();
+                self.parts.storage.forget_damage();
+            }
+        }
+        if self.syncing.remove(&node) == Some(true) {
+            return self.sync_with(node);
+        }
+        self.send_last_facts(node);
+        // The sync may have added members whose facts were dropped before, because nobody knew them.
+        let members = &self.document_members().members;
+        if members.keys().any(|member| self.parts.gossip.facts(*member).is_none()) {
+            self.exchange_with(node);
+        }
+    }
+
+    /// Notifies gossip of members that are new in the document. It drops facts about unknown members, and the
+    /// member that sends them may be gone soon.
+    pub(crate) fn add_new_members(&mut self) {
+        let is_stranger = |member: &NodeId| self.parts.gossip.status(*member).is_none();
+        if self.document_members().members.keys().any(is_stranger) {
+            self.refresh_members();
+        }
+    }
+}

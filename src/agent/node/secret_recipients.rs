@@ -1,0 +1,176 @@
+//! Keeps this member's part in the secrets up to date.
+//!
+//! New members get the keys that they may read, evicted ones lose them, and the document records which
+//! secrets an evicted member knows. The cluster's SSH key is installed on machines that raptor created.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+
+use raptor_api::error::chain;
+use raptor_machines::cluster_key;
+use raptor_machines::ssh::InstallPaths;
+use raptor_model::{EncryptedValue, FieldChange, Member, NodeId, SecretRecords};
+use raptor_planner::machines::{RecipientCandidate, Recipients, Rewrap, is_existing_host};
+use raptor_planner::secret_recipients::{assigned_member, due_rewraps};
+use raptor_store::secrets::{AgeRecipient, Decryptor, SealError, seal_key};
+use raptor_sys::clock::{self, wall_clock};
+use raptor_sys::task::spawn;
+
+use crate::node::{Core, CoreEvent};
+use crate::secrets::{self, RewrappedKeys};
+
+#[derive(Debug, thiserror::Error)]
+enum RewrapError {
+    #[error(transparent)]
+    Seal(#[from] SealError),
+    #[error(transparent)]
+    Random(#[from] clock::RandomError),
+}
+
+impl Core {
+    /// Encrypts the secrets that are due and assigned to this member.
+    pub(crate) fn refresh_secrets(&mut self) {
+        let secrets = Arc::clone(&self.staged.secrets);
+        let me = self.me();
+        if self.document_members().evicted.contains_key(&me) {
+            return;
+        }
+
+        self.refresh_authorized(&secrets);
+        let is_member = self.document_members().members.contains_key(&me);
+        if secrets.is_empty() || !is_member || self.disk_problem.is_some() {
+            return;
+        }
+
+        // If the disk rejects a staged write, it also rejects these writes, so no reader gets a key by mistake.
+        let lost = self.lost_holders(&secrets);
+        let mine = self.own_share(&secrets, me, lost);
+        for rewrap in mine {
+            match self.changes(&secrets, &rewrap) {
+                Ok(changes) => {
+                    let note = format!("encrypt {} again", rewrap.secret);
+                    self.write_correction(&note, &changes);
+                }
+                Err(error) => {
+                    let error = chain(&error);
+                    tracing::warn!(secret = %rewrap.secret, error, "cannot encrypt a secret");
+                }
+            }
+        }
+    }
+
+    /// Machines that can read a secret and whose record is lost. Sets the timer for the next one.
+    fn lost_holders(&mut self, secrets: &SecretRecords) -> BTreeSet<NodeId> {
+        let now = self.now();
+        let mut unknown = std::mem::take(&mut self.unknown_holders);
+        let document = self.document_members();
+        let lost = unknown.update(now, secrets, |node| {
+            document.members.contains_key(node) || document.evicted.contains_key(node)
+        });
+        if let Some(due) = unknown.next_timeout(now) {
+            self.refresh_by(due);
+        }
+        self.unknown_holders = unknown;
+        lost
+    }
+
+    /// The secrets that this member must encrypt again.
+    fn own_share(
+        &self,
+        secrets: &SecretRecords,
+        me: NodeId,
+        lost: BTreeSet<NodeId>,
+    ) -> Vec<Rewrap> {
+        // Facts only matter for secrets with a selector.
+        let is_asked = secrets.values().any(|record| !record.select.is_empty());
+        let members = if is_asked { self.members() } else { Vec::new() };
+        let members: BTreeMap<NodeId, Member> =
+            members.into_iter().map(|member| (member.id, member)).collect();
+        let document = self.document_members();
+        let grants = &self.staged.grants;
+        let candidates = document.members.iter().map(|(node, admission)| {
+            // Without its facts only the member's name is known.
+            let is_known = self.parts.gossip.facts(*node).is_some();
+            let seen = members.get(node).filter(|_| is_known);
+            let granted = grants.get(node).map(|grant| &grant.secrets);
+            (
+                *node,
+                RecipientCandidate { name: &admission.name, role: admission.role, granted, seen },
+            )
+        });
+        let recipients = Recipients {
+            members: candidates.collect(),
+            gone: document.evicted.iter().map(|(node, gone)| (*node, &gone.name)).collect(),
+            lost,
+            recovery: self.staged.recovery_keys.clone(),
+        };
+        let mut living: BTreeSet<NodeId> = self.living().into_iter().collect();
+        living.insert(me);
+        let mut due = due_rewraps(secrets, &recipients);
+        due.retain(|rewrap| {
+            let value = secrets.get(&rewrap.secret).and_then(|record| record.current());
+            let assigned =
+                value.and_then(|(_, value)| assigned_member(rewrap, value, &recipients, &living));
+            assigned == Some(me)
+        });
+        due
+    }
+
+    fn changes(
+        &self,
+        secrets: &SecretRecords,
+        rewrap: &Rewrap,
+    ) -> Result<Vec<FieldChange>, RewrapError> {
+        let mut rewrapped = RewrappedKeys::default();
+        let value = secrets.get(&rewrap.secret).and_then(|record| record.current());
+        // If no living member can decrypt the secret, the changes that need no decryption are still written.
+        let me = self.me();
+        let opens = |value: &EncryptedValue| value.keys.contains_key(&me);
+        let openable = value.filter(|(_, value)| rewrap.needs_opening() && opens(value));
+        if let Some((_, value)) = openable {
+            let key = Decryptor::member(&self.parts.key).value_key(value)?;
+            for node in &rewrap.add {
+                let sealed = seal_key(&key, AgeRecipient::of(*node), &clock::random()?)?;
+                rewrapped.members.insert(*node, sealed);
+            }
+            for public in &rewrap.add_recovery {
+                let sealed = seal_key(&key, public.parse()?, &clock::random()?)?;
+                rewrapped.recovery.insert(public.clone(), sealed);
+            }
+        }
+        Ok(secrets::rewrap_changes(rewrap, rewrapped, wall_clock()))
+    }
+
+    /// Replaces the cluster's previous SSH key with the current one, and removes revoked keys. Machines that
+    /// were added, not created, get no key: they belong to their owner.
+    fn refresh_authorized(&mut self, secrets: &SecretRecords) {
+        let description = &self.parts.file.description;
+        let Some(user) = description.ssh_user.clone() else { return };
+        // Agents with another home share the computer with somebody.
+        let is_machine = self.parts.home.root() == Path::new(&InstallPaths::default().home());
+        if !is_machine
+            || !self.parts.controller.apps.accept.commands
+            || is_existing_host(&description.compute_type)
+        {
+            return;
+        }
+        let known = secrets.iter().find(|(name, _)| name.as_str() == cluster_key::CLUSTER_KEY);
+        let Some(line) = known.and_then(|(_, record)| cluster_key::public(record)) else { return };
+        let revoked =
+            self.staged.revoked_ssh_keys.values().filter(|line| cluster_key::is_key(line));
+        let revoked: Vec<&str> = revoked.filter_map(|line| line.split(' ').nth(1)).collect();
+        let (line, revoked) = (line.to_owned(), revoked.join("\n"));
+        let wanted = Some(format!("{line}\n{revoked}"));
+        if std::mem::replace(&mut self.authorized, wanted.clone()) == wanted {
+            return;
+        }
+        let inbox = self.inbox.clone();
+        spawn(async move {
+            if let Err(why) = secrets::keep_authorized(&user, &line, &revoked).await {
+                tracing::warn!(user, why, "the cluster's SSH key cannot log in here");
+                let _ = inbox.send(CoreEvent::NotAuthorized).await;
+            }
+        });
+    }
+}

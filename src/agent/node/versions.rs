@@ -1,0 +1,176 @@
+//! What the event loop does about upgrades and about members of other versions.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raptor_api::AgentError;
+use raptor_machines::program;
+use raptor_model::display::printable_prefix;
+use raptor_model::version::{ADDITIONS, PROTOCOL_MIN};
+use raptor_model::{Facts, FieldChange, Moment, NodeId, Role, Status, is_mass_failure};
+use raptor_planner::upgrade::{UpgradeMember, UpgradeProgress, UpgradeView};
+use raptor_planner::workers::mark_worker_text;
+use serde::Deserialize as _;
+use serde_json::{Value, json};
+
+use crate::node::Core;
+use crate::node::problems::Subsystem;
+use crate::node::workers::accept_of;
+use crate::upgrade::UpgradeObservation;
+
+/// Key in the facts.
+const UPGRADE: &str = "upgrade";
+
+/// For so long the tasks of a member that restarts for an upgrade are not started elsewhere.
+const RESTART_GRACE: Duration = Duration::from_secs(30);
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Characters of a text from a member's facts.
+const TEXT_LENGTH_MAX: usize = 400;
+
+impl Core {
+    pub(crate) fn upgrade_facts(&self) -> (String, Value) {
+        (UPGRADE.to_owned(), json!(self.upgrade_progress))
+    }
+
+    pub(crate) fn set_upgrade_progress(&mut self, progress: UpgradeProgress) {
+        let progress = UpgradeProgress { reason: shown(&progress.reason), ..progress };
+        if self.upgrade_progress != progress {
+            self.upgrade_progress = progress;
+            self.refresh_soon();
+        }
+    }
+
+    pub(crate) fn upgrade_view(&self) -> UpgradeView {
+        let mut members = Vec::new();
+        for (node, record) in &self.document_members().members {
+            let facts = self.parts.gossip.facts(*node);
+            let status =
+                if *node == self.me() { Some(Status::Alive) } else { self.status_of(*node) };
+            let mut progress = facts.and_then(progress_of);
+            if record.role.is_worker()
+                && let Some(progress) = &mut progress
+            {
+                progress.reason = mark_worker_text(&progress.reason);
+            }
+            members.push(UpgradeMember {
+                id: *node,
+                name: record.name.clone(),
+                role: record.role,
+                status: status.unwrap_or(Status::Booting),
+                build: facts.map(|it| shown(&it.build)).unwrap_or_default(),
+                architecture: facts
+                    .map(|it| shown(program::architecture(&it.arch)))
+                    .unwrap_or_default(),
+                protocol: facts.map_or(0, |facts| facts.protocol),
+                takes_upgrades: facts.is_none_or(|facts| accept_of(facts).takes_upgrades()),
+                progress,
+            });
+        }
+        members.sort_by(|left, right| left.name.cmp(&right.name));
+        UpgradeView { upgrade: self.committed.upgrade.clone(), members }
+    }
+
+    pub(crate) fn upgrade_observation(&mut self) -> UpgradeObservation {
+        let (count, interface) = (self.member_count(), &self.parts.interface);
+        let mut faults = BTreeMap::new();
+        for (subsystem, text) in self.subsystem_problems() {
+            if let Subsystem::Document
+            | Subsystem::Interface
+            | Subsystem::Names
+            | Subsystem::Unreadable = subsystem
+            {
+                faults.insert(json!(subsystem).as_str().unwrap_or_default().to_owned(), text);
+            }
+        }
+        if interface.name().is_none() {
+            faults.insert("no_interface".to_owned(), interface.summary());
+        }
+        UpgradeObservation {
+            view: self.upgrade_view(),
+            faults,
+            is_cut_off: is_mass_failure(count.all.saturating_sub(count.alive), count.all),
+            is_settled: self.fleet_inputs().is_settled,
+        }
+    }
+
+    /// Finds the members whose silence an upgrade explains.
+    pub(crate) fn await_restarts(&mut self) {
+        let (now, gossip) = (self.now(), &self.parts.gossip);
+        self.awaited_restarts.clear();
+        if self.committed.upgrade.is_none() {
+            return;
+        }
+        for (node, (status, since)) in gossip.statuses() {
+            if status == Status::Failed
+                && now.since(since) < RESTART_GRACE
+                && gossip.facts(node).is_some_and(is_switching)
+            {
+                self.awaited_restarts.insert(node);
+            }
+        }
+        if !self.awaited_restarts.is_empty() {
+            self.refresh_by(now + RESTART_POLL_INTERVAL);
+        }
+    }
+
+    /// Those of gossip, with patience for [`Self::await_restarts`].
+    pub(crate) fn statuses(&self) -> BTreeMap<NodeId, (Status, Moment)> {
+        let mut statuses = self.parts.gossip.statuses();
+        for node in &self.awaited_restarts {
+            statuses.entry(*node).and_modify(|(status, _)| *status = Status::Suspect);
+        }
+        statuses
+    }
+
+    /// Rejects changes that a full member could not read.
+    pub(crate) fn check_all_can_read(&self, changes: &[FieldChange]) -> Result<(), AgentError> {
+        let used = ADDITIONS.iter().filter(|addition| changes.iter().any(|it| addition.is_in(it)));
+        let Some(newest) = used.max_by_key(|addition| addition.protocol) else { return Ok(()) };
+        for (node, member) in &self.document_members().members {
+            if holds_back(member.role, self.parts.gossip.facts(*node), newest.protocol) {
+                return Err(AgentError::Conflict(format!(
+                    "`{}` needs a newer raptor than {} is known to run; `raptor upgrade` upgrades all members",
+                    newest.word, member.name
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a member keeps the cluster from writing what needs `protocol`.
+fn holds_back(role: Role, facts: Option<&Facts>, protocol: u32) -> bool {
+    // A worker can claim any version. An honest worker reports the records that it cannot read.
+    if role.is_worker() {
+        return false;
+    }
+
+    // A member that is unknown, or may still roll its upgrade back, counts as the oldest version.
+    let settled = facts.filter(|facts| !is_switching(facts));
+    settled.map_or(PROTOCOL_MIN, |facts| facts.protocol) < protocol
+}
+
+fn shown(text: &str) -> String {
+    printable_prefix(text, TEXT_LENGTH_MAX)
+}
+
+fn progress_of(facts: &Facts) -> Option<UpgradeProgress> {
+    let progress = UpgradeProgress::deserialize(facts.rest.get(UPGRADE)?).ok()?;
+    Some(UpgradeProgress { reason: shown(&progress.reason), ..progress })
+}
+
+pub(crate) fn is_switching(facts: &Facts) -> bool {
+    progress_of(facts).is_some_and(|progress| progress.phase.is_switching())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_of_a_worker_blocks_no_write() {
+        assert!(holds_back(Role::Full, None, PROTOCOL_MIN + 1));
+        assert!(!holds_back(Role::Worker, None, PROTOCOL_MIN + 1));
+    }
+}

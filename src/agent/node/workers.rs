@@ -1,0 +1,116 @@
+//! What the event loop does about workers and about members that refuse things: whose word counts, and what
+//! each may have.
+
+use std::sync::Arc;
+
+use raptor_api::AgentError;
+use raptor_machines::compute::LOCAL_DRIVER;
+use raptor_machines::config::{AcceptConfig, load};
+use raptor_machines::executor::create::sibling_home;
+use raptor_model::shell::hint_argument;
+use raptor_model::{
+    Facts, MemberAttributes, NodeId, Problem, ProblemKind, Role, Status, Timestamp,
+};
+use raptor_planner::workers::Worker;
+use serde_json::{Value, json};
+
+use crate::node::Core;
+use crate::server::peer_streams::RecordedMembers;
+
+/// Key in the facts: `accept` of the member's own file, if it refuses anything.
+const ACCEPT: &str = "accept";
+
+impl Core {
+    pub(crate) fn is_worker(&self, node: NodeId) -> bool {
+        self.document_members().members.get(&node).is_some_and(|it| it.role.is_worker())
+    }
+
+    pub(crate) fn own_role(&self) -> Role {
+        if self.is_worker(self.me()) { Role::Worker } else { Role::Full }
+    }
+
+    /// Says why not, before the others would refuse in silence.
+    pub(crate) fn check_full_role(&self) -> Result<(), AgentError> {
+        if self.own_role().is_worker() { Err(worker_refusal(&self.own_name())) } else { Ok(()) }
+    }
+
+    /// Tells the peer table which members are workers. This includes staged workers, but their grants count only
+    /// when they are on disk.
+    pub(crate) fn publish_workers(&self) {
+        let document = self.document_members();
+        let mut recorded = RecordedMembers::default();
+        for (&id, description) in self.staged.workers.iter() {
+            let member = MemberAttributes {
+                id,
+                name: document.members[&id].name.clone(),
+                role: Role::Worker,
+                labels: description.labels.clone(),
+            };
+            let grant = self.committed.grants.get(&id).cloned().unwrap_or_default();
+            let is_local = description.compute_type == LOCAL_DRIVER;
+            recorded.workers.insert(id, Arc::new(Worker { member, grant, is_local }));
+        }
+        for (id, member) in document.members.iter().chain(&document.evicted) {
+            if member.role == Role::Full && !member.stolen {
+                recorded.trusted_authors.insert(*id);
+            }
+        }
+
+        self.parts.peer_table.set_recorded(recorded);
+    }
+
+    /// Without those of workers: a single neighbour can move the document's clock ahead.
+    pub(crate) fn neighbours_clocks(&self) -> Vec<Timestamp> {
+        let table = &self.parts.peer_table;
+        self.parts.mesh.neighbours_clocks(self.now(), |address| !table.is_worker_at(address))
+    }
+
+    pub(crate) fn accept_facts(&self) -> Option<(String, Value)> {
+        let accept = self.parts.controller.apps.accept;
+        let mut refused = json!(accept);
+        refused.as_object_mut()?.retain(|_, is_accepted| *is_accepted == false);
+        (accept != AcceptConfig::default()).then(|| (ACCEPT.to_owned(), refused))
+    }
+
+    /// Its owner must not believe that the machine is closed while it is not.
+    pub(crate) fn accept_problem(&self) -> Option<Problem> {
+        let (home, in_force) = (&self.parts.home, self.parts.controller.apps.accept);
+        (in_force.and(load::accept(home)).and(load::accept(&sibling_home(home))) != in_force).then(
+            || {
+                let message = "this member still accepts what `accept` in its file refuses";
+                let raptor = format!("raptor --home {}", hint_argument(home.root().display()));
+                let remedy =
+                    format!("restart its agent: `{raptor} agent stop; {raptor} agent start`");
+                Problem::new(ProblemKind::Configuration, message, remedy)
+            },
+        )
+    }
+
+    pub(crate) fn no_full_member_problem(&self) -> Option<Problem> {
+        let mut members = self.document_members().members.iter();
+        let is_lost = self.own_role().is_worker()
+            && members.all(|(node, member)| {
+                member.role.is_worker()
+                    || matches!(self.status_of(*node), Some(Status::Failed | Status::Left))
+            });
+        is_lost.then(|| {
+            let message =
+                "no full member answers: tasks keep running, but none is moved or replaced";
+            let remedy =
+                "start a full member; if all are lost, `raptor restore` needs the recovery key";
+            Problem::new(ProblemKind::Member, message, remedy)
+        })
+    }
+}
+
+pub(crate) fn worker_refusal(name: &impl std::fmt::Display) -> AgentError {
+    AgentError::Forbidden(format!("{name} is a worker; only full members may do that"))
+}
+
+pub(crate) fn accept_of(facts: &Facts) -> AcceptConfig {
+    // Key by key: a newer version may have more.
+    let accepts = |key: &str| facts.rest.get(ACCEPT).is_none_or(|accept| accept[key] != false);
+    let [commands, hooks, tasks, upgrades] =
+        ["commands", "hooks", "tasks", "upgrades"].map(accepts);
+    AcceptConfig { commands, hooks, tasks, upgrades }
+}

@@ -1,0 +1,320 @@
+//! The filter through which every API response of a worker passes (decision 46).
+//!
+//! A request is sent to a worker only if [`rule_for`] lists it. The response is parsed, bound to
+//! the worker and to the request, and encoded again. So no caller sees a worker speak for another member.
+//! `docs/workers.md` lists the other paths on which data from a worker arrives.
+
+use std::sync::Arc;
+
+use futures_util::stream::try_unfold;
+use http_body_util::BodyExt as _;
+use raptor_api::bans::{CheckBans, CompareBans, PushBans};
+use raptor_api::one_off::{RunProgress, StartRun};
+use raptor_api::request::{
+    CreateVolume, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs, ListOwnVolumes,
+    PerformActions, RemoveOwnVolume, SurveyMember,
+};
+use raptor_api::snapshots::{
+    GetEngineId, RefuseData, RestoreSnapshots, Restored, SuspendFailover, TakeSnapshot,
+};
+use raptor_api::transport::{Body, RawRequest, RawResponse};
+use raptor_api::{
+    AgentError, ClientError, FindImages, JsonLines, LogRecord, LogsRequest, MemberReport, MeshView,
+    PrefetchImage, Request, VolumeReport,
+};
+use raptor_model::manifest::{is_plain, location};
+use raptor_model::snapshot::{is_plain_name, is_valid_name};
+use raptor_planner::services::survey::{Inventory, Survey};
+use raptor_planner::workers::{Worker, mark_worker_text};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+/// The longest duration in a response: 100 years. Callers add durations, which panics on overflow.
+const DURATION_SECONDS_MAX: u64 = 100 * 365 * 24 * 3600;
+
+/// The highest serial of a task. Its successors on other members need higher serials.
+const SERIAL_MAX: u64 = u64::MAX / 2;
+
+/// Checks one JSON value of a response. Returns `None` to drop a line of a stream.
+type Rule = Box<dyn Fn(&Worker, Value) -> serde_json::Result<Option<Value>> + Send + Sync>;
+
+/// Checks the response of one worker to one request.
+pub(crate) struct ResponseFilter {
+    worker: Arc<Worker>,
+    path: String,
+    rule: Rule,
+}
+
+impl ResponseFilter {
+    /// Returns the filter for the response to `request`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if workers do not get such requests. This includes every request to a standby or a grantor.
+    pub(crate) fn new(worker: Arc<Worker>, request: &RawRequest) -> Result<Self, AgentError> {
+        let path = request.path().to_owned();
+        let Some(rule) = rule_for(request) else {
+            let name = &worker.member.name;
+            let why = format!("{name} is a worker, and only full members are asked for {path}");
+            return Err(AgentError::Forbidden(why));
+        };
+        Ok(Self { worker, path, rule })
+    }
+
+    /// Returns the response with a checked body. A stream has one JSON value per line.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the body is incomplete or cannot be parsed. A stream fails at its first such line.
+    pub(crate) async fn apply(
+        self,
+        response: RawResponse,
+        is_stream: bool,
+    ) -> Result<RawResponse, ClientError> {
+        let is_success = response.status().is_success();
+        if is_success && is_stream {
+            return Ok(RawResponse::new(self.check_lines(response.into_body())));
+        }
+
+        let (head, body) = response.into_parts();
+        let body = body.collect().await;
+        let bytes = body.map_err(|error| ClientError::broken_off(&self.path, &error))?.to_bytes();
+        let parsed = serde_json::from_slice::<Value>(&bytes);
+
+        let checked = if is_success {
+            let value = parsed.map_err(|_| self.malformed())?;
+            self.check(value)?.ok_or_else(|| self.malformed())?
+        } else {
+            // The client describes an error without a valid body by its status.
+            let mut error = parsed.unwrap_or(Value::Null);
+            sanitize(&mut error);
+            error
+        };
+        Ok(RawResponse::from_parts(head, checked.to_string().into()))
+    }
+
+    fn check_lines(self, body: Body) -> Body {
+        let lines = JsonLines::<Value>::new(body, "a request to a worker");
+        Body::wrap_stream(try_unfold((self, lines), |(filter, mut lines)| async move {
+            while let Some(line) = lines.next().await? {
+                if let Some(checked) = filter.check(line)? {
+                    return Ok(Some((format!("{checked}\n"), (filter, lines))));
+                }
+            }
+            Ok::<_, ClientError>(None)
+        }))
+    }
+
+    fn check(&self, value: Value) -> Result<Option<Value>, ClientError> {
+        (self.rule)(&self.worker, value).map_err(|_| self.malformed())
+    }
+
+    /// The parser's own error is left out, because it quotes the worker's text.
+    fn malformed(&self) -> ClientError {
+        let why = format!("the worker {} sent a malformed response", self.worker.member.name);
+        ClientError::Malformed { request: self.path.clone(), why }
+    }
+}
+
+/// Lists every request that a worker gets, with the rule for its response.
+fn rule_for(request: &RawRequest) -> Option<Rule> {
+    if request.is::<StartRun>() {
+        return Some(Box::new(|_, line| check_run_progress(&line)));
+    }
+    if let Some(GetOwnLogs(asked)) = request.parse() {
+        return Some(Box::new(move |worker, line| check_log_line(worker, &asked, line)));
+    }
+
+    // These responses are compared with their requests.
+    if let Some(asked) = request.parse::<RestoreSnapshots>() {
+        return bound::<RestoreSnapshots>(request, move |worker, restored| {
+            bind_restored(worker, &asked, restored);
+        });
+    }
+    if let Some(SurveyMember(asked)) = request.parse() {
+        return bound::<SurveyMember>(request, move |worker, inventory| {
+            bind_inventory(worker, &asked, inventory);
+        });
+    }
+    if let Some(FindImages { images }) = request.parse() {
+        return bound::<FindImages>(request, move |_, found| {
+            found.retain(|report| images.contains(&report.image));
+        });
+    }
+
+    let rules = [
+        bound::<GetMemberReport>(request, bind_report),
+        bound::<PerformActions>(request, bind_report),
+        bound::<ListOwnVolumes>(request, bind_volumes),
+        bound::<TakeSnapshot>(request, |worker, receipt| {
+            receipt.holders.retain(|holder| *holder != worker.member.id);
+        }),
+        // A worker has no veto. It still protects its own addresses and logins from the ban.
+        bound::<CheckBans>(request, |_, check| check.refused.clear()),
+        // The command runs on the worker itself, and the lines are shown as the output of its task.
+        verbatim::<GetOwnCommand, Vec<String>>(request),
+        verbatim::<GetLastLines, Vec<String>>(request),
+        verbatim::<CompareBans, Option<Vec<u64>>>(request),
+        // The id is only compared, and a match can only stop the removal of the worker itself.
+        verbatim::<GetEngineId, Option<String>>(request),
+        verbatim::<RefuseData, ()>(request),
+        verbatim::<SuspendFailover, ()>(request),
+        verbatim::<PushBans, ()>(request),
+        verbatim::<CreateVolume, ()>(request),
+        verbatim::<RemoveOwnVolume, ()>(request),
+        verbatim::<PrefetchImage, ()>(request),
+    ];
+    rules.into_iter().flatten().next()
+}
+
+/// If `request` is an `R`, returns the rule for a response that contains no names and no messages. The caller
+/// spells out the response's type, so that a change of that type does not compile without a review.
+fn verbatim<R: Request<Answer = T>, T: DeserializeOwned + 'static>(
+    request: &RawRequest,
+) -> Option<Rule> {
+    if !request.is::<R>() {
+        return None;
+    }
+    Some(Box::new(|_, value| parse::<T>(&value).map(|_| Some(value))))
+}
+
+/// If `request` is an `R`, returns the rule that sanitizes its response, and then lets `bind` remove what the
+/// worker may not claim.
+fn bound<R: Request<Answer: Serialize + DeserializeOwned>>(
+    request: &RawRequest,
+    bind: impl Fn(&Worker, &mut R::Answer) + Send + Sync + 'static,
+) -> Option<Rule> {
+    if !request.is::<R>() {
+        return None;
+    }
+
+    Some(Box::new(move |worker, value| {
+        // serde also reads a struct from an array. Encoding it again gives the form that `sanitize` knows.
+        let mut value = serde_json::to_value(parse::<R::Answer>(&value)?)?;
+        sanitize(&mut value);
+
+        let mut response: R::Answer = parse(&value)?;
+        bind(worker, &mut response);
+        serde_json::to_value(response).map(Some)
+    }))
+}
+
+/// Parses from bytes as the callers do, so that each type's parser is compiled only once.
+fn parse<T: DeserializeOwned>(value: &Value) -> serde_json::Result<T> {
+    serde_json::from_slice(value.to_string().as_bytes())
+}
+
+/// Marks all text and limits all durations. This works on JSON, so it covers fields that are added later.
+fn sanitize(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = mark_worker_text(text),
+        Value::Array(items) => items.iter_mut().for_each(sanitize),
+        Value::Object(fields) => {
+            fields.retain(|key, _| mark_worker_text(key) == *key);
+            fields.values_mut().for_each(sanitize);
+            if let Some(seconds) = fields.get_mut("secs")
+                && seconds.as_u64() > Some(DURATION_SECONDS_MAX)
+            {
+                *seconds = DURATION_SECONDS_MAX.into();
+            }
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+fn check_run_progress(line: &Value) -> serde_json::Result<Option<Value>> {
+    let mut progress: RunProgress = parse(line)?;
+    progress.stage = mark_worker_text(&progress.stage);
+    progress.error = progress.error.as_deref().map(mark_worker_text);
+    serde_json::to_value(progress).map(Some)
+}
+
+fn check_log_line(
+    worker: &Worker,
+    asked: &LogsRequest,
+    line: Value,
+) -> serde_json::Result<Option<Value>> {
+    let Some(LogRecord { task, .. }) = parse(&line)? else { return Ok(Some(line)) };
+
+    let is_own = if asked.access {
+        worker.grant.apps.contains(task.app())
+    } else {
+        worker.grant.runs(task.app(), task.service())
+    };
+    Ok((is_own && task.app() == asked.app).then_some(line))
+}
+
+/// The coordinator also checks the tasks against the worker's slots, in `services/worker_reports.rs`.
+fn bind_report(worker: &Worker, report: &mut MemberReport) {
+    report.network.name = worker.member.name.to_string();
+    report.network.worker = Some(worker.member.clone());
+    report.network.is_local &= worker.is_local;
+    if !is_plain_name(&report.architecture) {
+        report.architecture.clear();
+    }
+
+    report.tasks.retain(|task| {
+        task.report.id.serial() <= SERIAL_MAX && is_plain_name(&task.report.revision)
+    });
+    for task in &mut report.tasks {
+        task.report.node = None;
+    }
+
+    let is_granted = |service: &str| {
+        service.split_once('/').is_some_and(|(app, _)| worker.grant.apps.contains(app))
+    };
+    report.listeners.retain(|listener| is_granted(&listener.name));
+    report.blocked_ports.retain(|port| is_granted(&port.service));
+    report.fetches.retain(|fetch| worker.grant.runs(&fetch.order.app, &fetch.order.service));
+
+    // A worker is never a standby or a grantor.
+    report.copies.stores.clear();
+    report.copies.failover_errors.clear();
+}
+
+fn bind_volumes(worker: &Worker, volumes: &mut Vec<VolumeReport>) {
+    // This name is not a `DataName`, because even an honest member lists directories such as `lost+found`.
+    volumes.retain(|volume| volume.name.is_empty() || is_valid_name(&volume.name));
+    for volume in volumes {
+        volume.node = Some(worker.member.name.clone());
+        volume.apps.retain(|app| worker.grant.apps.contains(app));
+        // A volume of a shared engine is listed once, so this claim would hide another member's volume.
+        if !worker.is_local {
+            volume.engine = None;
+        }
+    }
+}
+
+fn bind_restored(worker: &Worker, asked: &RestoreSnapshots, restored: &mut Restored) {
+    // The previous owner keeps no copy of a volume that both members share.
+    restored
+        .shared
+        .retain(|name| worker.is_local && asked.volumes.iter().any(|volume| volume.name == *name));
+}
+
+fn bind_inventory(worker: &Worker, asked: &Survey, inventory: &mut Inventory) {
+    // Members of one host count once, so this claim would hide another member's data.
+    if !worker.is_local {
+        inventory.computer = worker.member.id.to_string();
+    }
+    inventory.docker_architecture.take_if(|architecture| !is_valid_name(architecture));
+
+    let is_project_path = |key: &str| key.starts_with('.') && is_plain(&location(key));
+    inventory.found.retain(|key, _| asked.data.contains_key(key) || is_project_path(key));
+    inventory.projects.retain(|project| is_valid_name(&project.name));
+}
+
+/// Binds a view of the mesh, which arrives on its own stream instead of through the API.
+pub(crate) fn bind_mesh_view(worker: &Worker, view: &mut MeshView) {
+    view.node = worker.member.name.clone();
+    view.id = worker.member.id;
+    view.address = worker.member.id.address();
+    view.nat = view.nat.as_deref().map(mark_worker_text);
+    for route in &mut view.routes {
+        route.reason = mark_worker_text(&route.reason);
+    }
+}
+
+#[cfg(test)]
+mod tests;

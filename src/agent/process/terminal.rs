@@ -1,0 +1,356 @@
+//! Runs a program on this machine for a remote caller, with a terminal or with pipes.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use raptor_api::{ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest};
+use raptor_machines::config::Home;
+use raptor_sys::files::{OWN_HOME, OWN_PROGRAM};
+use tokio::io::{
+    AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, join, split,
+};
+use tokio::process::ChildStdin;
+use tokio::sync::{Mutex, watch};
+
+use crate::process::program::{
+    self, RunningProgram, UnitStdio, exit_code, own_settings, read_until_gone,
+};
+
+/// Size of one read from the program, in bytes.
+const CHUNK_SIZE: usize = 8 * 1024;
+
+/// A shell's exit status for a program that cannot be started.
+const CANNOT_START: i32 = 127;
+
+/// Control-D, which a terminal turns into the end of the input.
+const END_OF_TRANSMISSION: u8 = 4;
+
+/// How long raptor itself may go on after a hang-up. With its pipes closed, it cleans up and ends.
+const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs one session over `stream` until the program ends or the caller hangs up. Without a program in the
+/// request it runs the login shell; with zero rows it uses pipes instead of a terminal. If the caller hangs
+/// up, the program and everything it started are killed. It returns only after the caller has hung up.
+pub async fn serve<S: AsyncRead + AsyncWrite>(stream: S, request: TerminalRequest, home: Home) {
+    let request = with_home(request, home.root());
+    let (mut reader, mut writer) = split(stream);
+    let cleans_up = request.argv.iter().any(|word| word == OWN_PROGRAM);
+    match open(&request, &home) {
+        Ok(session) => {
+            if let Some(status) = relay(&mut reader, &mut writer, session, cleans_up).await {
+                end(reader, writer, status).await;
+            }
+        }
+        Err(error) => refuse(join(reader, writer), &error.to_string()).await,
+    }
+}
+
+/// Replaces [`OWN_HOME`] among the options of a request that runs raptor itself.
+fn with_home(mut request: TerminalRequest, home: &Path) -> TerminalRequest {
+    if request.argv.first().is_some_and(|program| program == OWN_PROGRAM) {
+        for word in request.argv.iter_mut().take_while(|word| *word != "--") {
+            if word == OWN_HOME {
+                *word = home.display().to_string();
+            }
+        }
+    }
+    request
+}
+
+/// Tells the caller why its program does not start.
+pub async fn refuse<S: AsyncRead + AsyncWrite>(stream: S, reason: &str) {
+    let (reader, mut writer) = split(stream);
+    let text = format!("raptor: cannot start the program: {reason}\r\n").into_bytes();
+    if send(&mut writer, &ServerFrame::Data(text)).await.is_some() {
+        end(reader, writer, CANNOT_START).await;
+    }
+}
+
+async fn end<S: AsyncRead + AsyncWrite>(
+    mut reader: ReadHalf<S>,
+    mut writer: WriteHalf<S>,
+    status: i32,
+) {
+    let _ = send(&mut writer, &ServerFrame::Exit(status)).await;
+    let _ = writer.shutdown().await;
+    // A lingering close. If input that is still on its way met a closed stream, the agent that carries
+    // the session would give up, and drop the last output and the status.
+    let _ = tokio::io::copy(&mut reader, &mut tokio::io::sink()).await;
+}
+
+struct TerminalSession {
+    group: RunningProgram,
+    input: ProgramInput,
+    output: Box<dyn AsyncRead + Send + Unpin>,
+    errors: Box<dyn AsyncRead + Send + Unpin>,
+}
+
+enum ProgramInput {
+    Terminal(pty_process::OwnedWritePty),
+    Pipe(Option<ChildStdin>),
+}
+
+fn open(request: &TerminalRequest, home: &Home) -> Result<TerminalSession, pty_process::Error> {
+    let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
+    let login = [shell, "-l".to_owned()];
+    let argv = if request.argv.is_empty() { &login[..] } else { &request.argv[..] };
+    if request.rows == 0 {
+        let mut group = RunningProgram::spawn(argv, |command| {
+            command.envs(program::member_variables(home));
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        })?;
+        let input = ProgramInput::Pipe(group.child.stdin.take());
+        let output = group.child.stdout.take().map_or_else(nothing, boxed);
+        let errors = group.child.stderr.take().map_or_else(nothing, boxed);
+        return Ok(TerminalSession { group, input, output, errors });
+    }
+    let (pty, pts) = pty_process::open()?;
+    pty.resize(pty_process::Size::new(request.rows, request.columns))?;
+    let outside = program::user_program(argv, UnitStdio::Terminal(&request.term))?;
+    let (program, arguments) =
+        outside.argv.split_first().ok_or(std::io::Error::from(std::io::ErrorKind::InvalidInput))?;
+    let mut command = pty_process::Command::new(program).args(arguments);
+    for name in own_settings() {
+        command = command.env_remove(name);
+    }
+    // With a terminal, the program leads a new session and thereby a new process group.
+    let child = command
+        .envs(program::member_variables(home))
+        .env("TERM", &request.term)
+        // Otherwise systemd-run would colour the caller's terminal.
+        .env("SYSTEMD_TINT_BACKGROUND", "0")
+        .kill_on_drop(true)
+        .spawn(pts)?;
+    let (output, input) = pty.into_split();
+    Ok(TerminalSession {
+        group: RunningProgram::of(child, outside.unit),
+        input: ProgramInput::Terminal(input),
+        output: boxed(output),
+        errors: nothing(),
+    })
+}
+
+fn boxed(reader: impl AsyncRead + Send + Unpin + 'static) -> Box<dyn AsyncRead + Send + Unpin> {
+    Box::new(reader)
+}
+
+fn nothing() -> Box<dyn AsyncRead + Send + Unpin> {
+    Box::new(tokio::io::empty())
+}
+
+/// Copies bytes in both directions independently, because a program may wait for its output to be read.
+/// Returns the exit status, or `None` if the caller hung up first.
+async fn relay(
+    reader: impl AsyncRead + Unpin,
+    writer: &mut (impl AsyncWrite + Unpin),
+    session: TerminalSession,
+    cleans_up: bool,
+) -> Option<i32> {
+    let TerminalSession { mut group, input, output, errors } = session;
+    let (gone, is_gone) = watch::channel(false);
+    let writer = Mutex::new(writer);
+    let ended = async {
+        let (status, stdout_copied, stderr_copied) = tokio::join!(
+            async {
+                let status = group.child.wait().await;
+                gone.send_replace(true);
+                status
+            },
+            send_output(output, &writer, is_gone.clone(), ServerFrame::Data),
+            send_output(errors, &writer, is_gone.clone(), ServerFrame::Error),
+        );
+        stdout_copied.and(stderr_copied)?;
+        status.ok().map(exit_code)
+    };
+    let status = tokio::select! {
+        status = ended => status,
+        () = listen(reader, input) => None,
+    };
+    if status.is_some() {
+        group.release();
+    } else if cleans_up {
+        let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, group.child.wait()).await;
+    }
+    status
+}
+
+/// Copies the program's output. Returns `None` if the caller hung up.
+async fn send_output<W: AsyncWrite + Unpin>(
+    mut output: impl AsyncRead + Unpin,
+    writer: &Mutex<&mut W>,
+    mut is_gone: watch::Receiver<bool>,
+    frame: impl Fn(Vec<u8>) -> ServerFrame,
+) -> Option<()> {
+    let mut buffer = vec![0u8; CHUNK_SIZE];
+    while let Some(length) = read_until_gone(&mut output, &mut buffer, &mut is_gone).await {
+        let frame = frame(buffer[..length].to_vec());
+        send(&mut **writer.lock().await, &frame).await?;
+    }
+    Some(())
+}
+
+/// Copies the caller's input until the caller hangs up or sends an invalid frame.
+async fn listen(mut reader: impl AsyncRead + Unpin, mut input: ProgramInput) {
+    let mut frames = FrameDecoder::default();
+    let mut buffer = vec![0u8; CHUNK_SIZE];
+    while let Some(length) = reader.read(&mut buffer).await.ok().filter(|length| *length > 0) {
+        frames.push(&buffer[..length]);
+        loop {
+            match frames.next_frame() {
+                Ok(Some(frame)) => apply(&mut input, frame).await,
+                Ok(None) => break,
+                Err(_) => return,
+            }
+        }
+    }
+}
+
+/// Errors are ignored: a program that closed its input may still write output.
+async fn apply(input: &mut ProgramInput, frame: ClientFrame) {
+    let _ = match (input, frame) {
+        (ProgramInput::Terminal(pty), ClientFrame::Data(data)) => pty.write_all(&data).await,
+        (ProgramInput::Terminal(pty), ClientFrame::Resize { rows, columns }) => {
+            pty.resize(pty_process::Size::new(rows, columns)).map_err(std::io::Error::other)
+        }
+        (ProgramInput::Terminal(pty), ClientFrame::EndOfInput) => {
+            pty.write_all(&[END_OF_TRANSMISSION]).await
+        }
+        (ProgramInput::Pipe(Some(pipe)), ClientFrame::Data(data)) => pipe.write_all(&data).await,
+        (ProgramInput::Pipe(pipe), ClientFrame::EndOfInput) => {
+            *pipe = None;
+            Ok(())
+        }
+        (ProgramInput::Pipe(_), _) => Ok(()),
+    };
+}
+
+async fn send(stream: &mut (impl AsyncWrite + Unpin), frame: &ServerFrame) -> Option<()> {
+    let mut bytes = Vec::new();
+    frame.encode(&mut bytes);
+    stream.write_all(&bytes).await.ok()?;
+    stream.flush().await.ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn session(rows: u16, argv: &[&str], typed: &[ClientFrame]) -> (String, i32) {
+        let request = TerminalRequest {
+            rows,
+            columns: 80,
+            term: "xterm".to_owned(),
+            argv: argv.iter().map(|&word| word.to_owned()).collect(),
+        };
+        let (mut near, far) = tokio::io::duplex(4096);
+        let serving = tokio::spawn(serve(far, request, Home::new("home")));
+        let mut bytes = Vec::new();
+        for frame in typed {
+            frame.encode(&mut bytes);
+        }
+        near.write_all(&bytes).await.unwrap();
+        let mut received = Vec::new();
+        near.read_to_end(&mut received).await.unwrap();
+        near.write_all(b"late").await.expect("input after the end is accepted");
+        drop(near);
+        serving.await.unwrap();
+        let mut frames = FrameDecoder::default();
+        frames.push(&received);
+        let (mut text, mut status) = (Vec::new(), None);
+        while let Some(frame) = frames.next_frame().unwrap() {
+            match frame {
+                ServerFrame::Data(data) | ServerFrame::Error(data) => text.extend(data),
+                ServerFrame::Exit(code) => status = Some(code),
+            }
+        }
+        (String::from_utf8(text).unwrap(), status.unwrap())
+    }
+
+    #[tokio::test]
+    async fn a_program_gets_a_terminal_of_the_callers_size() {
+        let (text, status) = session(33, &["sh", "-c", "stty size; echo $TERM; exit 5"], &[]).await;
+        assert_eq!(text, "33 80\r\nxterm\r\n");
+        assert_eq!(status, 5);
+    }
+
+    #[tokio::test]
+    async fn program_without_a_terminal_gets_pipes_and_end_of_input() {
+        let typed = [ClientFrame::Data(b"hello".to_vec()), ClientFrame::EndOfInput];
+        let (text, status) = session(0, &["sh", "-c", "cat; test -t 0"], &typed).await;
+        assert_eq!(text, "hello");
+        assert_eq!(status, 1);
+    }
+
+    #[tokio::test]
+    async fn terminal_session_reports_a_missing_program() {
+        let (text, status) = session(24, &["/nonexistent"], &[]).await;
+        assert!(text.contains("cannot start the program"), "{text}");
+        assert_eq!(status, CANNOT_START);
+    }
+
+    #[tokio::test]
+    async fn standard_error_of_a_program_without_a_terminal_is_returned() {
+        let (text, _) = session(0, &["sh", "-c", "echo wrong >&2"], &[]).await;
+        assert_eq!(text, "wrong\n");
+    }
+
+    #[tokio::test]
+    async fn output_is_received_while_large_input_is_still_being_sent() {
+        let request = TerminalRequest {
+            rows: 0,
+            columns: 0,
+            term: String::new(),
+            argv: vec!["cat".to_owned()],
+        };
+        let (near, far) = tokio::io::duplex(1024);
+        let serving = tokio::spawn(serve(far, request, Home::new("home")));
+        let (mut reader, mut writer) = split(near);
+        let typing = async {
+            let mut bytes = Vec::new();
+            ClientFrame::Data(vec![b'x'; 1_000_000]).encode(&mut bytes);
+            ClientFrame::EndOfInput.encode(&mut bytes);
+            writer.write_all(&bytes).await.unwrap();
+        };
+        let mut received = Vec::new();
+        let exchange = async { tokio::join!(typing, reader.read_to_end(&mut received)) };
+        let limit = std::time::Duration::from_secs(30);
+        tokio::time::timeout(limit, exchange).await.expect("both sides wait").1.unwrap();
+        assert!(received.len() > 1_000_000);
+        drop((reader, writer));
+        serving.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn closing_the_session_kills_the_program_and_its_children() {
+        for rows in [0, 24] {
+            let script = "sleep 1000 & echo $!; wait";
+            let argv = ["sh", "-c", script].map(str::to_owned).to_vec();
+            let request = TerminalRequest { rows, columns: 80, term: "xterm".to_owned(), argv };
+            let (mut near, far) = tokio::io::duplex(1024);
+            let serving = tokio::spawn(serve(far, request, Home::new("home")));
+            let mut frames = FrameDecoder::default();
+            let mut text = String::new();
+            while !text.ends_with('\n') {
+                let mut buffer = [0; 64];
+                let length = near.read(&mut buffer).await.unwrap();
+                frames.push(&buffer[..length]);
+                while let Some(ServerFrame::Data(data)) = frames.next_frame().unwrap() {
+                    text.push_str(&String::from_utf8(data).unwrap());
+                }
+            }
+            drop(near);
+            serving.await.unwrap();
+            let stat = format!("/proc/{}/stat", text.trim());
+            let is_gone =
+                || std::fs::read_to_string(&stat).map_or(true, |text| text.contains(") Z "));
+            let gone = async {
+                while !is_gone() {
+                    tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+                }
+            };
+            let limit = std::time::Duration::from_secs(20);
+            tokio::time::timeout(limit, gone).await.expect("it survived");
+        }
+    }
+}

@@ -1,0 +1,297 @@
+//! The coordinator's part in copies: it chooses standbys and witnesses, and says how safe each volume is.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_api::DocumentChange;
+use raptor_api::deploy::{app_path, set};
+use raptor_api::volume_history::HistoryWriter;
+use raptor_model::lease::Grantors;
+use raptor_model::snapshot::CopyStatus;
+use raptor_model::{AppRecord, NodeId, Problem, Status, Timestamp};
+use raptor_planner::services::AppView;
+use raptor_planner::services::copies::{self, CopyMember, may_fail_over, volume_groups};
+use raptor_planner::services::forks::leftovers;
+use raptor_planner::services::plan::{MemberViews, choose_grantors, choose_standbys};
+use serde_json::json;
+
+use crate::scheduler::member_link::{ClusterMember, Membership};
+use crate::tasks::known_app::KnownReports;
+
+/// A standby that has not answered for so long is replaced.
+const ABSENCE_MAX: Duration = Duration::from_secs(600);
+
+/// After a boot, an owner that hears nobody keeps its tasks stopped for so long: another member may have
+/// taken its volumes over.
+const NEWS_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A member answers a moment before its changes of the document arrive.
+const SYNC_TIME: Duration = Duration::from_secs(3);
+
+pub(crate) fn changed_standbys(
+    (record, view): (&AppRecord, &AppView),
+    members: &MemberViews,
+    seen: &Membership,
+    reports: &KnownReports,
+) -> Vec<DocumentChange> {
+    let app = &view.name;
+    let groups = volume_groups(app, record);
+
+    let mut absent = BTreeSet::new();
+    for (node, member) in &seen.members {
+        if !member.answers() && member.status_for >= ABSENCE_MAX {
+            absent.insert(*node);
+        }
+    }
+
+    let mut unfit = absent.clone();
+    for (node, known) in reports {
+        let copies = &known.report.copies;
+        let would_reject_failover =
+            copies.owned.get(app).is_some_and(|owned| owned.fork_error.is_some());
+        if copies.is_short_of_room || would_reject_failover {
+            unfit.insert(*node);
+        }
+    }
+
+    let mut changes = Vec::from_iter(changed_holders((app, record), seen, reports));
+    // Without a revision that this version can read, the groups are unknown.
+    if !view.revisions.contains_key(view.target()) {
+        return changes;
+    }
+    for owner in record.standbys.keys().filter(|owner| groups.iter().all(|it| it.owner != **owner))
+    {
+        changes
+            .push(DocumentChange::Unset { path: app_path(app, &["standbys", &owner.to_string()]) });
+    }
+    let mut grantors = BTreeMap::new();
+    let mut outgoing = BTreeMap::new();
+    for group in &groups {
+        let current = record.standbys.get(&group.owner).cloned().unwrap_or_default();
+        let mut unfit = unfit.clone();
+        // A worker must not choose its standby, or fill the document's history by changing its mind.
+        if seen.members.get(&group.owner).is_some_and(|owner| !owner.role.is_worker())
+            && let Some(known) = reports.get(&group.owner)
+            && let Some(own) = known.report.copies.owned.get(app)
+        {
+            unfit.extend(own.too_small.keys());
+        }
+        let chosen = choose_standbys((group, &current), view, members, &unfit);
+        // An empty set is recorded too, because `status` warns only once the choice has been made.
+        if record.standbys.get(&group.owner) != Some(&chosen) {
+            changes.push(set(app, &["standbys", &group.owner.to_string()], json!(chosen)));
+        }
+
+        if may_fail_over(record) {
+            let current = record.grantors.get(&group.owner).copied();
+            let chosen = choose_grantors((group, &chosen, current), view, members, &absent);
+            grantors.extend(chosen.map(|chosen| (group.owner, chosen)));
+        }
+
+        // Replaced grantors may still fail over. Their record keeps the standby from being evicted with that data.
+        if let Some(held) = grantors_of_lease(app, record, group.owner, seen, reports)
+            && grantors.get(&group.owner) != Some(&held)
+        {
+            outgoing.insert(group.owner, held);
+        }
+    }
+
+    changes.extend(changed_grantors(app, "grantors", &record.grantors, &grantors));
+    changes.extend(changed_grantors(
+        app,
+        "outgoing_grantors",
+        &record.outgoing_grantors,
+        &outgoing,
+    ));
+    changes
+}
+
+/// Returns the grantors of the lease that `owner` holds, or may hold if it has not reported.
+fn grantors_of_lease(
+    app: &str,
+    record: &AppRecord,
+    owner: NodeId,
+    seen: &Membership,
+    reports: &KnownReports,
+) -> Option<Grantors> {
+    let Some(lease) = reports.get(&owner).and_then(|known| known.report.copies.leases.get(app))
+    else {
+        if !may_fail_over(record) {
+            return None;
+        }
+        return record.outgoing_grantors.get(&owner).or(record.grantors.get(&owner)).copied();
+    };
+
+    // A worker must not be able to name members of its choice.
+    let reported = lease.grantors?;
+    let is_trusted = seen.members.get(&owner).is_some_and(|member| !member.role.is_worker());
+    let is_recorded = record.possible_grantors().any(|recorded| recorded == (owner, reported));
+    (is_trusted || is_recorded).then_some(reported)
+}
+
+/// Returns the changes that turn `old`, which is the value of `field`, into `new`.
+fn changed_grantors(
+    app: &str,
+    field: &str,
+    old: &BTreeMap<NodeId, Grantors>,
+    new: &BTreeMap<NodeId, Grantors>,
+) -> Vec<DocumentChange> {
+    let mut changes = Vec::new();
+    for owner in old.keys().filter(|owner| !new.contains_key(owner)) {
+        changes.push(DocumentChange::Unset { path: app_path(app, &[field, &owner.to_string()]) });
+    }
+    for (owner, grantors) in new {
+        if old.get(owner) != Some(grantors) {
+            changes.push(set(app, &[field, &owner.to_string()], json!(grantors)));
+        }
+    }
+    changes
+}
+
+fn changed_holders(
+    (app, record): (&str, &AppRecord),
+    seen: &Membership,
+    reports: &KnownReports,
+) -> Option<DocumentChange> {
+    let was_holder = |node: &NodeId| {
+        record.snapshot_holders.contains(node)
+            || record.data.kept_snapshots.get(node).is_some_and(|kept| kept.has_named)
+    };
+    let is_holder = |node: &NodeId| {
+        let Some(known) = reports.get(node).filter(|it| it.report.copies.is_complete) else {
+            return was_holder(node);
+        };
+        let stores = known.report.copies.stores.iter().filter(|store| store.id.app == app);
+        stores.flat_map(|store| &store.snapshots).any(|snapshot| !snapshot.kind.expires())
+    };
+    let mut holders: BTreeSet<NodeId> = seen.members.keys().copied().filter(is_holder).collect();
+
+    // A member that was removed with a fork stays listed, so that `status` can tell a lost fork from a
+    // forgotten fork.
+    let checks = record.data.histories.values().flat_map(|history| history.checks.values());
+    for holder in checks.filter_map(|check| check.fork_holder) {
+        if !seen.members.contains_key(&holder) && was_holder(&holder) {
+            holders.insert(holder);
+        }
+    }
+
+    (holders != record.snapshot_holders).then(|| set(app, &["snapshot_holders"], json!(holders)))
+}
+
+/// Records the leftovers that their members have checked. Each member speaks only for its own files.
+pub(crate) fn checked_leftovers(
+    app: &str,
+    record: &AppRecord,
+    reports: &KnownReports,
+) -> Vec<DocumentChange> {
+    let mut changes = Vec::new();
+    for leftover in leftovers(app, record) {
+        let Some(member) = reports.get(&leftover.generation.owner) else { continue };
+        let Some(report) = member.report.copies.owned.get(app) else { continue };
+        if let Some(check) = report.fork_checks.get(leftover.key)
+            && check.compared_with == leftover.current.id()
+        {
+            changes.push(HistoryWriter { app, record }.set_check(
+                leftover.key,
+                leftover.generation,
+                check,
+            ));
+        }
+    }
+    changes
+}
+
+/// See [`NEWS_TIMEOUT`]. `uptime` is that of the coordinator `me`.
+pub(crate) fn awaits_news(
+    record: &AppRecord,
+    (me, uptime): (NodeId, Duration),
+    seen: &Membership,
+) -> bool {
+    let has_told = |it: &ClusterMember| it.status == Status::Alive && it.status_for >= SYNC_TIME;
+    uptime < NEWS_TIMEOUT
+        && record.standbys.get(&me).is_some_and(|standbys| standbys.iter().any(|node| *node != me))
+        && seen.members.iter().all(|(node, member)| *node == me || !has_told(member))
+}
+
+/// `silent_since` keeps its times from round to round, so that no message changes by a second.
+pub(crate) fn assess(
+    (app, record): (&str, &AppRecord),
+    (seen, reports): (&Membership, &KnownReports),
+    silent_since: &BTreeMap<NodeId, Timestamp>,
+    now: Timestamp,
+) -> (Vec<CopyStatus>, Vec<Problem>) {
+    let members = seen.members.iter().map(|(node, member)| {
+        let report = reports.get(node).map(|known| &known.report.copies);
+        (
+            *node,
+            CopyMember {
+                name: &member.name,
+                report,
+                silent_since: silent_since.get(node).copied(),
+            },
+        )
+    });
+    let members = members.collect();
+    let (mut statuses, mut problems) = copies::assess((app, record), &members, now);
+    problems.extend(copies::assess_protection(
+        app,
+        record,
+        &members,
+        &seen.computers,
+        &mut statuses,
+    ));
+    (statuses, problems)
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_api::MemberReport;
+    use raptor_model::identity::testing::key;
+    use raptor_model::snapshot::{Snapshot, SnapshotKind, StoreId, StoreReport};
+    use raptor_model::{Name, Role};
+
+    use super::*;
+    use crate::tasks::known_app::KnownReport;
+
+    /// Whether a member counts as a holder after it has reported a snapshot of `kind`, or nothing yet.
+    fn is_holder(was_holder: bool, kind: Option<SnapshotKind>) -> bool {
+        let (node, name): (_, Name) = (key(1).node_id(), "a".parse().unwrap());
+        let member = ClusterMember {
+            name: name.clone(),
+            labels: [].into(),
+            role: Role::Full,
+            refuses_tasks: false,
+            status: Status::Alive,
+            status_for: Duration::ZERO,
+            is_restarting: false,
+            is_suspect: false,
+            is_flapping: false,
+            is_drained: false,
+            is_full: false,
+            computer: node,
+            is_stand_in: false,
+        };
+        let mut report = MemberReport::default();
+        report.copies.is_complete = kind.is_some();
+        report.copies.stores.extend(kind.map(|kind| StoreReport {
+            id: StoreId { app: "shop".to_owned(), owner: node },
+            holder: node,
+            snapshots: vec![Snapshot { kind, ..Snapshot::default() }],
+            notice: None,
+        }));
+        let snapshot_holders = was_holder.then_some(node).into_iter().collect();
+        let record = AppRecord { snapshot_holders, ..AppRecord::default() };
+        let seen = Membership { members: [(node, member)].into(), ..Membership::default() };
+        let reports =
+            [(node, KnownReport { may_be_ahead: false, name, report, age: Duration::ZERO })].into();
+        changed_holders(("shop", &record), &seen, &reports).is_some() != was_holder
+    }
+
+    #[test]
+    fn member_is_a_holder_until_it_reports_that_it_has_no_lasting_snapshot() {
+        let (named, scheduled) = (Some(SnapshotKind::Manual), Some(SnapshotKind::Scheduled));
+        assert!(is_holder(false, named));
+        assert!(is_holder(true, None));
+        assert!(!is_holder(true, scheduled));
+    }
+}

@@ -1,0 +1,124 @@
+//! What only the tasks can tell the document: the unnamed volumes, which depend on the image; the members on
+//! which global services have data; and which services listen on a port.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_api::deploy::{app_path, set};
+use raptor_api::volume_history::HistoryWriter;
+use raptor_api::{DocumentChange, MemberTask};
+use raptor_model::service::Replicas;
+use raptor_model::{NodeId, UnnamedVolume};
+use raptor_planner::services::TaskState;
+use raptor_planner::services::desired::command_hash;
+use raptor_planner::services::volumes::data_keys;
+use serde_json::json;
+
+use crate::tasks::known_app::{KnownApp, KnownReports};
+
+/// A task that listens at this age is a server. A job may start one for a moment, to fill a database.
+const SERVER_AGE: Duration = Duration::from_secs(10);
+
+pub(crate) fn changed_data(
+    app: &str,
+    known: &KnownApp,
+    reports: &KnownReports,
+) -> Vec<DocumentChange> {
+    let mut tasks = Vec::new();
+    for (node, member) in reports {
+        let own = member.report.tasks.iter().filter(|task| task.report.id.app() == app);
+        tasks.extend(own.map(|task| (*node, task)));
+    }
+    let changes = [unnamed_changes, global_changes, server_changes];
+    changes.into_iter().flat_map(|changes| changes(app, known, &tasks)).collect()
+}
+
+fn server_changes(
+    app: &str,
+    known: &KnownApp,
+    tasks: &[(NodeId, &MemberTask)],
+) -> Vec<DocumentChange> {
+    // One revision only: the tasks of two would take turns in the record.
+    let revision = known.record.last_good.as_ref().unwrap_or(known.record.desired.revision());
+    let Some(spec) = known.specs.get(revision) else { return Vec::new() };
+    let mut servers = BTreeMap::new();
+    for (_, task) in tasks.iter().filter(|(_, task)| task.is_listening) {
+        let name = task.report.id.service();
+        if task.age >= SERVER_AGE && task.fingerprint == known.fingerprint(revision, name) {
+            servers.extend(spec.services.get(name).and_then(command_hash).map(|hash| (name, hash)));
+        }
+    }
+    servers.retain(|name, hash| known.record.servers.get(*name) != Some(hash));
+    let changes = |(name, hash): (&str, String)| {
+        let is_no_job = DocumentChange::Unset { path: app_path(app, &["observed_jobs", name]) };
+        [set(app, &["servers", name], json!(hash)), is_no_job]
+    };
+    servers.into_iter().flat_map(changes).collect()
+}
+
+fn unnamed_changes(
+    app: &str,
+    known: &KnownApp,
+    tasks: &[(NodeId, &MemberTask)],
+) -> Vec<DocumentChange> {
+    let record = &known.record;
+    let mut recorded: Vec<&UnnamedVolume> = record.unnamed_volumes.values().collect();
+    let mut changes = Vec::new();
+    for (node, task) in tasks {
+        for (name, volume) in &task.unnamed_volumes {
+            if !recorded.contains(&volume) {
+                recorded.push(volume);
+                changes.push(set(app, &["unnamed_volumes", name], json!(volume)));
+                if volume.slot != 0 && !record.volumes.contains_key(name) {
+                    changes.extend(HistoryWriter { app, record }.set_owner(name, *node));
+                }
+            }
+        }
+    }
+    // Until then a rollback may need any of them.
+    let accepted = record.last_good.as_ref().filter(|good| *good == record.desired.revision());
+    let Some(accepted) = accepted else { return changes };
+    for (name, volume) in &record.unnamed_volumes {
+        let is_settled = tasks.iter().any(|(_, task)| {
+            let id = &task.report.id;
+            id.service() == volume.service
+                && id.slot() != 0
+                && [0, id.slot()].contains(&volume.slot)
+                && matches!(task.condition, TaskState::Ready { .. })
+                && task.fingerprint == known.fingerprint(accepted, id.service())
+        });
+        // Its history stays until `volume rm`, so that no rule removes the machine.
+        if is_settled && !tasks.iter().any(|(_, task)| task.unnamed_volumes.contains_key(name)) {
+            changes.push(DocumentChange::Unset { path: app_path(app, &["unnamed_volumes", name]) });
+        }
+    }
+    changes
+}
+
+fn global_changes(
+    app: &str,
+    known: &KnownApp,
+    tasks: &[(NodeId, &MemberTask)],
+) -> Vec<DocumentChange> {
+    let mut found: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
+    for (node, task) in tasks.iter().filter(|(_, task)| task.report.started_at.is_some()) {
+        let Some(spec) = known.specs.get(known.revision_of_task(&task.report.revision)) else {
+            continue;
+        };
+        let service = spec.services.get(task.report.id.service());
+        let Some(service) = service.filter(|it| it.replicas == Replicas::Global) else { continue };
+        for key in data_keys(spec, service).into_iter().chain(task.unnamed_volumes.keys().cloned())
+        {
+            found.entry(key).or_default().insert(*node);
+        }
+    }
+    let mut changes = Vec::new();
+    for (key, mut nodes) in found {
+        let recorded = known.record.global_volumes.get(&key);
+        nodes.extend(recorded.into_iter().flatten());
+        if recorded != Some(&nodes) {
+            changes.push(set(app, &["global_volumes", &key], json!(nodes)));
+        }
+    }
+    changes
+}

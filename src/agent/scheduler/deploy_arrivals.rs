@@ -1,0 +1,44 @@
+//! Remembers when each app's latest deploy reached this member.
+//!
+//! The time in the document cannot tell that. It comes from the operator's clock, and precedes the uploads.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use raptor_model::{AppRecords, Attempt};
+use raptor_sys::sync::lock;
+use tokio::time::Instant;
+
+/// Clones share their state.
+#[derive(Clone, Default)]
+pub(crate) struct DeployArrivals {
+    by_app: Arc<Mutex<BTreeMap<String, Arrival>>>,
+}
+
+struct Arrival {
+    attempt: Attempt,
+    at: Instant,
+}
+
+impl DeployArrivals {
+    pub(crate) fn note(&self, records: &AppRecords) {
+        let mut by_app = lock(&self.by_app);
+        by_app.retain(|app, arrival| {
+            records.get(app).is_some_and(|record| record.desired == arrival.attempt)
+        });
+        for (app, record) in records {
+            by_app
+                .entry(app.clone())
+                .or_insert_with(|| Arrival { attempt: record.desired.clone(), at: Instant::now() });
+        }
+    }
+
+    /// For how long this member has known that `attempt` is desired. Zero if it has only just arrived.
+    pub(crate) fn age(&self, app: &str, attempt: &Attempt) -> Duration {
+        match lock(&self.by_app).get(app) {
+            Some(arrival) if arrival.attempt == *attempt => arrival.at.elapsed(),
+            _ => Duration::ZERO,
+        }
+    }
+}

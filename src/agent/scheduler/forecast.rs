@@ -1,0 +1,87 @@
+//! Collects what the planners need for `raptor plan --without`. This runs on the coordinator.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use raptor_api::AgentError;
+use raptor_api::fleet::{Forecast, PlanWithout};
+use raptor_model::NodeId;
+use raptor_model::snapshot::StoreReport;
+use raptor_planner::machines::fleet::forecast::machines_without;
+use raptor_planner::services::plan::MemberViews;
+use raptor_planner::services::plan::forecast::{AppForecast, Outage};
+use tokio::time::timeout;
+
+use crate::scheduler::member_link::MemberLink as _;
+use crate::server::context::AgentContext;
+
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) async fn forecast(
+    agent: &AgentContext,
+    request: &PlanWithout,
+) -> Result<Forecast, AgentError> {
+    let view = agent.fleet().await?.view;
+    if let Some(why) = &view.not_synced {
+        return Err(AgentError::Unavailable(why.clone()));
+    }
+
+    // A member that is already down may have left its last copy on one of the named members.
+    let mut dead = view.computers.with_guests(request.members.iter().copied());
+    let down = view.members.iter().filter(|(_, member)| view.is_missing(member));
+    dead.extend(down.map(|(node, _)| *node));
+
+    let without =
+        dead.iter().filter_map(|node| Some(view.members.get(node)?.name.clone())).collect();
+    let apps = apps_without(agent, &dead).await?;
+    Ok(Forecast { without, machines: machines_without(view, &dead), apps })
+}
+
+async fn apps_without(
+    agent: &AgentContext,
+    dead: &BTreeSet<NodeId>,
+) -> Result<AppForecast, AgentError> {
+    let records = agent.cluster().apps_with_removed();
+    if records.is_empty() {
+        return Ok(AppForecast::default());
+    }
+
+    let planned = agent.apps().views.borrow().clone();
+    let (views, members) = planned.as_ref();
+    if records.iter().any(|(app, record)| !record.is_removed() && !views.contains_key(app)) {
+        return Err(AgentError::Unavailable(
+            "the coordinator has not planned all apps yet".to_owned(),
+        ));
+    }
+
+    // The coordinator is idle if only the data of removed apps is left.
+    let members =
+        if members.is_empty() { &agent.membership().await?.possible_members() } else { members };
+    let stores = surviving_stores(agent, members, dead).await?;
+
+    let reports = agent.apps().reports.borrow().clone().unwrap_or_default();
+    let copies =
+        reports.iter().map(|(app, report)| (app.as_str(), report.volumes.as_slice())).collect();
+    Ok(Outage { dead, members, views, records: &records, copies, stores: &stores }.forecast())
+}
+
+async fn surviving_stores(
+    agent: &AgentContext,
+    members: &MemberViews,
+    dead: &BTreeSet<NodeId>,
+) -> Result<Vec<StoreReport>, AgentError> {
+    let mut requests = Vec::new();
+    for (node, member) in members {
+        if member.is_alive && !member.role.is_worker() && !dead.contains(node) {
+            requests.push(async move {
+                let late =
+                    |_| AgentError::Unavailable(format!("{} did not list its copies", member.name));
+                timeout(REPORT_TIMEOUT, agent.next_report(*node, 0)).await.map_err(late)?
+            });
+        }
+    }
+
+    let reports = try_join_all(requests).await?;
+    Ok(reports.into_iter().flat_map(|report| report.copies.stores).collect())
+}

@@ -1,0 +1,255 @@
+//! Says which member is at fault when its engine, its disk or its gateway keeps a service from working.
+
+use std::collections::BTreeSet;
+
+use raptor_api::{AppReport, MemberReport, MemberTask, ReportedState, RuntimeProblem};
+use raptor_model::exposure::Scope;
+use raptor_model::service::{PublishedPort, Runtime};
+use raptor_model::{AppRecord, AppSpec, Name, Problem, ProblemKind, Severity};
+use raptor_planner::services::{ServicePlan, Step};
+use raptor_sys::error::mentions_full_disk;
+
+use crate::scheduler::member_link::Membership;
+use crate::tasks::known_app::{KnownReport, KnownReports};
+
+/// The report of the member `name`, whose tasks do not know where they run.
+pub(crate) fn name_member(report: &MemberReport, name: &Name) -> MemberReport {
+    let mut named = report.clone();
+    for MemberTask { report: task, .. } in &mut named.tasks {
+        let is_waiting = task.is_container && task.state == ReportedState::Starting;
+        if task.state == ReportedState::Unknown || (is_waiting && report.docker_problem.is_some()) {
+            task.problem = format!("Docker does not answer on {name}");
+        } else if mentions_full_disk(&task.problem) {
+            task.problem = format!("the disk of {name} is full: {}", task.problem);
+        }
+    }
+    named
+}
+
+/// Names the members on which each service was last seen, and which do not report their tasks now.
+pub(crate) fn note_unreachable_members(
+    report: &mut AppReport,
+    record: &AppRecord,
+    seen: &Membership,
+    reports: &KnownReports,
+) {
+    // The state of a job's run already says if its member is unreachable.
+    for service in report.services.iter_mut().filter(|service| service.job.is_none()) {
+        let last_seen_on = record.nodes.get(&service.service).into_iter().flatten();
+        service.unreachable_nodes = last_seen_on
+            .filter(|node| !reports.contains_key(node))
+            .filter_map(|node| Some(seen.members.get(node)?.name.clone()))
+            .collect();
+
+        if service.replicas == 0 && service.note.is_empty() && !service.unreachable_nodes.is_empty()
+        {
+            let names: Vec<&str> = service.unreachable_nodes.iter().map(Name::as_str).collect();
+            service.note = format!("may still run on {} (unreachable)", names.join(", "));
+        }
+    }
+}
+
+pub(crate) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
+    let (name, why) = (&member.name, member.report.gateway_problem.as_ref()?);
+    let remedy = "end the process `raptor agent gateway` there with `kill -9`, and raptor starts another; \
+                  if none runs, that command shows why";
+    Some(Problem::new(
+        ProblemKind::Port,
+        format!("the gateway of {name} does not work: {why}"),
+        remedy,
+    ))
+}
+
+/// Reports that `member` has process tasks of `app`, but does not know their state.
+pub(crate) fn process_runtime_problem(app: &str, member: &KnownReport) -> Option<Problem> {
+    let mut tasks = member.report.tasks.iter().map(|task| &task.report);
+    let has_processes = tasks.any(|task| task.id.app() == app && !task.is_container);
+    if !has_processes {
+        return None;
+    }
+
+    let cause = match member.report.process_problem.as_ref()? {
+        RuntimeProblem::Hangs => "the read does not finish",
+        RuntimeProblem::Failed(reason) => reason,
+    };
+    Some(Problem::new(
+        ProblemKind::Task,
+        format!("{} cannot read the state of the processes of {app}: {cause}", member.name),
+        "check the disk that holds raptor's home there",
+    ))
+}
+
+pub(crate) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Problem> {
+    let blocked = member.report.blocked_ports.iter();
+    let own = blocked.filter(|it| it.service.split('/').next() == Some(&app.name));
+    let ports: BTreeSet<_> = own.map(|it| format!("{}/{}", it.port, it.protocol)).collect();
+    let list = ports.into_iter().reduce(|list, port| format!("{list}, {port}"))?;
+    let remedy = "list them in `tcp_ports` or `udp_ports` of the module `firewall` and run `raptor slave` \
+                  again, or set `x-scope: mesh`";
+    Some(warning(
+        format!("the firewall of {} blocks ports of {}: {list}", member.name, app.name),
+        remedy,
+    ))
+}
+
+/// Warns of members that lack the runtime plug-in of a service, although they run it or are its standby.
+pub(crate) fn plugin_warnings(
+    app: &AppSpec,
+    record: &AppRecord,
+    members: &KnownReports,
+) -> Vec<Problem> {
+    let mut warnings = Vec::new();
+    for (name, service) in &app.services {
+        let Some(plugin) = &service.plugin else { continue };
+        let Some(hosts) = record.nodes.get(name) else { continue };
+
+        for (node, member) in
+            members.iter().filter(|(_, member)| !member.report.plugins.contains(plugin))
+        {
+            let is_standby = hosts
+                .iter()
+                .filter_map(|host| record.standbys.get(host))
+                .any(|standbys| standbys.contains(node));
+            let action = if hosts.contains(node) {
+                "restart"
+            } else if is_standby && service.has_local_data() {
+                "be recovered"
+            } else {
+                continue;
+            };
+            let message = format!(
+                "{}/{name} could not {action} on {}, which lacks its runtime plug-in",
+                app.name, member.name
+            );
+            let remedy = format!("install raptor-runtime-{plugin} there");
+            warnings.push(Problem::new(ProblemKind::Service, message, remedy).warning());
+        }
+    }
+    warnings
+}
+
+/// The protections that `member` could not set up. Its services work without them.
+pub(crate) fn protection_warnings(member: &KnownReport) -> Vec<Problem> {
+    let KnownReport { name, report, .. } = member;
+    let root = report.is_gateway_root.then(|| {
+        warning(
+            format!("the gateway of {name} reads the internet as root: it cannot change its user"),
+            "run raptor where the user id 65529 exists; `gateway/gateway.log` in its home has the cause",
+        )
+    });
+    let metadata = report.metadata_problem.as_ref().map(|why| {
+        warning(
+            format!("containers on {name} are not kept from a cloud's metadata service: {why}"),
+            "use a kernel with nftables, or block 169.254.169.254 yourself; only clouds have it",
+        )
+    });
+    root.into_iter().chain(metadata).collect()
+}
+
+fn warning(message: String, remedy: &str) -> Problem {
+    Problem { severity: Severity::Warning, ..Problem::new(ProblemKind::Port, message, remedy) }
+}
+
+/// What the tasks of `app` lack on a member without root. A `local` member has no clients from outside, and
+/// all tasks beside it.
+pub(crate) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Problem> {
+    let (name, report) = (&member.name, &member.report);
+    if !report.is_unprivileged || report.network.is_local {
+        return Vec::new();
+    }
+    let runs = |service: &str| {
+        report
+            .tasks
+            .iter()
+            .any(|it| it.report.id.app() == app.name && it.report.id.service() == service)
+    };
+    let hides_client = |port: &PublishedPort| {
+        let is_loopback = port.host_ip.is_some_and(|ip| ip.is_loopback())
+            || port.limits.scope == Some(Scope::Loopback);
+        port.http.is_none() && !port.proxy_protocol && !is_loopback
+    };
+    let mut found = Vec::new();
+    for (service, spec) in app.services.iter().filter(|(service, _)| runs(service)) {
+        let task = format!("{}/{service} on {name}", app.name);
+        let is_container = spec.runtime != Runtime::Process;
+        if spec.ports.iter().any(hides_client) {
+            let seen = if is_container { "a private" } else { "the loopback" };
+            found.push(format!(
+                "{task} sees every client at {seen} address, which its access rules may trust"
+            ));
+        }
+        if is_container && app.services.len() > 1 {
+            found.push(format!("{task} finds by name only the containers of its own machine"));
+        }
+    }
+    let remedy = "keep the service on members whose agent is root, with `x-machines`";
+    found.into_iter().map(|message| warning(message, remedy)).collect()
+}
+
+/// A member that cannot store a revision ignores the order to start it, and so has no task that could tell.
+pub(crate) fn note_full_members(report: &mut AppReport, plan: &ServicePlan, seen: &Membership) {
+    for step in &plan.steps {
+        if let Step::Start { service, node, .. } = step
+            && let Some(member) = seen.members.get(node).filter(|member| member.is_full)
+            && let Some(waiting) = report.services.iter_mut().find(|it| it.service == *service)
+        {
+            waiting.note = format!("the disk of {} is full", member.name);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn protection_that_a_member_lacks_is_a_warning() {
+        let warnings = |report| {
+            let (name, report) = ("vps".parse().unwrap(), from_value(report).unwrap());
+            let found = protection_warnings(&KnownReport {
+                may_be_ahead: false,
+                name,
+                report,
+                age: std::time::Duration::ZERO,
+            });
+            found.into_iter().filter(Problem::is_warning).map(|it| it.message).collect::<Vec<_>>()
+        };
+        assert!(warnings(json!({})).is_empty());
+        assert_eq!(
+            warnings(json!({"is_gateway_root": true, "metadata_problem": "not supported"})),
+            [
+                "the gateway of vps reads the internet as root: it cannot change its user",
+                "containers on vps are not kept from a cloud's metadata service: not supported"
+            ]
+        );
+    }
+
+    #[test]
+    fn member_without_root_is_named_for_what_its_tasks_lack() {
+        let warnings = |port, is_unprivileged: bool| {
+            let db = json!({"ports": [port]});
+            let app =
+                from_value(json!({"name": "shop", "services": {"db": db, "web": {}}})).unwrap();
+            let task = json!({
+                "id": "shop.db.1.1", "state": "ready", "is_container": true, "revision": "a", "restarts": 0,
+                "problem": "", "fingerprint": "1", "condition": "Starting", "traffic": "Open", "failures": 0,
+            });
+            let report =
+                from_value(json!({"is_unprivileged": is_unprivileged, "tasks": [task]})).unwrap();
+            let member = KnownReport {
+                may_be_ahead: false,
+                name: "pi".parse().unwrap(),
+                report,
+                age: std::time::Duration::ZERO,
+            };
+            privilege_warnings(&app, &member).into_iter().map(|it| it.message).collect::<Vec<_>>()
+        };
+        let hidden = "shop/db on pi sees every client at a private address, which its access rules may trust";
+        let alone = "shop/db on pi finds by name only the containers of its own machine";
+        assert_eq!(warnings(json!({"target": 5432}), true), [hidden, alone]);
+        assert_eq!(warnings(json!({"target": 5432, "host_ip": "127.0.0.1"}), true), [alone]);
+        assert!(warnings(json!({"target": 5432}), false).is_empty());
+    }
+}

@@ -1,0 +1,130 @@
+//! What the coordinator reports about engines, disks, images and members.
+
+use std::sync::atomic::Ordering;
+
+use raptor_api::AppReport;
+use raptor_model::{ProblemKind, ServiceSpec};
+
+use crate::scheduler::testing::{Call, Cluster, pass};
+use crate::scheduler::tests::{NONE, db, running, web};
+
+fn report(cluster: &Cluster) -> AppReport {
+    let reports = cluster.members[0].apps().reports.borrow().clone().unwrap();
+    reports["shop"].clone()
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_engine_that_hangs_is_noticed_soon_and_its_tasks_are_not_ready() {
+    let cluster = running(db("one")).await;
+    let member = &cluster.members[0];
+    pass(40).await;
+    member.docker.hang(&Call::ALL);
+    pass(15).await;
+    let shop = report(&cluster);
+    let service = &shop.services[0];
+    assert_eq!((service.ready, service.note.as_str()), (0, "Docker does not answer on m0"));
+    assert_eq!(member.states(), ["shop.main.1.1 unknown"]);
+    assert!(!shop.is_complete && !member.apps().own.borrow().has_docker);
+    member.docker.hang(&[]);
+    pass(1).await;
+    assert_eq!(member.states(), ["shop.main.1.1 ready"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_member_gets_no_new_tasks_and_keeps_its_own() {
+    let cluster = Cluster::start(2).await;
+    cluster.deploy("shop", web("one"));
+    pass(1).await;
+    let full = cluster.members.iter().find(|member| !member.states().is_empty()).unwrap();
+    full.is_full.store(true, Ordering::Relaxed);
+    pass(20).await;
+    assert_eq!(full.states(), ["shop.main.1.1 ready"]);
+    cluster.deploy("shop", web("two"));
+    pass(20).await;
+    assert!(cluster.is_deployed("shop"));
+    assert_eq!(full.states(), NONE);
+}
+
+#[tokio::test(start_paused = true)]
+async fn spare_image_of_a_service_with_data_is_checked_again_and_missed() {
+    let cluster = Cluster::start(2).await;
+    let allow = |gets_images: bool| {
+        for member in &cluster.members {
+            *member.gets_images.lock().unwrap() = Some(gets_images);
+        }
+    };
+    cluster.deploy("shop", db("one"));
+    for (gets_images, seconds, expected) in [(true, 40, 0), (false, 40, 1), (true, 70, 0)] {
+        allow(gets_images);
+        pass(seconds).await;
+        let problems = report(&cluster).problems;
+        assert_eq!(problems.len(), expected, "{problems:?}");
+        assert!(problems.iter().all(|it| it.kind == ProblemKind::Image && it.is_warning()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_that_stops_reporting_is_unknown() {
+    let cluster = Cluster::start(2).await;
+    cluster.deploy("shop", web("one"));
+    pass(1).await;
+    cluster.members[1].withholds_reports.store(true, Ordering::Relaxed);
+    pass(80).await;
+    let problems = report(&cluster).problems;
+    assert!(
+        problems.iter().any(|it| it.message.contains("tasks on m1 is unknown")),
+        "{problems:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn gateway_that_stays_silent_is_named_and_a_slow_one_is_not() {
+    let cluster = Cluster::start(2).await;
+    cluster.deploy("shop", web("one"));
+    pass(1).await;
+    for (is_silent, seconds, expected) in
+        [(true, 15, 0), (false, 5, 0), (true, 15, 0), (true, 15, 1), (false, 5, 0)]
+    {
+        cluster.members[1].gateway.is_silent.store(is_silent, Ordering::Relaxed);
+        pass(seconds).await;
+        let mut problems = report(&cluster).problems;
+        // The fake members never get a spare image.
+        problems.retain(|problem| problem.kind != ProblemKind::Image);
+        assert_eq!(problems.len(), expected, "{problems:?}");
+        assert!(problems.iter().all(|it| it.message.contains("gateway of m1") && !it.is_warning()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_without_ports_in_its_file_that_stops_listening_is_a_warning() {
+    let cluster = Cluster::start(1).await;
+    cluster.deploy("shop", ServiceSpec { ports: Vec::new(), ..web("one") });
+    // The fake document unsets keys only in objects that exist.
+    cluster.edit(|apps| apps["shop"]["observed_jobs"] = serde_json::json!({}));
+    for (is_listening, expected) in [(false, 0), (true, 0), (false, 1), (true, 0)] {
+        cluster.members[0].docker.change_tasks(|tasks| {
+            for task in tasks.values_mut() {
+                task.is_listening = is_listening;
+            }
+        });
+        pass(60).await;
+        let mut problems = report(&cluster).problems;
+        problems.retain(|problem| problem.kind == ProblemKind::Service);
+        assert_eq!(problems.len(), expected, "{problems:?}");
+        assert!(
+            problems.iter().all(|it| it.is_warning() && it.message.contains("listens on none"))
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn age_of_a_deploy_counts_from_its_arrival() {
+    let cluster = running(web("one")).await;
+    pass(20).await;
+    cluster.deploy("shop", web("two"));
+    pass(3).await;
+
+    let age =
+        cluster.members[0].apps().deploy_arrivals.age("shop", &cluster.record("shop").desired);
+    assert_eq!(age.as_secs(), 3);
+}

@@ -1,0 +1,95 @@
+//! The second member is a worker.
+
+use std::sync::Arc;
+
+use raptor_model::service::{Dependency, Placement};
+use raptor_model::{Selector, ServiceSpec, TaskExit, TaskPhase};
+use raptor_sys::sync::lock;
+
+use crate::scheduler::testing::{Cluster, pass};
+use crate::scheduler::tests::{NONE, web};
+
+async fn with_worker() -> Arc<Cluster> {
+    let cluster = Cluster::start(2).await;
+    cluster.make_worker(1);
+    cluster
+}
+
+fn on_worker(word: &str) -> ServiceSpec {
+    let placement = Placement { members: ["m1".to_owned()].into(), ..Placement::default() };
+    ServiceSpec { placement, ..web(word) }
+}
+
+#[tokio::test(start_paused = true)]
+async fn worker_runs_a_service_as_long_as_its_file_asks_for_it() {
+    let cluster = with_worker().await;
+    let worker = &cluster.members[1];
+    for word in ["one", "two"] {
+        cluster.deploy("shop", on_worker(word));
+        pass(30).await;
+        assert!(cluster.is_deployed("shop"));
+        assert_eq!(worker.docker.tasks().len(), 1);
+    }
+    assert_eq!(worker.docker.started(), ["one", "two"]);
+    cluster.deploy("shop", web("three"));
+    pass(30).await;
+    assert_eq!(worker.docker.tasks(), NONE);
+    assert_eq!(cluster.members[0].docker.started(), ["three"]);
+    assert!(cluster.record("shop").worker_slots.is_empty());
+    cluster.deploy("blog", on_worker("four"));
+    pass(30).await;
+    cluster.remove("blog");
+    pass(30).await;
+    assert_eq!(worker.docker.tasks(), NONE);
+}
+
+#[tokio::test(start_paused = true)]
+async fn worker_starts_its_containers_in_order_after_a_boot_without_a_full_member() {
+    let cluster = with_worker().await;
+    let depends_on = [("db".to_owned(), Dependency::default())].into();
+    let app = ServiceSpec { depends_on, ports: Vec::new(), ..on_worker("app") };
+    cluster.deploy_services(
+        "shop",
+        [("app".to_owned(), app), ("db".to_owned(), on_worker("db"))].into(),
+    );
+    pass(30).await;
+    cluster.kill_agent(0);
+    cluster.kill_agent(1);
+    let worker = &cluster.members[1];
+    worker.docker.change_tasks(|tasks| {
+        for task in tasks.values_mut() {
+            task.phase = TaskPhase::Exited { exit: TaskExit::default() };
+        }
+    });
+    cluster.start_agent(1);
+    pass(30).await;
+    assert_eq!(worker.docker.started(), ["db", "app"], "a coordinator may still come");
+    pass(30).await;
+    assert_eq!(worker.docker.started(), ["db", "app", "db", "app"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn worker_that_reports_tasks_of_others_attracts_none() {
+    let anywhere = Placement { workers: Some(Selector::default()), ..Placement::default() };
+    for placement in [Placement::default(), anywhere] {
+        let cluster = with_worker().await;
+        let (honest, worker) = (&cluster.members[0], &cluster.members[1]);
+        cluster.deploy("blog", on_worker("one"));
+        pass(30).await;
+        cluster.deploy("shop", ServiceSpec { placement, ..web("one") });
+        pass(30).await;
+        *lock(&worker.lie) = |report| {
+            let copies = report.tasks.clone().into_iter().take(1).map(|mut task| {
+                task.report.id = "shop.main.1.9".parse().unwrap();
+                task
+            });
+            report.tasks.extend(copies);
+        };
+        cluster.start_agent(1);
+        pass(60).await;
+        assert_eq!(honest.states(), ["shop.main.1.1 ready"]);
+        let record = cluster.record("shop");
+        assert_eq!(record.nodes["main"], [honest.id].into());
+        assert!(record.worker_slots.is_empty());
+    }
+}

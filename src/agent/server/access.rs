@@ -1,0 +1,162 @@
+//! What other members may ask of this one's API and files. Whatever is not listed here is refused, so a new
+//! request is closed to workers, and on a machine that refuses commands.
+
+use hyper::Method;
+use raptor_api::bans::{CheckBans, CompareBans, PushBans};
+use raptor_api::fleet::PlanWithout;
+use raptor_api::one_off::{PlaceRun, StartRun};
+use raptor_api::request::{
+    CreateVolume, GetAppReports, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs,
+    ListOwnVolumes, PerformActions, RemoveOwnVolume, RenewPresence, SurveyMember,
+};
+use raptor_api::ring::{NextLap, OfferToken, PassToken};
+use raptor_api::snapshots::{
+    CheckStore, CloseStore, ForgetSnapshot, GetDataRefusal, GetEngineId, GetStoreFile,
+    ListOwnSnapshots, ListStoreFiles, MoveData, OpenStore, PlanMoves, PutStoreFile, RefuseData,
+    RequestLease, RestoreSnapshots, RevokeLease, SuspendFailover, TakeSnapshot,
+};
+use raptor_api::{
+    AgentError, BringImage, ExportImage, FindImages, FindLayers, PinImage, PlanRequest,
+    PrefetchImage, Request,
+};
+use raptor_model::NodeId;
+
+use crate::blobs::project_fetcher::PackList;
+use crate::node::workers::worker_refusal;
+use crate::server::context::AgentContext;
+
+pub(crate) const REFUSES_COMMANDS: &str =
+    "that machine refuses commands: `accept.commands` is false in its own file";
+pub(crate) const REFUSES_TASKS: &str =
+    "that machine refuses tasks: `accept.tasks` is false in its own file";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Caller {
+    /// Whoever reaches the socket, and the agent itself.
+    Owner,
+    /// On a machine that refuses commands. Elsewhere it counts as the owner.
+    FullMember,
+    Worker(NodeId),
+}
+
+macro_rules! routes_of {
+    ($($request:ty),* $(,)?) => { &[$((<$request>::METHOD, <$request>::PATH)),*] };
+}
+
+type RouteList = &'static [(Method, &'static str)];
+
+/// Their handlers look at the worker's grant.
+static OF_WORKERS: RouteList = routes_of![
+    GetAppReports,
+    FindImages,
+    ExportImage,
+    OpenStore,
+    ListStoreFiles,
+    GetStoreFile,
+    PutStoreFile,
+    CloseStore,
+    RequestLease,
+];
+
+/// What keeps the cluster working, and starts no program that the caller chooses.
+static OF_MEMBERS: RouteList = routes_of![
+    GetAppReports,
+    GetMemberReport,
+    PerformActions,
+    GetLastLines,
+    GetOwnLogs,
+    PlanRequest,
+    PlaceRun,
+    PlanMoves,
+    PlanWithout,
+    RefuseData,
+    GetDataRefusal,
+    GetEngineId,
+    RenewPresence,
+    NextLap,
+    OfferToken,
+    PassToken,
+    CheckBans,
+    CompareBans,
+    PushBans,
+    PinImage,
+    ListOwnVolumes,
+    ListOwnSnapshots,
+    RequestLease,
+    RevokeLease,
+    SuspendFailover,
+    SurveyMember,
+];
+
+/// Whoever may start tasks can do all this with one.
+static FOR_TASKS: RouteList = routes_of![
+    GetOwnCommand,
+    StartRun,
+    CreateVolume,
+    RemoveOwnVolume,
+    TakeSnapshot,
+    RestoreSnapshots,
+    MoveData,
+    ForgetSnapshot,
+    CheckStore,
+    OpenStore,
+    ListStoreFiles,
+    GetStoreFile,
+    PutStoreFile,
+    CloseStore,
+    FindImages,
+    FindLayers,
+    ExportImage,
+    BringImage,
+    PrefetchImage,
+];
+
+pub(crate) fn check(agent: &AgentContext, method: &Method, path: &str) -> Result<(), AgentError> {
+    let has = |list: RouteList| list.iter().any(|route| route.0 == method && route.1 == path);
+    match agent.caller() {
+        Caller::Owner => Ok(()),
+        Caller::Worker(_) if has(OF_WORKERS) => Ok(()),
+        Caller::Worker(_) => Err(worker_refusal(&"this machine")),
+        Caller::FullMember if has(OF_MEMBERS) || (has(FOR_TASKS) && agent.apps().accept.tasks) => {
+            Ok(())
+        }
+        Caller::FullMember => {
+            let reason = if has(FOR_TASKS) { REFUSES_TASKS } else { REFUSES_COMMANDS };
+            Err(AgentError::Forbidden(reason.to_owned()))
+        }
+    }
+}
+
+/// False if the caller is a worker, and none of its services has this image.
+pub(crate) fn may_have_image(agent: &AgentContext, image: &str) -> bool {
+    let Caller::Worker(node) = agent.caller() else { return true };
+    agent.cluster().document().grants.get(&node).is_some_and(|grant| grant.images.contains(image))
+}
+
+/// Whether a file belongs to an upgrade, a project folder or an image that `worker` needs. Its SHA-256 is no
+/// proof: the document names many.
+pub(crate) async fn may_download(agent: &AgentContext, worker: NodeId, sha256: &str) -> bool {
+    let Some(grant) = agent.cluster().document().grants.get(&worker).cloned() else { return false };
+    let upgrade = agent.cluster().document().upgrade.clone();
+    if upgrade.is_some_and(|it| it.programs.values().any(|program| program.sha256 == sha256)) {
+        return true;
+    }
+    if agent.project_files().find(sha256).is_some() {
+        for manifest in &grant.manifests {
+            let has_it = |list: PackList| list.packs.contains_key(sha256);
+            if manifest == sha256
+                || PackList::read(agent.project_files(), manifest).await.is_some_and(has_it)
+            {
+                return true;
+            }
+        }
+    }
+    if agent.images().store().find(sha256).is_some() {
+        for image in &grant.images {
+            if agent.images().is_file_of(image, sha256).await {
+                return true;
+            }
+        }
+    }
+    false
+}

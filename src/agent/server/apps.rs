@@ -1,0 +1,620 @@
+//! Apps: their states, plans, tasks and logs. The coordinator knows all of them; other members ask it.
+
+pub mod one_off;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::Stream;
+use futures_util::future::join_all;
+use futures_util::stream::unfold;
+use raptor_api::fleet::{Forecast, PlanWithout};
+use raptor_api::request::{
+    GetAppReports, GetAppSecrets, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs,
+    ListApps, ListCertificates, PerformActions, PollTasks, PolledMember, Versioned, WATCH_TIME,
+    WatchApps,
+};
+use raptor_api::snapshots::PlanMoves;
+use raptor_api::{
+    AgentError, AppReport, AppState, AppStatus, CommandRequest, LogRecord, LogsRequest,
+    PlanRequest, ReportedState, ServiceKind, ServiceReport, TaskCommand, TaskReport,
+};
+use raptor_model::shell::hint_argument;
+use raptor_model::snapshot::CopyStatus;
+use raptor_model::{
+    AppRecord, AppRecords, Attempt, Member, Name, NodeId, Problem, ProblemKind, ServiceSpec, Status,
+};
+use raptor_planner::services::Step;
+use raptor_planner::services::desired::with_jobs;
+use raptor_planner::services::plan::MovePlan;
+use raptor_sys::clock::wall_clock;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::ingress::certificates::add_notes;
+use crate::scheduler::forecast::forecast;
+use crate::scheduler::member_link::elect_coordinator;
+use crate::server::access::Caller;
+use crate::server::app_logs;
+use crate::server::context::AgentContext;
+use crate::server::routes::Routes;
+use crate::volumes::survey;
+
+/// How long to wait for a new coordinator, and the time between two questions.
+const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(7);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long one answer may take. A member that died is called failed only after some seconds.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// For a forecast, the coordinator first asks the other members.
+const FORECAST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long the coordinator holds back reports that the caller knows. It is short, so that a watch soon
+/// notices what the coordinator cannot announce: its own death, a successor, or a new certificate.
+const HOLD_TIME: Duration = Duration::from_secs(1);
+
+/// How long a member may take to list its tasks.
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a command for a task waits for the end of a snapshot's pause.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// A deploy that the coordinator does not know after this time is a problem.
+const PICK_UP_TIME: Duration = Duration::from_secs(10);
+
+/// The states of all apps by name, as the coordinator reports them.
+type Reports = BTreeMap<String, AppReport>;
+
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes
+        .json(list)
+        .json(watch)
+        .json(poll_tasks)
+        .json(plan)
+        .json(plan_moves)
+        .json(plan_without)
+        .json(survey::ask_all)
+        .json(survey::answer)
+        .json(command)
+        .json(|agent, GetAppSecrets { app }| async move {
+            agent.vault().of_app(&app).await.map_err(|error| AgentError::Unavailable(error.to_string()))
+        })
+        .lines(one_off::run)
+        .json(one_off::place)
+        .lines(one_off::start)
+        .lines(logs)
+        .json(|agent, ListCertificates| async move { Ok(agent.certificates()) })
+        .json(reports)
+        .json(|agent, GetMemberReport { after }| async move { Ok(agent.apps().own_report(after).await) })
+        .json(|agent, order: PerformActions| async move { agent.apps().obey(order).await })
+        .json(|agent, GetLastLines { task }| async move { Ok(agent.apps().last_lines(&task).await) })
+        .json(|agent, GetOwnCommand(request)| async move { own_command(&agent, &request).await })
+        .lines(|agent, GetOwnLogs(query)| async move {
+            Ok(app_logs::own(agent.apps().logs(&query.app, &query)))
+        })
+}
+
+async fn list(agent: AgentContext, _: ListApps) -> Result<Vec<AppStatus>, AgentError> {
+    let records = agent.cluster().apps();
+    let asking = all_reports(&agent, GetAppReports::default());
+    // Without apps only a removal can be missed, which is not worth the wait for a new coordinator.
+    let reports = if records.is_empty() && !agent.apps().has_had_apps() {
+        timeout(ANSWER_TIMEOUT, asking).await.ok().and_then(Result::ok)
+    } else {
+        asking.await.ok()
+    };
+    Ok(statuses(&agent, &records, reports.as_ref().map(|reports| &reports.apps)))
+}
+
+async fn poll_tasks(agent: AgentContext, _: PollTasks) -> Result<Vec<PolledMember>, AgentError> {
+    let poll = |member: Member| {
+        let agent = &agent;
+        async move {
+            let report =
+                timeout(POLL_TIMEOUT, agent.call_member(member.id, &GetMemberReport { after: 0 }))
+                    .await;
+            let tasks = match report {
+                Ok(Ok(report)) => Some(report.tasks.into_iter().map(|task| task.report).collect()),
+                Ok(Err(_)) | Err(_) => None,
+            };
+            PolledMember { name: member.name, tasks }
+        }
+    };
+
+    let members = agent.cluster().members().await?;
+    Ok(join_all(members.into_iter().map(poll)).await)
+}
+
+/// The state of apps has two sources, this member's document and the coordinator's reports. No change gets
+/// lost between them: the apps are compared with those that were read last, and the reports are requested by
+/// version.
+async fn watch(
+    agent: AgentContext,
+    request: WatchApps,
+) -> Result<Versioned<Vec<AppStatus>>, AgentError> {
+    let deadline = Instant::now() + WATCH_TIME;
+    let mut reports_version = None;
+    let mut may_wait_for_log = true;
+    loop {
+        let records = agent.cluster().apps();
+        let is_held = reports_version.is_some();
+        let asked = GetAppReports { after: reports_version.take(), omits_known: false };
+        // Without reports all tasks would seem to be gone, which is what `drain` and `service rm` wait for.
+        let reports = tokio::select! {
+            reports = all_reports(&agent, asked) => reports?,
+            () = agent.cluster().view().apps_changed(&records), if is_held => continue,
+        };
+        let answer = Versioned::new(statuses(&agent, &records, Some(&reports.apps)));
+        if may_wait_for_log && answer.apps.iter().any(lacks_failure_log) {
+            may_wait_for_log = false;
+        } else if request.after.as_ref() != Some(&answer.version) || Instant::now() >= deadline {
+            return Ok(answer);
+        }
+        reports_version = Some(reports.version);
+    }
+}
+
+/// The state of all apps: at once, and after each change. While no coordinator answers, they are unreachable.
+pub(crate) fn follow(agent: AgentContext) -> impl Stream<Item = Vec<AppStatus>> + Send {
+    unfold((agent, None, None), |(agent, mut reports, sent)| async move {
+        loop {
+            let is_idle = agent.cluster().apps().is_empty() && !agent.apps().has_had_apps();
+            if !is_idle {
+                reports = next_reports(&agent, reports).await;
+            }
+            let records = agent.cluster().apps();
+            let apps = statuses(&agent, &records, reports.as_ref().map(|known| &known.apps));
+            // The first app may have arrived a moment ago, and nobody was asked about it yet.
+            if sent.as_ref() != Some(&apps) && (!is_idle || apps.is_empty()) {
+                return Some((apps.clone(), (agent, reports, Some(apps))));
+            }
+            if is_idle {
+                agent.cluster().view().wait_for_apps(|apps| !apps.is_empty()).await;
+            } else {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    })
+}
+
+/// The coordinator's reports when they differ from `known`, or after [`HOLD_TIME`]; none if it is silent.
+async fn next_reports(
+    agent: &AgentContext,
+    known: Option<Versioned<Reports>>,
+) -> Option<Versioned<Reports>> {
+    let after = known.as_ref().map(|known| known.version.clone());
+    let asking = all_reports(agent, GetAppReports { after, omits_known: true });
+    let answer = timeout(HOLD_TIME + ANSWER_TIMEOUT, asking).await.ok()?.ok()?;
+    Some(known.filter(|known| known.version == answer.version).unwrap_or(answer))
+}
+
+/// A failure is in the document one round before the coordinator reports its log. `deploy` ends at the
+/// failure and would print no log.
+fn lacks_failure_log(app: &AppStatus) -> bool {
+    app.state == AppState::Failed && app.log.is_empty() && !app.is_settled
+}
+
+async fn reports(
+    agent: AgentContext,
+    request: GetAppReports,
+) -> Result<Versioned<Reports>, AgentError> {
+    let mut changes = agent.apps().reports.subscribe();
+    let reports = Versioned::new(own_reports(&agent)?);
+    if request.after.as_ref() != Some(&reports.version) {
+        return Ok(reports);
+    }
+    let _ = timeout(HOLD_TIME, changes.changed()).await;
+    let mut reports = Versioned::new(own_reports(&agent)?);
+    if request.omits_known && request.after.as_ref() == Some(&reports.version) {
+        reports.apps.clear();
+    }
+    Ok(reports)
+}
+
+/// What this member knows as the coordinator.
+fn own_reports(agent: &AgentContext) -> Result<Reports, AgentError> {
+    let reports = agent.apps().reports.borrow().clone();
+    let view = agent.cluster().view().current();
+    let has_no_apps = view.has_document && view.document.apps.is_empty();
+    match reports {
+        Some(reports) => {
+            let mut reports = Arc::unwrap_or_clone(reports);
+            if matches!(agent.caller(), Caller::Worker(_)) {
+                // What a task prints may be a secret.
+                for report in reports.values_mut() {
+                    report.log.clear();
+                }
+            }
+            Ok(reports)
+        }
+        None if has_no_apps && !agent.apps().has_had_apps() => Ok(Reports::new()),
+        None => Err(AgentError::Unavailable("this member does not plan the apps".to_owned())),
+    }
+}
+
+/// The coordinator's reports, wherever it is.
+async fn all_reports(
+    agent: &AgentContext,
+    request: GetAppReports,
+) -> Result<Versioned<Reports>, AgentError> {
+    let limit = if request.after.is_some() { HOLD_TIME + ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
+    retry_while_unavailable(|| async {
+        match other_coordinator(agent).await? {
+            Some(node) => within(limit, node, agent.call(node, &request)).await,
+            None => reports(agent.clone(), request.clone()).await,
+        }
+    })
+    .await
+}
+
+async fn other_coordinator(agent: &AgentContext) -> Result<Option<NodeId>, AgentError> {
+    let seen = agent.cluster().observe().await?;
+    Ok(elect_coordinator(&seen).filter(|node| *node != agent.me()))
+}
+
+async fn within<T>(
+    limit: Duration,
+    node: NodeId,
+    answer: impl Future<Output = Result<T, AgentError>>,
+) -> Result<T, AgentError> {
+    let late = |_| Err(AgentError::Unavailable(format!("{} does not answer", node.short())));
+    timeout(limit, answer).await.unwrap_or_else(late)
+}
+
+pub(crate) async fn plan_moves(
+    agent: AgentContext,
+    request: PlanMoves,
+) -> Result<MovePlan, AgentError> {
+    retry_while_unavailable(|| async {
+        match other_coordinator(&agent).await? {
+            Some(node) => within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await,
+            None => agent.apps().plan_moves(&agent.cluster().apps(), &request),
+        }
+    })
+    .await
+}
+
+async fn plan_without(agent: AgentContext, request: PlanWithout) -> Result<Forecast, AgentError> {
+    retry_while_unavailable(|| async {
+        match other_coordinator(&agent).await? {
+            Some(node) => within(FORECAST_TIMEOUT, node, agent.call(node, &request)).await,
+            None => forecast(&agent, &request).await,
+        }
+    })
+    .await
+}
+
+/// Waits while a new coordinator gets ready. Any other refusal would only come again.
+async fn retry_while_unavailable<T, F>(ask: impl Fn() -> F) -> Result<T, AgentError>
+where
+    F: Future<Output = Result<T, AgentError>>,
+{
+    let deadline = Instant::now() + COORDINATOR_TIMEOUT;
+    loop {
+        match ask().await {
+            Err(AgentError::Unavailable(_)) if Instant::now() < deadline => {}
+            answer => return answer,
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// `reports` are none if the coordinator does not answer.
+fn statuses(
+    agent: &AgentContext,
+    records: &AppRecords,
+    reports: Option<&Reports>,
+) -> Vec<AppStatus> {
+    let mut apps = Vec::new();
+    for (app, record) in records {
+        let deploy_age = agent.apps().deploy_arrivals.age(app, &record.desired);
+        apps.push(status(app, record, reports, deploy_age));
+    }
+    for (app, report) in reports.into_iter().flatten() {
+        if !records.contains_key(app) {
+            apps.push(removing(app, report));
+        }
+    }
+    add_notes(&mut apps, &agent.certificates());
+    let backups = &agent.cluster().document().backups;
+    for app in &mut apps {
+        for status in &mut app.volumes {
+            status.backups = backups.of_volume(&status.volume);
+            app.problems.extend(newer_backup(status));
+        }
+    }
+    apps
+}
+
+fn newer_backup(status: &CopyStatus) -> Option<Problem> {
+    let ((target, at), volume) =
+        (status.newer_backup().filter(|_| status.is_late)?, &status.volume);
+    let time = at.time_of_day(wall_clock());
+    let message =
+        format!("{volume}: {target} has a copy from {time}, newer than that of any member");
+    let target = hint_argument(target);
+    let remedy = format!("if its owner is dead: `raptor volume recover {volume} --from {target}`");
+    Some(Problem::new(ProblemKind::Volume, message, remedy).warning())
+}
+
+fn nodes(report: &AppReport) -> Vec<Name> {
+    let tasks = report.services.iter().flat_map(|service| &service.tasks);
+    let nodes: BTreeSet<&Name> = tasks.filter_map(|task| task.node.as_ref()).collect();
+    nodes.into_iter().cloned().collect()
+}
+
+/// `known` are the reports of the coordinator; none if it does not answer.
+fn status(
+    app: &str,
+    record: &AppRecord,
+    known: Option<&Reports>,
+    deploy_age: Duration,
+) -> AppStatus {
+    let empty = AppReport::default();
+    let report = known.and_then(|reports| reports.get(app)).unwrap_or(&empty);
+    let is_good = record.last_good.as_ref() == Some(record.desired.revision());
+    let failure = record.failed.get(&record.desired);
+    let is_current = report.attempt == record.desired;
+    let (state, error) = match failure {
+        _ if known.is_none() => {
+            let error =
+                "the coordinator is slow or unreachable; `raptor doctor` checks the members"
+                    .to_owned();
+            (AppState::Unreachable, Some(error))
+        }
+        Some(why) if record.last_good.is_none() => (AppState::Failed, Some(why.clone())),
+        Some(why) if is_current && report.is_settled => (AppState::RolledBack, Some(why.clone())),
+        Some(why) => (AppState::RollingBack, Some(why.clone())),
+        None if is_good && is_current && report.is_complete => (AppState::Ready, None),
+        None if is_good && is_current => (AppState::Degraded, None),
+        None => (AppState::Deploying, None),
+    };
+    AppStatus {
+        app: app.to_owned(),
+        nodes: nodes(report),
+        desired: record.desired.clone(),
+        by: record.deploys.get(&record.desired).map(|deploy| deploy.by.clone()),
+        state,
+        is_settled: report.is_settled,
+        error,
+        log: if failure.is_some() { report.log.clone() } else { Vec::new() },
+        revision: report.revision.clone(),
+        services: if known.is_none() { unknown(record) } else { report.services.clone() },
+        volumes: report.volumes.clone(),
+        problems: report
+            .problems
+            .iter()
+            .cloned()
+            .chain(unattended(app, record, report, deploy_age))
+            .collect(),
+    }
+}
+
+/// A deploy that has not reached the coordinator, although it reached this member `age` ago.
+fn unattended(app: &str, record: &AppRecord, report: &AppReport, age: Duration) -> Option<Problem> {
+    // An attempt that this member does not know is a newer one.
+    let is_behind = report.attempt != record.desired
+        && (report.attempt.is_empty() || record.deploys.contains_key(&report.attempt));
+    (is_behind && age > PICK_UP_TIME).then(|| {
+        let message =
+            format!("nobody works on the deploy of {app}: the member that plans lacks it");
+        let remedy = "look for a full disk, a wrong clock or a broken link in `raptor status`";
+        Problem::new(ProblemKind::Deploy, message, remedy)
+    })
+}
+
+/// The services of an app while nobody knows how they are.
+fn unknown(record: &AppRecord) -> Vec<ServiceReport> {
+    let spec = record.spec(record.desired.revision()).map(with_jobs);
+    let service = |(name, spec): (String, ServiceSpec)| ServiceReport {
+        service: name,
+        ready: 0,
+        replicas: 0,
+        kind: ServiceKind::of(&spec),
+        job: None,
+        is_uneven: false,
+        published: Vec::new(),
+        open: Vec::new(),
+        hash_key: spec.hash_key.as_ref().map(ToString::to_string),
+        unpublished: Vec::new(),
+        engine_problems: BTreeSet::new(),
+        unreachable_nodes: BTreeSet::new(),
+        note: "unknown".to_owned(),
+        tasks: Vec::new(),
+    };
+    spec.into_iter().flat_map(|spec| spec.services).map(service).collect()
+}
+
+fn removing(app: &str, report: &AppReport) -> AppStatus {
+    AppStatus {
+        app: app.to_owned(),
+        nodes: nodes(report),
+        desired: Attempt::default(),
+        by: None,
+        state: AppState::Removing,
+        is_settled: false,
+        error: None,
+        log: Vec::new(),
+        revision: report.revision.clone(),
+        services: report.services.clone(),
+        volumes: Vec::new(),
+        problems: Vec::new(),
+    }
+}
+
+async fn plan(agent: AgentContext, request: PlanRequest) -> Result<Vec<Step>, AgentError> {
+    retry_while_unavailable(|| async {
+        if let Some(node) = other_coordinator(&agent).await? {
+            return within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await;
+        }
+        own_reports(&agent)?;
+        let records = agent.cluster().apps();
+        let seen = agent.cluster().observe().await?;
+        agent.dry_run(&request.app, records.get(&request.app).map(AsRef::as_ref), &request, &seen)
+    })
+    .await
+}
+
+async fn own_command(
+    agent: &AgentContext,
+    request: &CommandRequest,
+) -> Result<Vec<String>, AgentError> {
+    // After a longer pause the engine says why it refuses.
+    let _ = timeout(PAUSE_TIMEOUT, agent.apps().gates.pass(&request.app)).await;
+    agent.apps().command(&request.app, request)
+}
+
+/// The command for a task of this member, else of another.
+async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCommand, AgentError> {
+    match own_command(&agent, &request).await {
+        Err(AgentError::NotFound(_)) => {}
+        argv => return Ok(TaskCommand { node: agent.me(), argv: argv? }),
+    }
+    let reports = all_reports(&agent, GetAppReports::default()).await?.apps;
+    let tasks = reports.get(&request.app).into_iter().flat_map(|report| &report.services);
+    let tasks = tasks.flat_map(|service| &service.tasks);
+    let is_meant = |task: &&TaskReport| {
+        task.id.service() == request.target || task.id.to_string() == request.target
+    };
+    let mut tasks: Vec<&TaskReport> = tasks.filter(is_meant).collect();
+    tasks.sort_by_key(|task| task.state != ReportedState::Ready);
+    for task in &tasks {
+        let Some(name) = task.node.as_ref().map(ToString::to_string) else { continue };
+        let member = agent.cluster().find_member(name).await?;
+        match agent.call(member.id, &GetOwnCommand(request.clone())).await {
+            Err(AgentError::NotFound(_)) => {}
+            argv => return Ok(TaskCommand { node: member.id, argv: argv? }),
+        }
+    }
+    let why = match tasks.first() {
+        None => "has no task".to_owned(),
+        Some(task) if task.state == ReportedState::Ended => format!("has ended ({})", task.problem),
+        Some(task) if task.restarts > 0 => format!("is restarting ({})", task.problem),
+        Some(_) => "does not run now".to_owned(),
+    };
+    let name = format!("{}/{}", request.app, request.target);
+    let remedy = format!("`raptor service run {name} CMD` runs a program in a new task");
+    Err(AgentError::Conflict(format!("{name} {why}; {remedy}")))
+}
+
+async fn logs(
+    agent: AgentContext,
+    query: LogsRequest,
+) -> Result<impl Stream<Item = LogRecord>, AgentError> {
+    let (app, reports) = (&query.app, all_reports(&agent, GetAppReports::default()).await?.apps);
+    let unknown = || AgentError::NotFound(format!("there is no app {app:?}"));
+    let report = reports.get(app).ok_or_else(unknown)?;
+    let is_known = |name: &&String| report.services.iter().any(|known| known.service == **name);
+    if let Some(service) = query.service.as_ref().filter(|name| !is_known(name)) {
+        return Err(AgentError::NotFound(format!("{app} has no service {service:?}")));
+    }
+    let names = nodes(report);
+    let members = agent.cluster().members().await?;
+    // Tasks that are gone may have run anywhere, and visitors enter anywhere.
+    let grants = Arc::clone(&agent.cluster().document().grants);
+    let is_asked = |member: &&Member| {
+        let has_app = grants.get(&member.id).is_none_or(|grant| grant.apps.contains(app));
+        names.contains(&member.name)
+            || ((query.previous || query.access) && member.status == Status::Alive && has_app)
+    };
+    let nodes: BTreeSet<NodeId> = members.iter().filter(is_asked).map(|member| member.id).collect();
+    Ok(app_logs::merged(agent, query, nodes))
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::to_bytes;
+    use raptor_api::transport::{RawRequest, RawResponse};
+    use raptor_api::{ApiClient, ClientError, Transport};
+    use raptor_machines::config::AcceptConfig;
+    use raptor_machines::config::Home;
+    use raptor_mesh::StreamEndpoint;
+    use raptor_mesh::stream::packet_channel::packet_channel;
+    use raptor_model::Genesis;
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+    use crate::cluster::Cluster;
+    use crate::cluster::view::ViewWriter;
+
+    use crate::cluster::handle::AgentHandle;
+    use crate::server::routes::error_response;
+
+    use crate::peers::client::PeerClient;
+    use crate::server::peer_streams::PeerTable;
+
+    /// A coordinator that refuses everything, as its router would.
+    struct Refusing(AgentError);
+
+    #[async_trait::async_trait]
+    impl Transport for Refusing {
+        async fn send(&self, _: RawRequest) -> Result<RawResponse, ClientError> {
+            let (head, body) = error_response(self.0.clone()).into_parts();
+            Ok(RawResponse::from_parts(head, to_bytes(body, usize::MAX).await.unwrap().into()))
+        }
+    }
+
+    async fn ask(refusal: AgentError) -> (AgentError, Duration) {
+        let (client, began) = (ApiClient::over(Arc::new(Refusing(refusal))), Instant::now());
+        let ask = || async { Ok(client.call(&ListApps).await?) };
+        (retry_while_unavailable(ask).await.unwrap_err(), began.elapsed())
+    }
+
+    #[test]
+    fn deploy_that_the_coordinator_lacks_for_long_is_a_problem() {
+        let is_unattended = |age: Duration, planned: &str| {
+            // The command began long ago, as after a slow upload.
+            let at = raptor_model::Timestamp::default();
+            let deploy = raptor_model::Deploy::new(String::new(), at, None);
+            let deploys = [("a".into(), deploy.clone()), ("b".into(), deploy)].into();
+            let record = AppRecord { desired: "b".into(), deploys, ..AppRecord::default() };
+            let report = AppReport { attempt: planned.into(), ..AppReport::default() };
+            unattended("shop", &record, &report, age).is_some()
+        };
+        let long_ago = 2 * PICK_UP_TIME;
+        let found = ["", "a", "b", "newer"].map(|planned| is_unattended(long_ago, planned));
+        assert_eq!(found, [true, true, false, false]);
+        assert!(!is_unattended(Duration::ZERO, "a"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refusal_of_the_coordinator_keeps_its_kind_and_is_not_repeated() {
+        let invalid = AgentError::Invalid("cannot read the revision".to_owned());
+        assert_eq!(ask(invalid.clone()).await, (invalid, Duration::ZERO));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn successor_of_a_stopping_coordinator_is_waited_for() {
+        let (error, waited) = ask(AgentError::Stopping).await;
+        assert!(matches!(error, AgentError::Unavailable(_)) && waited >= COORDINATOR_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watch_fails_if_the_agent_stops_before_it_has_the_reports() {
+        let folder = tempfile::tempdir().unwrap();
+        let (home, me) = (Home::new(folder.path()), key(1).node_id());
+        let (channel, _driver) = packet_channel(me, 8);
+        let streams =
+            StreamEndpoint::new(&key(1), Arc::new(PeerTable::default()), channel).unwrap();
+        let (handle, commands) = AgentHandle::new();
+        let client = PeerClient::new(streams, handle.clone(), Arc::default());
+        let genesis = Genesis { founder: me, nonce: 1, name: "test".parse().unwrap() };
+        let view = ViewWriter::new(me, "web".parse().unwrap());
+        let cluster = Cluster::new(genesis, view.reader(), handle.clone());
+        let (agent, _queue) = AgentContext::new(
+            Arc::new(crate::daemon::system::System),
+            &key(1),
+            handle,
+            cluster,
+            client,
+            AcceptConfig::default(),
+            &home,
+        );
+
+        // The document has no app, as after `service rm`. Only the reports could show its last tasks.
+        view.update(|view| view.has_document = true);
+        drop(commands);
+        let answer = watch(agent, WatchApps { after: None }).await;
+        assert_eq!(answer.unwrap_err(), AgentError::Stopping);
+    }
+}

@@ -1,0 +1,70 @@
+//! `service run`: the coordinator chooses a member, whose answer is passed on to the caller.
+
+use std::time::Duration;
+
+use futures_util::stream::unfold;
+use futures_util::{Stream, StreamExt as _};
+use raptor_api::one_off::{PlaceRun, RunPlace, RunProgress, RunRequest, RunUpdate, StartRun};
+use raptor_api::volume_history::HistoryWriter;
+use raptor_api::{AgentError, WriteRequest};
+use raptor_planner::services::volumes::is_exclusive;
+use tokio::time::timeout;
+
+use crate::server::apps::{ANSWER_TIMEOUT, other_coordinator, retry_while_unavailable, within};
+use crate::server::context::AgentContext;
+
+/// A caller that has gone may be noticed only when something is sent to it.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(crate) async fn run(
+    agent: AgentContext,
+    run: RunRequest,
+) -> Result<impl Stream<Item = RunUpdate>, AgentError> {
+    let asked = PlaceRun { app: run.command.app.clone(), service: run.command.target.clone() };
+    let place = place(agent.clone(), asked).await?;
+    let node = place.node;
+    let name = place.name.clone();
+
+    let lines = agent.api_of(node).lines(&StartRun { run, place }).await?;
+    let reports = unfold(lines, |mut lines| async move {
+        let progress = lines.next().await.ok().flatten()?;
+        Some((progress, lines))
+    });
+    Ok(reports.map(move |progress| RunUpdate { node, name: name.clone(), progress }))
+}
+
+pub(crate) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunPlace, AgentError> {
+    retry_while_unavailable(|| async {
+        if let Some(node) = other_coordinator(&agent).await? {
+            return within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await;
+        }
+        let (app, place) = (&request.app, agent.apps().place_run(&request)?);
+        let apps = agent.cluster().apps();
+        if !place.volumes.is_empty()
+            && let Some(record) = apps.get(app)
+        {
+            // A volume that has found an owner meanwhile must keep it.
+            let is_free =
+                |key: &&String| !record.volumes.contains_key(*key) || is_exclusive(record, key);
+            let history = HistoryWriter { app, record };
+            let free = place.volumes.iter().filter(is_free);
+            let changes = free.filter_map(|key| history.set_owner(key, place.node)).collect();
+            let write = WriteRequest { note: format!("place {app}"), changes };
+            agent.cluster().write(write).await?;
+        }
+        Ok(place)
+    })
+    .await
+}
+
+pub(crate) async fn start(
+    agent: AgentContext,
+    request: StartRun,
+) -> Result<impl Stream<Item = RunProgress>, AgentError> {
+    let updates = agent.apps().start_run(request).await?;
+    Ok(unfold(updates, |mut updates| async move {
+        timeout(HEARTBEAT_INTERVAL, updates.changed()).await.unwrap_or(Ok(())).ok()?;
+        let update = updates.borrow_and_update().clone();
+        Some((update, updates))
+    }))
+}

@@ -1,0 +1,301 @@
+//! Asks the members what they hold, so that the planner can decide what a removal would lose, and
+//! rejects an eviction that would lose anything.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raptor_api::request::{Evict, EvictSelf, ListOwnVolumes};
+use raptor_api::snapshots::{
+    GetComputers, GetDataRefusal, GetEngineId, PlanEvacuation, PlanMoves, RefuseData,
+};
+use raptor_api::{AgentError, VolumeReport};
+use raptor_model::{Member, Name, NodeId, Status};
+use raptor_planner::services::evacuation::{Contact, Departure, EvacuationPlan, VolumeListing};
+use tokio::time::timeout;
+
+use crate::cluster::handle::Command;
+use crate::fleet::observer::FleetObservation;
+use crate::node::workers::worker_refusal;
+use crate::server::apps::plan_moves;
+use crate::server::context::AgentContext;
+use crate::server::routes::Routes;
+use crate::volumes::local::engine_id;
+use crate::volumes::recovery::list_all;
+use crate::volumes::refusal::{REFUSAL_TIME, refuse_data};
+
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes
+        .json(plan)
+        .json(evict).json(evict_self)
+        .json(|agent, GetEngineId| async move { Ok(engine_id(agent.host()).await) })
+        .json(|agent, RefuseData { node }| async move { refuse_data(&agent, node).await })
+        .json(|agent, GetDataRefusal| async move { Ok(agent.apps().gates.end_of_refusal().is_some()) })
+        .json(|agent, GetComputers| async move {
+            Ok(agent.cluster().observe().await?.computers)
+        })
+}
+
+async fn evict(agent: AgentContext, request: Evict) -> Result<Member, AgentError> {
+    if request.force {
+        return agent.handle().ask(|reply| Command::Evict(request.node, reply)).await;
+    }
+
+    let Member { id, name, .. } = agent.cluster().find_member(request.node).await?;
+    let mut removal = PlanEvacuation::of_member(id, name.clone(), request.destroys_machine);
+    removal.is_final = true;
+    // The member must still refuse data when the eviction reaches it.
+    let Ok(planned) = timeout(REFUSAL_TIME * 3 / 4, plan(agent.clone(), removal)).await else {
+        return Err(AgentError::Unavailable(format!(
+            "{name} was not evicted, because the check of its data timed out"
+        )));
+    };
+
+    let planned = planned?;
+    if !planned.is_complete() {
+        let data = planned.remaining_data().join(", ");
+        let data = if data.is_empty() { "an exclusive service" } else { data.as_str() };
+        return Err(AgentError::Conflict(format!(
+            "{name} was not evicted, because that would give up {data}; `raptor evict {name}` makes a new plan"
+        )));
+    }
+    agent.handle().ask(|reply| Command::Evict(id.to_string(), reply)).await
+}
+
+async fn evict_self(agent: AgentContext, request: EvictSelf) -> Result<(), AgentError> {
+    let eviction =
+        Evict { node: agent.me().to_string(), force: request.force, destroys_machine: false };
+    let members = agent.cluster().members().await?;
+    if members.iter().any(|member| member.id == agent.me() && member.role.is_worker()) {
+        return Err(AgentError::Forbidden(
+            "this is a worker; run `raptor evict` on a full member".to_owned(),
+        ));
+    }
+
+    for member in members {
+        if member.id == agent.me() || member.role.is_worker() || member.status != Status::Alive {
+            continue;
+        }
+
+        // After the eviction, nobody accepts the writes that only this member has.
+        let synced = agent.peers().sync(member.id, agent.journal().digest()).await;
+        if !synced.is_ok_and(|result| result.ahead == 0) {
+            continue;
+        }
+        match agent.call_member(member.id, &eviction).await {
+            Err(AgentError::Forbidden(_)) => {}
+            result => return result.map(drop),
+        }
+    }
+
+    Err(AgentError::Conflict(
+        "no other full member has accepted the eviction; run `raptor evict` on a member that stays"
+            .to_owned(),
+    ))
+}
+
+async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<EvacuationPlan, AgentError> {
+    let seen = agent.cluster().observe().await?;
+    if let Some(me) = seen.members.get(&agent.me()).filter(|me| me.role.is_worker()) {
+        return Err(worker_refusal(&me.name));
+    }
+
+    let mut departure = Departure { leaving: leaving(&request, &seen), ..Departure::default() };
+    let mut objection = None;
+    if request.is_final {
+        let refusals = departure.leaving.keys().map(|node| refuse_data(&agent, *node));
+        objection = join_all(refusals).await.into_iter().find_map(Result::err);
+    }
+
+    let snapshots = list_all(&agent).await?;
+    let mut sources = BTreeSet::new();
+    let mut targets = BTreeSet::new();
+    let mut workers = BTreeSet::new();
+    for (node, member) in &seen.members {
+        // Workers are not asked for their stores.
+        let is_alive = matches!(member.status, Status::Alive | Status::Suspect);
+        if !is_alive || snapshots.silent.contains(&member.name) {
+            continue;
+        }
+        departure.reachable.insert(*node);
+        if member.role.is_worker() {
+            workers.insert(*node);
+        }
+        if departure.leaving.contains_key(node) {
+            sources.insert(*node);
+        } else if !member.role.is_worker() {
+            targets.insert(*node);
+        }
+    }
+    departure.stores = snapshots.stores;
+    departure.stores.retain(|store| {
+        departure.leaving.contains_key(&store.holder) || targets.contains(&store.holder)
+    });
+
+    if request.is_final {
+        let confirmed = confirm_refusals(&agent, &mut departure, &(&sources - &workers)).await;
+        objection = objection.or(confirmed.err());
+    }
+
+    // A listing measures every volume, so the other members are asked only if something is at stake.
+    departure.volumes = list_volumes(&agent, &sources).await;
+    departure.apps.clone_from(&agent.cluster().apps_with_removed());
+    let mut others = &departure.owners_to_ask() - &sources;
+    if departure.volumes.values().any(|listing| !listing.found.is_empty()) {
+        // A member that stays may share the engine that keeps these volumes.
+        others.extend(&targets);
+    }
+    departure.volumes.extend(list_volumes(&agent, &others).await);
+
+    // A worker's list may only add losses. It proves neither that a volume is gone, nor that one stays.
+    for worker in &workers {
+        let Some(listing) = departure.volumes.get_mut(worker) else { continue };
+        listing.is_complete = false;
+        if !sources.contains(worker) {
+            for volume in &mut listing.found {
+                volume.engine = None;
+            }
+        }
+    }
+
+    departure.worker_engines = list_engines(&agent, &(&workers & &request.destroyed)).await;
+
+    // The document is read last, because data may have arrived while the members were being asked.
+    departure.apps.clone_from(&agent.cluster().apps_with_removed());
+    departure.machines.clone_from(&agent.cluster().document().machines);
+    let contact = Contact {
+        members: seen.members.iter().map(|(node, member)| (*node, member.role)).collect(),
+        reachable: &departure.reachable,
+        unobserved: &seen.unobserved,
+        machines: &departure.machines,
+    };
+    departure.with_unknown_data =
+        &contact.members_with_unknown_data(&departure.apps) - &request.vanished;
+    departure.with_unknown_data.extend(&request.unchecked - &departure.reachable);
+    // The command checks the disks of the machines that it destroys, but cannot look into their guests.
+    for host in &request.destroyed - &request.vanished {
+        for guest in seen.computers.nested_in(host) {
+            if seen.members.contains_key(&guest)
+                && !departure.reachable.contains(&guest)
+                && !request.destroyed.contains(&guest)
+            {
+                departure.with_unknown_data.insert(guest);
+            }
+        }
+    }
+
+    let drains = reachable_owners(&departure).into_iter().map(|source| {
+        let targets =
+            targets.iter().copied().filter(|target| departure.outlasts(*target, source)).collect();
+        let planning = plan_moves(agent.clone(), PlanMoves::Evacuate { source, targets });
+        async move { (source, planning.await.map_err(|error| error.to_string())) }
+    });
+    departure.drains = join_all(drains).await.into_iter().collect();
+
+    let plan = departure.plan();
+    match objection {
+        // An incomplete plan stops the removal too, and explains more.
+        Some(objection) if plan.is_complete() => Err(objection),
+        _ => Ok(plan),
+    }
+}
+
+/// Drops the stores of members that another command may be removing. Each command makes its own members
+/// refuse data before it asks the others, so at least one of two commands notices the other.
+///
+/// # Errors
+/// Fails if one of the leaving members `sources` does not confirm that it refuses data.
+async fn confirm_refusals(
+    agent: &AgentContext,
+    departure: &mut Departure,
+    sources: &BTreeSet<NodeId>,
+) -> Result<(), AgentError> {
+    let holders: BTreeSet<NodeId> = departure.stores.iter().map(|store| store.holder).collect();
+    let requests = (&holders | sources).into_iter().map(|node| async move {
+        let response = timeout(LIST_TIMEOUT, agent.call(node, &GetDataRefusal)).await;
+        (node, response.ok().and_then(Result::ok))
+    });
+
+    for (node, is_refusing) in join_all(requests).await {
+        match departure.leaving.get(&node) {
+            Some(name) if is_refusing != Some(true) => {
+                return Err(AgentError::Unavailable(format!(
+                    "{name} has not confirmed that it has no data"
+                )));
+            }
+            None if is_refusing != Some(false) => {
+                departure.stores.retain(|store| store.holder != node);
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// The requested members, and those that run inside a machine that is destroyed.
+fn leaving(request: &PlanEvacuation, seen: &FleetObservation) -> BTreeMap<NodeId, Name> {
+    let mut leaving = request.leaving.clone();
+    let nested: BTreeSet<NodeId> =
+        request.destroyed.iter().flat_map(|host| seen.computers.nested_in(*host)).collect();
+    for machine in seen.machines.values() {
+        if let Some(node) = machine.node.filter(|node| nested.contains(node)) {
+            leaving.insert(node, machine.name.clone());
+        }
+    }
+    leaving
+}
+
+fn reachable_owners(departure: &Departure) -> BTreeSet<NodeId> {
+    let deployed = departure.apps.values().filter(|record| !record.is_removed());
+    let owners = deployed.flat_map(|record| record.volumes.values().copied());
+    owners
+        .filter(|owner| {
+            departure.leaving.contains_key(owner) && departure.reachable.contains(owner)
+        })
+        .collect()
+}
+
+async fn list_engines(
+    agent: &AgentContext,
+    workers: &BTreeSet<NodeId>,
+) -> BTreeMap<NodeId, String> {
+    let requests = workers.iter().map(|node| async move {
+        match timeout(LIST_TIMEOUT, agent.call(*node, &GetEngineId)).await {
+            Ok(Ok(Some(engine))) => Some((*node, engine)),
+            _ => None,
+        }
+    });
+    join_all(requests).await.into_iter().flatten().collect()
+}
+
+async fn list_volumes(
+    agent: &AgentContext,
+    nodes: &BTreeSet<NodeId>,
+) -> BTreeMap<NodeId, VolumeListing> {
+    let requests = nodes.iter().map(|node| async move {
+        match timeout(LIST_TIMEOUT, agent.call(*node, &ListOwnVolumes)).await {
+            Ok(Ok(reports)) => (*node, VolumeReport::listing(&reports)),
+            _ => (*node, VolumeListing { may_hide_unused: true, ..VolumeListing::default() }),
+        }
+    });
+    join_all(requests).await.into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_api::VolumeDriver;
+
+    use super::*;
+
+    #[test]
+    fn unavailable_engine_hides_volumes_only_if_the_member_has_used_it() {
+        let failure = VolumeReport::named("", VolumeDriver::Docker);
+
+        assert!(VolumeReport::listing([&failure]).may_hide_unused);
+        assert!(
+            !VolumeReport::listing(&[VolumeReport { is_empty: true, ..failure }]).may_hide_unused
+        );
+    }
+}

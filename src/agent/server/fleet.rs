@@ -1,0 +1,208 @@
+//! Handles the requests that need a member's drivers: visits to spare hosts, and destroying a machine.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raptor_api::error::chain;
+use raptor_api::fleet::{
+    ChangePoolKey, DestroyMachine, SpareReport, SpareReports, VisitPurpose, VisitSpareHosts,
+};
+use raptor_api::request::GetDocument;
+use raptor_api::{AgentError, WriteRequest};
+use raptor_machines::compute::pool::keyring::{Keyring, public_key};
+use raptor_machines::executor::{MachineExecutor, destroy_instance, error_text};
+use raptor_model::secret::POOL_KEY;
+use raptor_model::{NodeId, Role, Status};
+use raptor_sys::retry::retry_until;
+use tokio::time::timeout;
+
+use crate::cluster::handle::Fact;
+use crate::fleet::FleetSnapshot;
+use crate::server::access::REFUSES_COMMANDS;
+use crate::server::context::AgentContext;
+use crate::server::routes::Routes;
+
+/// How long a member waits for a new key or host that the caller already knows.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+const SYNC_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long another member may take to visit the spare hosts.
+const VISIT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long another member may take to destroy a machine.
+const DESTROY_TIMEOUT: Duration = Duration::from_secs(660);
+
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes.json(change_key).json(visit).json(destroy)
+}
+
+fn executor(fleet: &FleetSnapshot) -> Result<&MachineExecutor, AgentError> {
+    match &fleet.executor {
+        Some(executor) if executor.config().accept.commands => Ok(executor),
+        Some(_) => Err(AgentError::Conflict(REFUSES_COMMANDS.to_owned())),
+        None => {
+            Err(AgentError::Unavailable("that member's configuration file is invalid".to_owned()))
+        }
+    }
+}
+
+async fn change_key(agent: AgentContext, request: ChangePoolKey) -> Result<String, AgentError> {
+    let failed = |error: &dyn std::error::Error| AgentError::Unavailable(chain(error));
+    let cluster = agent.fleet().await?.cluster;
+    let document = agent.call(agent.me(), &GetDocument).await?;
+    if request == ChangePoolKey::Create
+        && let Some(key) = public_key(&document)
+    {
+        return Ok(key);
+    }
+
+    let previous = agent.vault().open(POOL_KEY).ok().and_then(|text| Keyring::parse(&text));
+    let keyring = match (request, previous) {
+        (
+            ChangePoolKey::Rotate { after_theft: false } | ChangePoolKey::ForgetOlder { .. },
+            None,
+        ) => {
+            return Err(AgentError::Unavailable(format!(
+                "this member cannot read the secret {POOL_KEY}"
+            )));
+        }
+        (ChangePoolKey::ForgetOlder { current }, Some(mut keyring)) => {
+            if keyring.public_key() != current {
+                return Ok(keyring.public_key());
+            }
+            keyring.forget_older_keys();
+            keyring
+        }
+        (_, previous) => {
+            Keyring::generate(cluster, previous.as_ref()).map_err(|error| failed(&error))?
+        }
+    };
+
+    let changes = keyring.changes(&document).map_err(|error| failed(&error))?;
+    let write = WriteRequest { note: "change the pool's SSH keys".to_owned(), changes };
+    agent.cluster().write(write).await?;
+    Ok(keyring.public_key())
+}
+
+async fn visit(
+    agent: AgentContext,
+    mut request: VisitSpareHosts,
+) -> Result<SpareReports, AgentError> {
+    if request.is_forwarded {
+        return Ok(visit_from_here(&agent, &request).await);
+    }
+    request.is_forwarded = true;
+
+    // A change of keys is made by one member if possible. A check also updates what each member publishes.
+    let mut reports = SpareReports::new();
+    if request.purpose != VisitPurpose::Check {
+        reports = visit_from_here(&agent, &request).await;
+        request
+            .hosts
+            .retain(|name| reports.get(name).is_none_or(|report| !report.state.was_inspected()));
+    }
+    if request.hosts.is_empty() {
+        return Ok(reports);
+    }
+
+    let mut visits = Vec::new();
+    for (node, member) in agent.fleet().await?.view.members {
+        let has_visited = node == agent.me() && request.purpose != VisitPurpose::Check;
+        if member.status == Status::Alive && member.role == Role::Full && !has_visited {
+            visits.push(visit_from(&agent, node, &request));
+        }
+    }
+    for (name, report) in join_all(visits).await.into_iter().flatten().flatten() {
+        if reports.get(&name).is_none_or(|known| report.state < known.state) {
+            reports.insert(name, report);
+        }
+    }
+    Ok(reports)
+}
+
+/// Returns `None` if the member does not respond, or refuses commands.
+async fn visit_from(
+    agent: &AgentContext,
+    node: NodeId,
+    request: &VisitSpareHosts,
+) -> Option<SpareReports> {
+    if node == agent.me() {
+        return Some(visit_from_here(agent, request).await);
+    }
+    timeout(VISIT_TIMEOUT, agent.call(node, request)).await.ok()?.ok()
+}
+
+/// Returns no reports if this member cannot use the pool.
+async fn visit_from_here(agent: &AgentContext, request: &VisitSpareHosts) -> SpareReports {
+    let synced = retry_until(SYNC_TIMEOUT, SYNC_INTERVAL, || async {
+        let fleet = agent.fleet().await.ok()?;
+        let has_key =
+            fleet.executor.as_ref()?.pool().keyring().ok()?.public_key() == request.public_key;
+        let has_hosts =
+            request.hosts.iter().all(|name| fleet.view.sources.spare_hosts.contains_key(name));
+        (has_key && has_hosts).then_some(fleet)
+    });
+    let Some(fleet) = synced.await else { return SpareReports::new() };
+    let Ok(pool) = executor(&fleet).map(MachineExecutor::pool) else { return SpareReports::new() };
+
+    let visits = request.hosts.iter().map(|name| async {
+        let finding = pool.visit(name, fleet.cluster, request.purpose).await?;
+        if request.purpose == VisitPurpose::Check {
+            let fact = Fact::SpareHost { name: name.clone(), state: Some(finding.state) };
+            agent.cluster().announce(fact).await;
+        }
+        Some((
+            name.clone(),
+            SpareReport { state: finding.state, detail: finding.detail, member: agent.me() },
+        ))
+    });
+    join_all(visits).await.into_iter().flatten().collect()
+}
+
+async fn destroy(agent: AgentContext, request: DestroyMachine) -> Result<(), AgentError> {
+    let fleet = agent.fleet().await?;
+    let view = &fleet.view;
+    let request_id = request.request_id;
+    let Some(record) = view.machines.get(&request_id) else {
+        if view.tombstones.contains_key(&request_id) {
+            return Ok(());
+        }
+        return Err(AgentError::NotFound(format!("there is no machine with the id {request_id}")));
+    };
+
+    let destroy_here = || async {
+        let driver = executor(&fleet)?.compute(&record.compute_type);
+        let driver = driver.map_err(|error| AgentError::Invalid(error_text(&error)))?;
+        let destroyed = destroy_instance(driver.as_ref(), request_id, Some(fleet.cluster)).await;
+        destroyed.map(drop).map_err(|error| AgentError::Conflict(chain(&error)))
+    };
+    if request.is_forwarded {
+        return destroy_here().await;
+    }
+    if record.node.is_some_and(|node| view.members.contains_key(&node)) {
+        return Err(AgentError::Conflict(format!("{} is still a member", record.name)));
+    }
+
+    // The other members may be leaving too, so this member tries first.
+    let scope = record.lifecycle.driver_scope.as_deref();
+    let mut drivers: Vec<NodeId> = view.drivers(&record.compute_type, scope).collect();
+    drivers.sort_by_key(|node| *node != view.me);
+
+    let unreachable =
+        || AgentError::Conflict(format!("no running member can reach the host of {}", record.name));
+    let forwarded = DestroyMachine { request_id, is_forwarded: true };
+    let mut result = Err(unreachable());
+    for node in drivers {
+        result = if node == view.me {
+            destroy_here().await
+        } else {
+            timeout(DESTROY_TIMEOUT, agent.call(node, &forwarded))
+                .await
+                .unwrap_or_else(|_| Err(unreachable()))
+        };
+        if result.is_ok() {
+            break;
+        }
+    }
+    result
+}

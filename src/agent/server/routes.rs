@@ -1,0 +1,402 @@
+//! The API's socket, its routes, and the transport for callers in the agent's own process. A handler gets the
+//! parsed request and returns its answer; only this file knows their form in HTTP.
+
+use std::convert::Infallible;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::body::to_bytes;
+use axum::extract::{Query, RawPathParams, Request as HttpRequest};
+use axum::http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
+use axum::http::{Method, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodFilter, MethodRouter, get, on};
+use axum::{Extension, Json, Router};
+use futures_util::future::BoxFuture;
+use futures_util::{Stream, StreamExt as _};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use raptor_api::request::{
+    GetAuthorship, GetDocument, GetDocumentEntry, GetDocumentLog, GetFleetPlan, GetMesh,
+    GetMetrics, GetSshInfo, GetStatus, GetUpgrade, ListControllers, ListMembers, ListTickets,
+    OpenGateway, OpenPort, OpenRelay, OpenTerminal, Rejoin, RenewPresence, RevokeTicket, StopAgent,
+};
+use raptor_api::ring::OfferToken;
+use raptor_api::transport::{Body, RawRequest, RawResponse, escape};
+use raptor_api::{
+    AgentError, BODY_SIZE_MAX, ClientError, JsonLines, Request, Transport, UpgradedStream, metrics,
+};
+use raptor_machines::config::Home;
+use raptor_sys::files::{SocketPath, give_to_owner};
+use raptor_sys::sync::lock;
+use raptor_sys::task::spawn;
+use serde::Serialize;
+use serde_json::{Map, Value};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixListener;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use crate::cluster::handle::{Command, ReplySender};
+use crate::net::tcp_forward::carry;
+use crate::net::udp_over_stream;
+use crate::ring;
+use crate::server::context::AgentContext;
+use crate::server::{access, apps, bans, evacuation, files, fleet, snapshots, volumes, watch};
+
+/// How long open answers may take when the agent stops.
+pub const STOP_GRACE: Duration = Duration::from_secs(1);
+
+const LOG_LIMIT: u32 = 100;
+
+static ROUTER: LazyLock<Router> = LazyLock::new(|| {
+    let parts = [
+        event_loop_routes,
+        routes,
+        apps::routes,
+        bans::routes,
+        volumes::routes,
+        snapshots::routes,
+        evacuation::routes,
+        files::routes,
+        fleet::routes,
+        watch::routes,
+    ];
+    parts.into_iter().fold(Routes::default(), |routes, add| add(routes)).into_router()
+});
+
+/// Opens the API's socket for this user only. The caller has the home's lock, so an existing socket belongs
+/// to a dead agent.
+pub fn listen(home: &Home) -> std::io::Result<UnixListener> {
+    let path = home.socket_file();
+    match std::fs::remove_file(&path) {
+        Ok(()) => {}
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+        Err(error) => return Err(error),
+    }
+    // The folder has mode 0700, so nobody can connect before the socket has mode 0600.
+    std::fs::set_permissions(home.agent_folder(), Permissions::from_mode(0o700))?;
+    let short = SocketPath::new(&path)?;
+    let listener = UnixListener::bind(short.as_path())?;
+    std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
+    give_to_owner(&path);
+    Ok(listener)
+}
+
+pub async fn serve(
+    listener: UnixListener,
+    agent: AgentContext,
+    stop: impl Future<Output = ()> + Send + 'static,
+) -> std::io::Result<()> {
+    axum::serve(listener, ROUTER.clone().layer(Extension(agent))).with_graceful_shutdown(stop).await
+}
+
+/// Serves one connection of another member. `agent` names it as its caller.
+pub(crate) async fn serve_peer(
+    agent: AgentContext,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> hyper::Result<()> {
+    let router = TowerToHyperService::new(ROUTER.clone());
+    let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+        request.extensions_mut().insert(agent.clone());
+        router.call(request)
+    });
+    http1::Builder::new().serve_connection(TokioIo::new(stream), service).with_upgrades().await
+}
+
+/// Hands requests to the router without a connection, so it cannot upgrade one.
+pub(crate) struct InProcess(pub(crate) AgentContext);
+
+#[async_trait]
+impl Transport for InProcess {
+    async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
+        let mut request = request.into_http()?;
+        request.extensions_mut().insert(self.0.clone());
+        let Ok(response) = TowerToHyperService::new(ROUTER.clone()).call(request).await;
+        Ok(response.map(|body| Body::wrap_stream(body.into_data_stream())))
+    }
+}
+
+fn event_loop_routes(routes: Routes) -> Routes {
+    routes
+        .command(|GetStatus, reply| Command::Status(reply))
+        .command(|StopAgent { leave }, reply| Command::Stop { leave, reply })
+        .command(|ListMembers, reply| Command::Members(reply))
+        .command(Command::Admit)
+        .command(Command::DeliverEviction)
+        .command(Command::Introduce)
+        .command(|Rejoin, reply| Command::Rejoin(reply))
+        .command(|ListTickets, reply| Command::Tickets(reply))
+        .command(Command::CreateTicket)
+        .command(|RevokeTicket { id }, reply| Command::RevokeTicket(id, reply))
+        .command(Command::Write)
+        .command(|GetDocumentLog { limit }, reply| {
+            Command::Log(limit.unwrap_or(LOG_LIMIT) as usize, reply)
+        })
+        .command(|GetDocumentEntry { id }, reply| Command::Entry(id, reply))
+        .command(|GetAuthorship, reply| Command::Authorship(reply))
+        .command(|GetSshInfo { node }, reply| Command::SshInfo(node, reply))
+}
+
+fn routes(routes: Routes) -> Routes {
+    routes
+        .raw(|agent, GetDocument, _| async move {
+            // As text: a JSON value would round long numbers.
+            let text = agent.handle().ask(Command::DocumentText).await?;
+            Ok(([(CONTENT_TYPE, "application/json")], text.as_str().to_owned()).into_response())
+        })
+        .json(|agent, GetFleetPlan| async move { agent.plan().await })
+        .json(
+            |agent, GetUpgrade| async move { Ok(agent.handle().ask(Command::Upgrade).await?.view) },
+        )
+        .json(|agent, GetMesh { node }| async move { agent.mesh(node).await })
+        .json(|agent, echo| async move { agent.echo(echo).await })
+        .json(|agent, GetMetrics| async move { agent.metrics().await })
+        .json(|agent, ListControllers| async move { Ok(agent.driver().statuses()) })
+        .lines(ring::watch)
+        .json(ring::next_lap)
+        .json(|agent, OfferToken| async move { Ok(agent.ring().challenge()) })
+        .json(ring::receive)
+        .json(|agent, events| async move { agent.journal().list(events).await })
+        .json(|agent, event| async move { agent.journal().append(event).await })
+        .json(|agent, renewal: RenewPresence| async move {
+            Ok(lock(&agent.presence).renew(renewal, Instant::now()))
+        })
+        .plain("/metrics", get(prometheus))
+        .lines(|agent, exec| async move { agent.exec(exec).await.map(stream_of) })
+        .upgrade(|agent, request: OpenTerminal| async move {
+            let (node, terminal) = request.into_parts().map_err(|error| {
+                AgentError::Invalid(format!("argv is not a JSON list: {error}"))
+            })?;
+            agent.terminal(node, terminal).await
+        })
+        .upgrade(|agent, OpenPort { node, port }| async move { agent.connect(node, port).await })
+        .upgrade(|agent, OpenGateway { node }| async move { agent.gateway(node).await })
+        .upgrade(|agent, OpenRelay { node }| async move {
+            let stream = udp_over_stream::open(agent.handle().clone(), node).await?;
+            Ok(Box::new(stream) as UpgradedStream)
+        })
+}
+
+async fn prometheus(Extension(agent): Extension<AgentContext>) -> Response {
+    match async {
+        access::check(&agent, &Method::GET, "/metrics")?;
+        agent.metrics().await
+    }
+    .await
+    {
+        Ok(families) => {
+            ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::render(&families)).into_response()
+        }
+        Err(error) => error_response(error),
+    }
+}
+
+/// Builds a router. Its requests must carry the [`AgentContext`] as an extension.
+#[derive(Default)]
+pub(crate) struct Routes(Router);
+
+impl Routes {
+    pub(crate) fn into_router(self) -> Router {
+        // Builds each route once, instead of for every request.
+        self.0.with_state(())
+    }
+
+    /// A route that is not part of the typed API.
+    pub(crate) fn plain(self, path: &str, route: MethodRouter) -> Self {
+        Self(self.0.route(path, route))
+    }
+
+    /// A request that the event loop answers.
+    pub(crate) fn command<R>(self, command: fn(R, ReplySender<R::Answer>) -> Command) -> Self
+    where
+        R: Request<Answer: Serialize + Send>,
+    {
+        self.json(move |agent, request: R| async move {
+            agent.handle().ask(|reply| command(request, reply)).await
+        })
+    }
+
+    pub(crate) fn json<R, F>(
+        self,
+        handler: impl Fn(AgentContext, R) -> F + Copy + Send + Sync + 'static,
+    ) -> Self
+    where
+        R: Request<Answer: Serialize>,
+        F: Future<Output = Result<R::Answer, AgentError>> + Send + 'static,
+    {
+        self.raw(move |agent, request: R, _| async move {
+            let answer = handler(agent, request).await?;
+            response_from_json(serde_json::to_vec(&answer))
+        })
+    }
+
+    /// The answer is one line of JSON for each item of the handler's stream.
+    pub(crate) fn lines<R, T, S, F>(
+        self,
+        handler: impl Fn(AgentContext, R) -> F + Copy + Send + Sync + 'static,
+    ) -> Self
+    where
+        R: Request<Answer = JsonLines<T>>,
+        T: Serialize,
+        S: Stream<Item = T> + Send + 'static,
+        F: Future<Output = Result<S, AgentError>> + Send + 'static,
+    {
+        self.raw(move |agent, request: R, _| async move {
+            let lines = handler(agent, request).await?.map(|item| {
+                let mut line = serde_json::to_vec(&item).unwrap_or_default();
+                line.push(b'\n');
+                Ok::<_, Infallible>(line)
+            });
+            Ok(([(CONTENT_TYPE, "application/x-ndjson")], axum::body::Body::from_stream(lines))
+                .into_response())
+        })
+    }
+
+    /// The caller's connection is joined with the handler's stream.
+    pub(crate) fn upgrade<R, F>(
+        self,
+        handler: impl Fn(AgentContext, R) -> F + Copy + Send + Sync + 'static,
+    ) -> Self
+    where
+        R: Request<Answer = UpgradedStream>,
+        F: Future<Output = Result<UpgradedStream, AgentError>> + Send + 'static,
+    {
+        self.raw(move |agent, request: R, http| async move {
+            upgrade(http, R::PROTOCOL, handler(agent, request).await?)
+        })
+    }
+
+    /// The handler makes the response itself. It also gets the HTTP request, in which the body of a `PUT` is
+    /// still unread.
+    pub(crate) fn raw<R, F>(
+        self,
+        handler: impl Fn(AgentContext, R, HttpRequest) -> F + Copy + Send + Sync + 'static,
+    ) -> Self
+    where
+        R: Request,
+        F: Future<Output = Result<Response, AgentError>> + Send + 'static,
+    {
+        let handler: Handler = Arc::new(move |agent, fields, http| {
+            let request = parse_fields(fields)?;
+            Ok(Box::pin(handler(agent, request, http)))
+        });
+        self.add(R::METHOD, R::PATH, R::USES_QUERY, handler)
+    }
+
+    /// Registers a handler with axum. This function is not generic, so that axum's extractors and services
+    /// are compiled once instead of once per route.
+    fn add(self, method: Method, path: &'static str, uses_query: bool, handler: Handler) -> Self {
+        // The filter has every standard method.
+        let filter = MethodFilter::try_from(method.clone()).unwrap_or(MethodFilter::GET);
+
+        let route = move |Extension(agent): Extension<AgentContext>,
+                          in_path: RawPathParams,
+                          mut http: HttpRequest| async move {
+            let response = async move {
+                access::check(&agent, &method, path)?;
+                let fields = if uses_query {
+                    fields_as_query(&in_path, &http).into_bytes()
+                } else {
+                    fields_as_json(&in_path, &mut http).await?
+                };
+                handler(agent, &fields, http)?.await
+            };
+            response.await.unwrap_or_else(error_response)
+        };
+        self.plain(path, on(filter, route))
+    }
+}
+
+/// A handler whose request type is erased. It parses the encoded fields, and fails if they are invalid.
+type Handler = Arc<
+    dyn Fn(AgentContext, &[u8], HttpRequest) -> Result<ResponseFuture, AgentError> + Send + Sync,
+>;
+
+type ResponseFuture = BoxFuture<'static, Result<Response, AgentError>>;
+
+/// Returns a URI whose query string has all fields of the request, including those in its path.
+fn fields_as_query(in_path: &RawPathParams, http: &HttpRequest) -> String {
+    let mut pairs: Vec<String> = http.uri().query().map(str::to_owned).into_iter().collect();
+    pairs.extend(in_path.iter().map(|(name, value)| format!("{name}={}", escape(value))));
+    format!("/?{}", pairs.join("&"))
+}
+
+/// Reads the JSON body of the request, and adds the fields in its path.
+async fn fields_as_json(
+    in_path: &RawPathParams,
+    http: &mut HttpRequest,
+) -> Result<Vec<u8>, AgentError> {
+    let body = to_bytes(std::mem::take(http.body_mut()), BODY_SIZE_MAX).await;
+    let body = body.map_err(|error| invalid("body", &error))?;
+    if in_path.iter().next().is_none() {
+        return Ok(body.into());
+    }
+
+    let mut fields: Map<String, Value> = if body.is_empty() {
+        Map::new()
+    } else {
+        serde_json::from_slice(&body).map_err(|error| invalid("body", &error))?
+    };
+    fields.extend(in_path.iter().map(|(name, value)| (name.to_owned(), value.into())));
+    Ok(Value::Object(fields).to_string().into())
+}
+
+/// Parses the output of [`fields_as_query`] or [`fields_as_json`]. The conditions are constants, so each
+/// request type is compiled with only the parser that it needs.
+fn parse_fields<R: Request>(fields: &[u8]) -> Result<R, AgentError> {
+    if const { size_of::<R>() == 0 } {
+        // A request without fields is a unit struct, which serde only reads from `null`.
+        serde_json::from_slice(b"null").map_err(|error| invalid("body", &error))
+    } else if R::USES_QUERY {
+        let uri = Uri::try_from(fields).map_err(|error| invalid("query", &error))?;
+        let Query(request) = Query::try_from_uri(&uri).map_err(|error| invalid("query", &error))?;
+        Ok(request)
+    } else {
+        serde_json::from_slice(fields).map_err(|error| invalid("body", &error))
+    }
+}
+
+/// Replaces axum's `Json`, whose own writer type would compile every serializer a second time.
+fn response_from_json(json: serde_json::Result<Vec<u8>>) -> Result<Response, AgentError> {
+    let json = json.map_err(|error| AgentError::Bug(error.to_string()))?;
+    Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
+}
+
+fn invalid(part: &str, error: &dyn std::fmt::Display) -> AgentError {
+    AgentError::Invalid(format!("the request's {part}: {error}"))
+}
+
+pub(crate) fn error_response(error: AgentError) -> Response {
+    (error.status(), Json(error)).into_response()
+}
+
+pub(crate) fn stream_of<T: Send>(mut items: mpsc::Receiver<T>) -> impl Stream<Item = T> + Send {
+    futures_util::stream::poll_fn(move |context| items.poll_recv(context))
+}
+
+/// Answers with status 101 and copies bytes between the caller and `stream`.
+fn upgrade(
+    mut http: HttpRequest,
+    protocol: &'static str,
+    stream: UpgradedStream,
+) -> Result<Response, AgentError> {
+    if http.headers().get(UPGRADE).is_none_or(|value| value != protocol) {
+        return Err(AgentError::Invalid(format!("this path needs `Upgrade: {protocol}`")));
+    }
+    let upgrade = hyper::upgrade::on(&mut http);
+    spawn(async move {
+        if let Ok(upgraded) = upgrade.await {
+            // Either end may close at any time, so an error has no meaning.
+            let _ = carry(TokioIo::new(upgraded), stream).await;
+        }
+    });
+    let headers = [(CONNECTION, "Upgrade"), (UPGRADE, protocol)];
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+}

@@ -1,0 +1,245 @@
+//! Snapshots of volumes, and the files of their stores.
+
+use std::convert::Infallible;
+
+use axum::Json;
+use axum::body::{Body, Bytes, to_bytes};
+use axum::http::header::CONTENT_TYPE;
+use axum::response::IntoResponse;
+use raptor_api::snapshots::{
+    BackUpVolumes, CheckStore, CloseStore, DrainMember, FetchAppFiles, ForgetSnapshot,
+    GetStoreFile, ListBackedUpSnapshots, ListOwnSnapshots, ListSnapshots, ListStoreFiles, MoveData,
+    Moved, PutStoreFile, RecoverVolume, RestoreSnapshots, RestoreVolumes, Restored,
+    SuspendFailover, TakeSnapshot,
+};
+use raptor_api::volume_history::restore_changes;
+use raptor_api::{AgentError, WriteRequest};
+use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
+use tokio::sync::OwnedMutexGuard;
+
+use crate::server::context::AgentContext;
+use crate::server::files::detached;
+use crate::server::routes::Routes;
+use crate::volumes::blocking;
+use crate::volumes::failover::holder::suspend_for_removal;
+use crate::volumes::moves::move_data;
+use crate::volumes::offsite::{self, download};
+use crate::volumes::owner::take_now;
+use crate::volumes::recovery::{list_all, recover};
+use crate::volumes::restore::restore;
+
+/// The size of the pieces in which a worker receives a file, in bytes.
+const PIECE_SIZE: usize = 64 * 1024;
+
+/// What changes data goes on when its caller hangs up: half a restore helps nobody.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    lease_routes(backup_routes(store_routes(routes)))
+        .json(|agent, ListSnapshots| async move { list_all(&agent).await })
+        .json(|agent, ListOwnSnapshots| async move { agent.copies().stores.list(agent.me()).await })
+        .json(|agent, request: RecoverVolume| {
+            detached(async move { recover(&agent, &request).await })
+        })
+        .json(|agent, request: TakeSnapshot| async move {
+            if request.node != agent.me() {
+                return agent.call_member(request.node, &request).await;
+            }
+            take_now(&agent, &request).await
+        })
+        .json(|agent, request: RestoreSnapshots| async move {
+            if request.node != agent.me() {
+                return agent.call_member(request.node, &request).await;
+            }
+            detached(async move { restore(&agent, &request).await }).await
+        })
+        .json(|agent, request: RestoreVolumes| detached(restore_and_record(agent, request)))
+        .json(|agent, request: MoveData| async move {
+            if request.0.source != agent.me() {
+                return agent.call_member(request.0.source, &request).await;
+            }
+            move_data(agent, request.0).await
+        })
+        .json(|agent, request: DrainMember| detached(drain(agent, request)))
+        .json(|agent, request: ForgetSnapshot| async move {
+            if request.node != agent.me() {
+                return agent.call_member(request.node, &request).await;
+            }
+            agent.copies().stores.forget(&agent, &request.store, &request.id).await
+        })
+        .json(|agent, request: CheckStore| async move {
+            if request.node != agent.me() {
+                return agent.call_member(request.node, &request).await;
+            }
+            let CheckStore { store, only_locates, .. } = request;
+            detached(
+                async move { agent.copies().stores.check_now(&agent, &store, only_locates).await },
+            )
+            .await
+        })
+}
+
+async fn drain(
+    agent: AgentContext,
+    request: DrainMember,
+) -> Result<Vec<Result<Moved, AgentError>>, AgentError> {
+    let DrainMember { mark, moves } = request;
+    agent.cluster().write(mark).await?;
+
+    let mut results = Vec::new();
+    for planned in moves {
+        let drained = agent.cluster().document().drained.clone();
+        let result = if !drained.contains(&planned.source) {
+            Err(AgentError::Conflict(format!("the drain of {} was undone", planned.source_name)))
+        } else if drained.contains(&planned.target) {
+            Err(AgentError::Conflict(format!("{} is drained too", planned.target_name)))
+        } else {
+            agent.call_member(planned.source, &MoveData(planned)).await
+        };
+        results.push(result);
+    }
+    Ok(results)
+}
+
+async fn restore_and_record(
+    agent: AgentContext,
+    request: RestoreVolumes,
+) -> Result<Restored, AgentError> {
+    let node = request.restore.node;
+    let restored = if node == agent.me() {
+        restore(&agent, &request.restore).await?
+    } else {
+        agent.call_member(node, &request.restore).await?
+    };
+
+    let apps = agent.cluster().apps_with_removed();
+    let machines = agent.cluster().document().machines.clone();
+    let changes = restore_changes(&apps, &machines, &request);
+    if !changes.is_empty() {
+        let write = WriteRequest {
+            note: format!("record the restored volumes of {}", request.restore.app),
+            changes,
+        };
+        agent.cluster().write(write).await?;
+    }
+    Ok(restored)
+}
+
+/// A change that has reached the disk must reach the memory, too.
+fn lease_routes(routes: Routes) -> Routes {
+    routes
+        .json(|agent, request| {
+            detached(async move { agent.copies().granted.answer(&agent, request).await })
+        })
+        .json(|agent, request| {
+            detached(async move { agent.copies().granted.revoke(&agent, request).await })
+        })
+        .json(|agent, request: SuspendFailover| async move {
+            if request.node != agent.me() {
+                return agent.call_member(request.node, &request).await;
+            }
+            if request.store.owner == agent.me() {
+                return suspend_for_removal(&agent, &request.store.app).await;
+            }
+            detached(async move { agent.copies().granted.release(&agent, &request.store).await })
+                .await
+        })
+}
+
+fn backup_routes(routes: Routes) -> Routes {
+    routes
+        .json(|agent, request: BackUpVolumes| {
+            detached(async move { offsite::back_up_now(&agent, &request).await })
+        })
+        .json(|agent, ListBackedUpSnapshots { target }| async move {
+            download::list(&agent, &target).await
+        })
+        .json(|agent, FetchAppFiles { target }| async move {
+            download::fetch_app_files(&agent, &target).await
+        })
+}
+
+fn store_routes(routes: Routes) -> Routes {
+    routes
+        .json(|agent, request| async move { agent.copies().stores.open(&agent, request).await })
+        .json(|agent, CloseStore { session, outcome }| {
+            detached(async move { agent.copies().stores.close(&agent, &session, outcome).await })
+        })
+        .raw(|agent, ListStoreFiles { session, kind }, _| async move {
+            let kind = parse(kind)?;
+            let stores = &agent.copies().stores;
+            let turn = stores.transfer_turn(&agent, &session).await?;
+            let files = stores.files(&agent, &session)?;
+
+            let list = move || -> std::io::Result<Body> {
+                let json = serde_json::to_vec(&files.list(kind)?)?;
+                Ok(file_body(json.into(), turn))
+            };
+            Ok(([(CONTENT_TYPE, "application/json")], blocking(list).await?).into_response())
+        })
+        .raw(|agent, GetStoreFile { session, kind, id }, _| async move {
+            let kind = parse(kind)?;
+            let stores = &agent.copies().stores;
+            let turn = stores.transfer_turn(&agent, &session).await?;
+            let files = stores.files(&agent, &session)?;
+
+            let read = move || files.read(kind, &id).map(|content| file_body(content, turn));
+            Ok(blocking(read).await?.into_response())
+        })
+        .raw(|agent, PutStoreFile(GetStoreFile { session, kind, id }), http| async move {
+            let kind = parse(kind)?;
+            let stores = &agent.copies().stores;
+            let turn = stores.transfer_turn(&agent, &session).await?;
+            if matches!(kind, FileKind::Config | FileKind::Key) {
+                return Err(AgentError::Forbidden("a store keeps its key".to_owned()));
+            }
+
+            let content = to_bytes(http.into_body(), StoreFolder::FILE_SIZE_MAX).await;
+            let content = content.map_err(|error| AgentError::Unavailable(error.to_string()))?;
+            let files = stores.admit_file(&agent, &session, content.len() as u64).await?;
+
+            // The thread continues even if the caller hangs up.
+            let write = move || {
+                let _turn = turn;
+                files.write(kind, &id, content)
+            };
+            Ok(Json(blocking(write).await?).into_response())
+        })
+}
+
+/// Returns a body that holds a worker's `turn` until the worker has received `content`.
+fn file_body(content: Bytes, turn: Option<OwnedMutexGuard<()>>) -> Body {
+    if turn.is_none() {
+        return Body::from(content);
+    }
+
+    let pieces = (0..content.len()).step_by(PIECE_SIZE).map(move |start| {
+        // This use moves the guard into the closure.
+        let _ = turn.as_ref();
+        // A slice in the send buffer would keep the whole file in memory after the turn.
+        let end = content.len().min(start + PIECE_SIZE);
+        Ok::<_, Infallible>(Bytes::copy_from_slice(&content[start..end]))
+    });
+    Body::from_stream(futures_util::stream::iter(pieces))
+}
+
+fn parse(kind: String) -> Result<FileKind, AgentError> {
+    serde_json::from_value(kind.into()).map_err(|error| AgentError::Invalid(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn worker_gets_no_second_file_before_it_has_read_the_first() {
+        let turns = Arc::new(tokio::sync::Mutex::new(()));
+        let content = Bytes::from(vec![7_u8; 2 * PIECE_SIZE + 1]);
+
+        let body = file_body(content.clone(), Some(Arc::clone(&turns).lock_owned().await));
+        assert!(turns.try_lock().is_err());
+
+        assert_eq!(to_bytes(body, usize::MAX).await.unwrap(), content);
+        assert!(turns.try_lock().is_ok());
+    }
+}

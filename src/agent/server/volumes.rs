@@ -1,0 +1,223 @@
+//! Volumes of all members.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raptor_api::request::{
+    CreateVolume, ListOwnVolumes, ListVolumes, RemoveOwnVolume, RemoveVolume,
+};
+use raptor_api::volume_history::DeletedVolume;
+use raptor_api::{AgentError, VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
+use raptor_model::{EventKind, MachineAccess, Member, NodeId, Status};
+use raptor_planner::machines::ADOPTED;
+use raptor_planner::services::volumes::app_volumes;
+use raptor_sys::task::spawn;
+use tokio::time::timeout;
+
+use crate::fleet::observer::FleetObservation;
+use crate::server::context::AgentContext;
+use crate::server::routes::Routes;
+use crate::volumes::local::OwnVolumes;
+
+/// Time limit for another member's volumes. The caller of [`ListVolumes`] must wait longer.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes.json(list_own).json(list).json(create).json(remove).json(remove_own)
+}
+
+async fn list_own(agent: AgentContext, _: ListOwnVolumes) -> Result<Vec<VolumeReport>, AgentError> {
+    let cluster = agent.cluster().id();
+    Ok(OwnVolumes::of(&agent).list(cluster).await)
+}
+
+/// The volumes of all members. Those of a member that does not answer are known from the apps.
+async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, AgentError> {
+    let members = agent.cluster().members().await?;
+    let is_alive = |member: &&Member| matches!(member.status, Status::Alive | Status::Suspect);
+    let asked = members.iter().filter(is_alive).map(|member| {
+        let agent = &agent;
+        async move {
+            let reports = timeout(LIST_TIMEOUT, agent.call(member.id, &ListOwnVolumes)).await;
+            reports.ok().and_then(Result::ok).map(|reports| (member.id, reports))
+        }
+    });
+    let found: BTreeMap<NodeId, Vec<VolumeReport>> =
+        join_all(asked).await.into_iter().flatten().collect();
+    let name = |node: NodeId| {
+        let member = members.iter().find(|member| member.id == node);
+        member.map(|member| member.name.clone())
+    };
+    let apps = agent.cluster().apps_with_removed();
+    let silent = |node: NodeId, volume: VolumeReport| {
+        let error =
+            if name(node).is_some() { "its member does not answer" } else { "its member is gone" };
+        VolumeReport { node: name(node), error: Some(error.to_owned()), ..volume }
+    };
+    let mut all = Vec::new();
+    for member in members.iter().filter(|member| !found.contains_key(&member.id)) {
+        all.push(silent(member.id, VolumeReport::named("", VolumeDriver::Docker)));
+    }
+    for volume in app_volumes(&apps) {
+        let Some(node) = volume.node.filter(|node| !found.contains_key(node)) else { continue };
+        // Nobody waits for the volume of a global service on a member that is gone.
+        if name(node).is_some() || !volume.placed_by.is_empty() {
+            let named = VolumeReport::named(&volume.name, VolumeDriver::of(&volume));
+            all.push(silent(node, VolumeReport { apps: vec![volume.app], ..named }));
+        }
+    }
+    let grants = Arc::clone(&agent.cluster().document().grants);
+    let placed = app_volumes(&apps);
+    for (node, mut reports) in found {
+        if grants.contains_key(&node) {
+            // `volume rm` goes to the member that is said to have the volume.
+            reports.retain(|report| {
+                let mut users =
+                    placed.iter().filter(|volume| volume.name == report.name).peekable();
+                users.peek().is_none() || users.any(|volume| volume.node == Some(node))
+            });
+        }
+        let node = name(node);
+        all.extend(reports.into_iter().map(|report| VolumeReport { node: node.clone(), ..report }));
+    }
+    let is_owner = |report: &VolumeReport| {
+        let mut owners = apps.values().filter_map(|app| app.volumes.get(&report.name));
+        owners.any(|owner| name(*owner) == report.node)
+    };
+    Ok(distinct(all, is_owner))
+}
+
+/// Sorts the volumes. One of a shared engine stays once: with a member whose apps use it, or else
+/// with the member that owned it last.
+fn distinct(
+    mut all: Vec<VolumeReport>,
+    is_owner: impl Fn(&VolumeReport) -> bool,
+) -> Vec<VolumeReport> {
+    all.sort_by_cached_key(|report| {
+        let preference = (report.apps.is_empty(), !is_owner(report), report.node.clone());
+        (report.name.clone(), report.engine.clone(), preference)
+    });
+    all.dedup_by(|one, kept| {
+        one.engine.is_some() && one.engine == kept.engine && one.name == kept.name
+    });
+    all.sort_by(|one, other| (&one.name, &one.node).cmp(&(&other.name, &other.node)));
+    all
+}
+
+async fn create(agent: AgentContext, request: CreateVolume) -> Result<(), AgentError> {
+    let CreateVolume(volume) = &request;
+    match other_member(&agent, volume).await? {
+        Some(node) => agent.call(node, &request).await,
+        None => OwnVolumes::of(&agent).create(volume.driver, &volume.name).await,
+    }
+}
+
+async fn remove(agent: AgentContext, request: RemoveVolume) -> Result<(), AgentError> {
+    // The record must follow the deletion, even if the client disconnects.
+    let removal = spawn(async move {
+        let RemoveVolume(volume) = request;
+        let node = other_member(&agent, &volume).await?.unwrap_or(agent.me());
+        let name = volume.name.clone();
+        if volume.driver == VolumeDriver::Docker {
+            check_unused_on_engine(&agent, &name, node).await?;
+        }
+        agent.call(node, &RemoveOwnVolume(volume)).await?;
+        record_removal(&agent, &name, node).await
+    });
+    removal.await.map_err(|error| AgentError::Bug(error.to_string()))?
+}
+
+/// Fails if an app uses the Docker volume `name` on another member that shares the engine of `node`.
+async fn check_unused_on_engine(
+    agent: &AgentContext,
+    name: &str,
+    node: NodeId,
+) -> Result<(), AgentError> {
+    let fleet = agent.cluster().observe().await?;
+    // A container or a virtual machine shares its computer, but has an engine of its own.
+    let has_own_engine = |member: NodeId| {
+        fleet.machines.values().any(|machine| {
+            let is_local = matches!(machine.access, Some(MachineAccess::Local { .. }));
+            machine.node == Some(member) && !is_local && machine.compute_type != ADOPTED
+        })
+    };
+
+    let apps = agent.cluster().apps();
+    for volume in app_volumes(&apps) {
+        let Some(owner) = volume.node.filter(|owner| *owner != node) else { continue };
+        let shares_engine = fleet.computers.is_shared(owner, node)
+            && !has_own_engine(owner)
+            && !has_own_engine(node);
+        if volume.name == name && volume.is_container && shares_engine {
+            let member = member_name(&fleet, owner);
+            return Err(AgentError::Conflict(format!(
+                "the volume {name} is used by {app} on {member}, which runs on the same Docker engine; remove \
+                 the app first with `raptor service rm {app}`",
+                app = volume.app
+            )));
+        }
+    }
+    Ok(())
+}
+
+async fn remove_own(agent: AgentContext, request: RemoveOwnVolume) -> Result<(), AgentError> {
+    let RemoveOwnVolume(volume) = request;
+    OwnVolumes::of(&agent).remove(volume.driver, &volume.name).await
+}
+
+async fn record_removal(agent: &AgentContext, name: &str, node: NodeId) -> Result<(), AgentError> {
+    let fleet = agent.cluster().observe().await?;
+    let member = member_name(&fleet, node);
+    let summary = format!("deleted the volume {name} on {member}");
+    agent.journal().record(EventKind::Volume, name, summary.clone(), None);
+
+    let apps = agent.cluster().apps_with_removed();
+    let changes = DeletedVolume { name, node, had_files: true }.changes(&apps, &fleet.machines);
+    if changes.is_empty() {
+        return Ok(());
+    }
+    agent.cluster().write(WriteRequest { note: summary, changes }).await
+}
+
+fn member_name(fleet: &FleetObservation, node: NodeId) -> String {
+    fleet.members.get(&node).map_or_else(|| node.short(), |member| member.name.to_string())
+}
+
+/// The member that the request names, unless it is this one.
+async fn other_member(
+    agent: &AgentContext,
+    volume: &VolumeRequest,
+) -> Result<Option<NodeId>, AgentError> {
+    let Some(name) = &volume.node else { return Ok(None) };
+    let member = agent.cluster().find_member(name.to_string()).await?;
+    Ok((member.id != agent.me()).then_some(member.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_api::Request;
+
+    use super::*;
+
+    #[test]
+    fn every_copy_is_listed_and_that_of_a_shared_engine_once() {
+        let copy = |node: &str, engine: &str, apps: &[&str]| VolumeReport {
+            node: Some(node.parse().unwrap()),
+            engine: Some(engine.to_owned()),
+            apps: apps.iter().map(|app| (*app).to_owned()).collect(),
+            ..VolumeReport::named("shop_db", VolumeDriver::Docker)
+        };
+        let (used, fork) = (copy("b", "one", &["shop"]), copy("c", "other", &[]));
+        assert_eq!(
+            distinct(vec![copy("a", "one", &[]), fork.clone(), used.clone()], |_| false),
+            [used, fork]
+        );
+    }
+
+    #[test]
+    fn caller_outwaits_a_member_whose_engine_hangs() {
+        assert!(ListVolumes::TIMEOUT.is_none_or(|limit| limit >= LIST_TIMEOUT * 2));
+    }
+}

@@ -1,0 +1,478 @@
+//! Keeps a task from starting on empty data where it had data before.
+//!
+//! The member notes each volume and written path once it has existed for an app. A note is a file called
+//! `HASH.APP.CREATED`, which counts for no later app of the same name. It contains the identity of the volume,
+//! which changes if somebody deletes the volume and creates it again: a hash of the labels of a Docker volume,
+//! or the inode and the creation time of a directory.
+
+use std::collections::BTreeSet;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use raptor_api::VolumeDriver;
+use raptor_api::error::chain;
+use raptor_machines::config::Home;
+use raptor_machines::config::artefact_store::digest_of;
+use raptor_model::service::{Mount, MountSource, Replicas, Runtime, VolumeSpec};
+use raptor_model::shell::hint_argument;
+use raptor_model::{AppRecord, Labels, TaskSpec, Timestamp};
+use raptor_planner::services::volumes::{
+    driver_change_error, name_unnamed_volumes, project_volume, restore_marker,
+};
+use raptor_runtime::TaskRuntime;
+use raptor_sys::async_fs;
+use raptor_sys::files::{FileError, create_folder, sync_folder, write_atomic};
+use raptor_sys::task::spawn_blocking;
+
+use crate::tasks::file_work::FileWork;
+use crate::tasks::runtime_watch::explain;
+
+/// The file that [`DataGuard::note_engine_use`] creates.
+const ENGINE_MARKER: &str = "has-docker-volumes";
+
+/// As Docker creates a missing path.
+const PATH_MODE: u32 = 0o755;
+
+/// Errors are for people.
+#[derive(Debug, Clone)]
+pub(crate) struct DataGuard {
+    home: PathBuf,
+    volumes: PathBuf,
+    notes: PathBuf,
+}
+
+impl DataGuard {
+    pub(crate) fn new(home: &Home) -> Self {
+        Self {
+            home: home.root().to_owned(),
+            volumes: home.volumes_folder(),
+            notes: home.data_notes_folder(),
+        }
+    }
+
+    /// Names the unnamed volumes of a task whose image is there, checks its data, and creates new paths.
+    pub(crate) async fn admit(
+        &self,
+        runtime: &dyn TaskRuntime,
+        record: &AppRecord,
+        spec: &mut TaskSpec,
+    ) -> Result<(), String> {
+        let of_image = runtime.image_volumes(spec).await.map_err(|error| explain(&error))?;
+        name_unnamed_volumes(spec, record, &of_image);
+        for (driver, key, name) in volumes(spec) {
+            let marker = restore_marker(&name);
+            if self.identity(runtime, driver, &marker).await?.is_some() {
+                return Err(format!(
+                    "a restore of the volume {name} has not ended: run `raptor volume restore` again, or \
+                     accept what is there with `raptor volume rm {marker}`"
+                ));
+            }
+            self.check_driver(driver, &name, spec.id.app(), record).await?;
+
+            // Such a volume only leads to its data, as on an NFS server. A new one leads to the same.
+            let leads_on = |it: &VolumeSpec| it.driver_options.contains_key("device");
+            if driver == VolumeDriver::Docker && spec.volumes.get(&key).is_some_and(leads_on) {
+                continue;
+            }
+            // The document learns of an unnamed volume only when it exists. The notes do not cover a
+            // volume that an earlier app of this name has left.
+            let is_inherited =
+                record.data.is_inherited(&name) && spec.service.replicas != Replicas::Global;
+            let is_recorded = is_inherited
+                || (record.unnamed_volumes.contains_key(&name)
+                    && record.volumes.contains_key(&name));
+            let found = self.identity(runtime, driver, &name).await?;
+            let key = self.key(driver, &name);
+            if (is_recorded && found.is_none())
+                || self.is_lost(&key, (spec.id.app(), record), found.as_deref()).await
+            {
+                let state = if found.is_some() { "was replaced by another" } else { "is missing" };
+                return Err(format!(
+                    "the volume {name} {state}: `raptor volume recover {name}` brings its copy back, and \
+                     `raptor volume create {name}` begins anew"
+                ));
+            }
+        }
+        let mut absent = missing_paths(spec).await?;
+        for mount in &spec.service.mounts {
+            if let MountSource::HostPath { path } = &mount.source
+                && absent.remove(path)
+            {
+                self.create_path(record, spec, mount, path).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Rejects a volume that the app has had only with the other driver. A deploy checks this in advance,
+    /// but a rollback or a merge can change the runtime too.
+    async fn check_driver(
+        &self,
+        driver: VolumeDriver,
+        name: &str,
+        app: &str,
+        record: &AppRecord,
+    ) -> Result<(), String> {
+        let wants_docker = driver == VolumeDriver::Docker;
+        let own_note = self.note_path(&self.key(driver, name), app, record);
+        let other_note = self.note_path(&self.key(other_driver(driver), name), app, record);
+
+        if exists(&other_note).await && !exists(&own_note).await {
+            return Err(driver_change_error(name, wants_docker));
+        }
+        Ok(())
+    }
+
+    async fn create_path(
+        &self,
+        record: &AppRecord,
+        spec: &TaskSpec,
+        mount: &Mount,
+        path: &str,
+    ) -> Result<(), String> {
+        let is_new = spec.service.replicas == Replicas::Global
+            || record.host_paths.get(path).is_some_and(|known| known.is_new);
+        if exists(&self.note_path(path, spec.id.app(), record)).await {
+            return Err(format!(
+                "{path} is missing on its member: bring it back, or begin empty with `mkdir -p {}` there",
+                hint_argument(path)
+            ));
+        }
+        if !is_new || mount.options.iter().any(|option| option == "nocreate") {
+            return Err(format!("{path} does not exist on its member: mount or create it there"));
+        }
+        FileWork::CreatePath { home: self.home.clone(), path: path.into() }.run::<()>().await?;
+        self.note(path, (spec.id.app(), record), String::new()).await
+    }
+
+    /// Notes the data of a task that is set up and does not run yet.
+    pub(crate) async fn note_task(
+        &self,
+        runtime: &dyn TaskRuntime,
+        record: &AppRecord,
+        spec: &TaskSpec,
+    ) -> Result<(), String> {
+        for (driver, _, name) in volumes(spec) {
+            if driver == VolumeDriver::Folder {
+                // The runtime of processes would do so only as it starts the program.
+                create_folder(&self.volumes.join(&name)).map_err(|error| chain(&error))?;
+            }
+            if let Some(identity) = self.identity(runtime, driver, &name).await? {
+                self.note(&self.key(driver, &name), (spec.id.app(), record), identity).await?;
+            }
+        }
+        for mount in &spec.service.mounts {
+            if let (MountSource::HostPath { path }, true) = (&mount.source, mount.is_local_data()) {
+                self.note(path, (spec.id.app(), record), String::new()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// What the notes call a volume: the name of one of Docker, else its path.
+    pub(crate) fn key(&self, driver: VolumeDriver, name: &str) -> String {
+        match driver {
+            VolumeDriver::Docker => name.to_owned(),
+            VolumeDriver::Folder => self.volumes.join(name).display().to_string(),
+        }
+    }
+
+    /// An empty `identity` fits any, until the next task notes the real one.
+    pub(crate) async fn note(
+        &self,
+        key: &str,
+        (app, record): (&str, &AppRecord),
+        identity: String,
+    ) -> Result<(), String> {
+        let (folder, note) = (self.notes.clone(), self.note_path(key, app, record));
+        blocking(move || {
+            if fs::read_to_string(&note).is_ok_and(|noted| noted == identity) {
+                return Ok(());
+            }
+            create_folder(&folder)?;
+            write_atomic(&note, identity.as_bytes())
+        })
+        .await
+    }
+
+    /// True if the app has had the volume `key` here, and `found` is the identity of none or another.
+    pub(crate) async fn is_lost(
+        &self,
+        key: &str,
+        (app, record): (&str, &AppRecord),
+        found: Option<&str>,
+    ) -> bool {
+        match async_fs::read_to_string(self.note_path(key, app, record)).await {
+            Ok(noted) => found.is_none_or(|found| self.differs(key, &noted, found)),
+            Err(error) => found.is_none() && error.kind() != io::ErrorKind::NotFound,
+        }
+    }
+
+    /// True if apps have had a volume `name` here, and the volume with the identity `found` is another one.
+    /// Unlike [`Self::is_lost`], this also covers removed apps.
+    pub(crate) fn is_replaced(&self, driver: VolumeDriver, name: &str, found: &str) -> bool {
+        let key = self.key(driver, name);
+        let notes = self.notes(&key);
+        if notes.is_empty() {
+            return !self.notes(&self.key(other_driver(driver), name)).is_empty();
+        }
+        notes.iter().all(|note| {
+            fs::read_to_string(note).is_ok_and(|noted| self.differs(&key, &noted, found))
+        })
+    }
+
+    /// A new directory that has files passes, because an operator may have copied the home to another disk.
+    fn differs(&self, key: &str, noted: &str, found: &str) -> bool {
+        if noted.is_empty() || noted == found {
+            return false;
+        }
+        let is_directory = Path::new(key).starts_with(&self.volumes);
+        !is_directory || is_blank(Path::new(key))
+    }
+
+    /// The notes of all apps about `key`, also of removed apps.
+    pub(crate) fn notes(&self, key: &str) -> Vec<PathBuf> {
+        let hash = digest_of(key.as_bytes());
+        let entries = fs::read_dir(&self.notes).into_iter().flatten().flatten();
+        let notes = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&hash));
+        notes.map(|entry| entry.path()).collect()
+    }
+
+    /// Remembers that the Docker engine may have volumes of this member that no app uses.
+    pub(crate) async fn note_engine_use(&self) -> Result<(), String> {
+        if self.has_used_engine() {
+            return Ok(());
+        }
+
+        let folder = self.notes.clone();
+        blocking(move || {
+            create_folder(&folder)?;
+            write_atomic(&folder.with_file_name(ENGINE_MARKER), b"")
+        })
+        .await
+    }
+
+    pub(crate) fn has_used_engine(&self) -> bool {
+        self.notes.with_file_name(ENGINE_MARKER).exists()
+    }
+
+    fn note_path(&self, key: &str, app: &str, record: &AppRecord) -> PathBuf {
+        let created = record.created_at.map_or(0, Timestamp::as_millis);
+        self.notes.join(format!("{}.{app}.{created}", digest_of(key.as_bytes())))
+    }
+
+    /// None if there is no such volume.
+    async fn identity(
+        &self,
+        runtime: &dyn TaskRuntime,
+        driver: VolumeDriver,
+        name: &str,
+    ) -> Result<Option<String>, String> {
+        if driver == VolumeDriver::Folder {
+            let directory = self.volumes.join(name);
+            return Ok(exists(&directory).await.then(|| directory_identity(&directory)));
+        }
+        let labels = runtime.volume_labels(name).await.map_err(|error| explain(&error))?;
+        Ok(labels.as_ref().map(identity_of))
+    }
+}
+
+fn other_driver(driver: VolumeDriver) -> VolumeDriver {
+    match driver {
+        VolumeDriver::Docker => VolumeDriver::Folder,
+        VolumeDriver::Folder => VolumeDriver::Docker,
+    }
+}
+
+/// Whether a directory looks like a new one, or like the root of a new file system.
+fn is_blank(directory: &Path) -> bool {
+    let Ok(mut entries) = fs::read_dir(directory) else { return false };
+    entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"))
+}
+
+/// File systems reuse inodes, and some have no creation times, so the identity has both.
+pub(crate) fn directory_identity(directory: &Path) -> String {
+    let Ok(metadata) = fs::metadata(directory) else { return String::new() };
+    let created = metadata.created().unwrap_or(UNIX_EPOCH).duration_since(UNIX_EPOCH);
+    format!("{}-{}", metadata.ino(), created.unwrap_or_default().as_nanos())
+}
+
+pub(crate) fn identity_of(labels: &Labels) -> String {
+    digest_of(&serde_json::to_vec(labels).unwrap_or_default())
+}
+
+/// The volumes in which a task has data: the driver, the key in the file and the name of each.
+pub(crate) fn volumes(spec: &TaskSpec) -> Vec<(VolumeDriver, String, String)> {
+    let is_process = spec.service.runtime == Runtime::Process;
+    let driver = if is_process { VolumeDriver::Folder } else { VolumeDriver::Docker };
+    let volume = |mount: &Mount| {
+        if let MountSource::Project { is_written: true, .. } = mount.source {
+            return Some((VolumeDriver::Folder, String::new(), project_volume(spec.id.app())));
+        }
+        let key = mount.volume()?;
+        let name = spec.volumes.get(key).and_then(|declared| declared.name.clone());
+        Some((driver, key.to_owned(), name.unwrap_or_else(|| format!("{}_{key}", spec.id.app()))))
+    };
+    spec.service.mounts.iter().filter_map(volume).collect()
+}
+
+/// What the agent sees is there. Its sandbox may hide the rest.
+async fn missing_paths(spec: &TaskSpec) -> Result<BTreeSet<String>, String> {
+    let mut unseen = BTreeSet::new();
+    for mount in &spec.service.mounts {
+        if let MountSource::HostPath { path } = &mount.source
+            && async_fs::metadata(path).await.is_err()
+        {
+            unseen.insert(path.clone());
+        }
+    }
+    if unseen.is_empty() { Ok(unseen) } else { FileWork::FindMissing(unseen).run().await }
+}
+
+/// What this user may not look at counts as there: the engine may have more rights.
+pub(crate) fn missing(mut paths: BTreeSet<String>) -> BTreeSet<String> {
+    paths.retain(|path| {
+        fs::metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    });
+    paths
+}
+
+pub(crate) fn create_as_docker(folder: &Path) -> Result<(), FileError> {
+    let new: Vec<&Path> = folder.ancestors().take_while(|path| !path.exists()).collect();
+    fs::create_dir_all(folder).map_err(FileError::new("create", folder))?;
+    for path in new {
+        let opened = fs::set_permissions(path, Permissions::from_mode(PATH_MODE));
+        opened.map_err(FileError::new("create", path))?;
+        // The note must not survive a power failure that the folder does not.
+        sync_folder(path.parent().unwrap_or(path))?;
+    }
+    Ok(())
+}
+
+async fn exists(path: &Path) -> bool {
+    !async_fs::metadata(path).await.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, FileError> + Send + 'static,
+) -> Result<T, String> {
+    let done = spawn_blocking(work).await.map_err(|error| error.to_string())?;
+    done.map_err(|error| chain(&error))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::{ClusterId, HostPathRecord, ServiceSpec};
+    use serde_json::json;
+
+    use super::*;
+    use crate::scheduler::testing::FakeRuntime;
+
+    /// What a runner does before the program of a process with this mount starts.
+    async fn start(
+        guard: &DataGuard,
+        record: &AppRecord,
+        source: &MountSource,
+        option: &str,
+    ) -> Result<(), String> {
+        let (target, options) = ("data".to_owned(), vec![option.to_owned()]);
+        let mounts = vec![Mount { target, source: source.clone(), read_only: false, options }];
+        let service = ServiceSpec { runtime: Runtime::Process, mounts, ..ServiceSpec::default() };
+        let cluster = ClusterId::derive(7, &"test".parse().unwrap());
+        let spec =
+            json!({"id": "shop.db.1.1", "cluster": cluster, "revision": "a", "service": service});
+        let mut spec: TaskSpec = serde_json::from_value(spec).unwrap();
+        let runtime = FakeRuntime::default();
+        guard.admit(&runtime, record, &mut spec).await?;
+        guard.note_task(&runtime, record, &spec).await
+    }
+
+    #[tokio::test]
+    async fn volume_that_has_existed_is_not_replaced_by_an_empty_one() {
+        let volume = |name: &str| MountSource::Volume { name: name.to_owned(), subpath: None };
+        let path = "./data".to_owned();
+        let project = MountSource::Project { path, digest: String::new(), is_written: true };
+        for source in [volume("db"), volume(""), project] {
+            let home = tempfile::tempdir().unwrap();
+            let (guard, record) = (DataGuard::new(&Home::new(home.path())), AppRecord::default());
+            start(&guard, &record, &source, "").await.unwrap();
+            start(&guard, &record, &source, "").await.unwrap();
+            fs::remove_dir_all(&guard.volumes).unwrap();
+            let error = start(&guard, &record, &source, "").await.unwrap_err();
+            assert!(error.contains("is missing") && !guard.volumes.exists(), "{error}");
+            let next = AppRecord { created_at: Some(Timestamp::from_millis(1)), ..record };
+            start(&guard, &next, &source, "").await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn new_directory_replaces_a_volume_only_if_it_has_files() {
+        let home = tempfile::tempdir().unwrap();
+        let guard = DataGuard::new(&Home::new(home.path()));
+        let record = AppRecord::default();
+        let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
+        let volume = guard.volumes.join("shop_db");
+        let is_replaced =
+            |driver| guard.is_replaced(driver, "shop_db", &directory_identity(&volume));
+        start(&guard, &record, &source, "").await.unwrap();
+        assert!(!is_replaced(VolumeDriver::Folder));
+        assert!(is_replaced(VolumeDriver::Docker));
+
+        fs::rename(&volume, home.path().join("old")).unwrap();
+        fs::create_dir(&volume).unwrap();
+        assert!(is_replaced(VolumeDriver::Folder));
+        let error = start(&guard, &record, &source, "").await.unwrap_err();
+        assert!(error.contains("was replaced"), "{error}");
+
+        fs::write(volume.join("file"), "copied by hand").unwrap();
+        start(&guard, &record, &source, "").await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn process_does_not_start_on_the_volume_of_a_container() {
+        let home = tempfile::tempdir().unwrap();
+        let guard = DataGuard::new(&Home::new(home.path()));
+        let record = AppRecord::default();
+        let key = guard.key(VolumeDriver::Docker, "shop_db");
+        guard.note(&key, ("shop", &record), String::new()).await.unwrap();
+
+        let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
+        let error = start(&guard, &record, &source, "").await.unwrap_err();
+
+        assert!(error.contains("was created for containers"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn volume_that_is_half_restored_stops_the_start() {
+        let home = tempfile::tempdir().unwrap();
+        let guard = DataGuard::new(&Home::new(home.path()));
+        fs::create_dir_all(guard.volumes.join(restore_marker("shop_db"))).unwrap();
+        let source = MountSource::Volume { name: "db".to_owned(), subpath: None };
+        let error = start(&guard, &AppRecord::default(), &source, "").await.unwrap_err();
+        assert!(error.contains("has not ended"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn path_is_created_once_and_only_if_no_member_had_it() {
+        let home = tempfile::tempdir().unwrap();
+        let (guard, folder) =
+            (DataGuard::new(&Home::new(home.path())), home.path().join("opt/data"));
+        let path = folder.display().to_string();
+        let (source, mut record) =
+            (MountSource::HostPath { path: path.clone() }, AppRecord::default());
+        assert!(start(&guard, &record, &source, "").await.is_err());
+        record
+            .host_paths
+            .insert(path, HostPathRecord { is_new: true, ..HostPathRecord::default() });
+        assert!(start(&guard, &record, &source, "nocreate").await.is_err());
+        assert!(!folder.exists());
+        start(&guard, &record, &source, "").await.unwrap();
+        assert_eq!(folder.metadata().unwrap().permissions().mode() & 0o777, PATH_MODE);
+        fs::remove_dir(&folder).unwrap();
+        let error = start(&guard, &record, &source, "").await.unwrap_err();
+        assert!(error.contains("mkdir -p") && !folder.exists(), "{error}");
+    }
+}

@@ -1,0 +1,135 @@
+//! Downloads the image and the files for a task while its predecessor still runs (decision 49).
+//!
+//! A fetch is the first part of a task's start, performed by a [`TaskRunner`] that goes no further. It is reported
+//! apart from the tasks, and is not persisted: after a restart of the agent, the order is simply repeated.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use raptor_api::request::PerformActions;
+use raptor_api::{AgentError, FetchOrder, FetchReport, TaskAction};
+use raptor_model::{AppSpec, NodeId, TaskId};
+use raptor_planner::services::plan::FetchState;
+use tokio::sync::watch;
+use tokio::task::{self, JoinSet};
+use tokio::time::{Instant, sleep};
+
+use crate::scheduler::member_link::MemberLink;
+use crate::tasks::known_task::KnownTask;
+use crate::tasks::runner::TaskRunner;
+
+/// The serial in the id of a fetch. Those of real tasks begin at 1.
+pub(crate) const FETCH_SERIAL: u64 = 0;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long a member may ignore an order because the revision or a secret has not reached it.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The fetches of this member, at most one for each slot.
+#[derive(Default)]
+pub(crate) struct Fetches {
+    by_id: BTreeMap<TaskId, Fetch>,
+    runners: JoinSet<()>,
+}
+
+struct Fetch {
+    order: FetchOrder,
+    /// Shared with the runner.
+    task: watch::Sender<KnownTask>,
+    runner: task::Id,
+}
+
+impl Fetches {
+    /// Begins a fetch, unless its slot has one. A cancelled fetch keeps its slot until it has cleaned up.
+    pub(crate) fn begin(&mut self, order: FetchOrder, app: Arc<AppSpec>, runner: TaskRunner) {
+        self.by_id.entry(runner.id.clone()).or_insert_with(|| {
+            let task = runner.task.clone();
+            let runner = self.runners.spawn(runner.run_fetch(app).boxed()).id();
+            Fetch { order, task, runner }
+        });
+    }
+
+    pub(crate) fn cancel_if(&self, is_obsolete: impl Fn(&FetchOrder) -> bool) {
+        for fetch in self.by_id.values().filter(|fetch| is_obsolete(&fetch.order)) {
+            fetch.task.send_modify(KnownTask::stop);
+        }
+    }
+
+    /// Waits until a runner has exited, and forgets its fetch. The future may be dropped.
+    pub(crate) async fn forget_next(&mut self) {
+        let runner = match self.runners.join_next_with_id().await {
+            Some(Ok((runner, ()))) => runner,
+            Some(Err(error)) => {
+                tracing::error!(%error, "the runner of a fetch has failed");
+                error.id()
+            }
+            None => pending().await,
+        };
+        self.by_id.retain(|_, fetch| fetch.runner != runner);
+    }
+
+    pub(crate) fn reports(&self) -> Vec<FetchReport> {
+        self.by_id.values().filter_map(Fetch::report).collect()
+    }
+}
+
+impl Fetch {
+    /// Returns `None` if the fetch has been cancelled.
+    fn report(&self) -> Option<FetchReport> {
+        let task = self.task.borrow();
+        if task.is_stopping {
+            return None;
+        }
+
+        let text = task.app()?.redact(&self.order.service, task.problem());
+        let state = if task.start_error.is_some() {
+            FetchState::Failed { reason: text }
+        } else if task.is_starting {
+            FetchState::Running { stage: text }
+        } else {
+            FetchState::Done
+        };
+        Some(FetchReport {
+            order: self.order.clone(),
+            state,
+            has_unnamed_volumes: task.has_unnamed_volumes,
+        })
+    }
+}
+
+/// Orders a fetch on `node` and waits for it. This is for a move of data, which stops tasks without the planner.
+///
+/// # Errors
+///
+/// Fails if the fetch fails, or if the member is unreachable or does not accept the order.
+pub(crate) async fn fetch_on(
+    link: &dyn MemberLink,
+    node: NodeId,
+    order: FetchOrder,
+) -> Result<(), AgentError> {
+    let mut last_progress = Instant::now();
+    loop {
+        let actions = vec![TaskAction::Fetch(order.clone())];
+        let report = link.order(node, PerformActions { actions, stamps: BTreeSet::new() }).await?;
+        // An earlier revision may have ordered the same fetch.
+        let fetch = report.fetches.into_iter().find(|fetch| {
+            FetchOrder { revision: order.revision.clone(), ..fetch.order.clone() } == order
+        });
+
+        match fetch.map(|fetch| fetch.state) {
+            Some(FetchState::Done) => return Ok(()),
+            Some(FetchState::Failed { reason }) => return Err(AgentError::Unavailable(reason)),
+            Some(FetchState::Running { .. }) => last_progress = Instant::now(),
+            None if last_progress.elapsed() >= ACCEPT_TIMEOUT => {
+                let reason = "it has another revision of the service, or lacks one of its secrets";
+                return Err(AgentError::Unavailable(reason.to_owned()));
+            }
+            None => {}
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

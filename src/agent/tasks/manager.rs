@@ -1,0 +1,901 @@
+//! The tasks of this member: gives each a runner, passes the coordinator's orders on, and merges what is
+//! known about them into the gateway's table and the member's report.
+//!
+//! The loop waits only for news. Whatever calls a runtime or the gateway is a future of its own in one of its
+//! `JoinSet`s, and ends with it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use raptor_api::{FetchOrder, TaskAction};
+use raptor_machines::config::GatewayConfig;
+use raptor_model::exposure::MemberNetwork;
+use raptor_model::gateway::{ContainerNames, GatewayMachine};
+use raptor_model::service::Mount;
+use raptor_model::snapshot::CopyReport;
+use raptor_model::{
+    AppRecords, AppSpec, Fingerprint, HookEvent, ImageReference, Name, NodeId, Revision,
+    ServiceSpec, Stamp, TaskId, TaskPhase, TaskStatus, Timestamp,
+};
+use raptor_planner::services::{TaskState, Traffic};
+use raptor_planner::workers::Grants;
+use raptor_runtime::RuntimeKind;
+use raptor_runtime::process::enabled_plugins;
+use raptor_sys::clock::{random, wall_clock};
+use serde_json::json;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::{self, JoinError, JoinSet};
+use tokio::time::Instant;
+
+use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
+use crate::cluster::view::ClusterView;
+use crate::ingress::cloud_metadata::MetadataGuard;
+use crate::ingress::firewall::Firewall;
+use crate::ingress::gateway::{GatewayLink, GatewayTable};
+use crate::ingress::hosts_file::Hosts;
+use crate::ingress::published_ports::PublishedPorts;
+use crate::ingress::service_names::ServiceNames;
+use crate::node::send_if_changed;
+use crate::secrets::Vault;
+use crate::tasks::data_guard::DataGuard;
+use crate::tasks::fetches::{FETCH_SERIAL, Fetches};
+use crate::tasks::handle::{AppsHandle, LocalTasks, Orders};
+use crate::tasks::held_tasks;
+use crate::tasks::hooks::AppHooks;
+use crate::tasks::known_app::{KnownApp, KnownApps};
+use crate::tasks::known_task::{KnownTask, OwnTasks, Serials};
+use crate::tasks::nested_mounts::claims::MountClaims;
+use crate::tasks::one_off::OneOff;
+use crate::tasks::publish::{
+    Publisher, add_logins, listeners, merge_listeners, release_task_ports,
+};
+use crate::tasks::runner::{RunnerContext, TaskRunner};
+use crate::tasks::runtime_watch::{
+    IDLE_POLL_INTERVAL, Listing, RuntimeWatch, listing_file, watch_plugins,
+};
+use crate::tasks::takeover::Takeovers;
+use crate::tasks::task_spec::TaskPreparer;
+
+/// How often a runtime that does not answer is asked, if an app needs it.
+const FAILED_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long a new agent waits for the networks of its tasks and for the gateway. Its first table and its
+/// first report replace those of the agent before, and should lack nothing.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How often to check whether a container that a boot has left stopped may start.
+const HELD_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(crate) struct ManagerParts {
+    pub(crate) me: NodeId,
+    /// The socket of the agent's API. The gateway reaches other members through it.
+    pub(crate) socket: PathBuf,
+    pub(crate) apps: AppsHandle,
+    pub(crate) hooks: AppHooks,
+    pub(crate) preparer: TaskPreparer,
+    pub(crate) guard: DataGuard,
+    pub(crate) names: ServiceNames,
+    pub(crate) takeovers: Arc<Takeovers>,
+}
+
+/// The part of the view that decides about this member's tasks and its gateway.
+#[derive(Clone, Default, PartialEq)]
+pub(crate) struct ManagerInput {
+    apps: Arc<AppRecords>,
+    /// The stamp also changes with the secrets.
+    stamp: Stamp,
+    grants: Arc<Grants>,
+    gateway: GatewayConfig,
+    dead_members: BTreeSet<NodeId>,
+    network: MemberNetwork,
+    machine: GatewayMachine,
+}
+
+/// Dropping the manager leaves the tasks as they are, for the next agent.
+pub(crate) struct TaskManager {
+    me: NodeId,
+    socket: PathBuf,
+    apps: AppsHandle,
+    hooks: AppHooks,
+    names: ServiceNames,
+    context: Arc<RunnerContext>,
+    runtimes: BTreeMap<RuntimeKind, RuntimeState>,
+    plugins: watch::Sender<BTreeSet<Name>>,
+    known: KnownApps,
+    /// The input from which `known` was read.
+    input: ManagerInput,
+    orders: mpsc::Receiver<Orders>,
+    copies: watch::Receiver<CopyReport>,
+    /// The futures that watch the runtimes, the gateway and the firewall. The first run starts them.
+    watchers: JoinSet<()>,
+    /// See [`raptor_api::MemberReport::instance`].
+    instance: u32,
+    tasks: BTreeMap<TaskId, ManagedTask>,
+    serials: Serials,
+    runners: JoinSet<()>,
+    fetches: Fetches,
+    /// Apps that are not in the document, and whose last tasks are still here.
+    removed: BTreeSet<String>,
+    /// Set when all runtimes have given a first listing. See [`STARTUP_TIMEOUT`].
+    startup_deadline: Option<Instant>,
+    firewall: Firewall,
+}
+
+struct RuntimeState {
+    watch: RuntimeWatch,
+    /// The last listing that the tasks have got.
+    seen: Arc<Listing>,
+    /// Whether the runtime itself has listed its tasks since the agent started.
+    has_listed: bool,
+}
+
+impl RuntimeState {
+    fn has_failed(&self) -> bool {
+        matches!(*self.seen, Listing::Failed { .. })
+    }
+}
+
+struct ManagedTask {
+    /// Shared with its runner.
+    known: watch::Sender<KnownTask>,
+    runner: task::Id,
+    /// The first table in which it is ready, while it is.
+    ready_table: Option<u64>,
+    /// See [`TaskRunner::run_premature`].
+    is_premature: bool,
+    hosts: Option<GivenHosts>,
+}
+
+impl ManagedTask {
+    /// None unless it is a running container that finds services at the gateway.
+    fn names(&self) -> Option<ContainerNames> {
+        let known = self.known.borrow();
+        let status = known.status.as_ref().filter(|status| status.phase == TaskPhase::Running)?;
+        let hosts = self.hosts.as_ref().map(|given| &given.hosts).or(known.hosts.as_ref())?;
+        let addresses = hosts.iter().filter_map(|(name, address)| match address {
+            IpAddr::V4(address) => Some((name.clone(), *address)),
+            IpAddr::V6(_) => None,
+        });
+        let names =
+            ContainerNames { namespace: status.namespace.clone()?, addresses: addresses.collect() };
+        Some(names).filter(|names| !names.addresses.is_empty())
+    }
+}
+
+/// The names that a container has since it was started last, as of a table.
+struct GivenHosts {
+    table: u64,
+    started_at: Option<Timestamp>,
+    hosts: Hosts,
+}
+
+impl Controller for TaskManager {
+    const NAME: &'static str = "tasks";
+    type Input = ManagerInput;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        ManagerInput {
+            apps: Arc::clone(&view.document.apps),
+            stamp: view.document.stamp,
+            grants: Arc::clone(&view.document.grants),
+            gateway: view.document.gateway.clone(),
+            dead_members: view.dead_members.clone(),
+            network: view.network.clone(),
+            machine: view.machine.clone(),
+        }
+    }
+
+    async fn reconcile(&mut self, input: &Self::Input) -> ReconcileResult {
+        if self.watchers.is_empty() {
+            self.watchers = self.spawn_watchers();
+        }
+        self.set_input(input);
+        self.update_tasks();
+
+        let mut requeue =
+            if self.resume_held() { Requeue::After(HELD_INTERVAL) } else { Requeue::OnChange };
+        if self.is_starting_up()
+            && let Some(deadline) = self.startup_deadline
+        {
+            requeue =
+                requeue.min(Requeue::After(deadline.saturating_duration_since(Instant::now())));
+        }
+        Ok(requeue)
+    }
+
+    async fn next_event(&mut self) {
+        let has_reported = self.apps.own.borrow().version > 0;
+        tokio::select! {
+            () = self.context.wake.notified() => {}
+            Ok(()) = self.copies.changed() => {}
+            Some(ended) = self.runners.join_next_with_id() => self.forget(ended),
+            () = self.fetches.forget_next() => {}
+            () = self.names.next_result() => {}
+            Some(orders) = self.orders.recv(), if has_reported => self.take_orders(orders),
+        }
+    }
+
+    fn lasting_failure(&self) -> Option<String> {
+        let needed = self.runtimes.iter().filter(|(kind, _)| self.is_needed(**kind));
+        let mut problems = needed
+            .filter_map(|(kind, runtime)| Some(format!("{kind:?}: {}", runtime.watch.problem()?)));
+        problems.next().or_else(|| self.context.gateway.problem())
+    }
+}
+
+impl TaskManager {
+    pub(crate) fn new(
+        parts: ManagerParts,
+        local: &LocalTasks,
+        orders: mpsc::Receiver<Orders>,
+    ) -> Self {
+        let ManagerParts { me, socket, apps, hooks, preparer, guard, names, takeovers } = parts;
+        let context = RunnerContext {
+            me,
+            preparer,
+            guard,
+            metadata: MetadataGuard::new(Arc::clone(&local.runtimes.docker), apps.view.clone()),
+            previous_logs: local.previous_logs.clone(),
+            gateway: GatewayLink::new(Arc::clone(&local.gateway)),
+            view: apps.view.clone(),
+            takeovers,
+            gates: apps.gates.clone(),
+            copies: Arc::clone(&apps.copies),
+            wake: Arc::new(Notify::new()),
+        };
+        let mut runtimes = BTreeMap::new();
+        for kind in RuntimeKind::ALL {
+            let watch = RuntimeWatch::new(Arc::clone(local.runtimes.get(kind)));
+            runtimes.insert(kind, RuntimeState { seen: watch.listing(), watch, has_listed: false });
+        }
+        Self {
+            me,
+            socket,
+            copies: apps.copies.subscribe(),
+            apps,
+            hooks,
+            firewall: Firewall::default(),
+            names,
+            context: Arc::new(context),
+            runtimes,
+            plugins: watch::Sender::default(),
+            known: KnownApps::new(),
+            input: ManagerInput::default(),
+            orders,
+            watchers: JoinSet::new(),
+            // The agent would not have started without randomness.
+            instance: random().map_or(0, u32::from_le_bytes),
+            tasks: BTreeMap::new(),
+            serials: Serials::default(),
+            runners: JoinSet::new(),
+            fetches: Fetches::default(),
+            removed: BTreeSet::new(),
+            startup_deadline: None,
+        }
+    }
+
+    fn spawn_watchers(&self) -> JoinSet<()> {
+        let RunnerContext { preparer, gateway, metadata, wake, .. } = &*self.context;
+        let mut watchers = JoinSet::new();
+        for (kind, runtime) in &self.runtimes {
+            let file = listing_file(&preparer.home.services_folder(), *kind);
+            watchers.spawn(runtime.watch.clone().run(file, Arc::clone(wake)).boxed());
+            watchers.spawn(runtime.watch.clone().ping(Arc::clone(wake)).boxed());
+            if *kind == RuntimeKind::Docker {
+                let watch = runtime.watch.clone();
+                let has_containers = move || match &*watch.listing() {
+                    Listing::Listed { tasks, .. } => !tasks.is_empty(),
+                    _ => false,
+                };
+                watchers.spawn(metadata.clone().keep(has_containers, Arc::clone(wake)).boxed());
+            }
+        }
+        watchers.spawn(gateway.clone().run(Arc::clone(wake)).boxed());
+        watchers.spawn(gateway.clone().ping(Arc::clone(wake)).boxed());
+        watchers.spawn(self.firewall.clone().follow(Arc::clone(wake)).boxed());
+
+        // The first report must have them, or the planner would move their tasks away after each restart.
+        let home = preparer.home.root().to_owned();
+        self.plugins.send_replace(enabled_plugins(&home));
+        watchers.spawn(watch_plugins(home, self.plugins.clone(), Arc::clone(wake)).boxed());
+        watchers
+    }
+
+    fn is_starting_up(&self) -> bool {
+        self.apps.own.borrow().version == 0
+            && self.startup_deadline.is_none_or(|deadline| Instant::now() < deadline)
+    }
+
+    /// Takes in the latest listings, then updates the gateway's table and the report.
+    fn update_tasks(&mut self) {
+        for kind in RuntimeKind::ALL {
+            self.observe(kind);
+        }
+        if self.runtimes.values().any(|runtime| matches!(*runtime.seen, Listing::Pending)) {
+            return;
+        }
+        self.startup_deadline.get_or_insert_with(|| Instant::now() + STARTUP_TIMEOUT);
+        self.end_removed_apps();
+        self.set_poll_intervals();
+        let here = self.known.iter().filter(|(name, _)| has_tasks(&self.tasks, name));
+        self.names.find_networks(here.filter_map(|(_, app)| app.target_spec()));
+        if self.is_starting_up() && self.names.is_busy() {
+            return;
+        }
+        let table = self.publish();
+        self.note_table(table);
+        self.update_hosts(table);
+        if !self.is_starting_up() || self.context.gateway.published().table >= table {
+            self.report();
+        }
+    }
+
+    /// Returns whether a boot has left containers stopped.
+    fn resume_held(&self) -> bool {
+        let now = self.apps.clock.now();
+        let known = || self.tasks.values().map(|task| task.known.borrow());
+        if !known().any(|task| held_tasks::is_held(&task, now)) {
+            return false;
+        }
+        let tasks: Vec<KnownTask> = known().map(|task| task.clone()).collect();
+        for id in held_tasks::to_resume(&tasks, now, *self.apps.asked_at.borrow()) {
+            self.change(&id, KnownTask::resume);
+        }
+        true
+    }
+
+    fn set_input(&mut self, input: &ManagerInput) {
+        let previous = std::mem::replace(&mut self.input, input.clone());
+        if previous.stamp != input.stamp || previous.apps != input.apps {
+            self.read_apps();
+        }
+    }
+
+    fn read_apps(&mut self) {
+        let known = KnownApp::read_all(&self.input.apps, &self.context.preparer.vault, &self.known);
+        // An app that was stopped, or has moved away, has networks here but no task.
+        for (name, app) in std::mem::replace(&mut self.known, known) {
+            if !self.known.contains_key(&name) && uses(&app, RuntimeKind::Docker) {
+                self.removed.insert(name);
+            }
+        }
+        for task in self.tasks.values() {
+            task.known
+                .send_modify(|task| describe(task, &self.known, &self.context.preparer.vault));
+        }
+        self.fetches.cancel_if(|order| !self.is_wanted(order));
+        self.names.check_networks();
+        for (kind, runtime) in &self.runtimes {
+            // It may have been installed for this deploy.
+            if runtime.has_failed() && self.is_needed(*kind) {
+                runtime.watch.refresh();
+            }
+        }
+    }
+
+    fn is_needed(&self, kind: RuntimeKind) -> bool {
+        self.known.values().any(|app| uses(app, kind))
+            || self.tasks.values().any(|task| task.known.borrow().runtime == kind)
+    }
+
+    /// Gives the tasks their status from a new listing, and adopts unknown ones. A task that is missing there
+    /// is left to its runner, which knows whether the listing is recent enough.
+    fn observe(&mut self, kind: RuntimeKind) {
+        let Some(runtime) = self.runtimes.get_mut(&kind) else { return };
+        let listing = runtime.watch.listing();
+        if Arc::ptr_eq(&listing, &runtime.seen) {
+            return;
+        }
+        let before = std::mem::replace(&mut runtime.seen, Arc::clone(&listing));
+        let is_first_listing = !runtime.has_listed && matches!(*listing, Listing::Listed { .. });
+        runtime.has_listed |= is_first_listing;
+        let (now, runtime) = (self.apps.clock.now(), Arc::clone(&runtime.watch.runtime));
+        let statuses = match &*listing {
+            Listing::Listed { tasks, .. } | Listing::Remembered(tasks) => tasks,
+            Listing::Failed { reason, .. } => {
+                if !matches!(*before, Listing::Failed { .. }) && self.is_needed(kind) {
+                    tracing::warn!(error = %reason, "a runtime does not answer");
+                }
+                // Otherwise an update would wait for ever on a member whose engine has died.
+                for task in self.tasks.values().filter(|task| task.known.borrow().runtime == kind) {
+                    task.known.send_modify(|task| task.count_unready_time(now));
+                }
+                return;
+            }
+            Listing::Pending => return,
+        };
+        for status in statuses {
+            // A premature task got its id before the runtime's ids were known. The real task takes it back.
+            let Some(task) = self.tasks.get(&status.id).filter(|task| !task.is_premature) else {
+                self.adopt(kind, status);
+                continue;
+            };
+            task.known.send_modify(|task| {
+                task.observe(now, status.clone(), listing.age());
+                task.note_exit(runtime.last_exit(&status.id));
+                if task.begins_to_fail() {
+                    let (id, reason) = (&task.id, task.last_reason());
+                    let (app, service) = (id.app(), id.service());
+                    let details =
+                        json!({"app": app, "service": service, "task": id, "reason": reason});
+                    self.hooks.notify(HookEvent::TaskFailing, details);
+                }
+            });
+        }
+        self.names.check_idle_networks();
+
+        if is_first_listing {
+            // An earlier agent may have died before it created a task, or missed the task's removal.
+            let exists = |id: &TaskId| self.tasks.get(id).is_some_and(|task| !task.is_premature);
+            MountClaims::of(&self.context.preparer.home).retain(kind, exists);
+        }
+    }
+
+    fn adopt(&mut self, kind: RuntimeKind, status: &TaskStatus) {
+        let mut task = KnownTask::adopted(self.apps.clock.now(), kind, status.clone());
+        describe(&mut task, &self.known, &self.context.preparer.vault);
+        // The client of a one-off task was connected to the agent before.
+        if task.id.is_one_off() || self.context.preparer.was_stopping(&task.id) {
+            task.stop();
+        }
+        self.serials.remember(&task.id);
+        self.spawn_runner(task, TaskRunner::run_adopted);
+    }
+
+    fn spawn_runner<F>(&mut self, task: KnownTask, run: impl FnOnce(TaskRunner) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (id, watch) = (task.id.clone(), self.runtimes[&task.runtime].watch.clone());
+        let (known, context) = (watch::Sender::new(task), Arc::clone(&self.context));
+        let runner = TaskRunner { id: id.clone(), task: known.clone(), watch, context };
+        let runner = self.runners.spawn(run(runner)).id();
+        self.tasks.insert(
+            id,
+            ManagedTask { known, runner, ready_table: None, is_premature: false, hosts: None },
+        );
+        self.names.check_networks();
+    }
+
+    /// The only place where a task is forgotten.
+    fn forget(&mut self, ended: Result<(task::Id, ()), JoinError>) {
+        let runner = match ended {
+            Ok((runner, ())) => runner,
+            Err(error) => {
+                tracing::error!(%error, "the runner of a task has failed; its task is adopted again");
+                for runtime in self.runtimes.values_mut() {
+                    runtime.seen = Arc::default();
+                }
+                error.id()
+            }
+        };
+        self.tasks.retain(|_, task| task.runner != runner);
+    }
+
+    /// The answer comes when the report shows the effect.
+    fn take_orders(&mut self, Orders { mut actions, stamps, one_off, done }: Orders) {
+        if done.is_closed() {
+            // The coordinator has given up, and may have started the task elsewhere.
+            return;
+        }
+        // The order may depend on a write that has arrived since the last run.
+        self.set_input(&Self::input(&self.apps.view.current()));
+        if stamps.is_some_and(|stamps| !stamps.contains(&self.input.stamp)) {
+            actions.retain(|action| matches!(action, TaskAction::Fetch(_)));
+        }
+        if let Some(order) = one_off {
+            self.start_one_off(order);
+        }
+        for action in actions {
+            tracing::debug!(?action, "app: order");
+            match action {
+                TaskAction::Fetch(order) => self.fetch(order),
+                TaskAction::Start { app, service, slot, last_serial, revision, fingerprint } => {
+                    let spec = self.startable(&app, &service, slot, &revision, &fingerprint);
+                    if let Some(spec) = spec
+                        && let Some(id) = self.serials.next_id(&app, &service, slot, last_serial)
+                    {
+                        self.fetches.cancel_if(|order| {
+                            order.app == app && order.service == service && order.slot == slot
+                        });
+                        self.start(id, spec, revision, fingerprint);
+                    }
+                }
+                TaskAction::Resume { task } => self.change(&task, KnownTask::resume),
+                TaskAction::Drain { task } => self.change(&task, KnownTask::drain),
+                TaskAction::Stop { task } => self.change(&task, KnownTask::stop),
+                TaskAction::Cancel { task } => self.change(&task, KnownTask::cancel),
+            }
+        }
+        self.update_tasks();
+        // The coordinator may have given up just now.
+        let _ = done.send(());
+    }
+
+    fn fetch(&mut self, order: FetchOrder) {
+        if !self.is_wanted(&order) {
+            return;
+        }
+        let Some(app) =
+            self.open_revision(&order.app, &order.service, &order.revision, &order.fingerprint)
+        else {
+            return;
+        };
+        let Some(kind) = app.services.get(&order.service).map(RuntimeKind::of) else { return };
+        let Ok(id) = TaskId::new(&order.app, &order.service, order.slot, FETCH_SERIAL) else {
+            return;
+        };
+
+        let now = self.apps.clock.now();
+        let mut task = KnownTask::new(
+            now,
+            id.clone(),
+            kind,
+            order.revision.clone(),
+            order.fingerprint.clone(),
+        );
+        task.set_app(&app, false);
+        let runner = TaskRunner {
+            id,
+            task: watch::Sender::new(task),
+            watch: self.runtimes[&kind].watch.clone(),
+            context: Arc::clone(&self.context),
+        };
+        self.fetches.begin(order, app, runner);
+    }
+
+    /// Returns false if a later deploy, a rollback or a removal has made a fetch useless.
+    fn is_wanted(&self, order: &FetchOrder) -> bool {
+        let Some(app) = self.known.get(&order.app) else { return false };
+        app.target_revision()
+            .is_some_and(|revision| app.fingerprint(revision, &order.service) == order.fingerprint)
+    }
+
+    fn start_one_off(&mut self, mut order: OneOff) {
+        order.app = self.context.preparer.vault.open_service(&order.app, &order.service);
+        // No coordinator counts these tasks. The time keeps them apart over restarts of the agent.
+        let id = self.serials.next_id(&order.app.name, &order.service, 0, wall_clock().as_millis());
+        let kind = order.app.services.get(&order.service).map(RuntimeKind::of);
+        let (Some(id), Some(kind)) = (id, kind) else { return };
+        let (now, revision) = (self.apps.clock.now(), order.revision.clone());
+        let mut task = KnownTask::new(now, id, kind, revision, Fingerprint::default());
+        task.set_app(&order.app, true);
+        task.hosts = (kind == RuntimeKind::Process).then(BTreeMap::new);
+        self.spawn_runner(task, |runner| runner.run_one_off(order));
+    }
+
+    fn change(&self, id: &TaskId, change: fn(&mut KnownTask)) {
+        if let Some(task) = self.tasks.get(id) {
+            task.known.send_modify(change);
+        }
+    }
+
+    /// The revision for a new task. None if the order is repeated, or if the document or a secret is still on
+    /// its way to this member; the coordinator will ask again.
+    fn startable(
+        &self,
+        app: &str,
+        service: &str,
+        slot: u32,
+        revision: &Revision,
+        fingerprint: &Fingerprint,
+    ) -> Option<Arc<AppSpec>> {
+        let is_repeated = self.tasks.iter().any(|(id, task)| {
+            let task = task.known.borrow();
+            (id.app(), id.service(), id.slot()) == (app, service, slot)
+                && task.fingerprint == *fingerprint
+                && task.traffic == Traffic::Open
+                && !task.is_stopping
+        });
+        if is_repeated {
+            return None;
+        }
+        self.open_revision(app, service, revision, fingerprint)
+    }
+
+    /// The revision with the sealed values of `service`. None until this member has the revision and its secrets.
+    fn open_revision(
+        &self,
+        app: &str,
+        service: &str,
+        revision: &Revision,
+        fingerprint: &Fingerprint,
+    ) -> Option<Arc<AppSpec>> {
+        let known = self.known.get(app)?;
+        if known.fingerprint(revision, service) != *fingerprint {
+            return None;
+        }
+        let spec = known.specs.get(revision).filter(|_| self.apps.accept.tasks)?;
+        let (name, vault) = (service, &self.context.preparer.vault);
+        let service = spec.services.get(name)?;
+        let files_key =
+            spec.files_key.as_deref().filter(|_| service.mounts.iter().any(Mount::is_of_project));
+        let mut logins = service.images().map(|image| ImageReference::parse(image).login_secret());
+        let is_awaited = service.task_secrets().chain(files_key).any(|name| vault.is_awaited(name))
+            || logins.any(|name| vault.is_awaited(&name));
+        (!is_awaited).then(|| vault.open_service(spec, name))
+    }
+
+    fn start(
+        &mut self,
+        id: TaskId,
+        app: Arc<AppSpec>,
+        revision: Revision,
+        fingerprint: Fingerprint,
+    ) {
+        let Some(kind) = app.services.get(id.service()).map(RuntimeKind::of) else { return };
+        let is_job = self.known.get(id.app()).is_some_and(|it| it.is_job(&revision, id.service()));
+        let mut task = KnownTask::new(self.apps.clock.now(), id, kind, revision, fingerprint);
+        task.set_app(&app, is_job);
+        if kind == RuntimeKind::Process {
+            // It is in no network, and so waits for neither Docker nor the gateway.
+            task.hosts = Some(BTreeMap::new());
+        }
+        if self.runtimes[&kind].has_listed {
+            self.spawn_runner(task, |runner| runner.run_new(app));
+        } else {
+            let id = task.id.clone();
+            self.spawn_runner(task, TaskRunner::run_premature);
+            self.tasks.entry(id).and_modify(|task| task.is_premature = true);
+        }
+    }
+
+    /// Each member ends the tasks of removed apps by itself: the coordinator has no plan for them.
+    fn end_removed_apps(&mut self) {
+        let now = self.apps.clock.now();
+        for (id, task) in self.tasks.iter().filter(|(id, _)| !self.known.contains_key(id.app())) {
+            self.removed.insert(id.app().to_owned());
+            task.known.send_modify(|task| match (task.state(now), task.traffic) {
+                (TaskState::Ready { .. }, Traffic::Open | Traffic::Draining) => task.drain(),
+                _ => task.stop(),
+            });
+        }
+        let has_docker = !self.runtimes[&RuntimeKind::Docker].has_failed();
+        self.removed.retain(|app| {
+            if self.known.contains_key(app) {
+                return false;
+            }
+            has_tasks(&self.tasks, app) || (has_docker && !self.names.remove_networks(app))
+        });
+    }
+
+    fn set_poll_intervals(&self) {
+        let now = self.apps.clock.now();
+        for (kind, runtime) in &self.runtimes {
+            let interval = if runtime.has_failed() {
+                self.is_needed(*kind).then_some(FAILED_POLL_INTERVAL)
+            } else {
+                let tasks = self.tasks.values().map(|task| task.known.borrow());
+                tasks
+                    .filter(|task| task.runtime == *kind)
+                    .filter_map(|task| task.poll_interval(now))
+                    .min()
+            };
+            runtime.watch.set_poll_interval(interval.unwrap_or(IDLE_POLL_INTERVAL));
+        }
+    }
+
+    /// Hands the table to the gateway's future, and returns its number.
+    fn publish(&mut self) -> u64 {
+        let now = self.apps.clock.now();
+        let mut by_app: BTreeMap<&str, Vec<KnownTask>> = BTreeMap::new();
+        // A one-off task finds the services and takes no requests.
+        for (id, task) in self.tasks.iter().filter(|(id, _)| !id.is_one_off()) {
+            by_app.entry(id.app()).or_default().push(task.known.borrow().clone());
+        }
+        let mut table = Vec::new();
+        let network = &self.input.network;
+        // If two apps want one port, every gateway must give it to the same one: the first in the table.
+        let mut by_age: Vec<_> = self.known.iter().collect();
+        by_age.sort_by_key(|(_, known)| known.record.created_at);
+        for (name, known) in by_age {
+            let Some(app) = known.target_spec() else { continue };
+            let tasks = by_app.get(name.as_str()).map_or(&[][..], Vec::as_slice);
+            let (record, me, socket) = (&known.record, self.me, &self.socket);
+            let publisher = Publisher { app, tasks, now, record, me, network, socket };
+            let mut listeners_of = |publisher: &Publisher<'_>| {
+                let mut found = listeners(publisher);
+                found.extend(self.names.listeners(publisher, has_tasks(&self.tasks, name)));
+                found
+            };
+            let new = listeners_of(&publisher);
+            let old = known.replaced_spec().map(|old| {
+                let mut found = listeners_of(&Publisher { app: old, ..publisher });
+                release_task_ports(&mut found, old, app);
+                found
+            });
+            table.extend(merge_listeners(old.unwrap_or_default(), new));
+        }
+        add_logins(&mut table, &self.context.preparer.vault);
+        let owns_ports = |task: &ManagedTask| {
+            task.known.borrow().service().is_some_and(ServiceSpec::may_open_host_ports)
+        };
+        let port_owners = self.tasks.iter().filter(|(_, task)| owns_ports(task));
+        self.context.gateway.publish(GatewayTable {
+            port_owners: port_owners.map(|(id, _)| id.clone()).collect(),
+            listeners: table,
+            workers: self
+                .input
+                .grants
+                .iter()
+                .map(|(node, it)| (*node, it.access.clone()))
+                .collect(),
+            dead: self.input.dead_members.clone(),
+            machine: self.input.machine.clone(),
+            config: self.input.gateway.clone(),
+            containers: self.tasks.values().filter_map(ManagedTask::names).collect(),
+        })
+    }
+
+    /// Lets the tasks go on that depend on the gateway's table.
+    fn note_table(&mut self, table: u64) {
+        let (now, published) = (self.apps.clock.now(), self.context.gateway.published());
+        let apps: Vec<&AppSpec> =
+            self.known.values().filter_map(|app| app.target_spec().map(|spec| &**spec)).collect();
+        if published.reports.is_some() {
+            let running = self.known.values().flat_map(|known| {
+                let specs = known.target_spec().into_iter().chain(known.replaced_spec());
+                specs.map(|spec| (&**spec, &*known.record))
+            });
+            let ports = PublishedPorts::new(published.outcomes(), running);
+            send_if_changed(&self.apps.published_ports, &ports);
+        }
+        for (id, task) in &mut self.tasks {
+            let is_ready = matches!(task.known.borrow().state(now), TaskState::Ready { .. });
+            task.ready_table = is_ready.then(|| task.ready_table.unwrap_or(table));
+            task.known.send_if_modified(|task| {
+                if task.traffic == Traffic::Draining && task.drain_table.is_none() {
+                    task.drain_table = Some(table);
+                    return true;
+                }
+                // The gateway must answer under the names that a container gets.
+                let are_names_open = published.table >= table && !self.names.is_busy_with(id.app());
+                if task.is_starting && task.hosts.is_none() && are_names_open {
+                    task.hosts = task
+                        .app()
+                        .map(|app| self.names.hosts(app, id.service(), &apps, &published));
+                    return true;
+                }
+                false
+            });
+        }
+    }
+
+    /// Gives running containers the names of services that are newer than they are.
+    fn update_hosts(&mut self, table: u64) {
+        let published = self.context.gateway.published();
+        if published.table < table || self.names.is_busy() {
+            return;
+        }
+        let apps: Vec<&AppSpec> =
+            self.known.values().filter_map(|app| app.target_spec().map(|spec| &**spec)).collect();
+        for (id, task) in &mut self.tasks {
+            let known = task.known.borrow();
+            let is_running = known.runtime == RuntimeKind::Docker
+                && known.phase() == Some(&TaskPhase::Running)
+                && known.service().is_some_and(|service| service.network_of.is_none());
+            let app = apps.iter().find(|app| app.name == id.app()).filter(|_| is_running);
+            let Some(app) = app else { continue };
+            let started_at = known.status.as_ref().and_then(|status| status.started_at);
+            let last = task.hosts.as_ref().filter(|last| last.started_at == started_at);
+            if last.is_some_and(|last| last.table == table) {
+                continue;
+            }
+            let hosts = self.names.hosts(app, id.service(), &apps, &published);
+            if !hosts.is_empty()
+                && last.map(|last| &last.hosts).or(known.hosts.as_ref()) != Some(&hosts)
+            {
+                self.names.update_hosts(id.clone(), hosts.clone());
+                // The gateway's table has them, too.
+                self.context.wake.notify_one();
+            }
+            task.hosts = Some(GivenHosts { table, started_at, hosts });
+        }
+    }
+
+    /// `service rm` ends when no task of its app is reported. So its containers stay in the report until
+    /// the app's networks are gone, too.
+    fn awaits_network_removal(&self, task: &KnownTask) -> bool {
+        let app = task.id.app();
+        task.runtime == RuntimeKind::Docker
+            && !self.known.contains_key(app)
+            && (has_tasks(&self.tasks, app) || self.names.is_busy_with(app))
+    }
+
+    /// Returns `task` as this agent last reported it. Before the first report, a task of an unfinished deploy counts
+    /// as not ready.
+    fn previously_reported(&self, own: &OwnTasks, task: &KnownTask) -> KnownTask {
+        if let Some(reported) = own.tasks.get(&task.id) {
+            return reported.clone();
+        }
+
+        // The previous agent may have exited before it told the gateway of a new task.
+        let is_being_deployed = self.known.get(task.id.app()).is_some_and(|app| {
+            *app.record.desired.revision() == task.revision
+                && app.record.last_good.as_ref() != Some(&task.revision)
+        });
+        if is_being_deployed { task.before_ready() } else { task.clone() }
+    }
+
+    /// Shows the tasks to the coordinator and to this member's API.
+    fn report(&self) {
+        let (now, published) = (self.apps.clock.now(), self.context.gateway.published());
+        self.apps.own.send_if_modified(|own| {
+            // A deploy waits for the end of a task that may have its port, and then asks for that port.
+            let awaited = own.tasks.iter().filter(|(id, task)| {
+                published.port_owners.contains(id) || self.awaits_network_removal(task)
+            });
+            let mut tasks: BTreeMap<TaskId, KnownTask> =
+                awaited.map(|(id, task)| (id.clone(), task.clone())).collect();
+            for (id, task) in &self.tasks {
+                if id.is_one_off() && self.known.contains_key(id.app()) {
+                    // Only its client knows of it, until `service rm` must wait for its end.
+                    continue;
+                }
+
+                // A task counts as ready only when the gateway has its route, because its predecessor is drained then.
+                let mut known = task.known.borrow().clone();
+                if task.ready_table.is_some_and(|table| table > published.table) {
+                    let previous = self.previously_reported(own, &known);
+                    if !matches!(previous.state(now), TaskState::Ready { .. }) {
+                        known = previous;
+                    }
+                }
+
+                // A deploy ends when its old tasks get no new requests.
+                if known.traffic == Traffic::Draining
+                    && known.drain_table.is_none_or(|table| table > published.table)
+                {
+                    known.traffic = Traffic::DrainPending;
+                }
+                tasks.insert(id.clone(), known);
+            }
+            let docker_problem = self.runtimes[&RuntimeKind::Docker].watch.problem();
+            own.replace(OwnTasks {
+                instance: self.instance,
+                version: 0,
+                has_docker: docker_problem.is_none(),
+                plugins: self.plugins.borrow().clone(),
+                docker_problem,
+                blocked_ports: self.firewall.blocked(published.outcomes()),
+                process_problem: self.runtimes[&RuntimeKind::Process].watch.problem(),
+                gateway_problem: self.context.gateway.problem(),
+                is_unprivileged: !self.input.machine.may_change_network,
+                is_gateway_root: self.context.gateway.is_root(),
+                metadata_problem: self.context.metadata.problem(),
+                tasks,
+                fetches: self.fetches.reports(),
+                listeners: published.reports.clone().unwrap_or_default(),
+                network: self.input.network.clone(),
+                copies: self.apps.copies.borrow().clone(),
+                stamp: self.input.stamp,
+            })
+        });
+    }
+}
+
+fn uses(app: &KnownApp, kind: RuntimeKind) -> bool {
+    let mut services = app.specs.values().flat_map(|spec| spec.services.values());
+    services.any(|service| RuntimeKind::of(service) == kind)
+}
+
+fn has_tasks(tasks: &BTreeMap<TaskId, ManagedTask>, app: &str) -> bool {
+    tasks.keys().any(|id| id.app() == app)
+}
+
+/// Gives an adopted task its app, as soon as the document has it.
+fn describe(task: &mut KnownTask, known: &KnownApps, vault: &Vault) {
+    if task.service().is_none_or(|service| service.sealed.is_some())
+        && let Some(app) = known.get(task.id.app())
+        && let Some(spec) = app.specs.get(app.revision_of_task(&task.revision))
+    {
+        task.set_app(
+            &vault.open_service(spec, task.id.service()),
+            app.is_job(app.revision_of_task(&task.revision), task.id.service()),
+        );
+    }
+}

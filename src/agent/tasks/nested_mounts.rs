@@ -1,0 +1,65 @@
+//! Keeps the engine from following a link that a task has planted at the source of a mount (decision 52).
+//!
+//! Before a task is created, it claims the directories that it writes, and the directories through which the engine
+//! finds its mounts. No directory may be claimed in both ways. A mount that [`raptor_sys::pinned_mounts`] has pinned
+//! needs no claim, because the engine does not resolve its path.
+
+pub mod claims;
+pub mod request;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use raptor_machines::config::Home;
+use raptor_model::TaskId;
+use raptor_sys::pinned_mounts::MountPins;
+
+use crate::tasks::file_work::FileWork;
+use crate::tasks::nested_mounts::claims::MountClaims;
+use crate::tasks::task_directories::TaskDirectories;
+
+/// Creates the pins that the claim of a task names. The task must not be running. Returns the path of each pin by
+/// the target of its mount. The error is for people.
+pub(crate) async fn pin(home: &Home, task: &TaskId) -> Result<BTreeMap<String, PathBuf>, String> {
+    let pinned = match MountClaims::of(home).get(task).map_err(|error| error.to_string())? {
+        Some(claim) if !claim.pinned.is_empty() => claim.pinned,
+        _ => return Ok(BTreeMap::new()),
+    };
+
+    let pins = MountPins::of_task(home.root(), &task.to_string());
+    let sources = pinned.values().cloned().collect();
+    let work = FileWork::PinMounts { home: home.root().to_owned(), pins: pins.clone(), sources };
+    work.run::<()>()
+        .await
+        .map_err(|error| format!("cannot mount a path that a service can replace: {error}"))?;
+
+    Ok(pinned.into_keys().enumerate().map(|(index, target)| (target, pins.path(index))).collect())
+}
+
+/// The part of [`pin`] that runs outside the agent's sandbox.
+pub(crate) fn create_pins(home: &Path, pins: &MountPins, sources: &[PathBuf]) -> io::Result<()> {
+    let known = TaskDirectories::load(home)?;
+    let mut real_paths = Vec::new();
+    for source in sources {
+        real_paths.push(known.resolve(source)?.real);
+    }
+    pins.create(&real_paths)
+}
+
+/// Removes the claim and the pins of a task that is gone.
+pub(crate) async fn release(home: &Home, task: &TaskId) {
+    MountClaims::of(home).remove(task);
+    unpin(MountPins::of_task(home.root(), &task.to_string())).await;
+}
+
+pub(crate) async fn unpin(pins: MountPins) {
+    if pins.exist()
+        && let Err(error) = FileWork::UnpinMounts(pins.clone()).run::<()>().await
+    {
+        let directory = pins.directory().display();
+        tracing::warn!(%error, %directory, "cannot unmount the paths of a removed task; the next boot does that");
+    }
+}

@@ -1,0 +1,549 @@
+//! The project folders of the apps on this member.
+//!
+//! A path that nobody writes is a copy that never changes, so an old task keeps its files during an update.
+//! The written paths of an app are in the volume `APP.project`, into which each start merges the manifest.
+
+pub mod parts;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, BufReader, ErrorKind, Read as _, Write};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::error::chain;
+use raptor_machines::config::artefact_store::digest_of;
+use raptor_machines::config::{ArtefactStore, Home};
+use raptor_model::manifest::{
+    COPY_ROOT, Entry, MANIFEST_BYTES_MAX, Manifest, ProjectPath, Tree, is_plain, is_within,
+    location, project_paths, subtree,
+};
+use raptor_model::service::{Mount, MountSource};
+use raptor_model::{AppRecord, AppRecords, AppSpec, TaskSpec};
+use raptor_planner::services::volumes::{AppVolume, project_volume};
+use raptor_runtime::NamedLocks;
+use raptor_store::secrets::AppKey;
+use raptor_sys::file_lock::wait_for_folder;
+use raptor_sys::files::{FileError, create_folder, read_bounded, sync_folder, write_atomic};
+use raptor_sys::task::spawn_blocking;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{OwnedMutexGuard, watch};
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
+use crate::cluster::view::ClusterView;
+use crate::secrets::Vault;
+use crate::tasks::file_work::FileWork;
+use crate::tasks::handle::AppsHandle;
+use crate::tasks::known_task::OwnTasks;
+use crate::tasks::project_merge::{Changes, Merge, changes, set_attributes};
+
+/// How long a task waits for its files while no byte arrives, and the poll interval.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Most files that a task names for one mount.
+const NOTICES_MAX: usize = 10;
+
+/// Beside `files`, where no mount reaches it.
+const STATE_FILE: &str = "applied.json";
+
+#[derive(Clone)]
+pub(crate) struct ProjectFolders {
+    home: PathBuf,
+    store: ArtefactStore,
+    /// Has `APP/DIGEST/content`.
+    copies: PathBuf,
+    volumes: PathBuf,
+    locks: Arc<NamedLocks>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct TaskFiles {
+    /// By the target of their mount.
+    pub(crate) sources: BTreeMap<String, PathBuf>,
+    pub(crate) notices: Vec<String>,
+}
+
+/// What deploys have brought to the written paths of an app.
+#[derive(Default, Serialize, Deserialize)]
+struct Applied {
+    entries: Tree,
+    /// The digest with which each location was mounted last.
+    digests: BTreeMap<String, String>,
+    /// What a merge has begun. After a crash, the disk says how far it came.
+    pending: Changes,
+    /// The paths that a task has mounted without `:ro`. They outlive the record of the app.
+    #[serde(default)]
+    written: BTreeSet<String>,
+}
+
+impl ProjectFolders {
+    pub(crate) fn new(home: &Home) -> Self {
+        Self {
+            home: home.root().to_owned(),
+            store: ArtefactStore::of_projects(home),
+            copies: home.services_folder().join("files"),
+            volumes: home.volumes_folder(),
+            locks: Arc::default(),
+        }
+    }
+
+    /// Returns the app's manifest when all is here that `service` mounts. The error is for people.
+    pub(crate) async fn wait_for_files(
+        &self,
+        app: &AppSpec,
+        service: &str,
+        vault: &Vault,
+        stage: &(dyn Fn(&str) + Sync),
+    ) -> Result<Manifest, String> {
+        let mounts: Vec<ProjectPath<'_>> =
+            app.services.get(service).into_iter().flat_map(project_paths).collect();
+        let Some(digest) = app.manifest.as_deref().filter(|_| !mounts.is_empty()) else {
+            return Ok(Manifest::default());
+        };
+        let path = self.arrival(digest, "waits for its files", stage).await?;
+        let key =
+            app.files_key.as_deref().map(|name| vault.open_for(&app.name, name)).transpose()?;
+        let read = spawn_blocking(move || {
+            let bytes = read_bounded(&path, MANIFEST_BYTES_MAX).map_err(|error| chain(&error))?;
+            match key.and_then(|text| AppKey::from_text(&text)) {
+                Some(key) => key.open_manifest(&bytes),
+                None => Manifest::parse(&bytes),
+            }
+        });
+        let read = read.await.unwrap_or_else(|error| Err(error.to_string()));
+        let manifest =
+            read.map_err(|reason| format!("the list of its files is refused: {reason}"))?;
+        let packs = packs_of(&manifest, &mounts);
+        for (index, pack) in packs.iter().enumerate() {
+            let text = format!("waits for its files, part {} of {}", index + 1, packs.len());
+            self.arrival(pack, &text, stage).await?;
+        }
+        Ok(manifest)
+    }
+
+    async fn arrival(
+        &self,
+        digest: &str,
+        text: &str,
+        stage: &(dyn Fn(&str) + Sync),
+    ) -> Result<PathBuf, String> {
+        if let Some(path) = self.store.find(digest) {
+            return Ok(path);
+        }
+        stage(text);
+        let (mut stored, mut since) = (self.store.sizes(), Instant::now());
+        loop {
+            sleep(POLL_INTERVAL).await;
+            if let Some(path) = self.store.find(digest) {
+                stage("");
+                return Ok(path);
+            }
+            if since.elapsed() < STALL_TIMEOUT {
+                continue;
+            }
+            if std::mem::replace(&mut stored, self.store.sizes()) == stored {
+                return Err(
+                    "its files do not arrive: this member's disk is full, or no member that \
+                            answers has them; `raptor deploy` sends them again"
+                        .to_owned(),
+                );
+            }
+            since = Instant::now();
+        }
+    }
+
+    pub(crate) async fn lock(&self, app: &str) -> OwnedMutexGuard<()> {
+        self.locks.lock(app).await
+    }
+
+    /// Puts the files of a task in place. Needs [`Self::lock`]. The error is for people.
+    pub(crate) async fn put_in_place(
+        &self,
+        spec: &TaskSpec,
+        manifest: Manifest,
+        record: AppRecord,
+    ) -> Result<TaskFiles, String> {
+        let (app, mounts) = (spec.id.app().to_owned(), spec.service.mounts.clone());
+        let writes = project_paths(&spec.service).any(|mount| mount.is_written)
+            || mounts
+                .iter()
+                .filter_map(|mount| copy_name(&mount.source))
+                .any(|name| !self.copies.join(&app).join(name).exists());
+        let (home, record) = (self.home.clone(), Box::new(record));
+        FileWork::Apply { home, app, mounts, manifest, record }.run_with_rights(writes).await
+    }
+
+    /// Blocks. Each folder is locked, because the process of an earlier agent may not have ended yet.
+    pub(crate) fn apply(
+        &self,
+        app: &str,
+        mounts: &[Mount],
+        manifest: &Manifest,
+        record: &AppRecord,
+    ) -> Result<TaskFiles, String> {
+        let mut files = TaskFiles::default();
+        for mount in mounts {
+            let source =
+                if let MountSource::Project { path, digest, is_written: true } = &mount.source {
+                    let mount =
+                        ProjectPath { path, digest, is_written: true, read_only: mount.read_only };
+                    self.merge(app, mount, manifest, record, &mut files.notices)
+                } else if let Some(name) = copy_name(&mount.source) {
+                    self.copy(app, &name, &mount.source, manifest)
+                } else {
+                    continue;
+                };
+            let source =
+                source.map_err(|error| format!("files for {}: {}", mount.target, chain(&error)))?;
+            files.sources.insert(mount.target.clone(), source);
+        }
+        Ok(files)
+    }
+
+    fn copy(
+        &self,
+        app: &str,
+        name: &str,
+        source: &MountSource,
+        manifest: &Manifest,
+    ) -> io::Result<PathBuf> {
+        if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err(io::Error::other(format!("{name:?} is no digest")));
+        }
+        let folder = self.copies.join(app);
+        let (new, place) = (folder.join(".new"), folder.join(name));
+        let _alone = wait_for_folder(&folder).map_err(io::Error::other)?;
+        if place.exists() {
+            return Ok(place.join(COPY_ROOT));
+        }
+        // An agent that died may have left one.
+        let _ = fs::remove_dir_all(&new);
+        create_folder(&new).map_err(io::Error::other)?;
+        if let MountSource::Inline { text, mode, uid, gid } = source {
+            let mut file = File::create_new(new.join(COPY_ROOT))?;
+            file.write_all(text.as_bytes())?;
+            set_attributes(&new.join(COPY_ROOT), *mode, (uid.unwrap_or(0), gid.unwrap_or(0)))?;
+            file.sync_all()?;
+        } else {
+            let tree = manifest.copies.get(name);
+            let tree = tree.ok_or_else(|| io::Error::other("the revision does not list them"))?;
+            let (merge, mut none) = (Merge::new(&new, manifest, &self.store), Tree::new());
+            merge.run(&changes(&none, tree, COPY_ROOT), &mut none)?;
+            merge.make_path(COPY_ROOT)?;
+        }
+        sync_folder(&new).map_err(io::Error::other)?;
+        fs::rename(&new, &place)?;
+        sync_folder(&folder).map_err(io::Error::other)?;
+        Ok(place.join(COPY_ROOT))
+    }
+
+    fn merge(
+        &self,
+        app: &str,
+        mount: ProjectPath<'_>,
+        manifest: &Manifest,
+        record: &AppRecord,
+        notices: &mut Vec<String>,
+    ) -> io::Result<PathBuf> {
+        let (root, top) = (self.volumes.join(project_volume(app)), location(mount.path));
+        if !is_plain(&top) {
+            return Err(io::Error::other(format!("{} leads out of its folder", mount.path)));
+        }
+        let _alone = wait_for_folder(&root).map_err(io::Error::other)?;
+        self.protect_root(&root)?;
+        let merge = Merge::new(&root, manifest, &self.store);
+        let mut applied = Applied::read(&root)?;
+        let is_lost = |place: &PathBuf| {
+            place.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        };
+        let mounted = applied.digests.keys().filter(|place| is_within(&top, place));
+        if let Some(lost) = mounted.map(|place| root.join(place)).find(is_lost) {
+            return Err(io::Error::other(format!(
+                "{} is missing on its member: `raptor volume restore {} --at TIME` brings it back; to \
+                 begin empty, create it there with `mkdir -p` or `touch`",
+                lost.display(),
+                project_volume(app)
+            )));
+        }
+        let is_interrupted = !applied.pending.is_empty();
+        merge.recover(std::mem::take(&mut applied.pending), &mut applied.entries)?;
+        let has_forgotten = applied.forget_unconfirmed(&top, &manifest.written, record);
+        let mut is_changed = is_interrupted || has_forgotten;
+        if let Some((above, _)) = top.rsplit_once('/') {
+            merge.make_path(above)?;
+        }
+        applied.pending = changes(&applied.entries, &manifest.written, &top);
+        if !applied.pending.is_empty() {
+            applied.write(&root)?;
+            let kept = merge.run(&std::mem::take(&mut applied.pending), &mut applied.entries)?;
+            notices.extend(kept.iter().take(NOTICES_MAX).map(|entry| {
+                format!("{} was changed on the member, too; that version stays", mount.show(entry))
+            }));
+            if kept.len() > NOTICES_MAX {
+                let (path, more) = (mount.path, kept.len() - NOTICES_MAX);
+                notices.push(format!(
+                    "{path} has {more} more files whose version on the member stays"
+                ));
+            }
+            is_changed = true;
+        }
+        merge.make_path(&top)?;
+        is_changed |= !mount.read_only && applied.written.insert(mount.path.to_owned());
+        // Not before the path exists: it would count as lost.
+        let digest = applied.digests.insert(top.clone(), mount.digest.to_owned());
+        if is_changed || digest.as_deref() != Some(mount.digest) {
+            applied.write(&root)?;
+        }
+        Ok(root.join(top))
+    }
+
+    /// Keeps tasks from writing beside `files`, where a merge stages its work. A snapshot may have given the
+    /// directory any owner and mode.
+    fn protect_root(&self, root: &Path) -> io::Result<()> {
+        let found = root.metadata()?;
+        let agent_user = self.volumes.metadata()?.uid();
+        if found.uid() != agent_user {
+            chown(root, Some(agent_user), None)?;
+        }
+        if found.mode() & 0o022 != 0 {
+            fs::set_permissions(root, fs::Permissions::from_mode(found.mode() & 0o755))?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the copies in the directory of one app that no kept revision and no task needs.
+    async fn remove_unused(
+        &self,
+        directory: &fs::DirEntry,
+        apps: &AppsHandle,
+    ) -> Result<(), String> {
+        let app = directory.file_name().to_string_lossy().into_owned();
+        let _guard = self.lock(&app).await;
+        // A task may have got a new copy while this waited for the lock.
+        let kept = needed_copies(apps)
+            .and_then(|mut needed| needed.remove(&app).unwrap_or_else(|| Some(BTreeSet::new())));
+        let Some(kept) = kept else { return Ok(()) };
+
+        let folder = directory.path();
+        let mut found = fs::read_dir(&folder).into_iter().flatten().flatten();
+        let has_unused = found.any(|copy| !is_kept(&copy, &kept));
+        FileWork::RemoveCopies { folder, kept }.run_with_rights(has_unused).await
+    }
+}
+
+impl Applied {
+    /// If the state is lost, all that is there counts as the services' own.
+    ///
+    /// The file travels in snapshots, so it is untrusted. Anything but a regular file counts as lost.
+    fn read(root: &Path) -> io::Result<Self> {
+        let path = root.join(STATE_FILE);
+        let failed = |error: io::Error| io::Error::other(FileError::new("read", &path)(error));
+        match path.symlink_metadata() {
+            Ok(found) if found.is_file() => {}
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed(error)),
+            _ => return Ok(Self::default()),
+        }
+
+        let file = File::open(&path).map_err(failed)?.take(MANIFEST_BYTES_MAX);
+        let mut applied: Self = match serde_json::from_reader(BufReader::new(file)) {
+            Ok(applied) => applied,
+            Err(error) if error.is_io() => return Err(failed(error.into())),
+            Err(_) => Self::default(),
+        };
+        applied.written.retain(|path| path.starts_with('.') && is_plain(&location(path)));
+        Ok(applied)
+    }
+
+    fn write(&self, root: &Path) -> io::Result<()> {
+        write_atomic(&root.join(STATE_FILE), &serde_json::to_vec(self)?).map_err(io::Error::other)
+    }
+
+    /// Leaves to the services those files within `top` that `new` lacks, and about which no deploy has asked.
+    /// A deploy asks only if the person has the path, and only about files of kept revisions: so not after
+    /// `service rm`. Returns true if there were any.
+    fn forget_unconfirmed(&mut self, top: &str, new: &Tree, record: &AppRecord) -> bool {
+        let services = record.all_specs().flat_map(|spec| spec.services.values());
+        let known: Vec<String> = services
+            .flat_map(project_paths)
+            .filter(|mount| mount.is_written && new.contains_key(top))
+            .map(|mount| (location(mount.path), mount.digest))
+            .filter(|(place, digest)| self.digests.get(place).map(String::as_str) == Some(*digest))
+            .map(|(place, _)| place)
+            .collect();
+        let count = self.entries.len();
+        self.entries.retain(|path, _| {
+            !is_within(path, top)
+                || new.contains_key(path)
+                || known.iter().any(|place| is_within(path, place))
+        });
+        self.entries.len() < count
+    }
+}
+
+/// The paths in which services have written in the volume `root`.
+pub(crate) async fn written_paths(root: PathBuf) -> io::Result<BTreeSet<String>> {
+    Ok(spawn_blocking(move || Applied::read(&root)).await.map_err(io::Error::other)??.written)
+}
+
+/// Whether the volume `root` is a project directory from which a written path has vanished. If services mount
+/// the volume, only their paths count, because an operator may delete the others to free space.
+pub(crate) async fn has_lost_path(root: PathBuf, mounted: Option<&AppVolume>) -> bool {
+    if root.extension().is_none_or(|suffix| suffix != "project") {
+        return false;
+    }
+
+    let mounted_paths = mounted.map(|volume| volume.placed_by.clone());
+    let check = spawn_blocking(move || {
+        let is_absent = |path: &String| {
+            let found = root.join(location(path)).symlink_metadata();
+            found.is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        };
+        // This runs before every snapshot, and the state file can be large.
+        if mounted_paths.as_ref().is_some_and(|paths| !paths.iter().any(is_absent)) {
+            return false;
+        }
+
+        let Ok(Applied { written, .. }) = Applied::read(&root) else { return true };
+        let paths = mounted_paths.map_or_else(|| written.clone(), |paths| &paths & &written);
+        paths.iter().filter(|path| is_absent(path)).any(|path| {
+            // A service may delete whatever is inside its own path.
+            !Path::new(path)
+                .ancestors()
+                .skip(1)
+                .any(|outer| paths.contains(&*outer.to_string_lossy()))
+        })
+    });
+    check.await.unwrap_or(true)
+}
+
+fn packs_of(manifest: &Manifest, mounts: &[ProjectPath<'_>]) -> BTreeSet<String> {
+    let mut packs = BTreeSet::new();
+    for mount in mounts {
+        let (tree, top) = if mount.is_written {
+            (Some(&manifest.written), location(mount.path))
+        } else {
+            (manifest.copies.get(mount.digest), COPY_ROOT.to_owned())
+        };
+        let Some(tree) = tree else { continue };
+        let files = subtree(tree, &top).map(|(_, entry)| entry).filter_map(Entry::file);
+        let pieces = files.filter_map(|(sha256, _)| manifest.pieces.get(sha256));
+        packs.extend(pieces.map(|piece| piece.pack.clone()));
+    }
+    packs
+}
+
+fn copy_name(source: &MountSource) -> Option<String> {
+    match source {
+        MountSource::Project { digest, is_written: false, .. } => Some(digest.clone()),
+        MountSource::Inline { .. } => Some(digest_of(&serde_json::to_vec(source).ok()?)),
+        _ => None,
+    }
+}
+
+/// Deletes the copies of project files that are no longer needed.
+pub(crate) struct ProjectCleaner {
+    projects: ProjectFolders,
+    apps: AppsHandle,
+    tasks: watch::Receiver<OwnTasks>,
+    /// The copies that were needed at the last cleanup.
+    cleaned_for: Option<NeededCopies>,
+    failure: Option<String>,
+}
+
+impl ProjectCleaner {
+    pub(crate) fn new(projects: ProjectFolders, apps: AppsHandle) -> Self {
+        Self { projects, tasks: apps.own.subscribe(), apps, cleaned_for: None, failure: None }
+    }
+}
+
+impl Controller for ProjectCleaner {
+    const NAME: &'static str = "project-cleanup";
+    type Input = Arc<AppRecords>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        Arc::clone(&view.document.apps)
+    }
+
+    async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
+        let needed = needed_copies(&self.apps);
+        if needed == self.cleaned_for {
+            return Ok(Requeue::OnChange);
+        }
+
+        self.failure = None;
+        for directory in fs::read_dir(&self.projects.copies).into_iter().flatten().flatten() {
+            if let Err(error) = self.projects.remove_unused(&directory, &self.apps).await {
+                self.failure =
+                    Some(format!("cannot clean up {}: {error}", directory.path().display()));
+            }
+        }
+        self.cleaned_for = needed;
+        Ok(Requeue::OnChange)
+    }
+
+    async fn next_event(&mut self) {
+        // `self.apps` keeps the sender.
+        let _ = self.tasks.changed().await;
+    }
+
+    /// Tasks change often during a deploy, and a cleanup is never urgent.
+    fn cooldown(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+
+    fn lasting_failure(&self) -> Option<String> {
+        self.failure.clone()
+    }
+}
+
+/// The names of the needed copies by app. `None` stands for an app with a task whose mounts are unknown.
+type NeededCopies = BTreeMap<String, Option<BTreeSet<String>>>;
+
+/// Returns `None` until the tasks of this member are known.
+fn needed_copies(apps: &AppsHandle) -> Option<NeededCopies> {
+    let records = apps.view.apps();
+    let own = apps.own.borrow();
+    let kept = records.iter().flat_map(|(app, record)| {
+        let services = record.all_specs().flat_map(|spec| spec.services.values());
+        services.map(move |service| (app.as_str(), Some(service)))
+    });
+    let running = own.tasks.iter().map(|(id, task)| (id.app(), task.service()));
+    let mut needed = BTreeMap::new();
+    for (app, service) in kept.chain(running) {
+        let names = needed.entry(app.to_owned()).or_insert_with(|| Some(BTreeSet::new()));
+        let Some(service) = service else {
+            *names = None;
+            continue;
+        };
+        if let Some(names) = names {
+            names.extend(service.mounts.iter().filter_map(|mount| copy_name(&mount.source)));
+        }
+    }
+    (own.version > 0).then_some(needed)
+}
+
+fn is_kept(copy: &fs::DirEntry, kept: &BTreeSet<String>) -> bool {
+    copy.file_name().to_str().is_some_and(|name| kept.contains(name))
+}
+
+pub(crate) fn remove_copies(folder: &Path, kept: &BTreeSet<String>) -> io::Result<()> {
+    let _alone = wait_for_folder(folder).map_err(io::Error::other)?;
+    let old = folder.join(".old");
+    // An agent that died may have left one.
+    let _ = fs::remove_dir_all(&old);
+    for entry in fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()? {
+        if !is_kept(&entry, kept) {
+            // Half a copy must not have the name of a whole one.
+            fs::rename(entry.path(), &old)?;
+            fs::remove_dir_all(&old)?;
+        }
+    }
+    if kept.is_empty() { fs::remove_dir(folder) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests;

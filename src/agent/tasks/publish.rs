@@ -1,0 +1,671 @@
+//! What this member asks of the gateway: a listener for each published port, and the tasks behind it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+
+use raptor_api::ANY_ADDRESS;
+use raptor_model::exposure::{Access, MemberNetwork, Scope, is_public};
+use raptor_model::gateway::{
+    Backend, BackendAddress, BackendState, EVERY_PORT, HTTP_PORT, HTTPS_PORT, Hashing, Listener,
+    MemberPort, Protocol, Replica, Route, service_port,
+};
+use raptor_model::route_options::{BasicAuth, RouteOptions};
+use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort, Replicas};
+use raptor_model::{AppRecord, AppSpec, Moment, NodeId, ServiceSpec, TaskPhase};
+use raptor_planner::services::exposure::Site;
+use raptor_planner::services::{TaskState, Traffic};
+use raptor_planner::workers::task_protocol;
+use raptor_runtime::RuntimeKind;
+
+use crate::net::dns::answer::DOMAIN;
+use crate::secrets::Vault;
+use crate::tasks::known_task::KnownTask;
+
+/// Ports on which programs usually speak HTTP.
+const HTTP_TARGETS: [u16; 9] = [80, 3000, 4000, 5000, 8000, 8080, 8081, 8888, 9000];
+
+/// What a listener is for. Its text is the listener's name, by which the gateway reports it and other members
+/// ask for it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ListenerKey<'a> {
+    /// An entry of `ports`.
+    Published { app: &'a str, service: &'a str, port: &'a PublishedPort },
+    /// Takes connections from other members.
+    Internal { app: &'a str, service: &'a str, port: u16, protocol: Protocol },
+    /// The same for tasks that run, while none is ready.
+    Running { app: &'a str, service: &'a str, port: u16, protocol: Protocol },
+    /// The same for one replica of a service with `balance: hash`.
+    Slot { app: &'a str, service: &'a str, port: u16, slot: u32 },
+    /// Answers containers under the service's name.
+    Named { app: &'a str, service: &'a str, network: &'a str, port: u16, protocol: Protocol },
+}
+
+impl fmt::Display for ListenerKey<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Published { app, service, port } => {
+                write!(formatter, "{app}/{service} ")?;
+                if let Some(ip) = port.host_ip {
+                    write!(formatter, "{ip}:")?;
+                }
+                if let Some(published) = port.published {
+                    write!(formatter, "{published}:")?;
+                }
+                write!(formatter, "{}/{}", port.target, port.protocol)?;
+                if port.http.as_ref().is_some_and(|http| http.options.is_exact_port) {
+                    formatter.write_str(" http")?;
+                } else if let Some(http) = &port.http {
+                    let scheme = if http.https { "https" } else { "http" };
+                    write!(formatter, " {scheme}://{}{}", http.host, http.path)?;
+                }
+                Ok(())
+            }
+            Self::Internal { app, service, port, protocol } => {
+                formatter.write_str(&service_port(app, service, port, protocol))
+            }
+            Self::Running { app, service, port, protocol } => {
+                write!(formatter, "{}/running", service_port(app, service, port, protocol))
+            }
+            Self::Slot { app, service, port, slot } => {
+                write!(formatter, "{}/{slot}", service_port(app, service, port, Protocol::Http))
+            }
+            Self::Named { app, service, network, port, protocol } => {
+                write!(formatter, "{} in {network}", service_port(app, service, port, protocol))
+            }
+        }
+    }
+}
+
+/// Everything that decides where the ports of an app lead.
+pub(crate) struct Publisher<'a> {
+    pub(crate) app: &'a AppSpec,
+    /// Those of this member, in the order of their ids.
+    pub(crate) tasks: &'a [KnownTask],
+    pub(crate) now: Moment,
+    /// Says which members have tasks of each service, and which ports those have open.
+    pub(crate) record: &'a AppRecord,
+    pub(crate) me: NodeId,
+    pub(crate) network: &'a MemberNetwork,
+    /// The socket of the own agent's API.
+    pub(crate) socket: &'a Path,
+}
+
+/// The listeners of an app: one for each published port, which leads to the tasks of this member and to the
+/// other members that have some, and one for each port that the others ask for, which leads to this member's
+/// tasks.
+pub(crate) fn listeners(publisher: &Publisher<'_>) -> Vec<Listener> {
+    let (app, mut listeners) = (publisher.app.name.as_str(), Vec::new());
+    for (name, service) in &publisher.app.services {
+        let ports =
+            service.ports.iter().filter(|port| publisher.network.may_publish(service, port));
+        listeners.extend(ports.filter_map(|port| publisher.published(name, port)));
+        let nodes = publisher.record.nodes.get(name);
+        if nodes.is_some_and(|nodes| nodes.contains(&publisher.me)) {
+            let mut asked_for: BTreeSet<_> =
+                service.ports.iter().map(|port| (port.target, task_protocol(port))).collect();
+            asked_for.extend(name_ports(service));
+            for (port, protocol) in asked_for {
+                let key = ListenerKey::Internal { app, service: name, port, protocol };
+                listeners.push(internal(key, protocol, publisher.own_route(name, port, false)));
+                if publisher.record.unready.contains_key(name) {
+                    let key = ListenerKey::Running { app, service: name, port, protocol };
+                    listeners.push(internal(key, protocol, publisher.own_route(name, port, true)));
+                }
+            }
+        }
+        if service.hash_key.is_some() {
+            let routes = service.ports.iter().filter(|port| port.http.is_some());
+            for port in routes.map(|route| route.target).collect::<BTreeSet<_>>() {
+                for (slot, backend) in publisher.own_slots(name, port) {
+                    let key = ListenerKey::Slot { app, service: name, port, slot };
+                    let route = publisher.route_to(name, backend.into_iter().collect());
+                    listeners.push(internal(key, Protocol::Http, route));
+                }
+            }
+        }
+    }
+    listeners
+}
+
+/// Removes the listeners of the `old` revision on ports that tasks of the `new` one open themselves. Those
+/// could not start otherwise.
+pub(crate) fn release_task_ports(listeners: &mut Vec<Listener>, old: &AppSpec, new: &AppSpec) {
+    let owners = new.services.iter().filter(|(_, next)| next.may_open_host_ports());
+    for (service, spec) in &old.services {
+        // A service that the old revision lacks may be this one under another name.
+        let is_successor = |name: &String| {
+            name == service
+                || !old.services.contains_key(name) && !new.services.contains_key(service)
+        };
+        let is_released = |port: &&PublishedPort| {
+            let Some(number) = port.published else { return false };
+            owners.clone().any(|(name, next)| {
+                next.expose.contains(&number) || (number == port.target && is_successor(name))
+            })
+        };
+        for port in spec.ports.iter().filter(is_released) {
+            let name = ListenerKey::Published { app: &old.name, service, port }.to_string();
+            listeners.retain(|listener| listener.name != name);
+        }
+    }
+}
+
+/// The listeners while the revision of `new` replaces that of `old`. Whatever the old one publishes works
+/// until the new one is accepted.
+pub(crate) fn merge_listeners(old: Vec<Listener>, mut new: Vec<Listener>) -> Vec<Listener> {
+    let is_http = |it: &Listener| matches!(it.protocol, Protocol::Http | Protocol::Https);
+    let has_same_socket = |one: &Listener, other: &Listener| {
+        one.port.is_some()
+            && one.port == other.port
+            && (one.protocol == Protocol::Udp) == (other.protocol == Protocol::Udp)
+            && (one.address == other.address
+                || one.network.is_none()
+                    && other.network.is_none()
+                    && (one.address.is_unspecified() || other.address.is_unspecified()))
+    };
+    let entry = |it: &Listener| {
+        (
+            it.address,
+            it.protocol,
+            it.routes.first().map(|route| (route.host.clone(), route.path.clone())),
+        )
+    };
+    let mut kept = Vec::new();
+    for mut listener in old {
+        let is_same = |other: &&mut Listener| {
+            other.name == listener.name
+                || (has_same_socket(other, &listener) && entry(other) == entry(&listener))
+        };
+        if let Some(same) = new.iter_mut().find(is_same) {
+            // The service has another name or port, and both answer.
+            for (route, old) in same.routes.iter_mut().zip(listener.routes) {
+                route.options.restrict_like(&old.options);
+                for backend in old.backends {
+                    if !route.backends.contains(&backend) {
+                        route.backends.push(backend);
+                    }
+                }
+            }
+        } else {
+            if is_http(&listener) && !listener.is_internal {
+                restrict_old_routes(&mut listener, &new);
+            }
+            // Only routes of HTTP can share a socket.
+            let shares = |other: &Listener| {
+                is_http(other)
+                    && (other.address, other.protocol) == (listener.address, listener.protocol)
+            };
+            new.retain(|other| !has_same_socket(other, &listener) || shares(other));
+            kept.push(listener);
+        }
+    }
+    new.extend(kept);
+    new
+}
+
+/// A route that goes away leads to the new tasks, too. They may count on what all their routes demand.
+fn restrict_old_routes(old: &mut Listener, new: &[Listener]) {
+    let published = new.iter().filter(|it| !it.is_internal && it.network.is_none());
+    let routes = published.flat_map(|it| &it.routes).filter(|it| it.options.redirect_to.is_none());
+    for old in &mut old.routes {
+        let mut same = routes.clone().filter(|route| route.service == old.service);
+        if same.clone().all(|route| route.options.is_restricted())
+            && let Some(route) = same.next()
+        {
+            old.options.restrict_like(&route.options);
+        }
+    }
+}
+
+/// Gives each route with `basic_auth` the digests of its logins. Without them it lets nobody in.
+pub(crate) fn add_logins(listeners: &mut [Listener], vault: &Vault) {
+    let routes = listeners.iter_mut().flat_map(|listener| &mut listener.routes);
+    for auth in routes.filter_map(|route| route.options.basic_auth.as_mut()) {
+        let Ok(text) = vault.open(&auth.secret) else { continue };
+        // The id of a value is random, and the same on all members.
+        auth.salt = vault.version(&auth.secret).unwrap_or_default();
+        let logins = BasicAuth::logins(&text).unwrap_or_default();
+        auth.digests = logins.iter().map(|login| auth.digest(login.as_bytes())).collect();
+    }
+}
+
+/// The ports on which containers reach a service by its name. A process shares the machine's ports, and has
+/// only those in the file.
+pub(crate) fn name_ports(service: &ServiceSpec) -> BTreeSet<(u16, Protocol)> {
+    if service.network_mode != NetworkMode::App {
+        return BTreeSet::new();
+    }
+    if RuntimeKind::of(service) == RuntimeKind::Docker {
+        let proxied = service.ports.iter().filter(|port| port.proxy_protocol);
+        let every = [(EVERY_PORT, Protocol::Tcp), (EVERY_PORT, Protocol::Udp)];
+        return proxied.map(|port| (port.target, Protocol::Tcp)).chain(every).collect();
+    }
+    let published = service.ports.iter().map(|port| match port.protocol {
+        PortProtocol::Tcp => (port.target, Protocol::Tcp),
+        PortProtocol::Udp => (port.target, Protocol::Udp),
+    });
+    published.chain(service.expose.iter().map(|port| (*port, Protocol::Tcp))).collect()
+}
+
+impl Publisher<'_> {
+    /// The way to the tasks of a service, wherever they are. With `or_running`, tasks that only run are
+    /// taken while none is ready.
+    pub(crate) fn route(
+        &self,
+        service: &str,
+        port: u16,
+        protocol: Protocol,
+        or_running: bool,
+    ) -> Route {
+        let (app, takes_running) =
+            (&self.app.name, or_running && self.record.unready.contains_key(service));
+        let mut route = self.own_route(service, port, takes_running);
+        let name = if takes_running {
+            ListenerKey::Running { app, service, port, protocol }.to_string()
+        } else {
+            ListenerKey::Internal { app, service, port, protocol }.to_string()
+        };
+        let others =
+            self.record.nodes.get(service).into_iter().flatten().filter(|node| **node != self.me);
+        route.backends.extend(others.map(|node| member(*node, &name, self.socket)));
+        route
+    }
+
+    /// The way to the tasks of this member.
+    fn own_route(&self, service: &str, port: u16, takes_running: bool) -> Route {
+        let tasks = self.tasks.iter().filter(|task| task.id.service() == service);
+        let ports = self.app.services.get(service).map_or(&[][..], |service| &service.ports);
+        let backends = tasks
+            .filter_map(|task| backend(self.now, task, own_port(task, ports, port), takes_running));
+        self.route_to(service, backends.collect())
+    }
+
+    fn route_to(&self, service: &str, backends: Vec<Backend>) -> Route {
+        let service = format!("{}/{service}", self.app.name);
+        Route {
+            host: None,
+            path: "/".to_owned(),
+            service,
+            backends,
+            hashing: None,
+            access: Access::default(),
+            options: RouteOptions::default(),
+        }
+    }
+
+    /// The slots that this member has tasks in, each with the oldest that is ready. So an update hands the
+    /// keys over once, when the old task drains.
+    fn own_slots(&self, service: &str, port: u16) -> BTreeMap<u32, Option<Backend>> {
+        let ports = self.app.services.get(service).map_or(&[][..], |service| &service.ports);
+        let mut slots: BTreeMap<u32, Option<Backend>> = BTreeMap::new();
+        for task in self.tasks.iter().filter(|task| task.id.service() == service) {
+            let first = slots.entry(task.id.slot()).or_default();
+            if first.is_none() {
+                *first = backend(self.now, task, own_port(task, ports, port), false)
+                    .filter(|backend| backend.state == BackendState::Ready);
+            }
+        }
+        slots
+    }
+
+    /// Keys belong to a slot, which outlives its tasks and moves with them. Those of a global service belong
+    /// to a member: two that could not reach each other may keep the same slot.
+    fn hashing(&self, service: &str, port: u16) -> Option<Hashing> {
+        let spec = self.app.services.get(service)?;
+        let key = spec.hash_key.clone()?;
+        let replica = |slot: u32, node: NodeId, backend| {
+            let is_global = spec.replicas == Replicas::Global;
+            let name = if is_global { node.to_string() } else { slot.to_string() };
+            Replica { name, node, backend }
+        };
+        let mut replicas = Vec::new();
+        for (slot, backend) in self.own_slots(service, port) {
+            replicas.extend(backend.map(|backend| replica(slot, self.me, backend)));
+        }
+        let slots = self.record.slots.get(service).into_iter().flatten();
+        for &(slot, node) in slots.filter(|(_, node)| *node != self.me) {
+            let name = ListenerKey::Slot { app: &self.app.name, service, port, slot }.to_string();
+            replicas.push(replica(slot, node, member(node, &name, self.socket)));
+        }
+        Some(Hashing { key, replicas })
+    }
+
+    /// None if this member does not open the port.
+    fn published(&self, service: &str, port: &PublishedPort) -> Option<Listener> {
+        let mut site = Site::of(self.record, service, self.me, self.network);
+        // The document hears of a task only after its start.
+        site.runs_service |= self.tasks.iter().any(|task| task.id.service() == service);
+        let scope = site.opening(port)?.scope;
+        let protocol = task_protocol(port);
+        // Only a health check in the file keeps visitors away from the last task.
+        let is_checked = self.app.services.get(service).is_some_and(ServiceSpec::has_healthcheck);
+        let mut route = self.route(service, port.target, protocol, !is_checked);
+        if let Some(http) = &port.http {
+            route.options = http.options.clone();
+            route.hashing = self.hashing(service, port.target);
+            route.host = Some(http.host.clone()).filter(|host| !host.is_empty());
+            if !http.path.is_empty() {
+                route.path.clone_from(&http.path);
+            }
+        }
+        if port.limits.is_host_mode {
+            route.backends.retain(|backend| !matches!(backend.address, BackendAddress::Member(_)));
+            route.hashing.iter_mut().for_each(|it| it.replicas.retain(|it| it.node == self.me));
+        }
+        let is_ipv6_only = port.host_ip == Some(Ipv6Addr::UNSPECIFIED.into());
+        route.access = Access { scope, mesh: self.network.mesh.clone(), is_ipv6_only };
+        Some(Listener {
+            name: ListenerKey::Published { app: &self.app.name, service, port }.to_string(),
+            address: listen_address(port, scope),
+            port: port.published.or(port.http.as_ref().and_then(usual_port)),
+            // Encryption ends here: the tasks get plain HTTP.
+            protocol: match &port.http {
+                Some(http) if http.https => Protocol::Https,
+                _ => protocol,
+            },
+            routes: vec![route],
+            is_internal: false,
+            network: None,
+        })
+    }
+}
+
+/// The scope is checked for each client, so that a change of it needs no other socket. Only a port for
+/// loopback is not even bound elsewhere, unless it is one of the two that all routes share.
+fn listen_address(port: &PublishedPort, scope: Scope) -> IpAddr {
+    let is_shared = port.http.as_ref().is_some_and(|http| !http.options.is_exact_port)
+        && port.published.is_none_or(|it| [HTTP_PORT, HTTPS_PORT].contains(&it));
+    match port.host_ip {
+        Some(address) if !address.is_unspecified() || scope != Scope::Loopback => address,
+        Some(IpAddr::V6(_)) => Ipv6Addr::LOCALHOST.into(),
+        _ if scope == Scope::Loopback && !is_shared => Ipv4Addr::LOCALHOST.into(),
+        _ => Ipv6Addr::UNSPECIFIED.into(),
+    }
+}
+
+fn internal(key: ListenerKey<'_>, protocol: Protocol, route: Route) -> Listener {
+    Listener {
+        name: key.to_string(),
+        address: Ipv4Addr::LOCALHOST.into(),
+        port: None,
+        protocol,
+        routes: vec![route],
+        is_internal: true,
+        network: None,
+    }
+}
+
+pub(crate) fn usual_port(http: &HttpRoute) -> Option<u16> {
+    (!http.options.is_exact_port).then_some(if http.https { HTTPS_PORT } else { HTTP_PORT })
+}
+
+fn member(node: NodeId, port: &str, socket: &Path) -> Backend {
+    let (port, agent) = (port.to_owned(), socket.to_owned());
+    Backend {
+        task: node.to_string(),
+        address: BackendAddress::Member(MemberPort { node, port, agent }),
+        state: BackendState::Ready,
+    }
+}
+
+/// A task's port for what `published` leads to `port`. While an update changes `80:8000` to `80:9000`, the
+/// old task answers on 8000.
+fn own_port(task: &KnownTask, published: &[PublishedPort], port: u16) -> u16 {
+    let own = task.service().map_or(&[][..], |service| &service.ports);
+    if own.iter().any(|own| own.target == port) {
+        return port;
+    }
+    let changed = own
+        .iter()
+        .find(|own| published.contains(&PublishedPort { target: port, ..(*own).clone() }));
+    changed.map_or(port, |own| own.target)
+}
+
+fn backend(now: Moment, task: &KnownTask, port: u16, takes_running: bool) -> Option<Backend> {
+    let state = match task.traffic {
+        Traffic::Open if matches!(task.state(now), TaskState::Ready { .. }) => BackendState::Ready,
+        Traffic::Open if takes_running && task.phase() == Some(&TaskPhase::Running) => {
+            BackendState::Ready
+        }
+        Traffic::Open => return None,
+        Traffic::DrainPending | Traffic::Draining | Traffic::Drained => BackendState::Draining,
+    };
+    let address = *task.status.as_ref()?.addresses.get(&port)?;
+    let mut ports = task.service().into_iter().flat_map(|service| &service.ports);
+    let address = if ports.any(|it| it.target == port && it.proxy_protocol) {
+        BackendAddress::Proxied { proxied: address }
+    } else {
+        BackendAddress::Task(address)
+    };
+    Some(Backend { task: task.id.to_string(), address, state })
+}
+
+/// What a person types to reach a port that a member has opened at `address`. `has_failed` says that another
+/// member could not open it.
+pub(crate) fn place(
+    port: &PublishedPort,
+    address: SocketAddr,
+    member: &MemberNetwork,
+    has_failed: bool,
+) -> String {
+    // A router may forward the usual ports to others of this machine.
+    let usual = port.http.as_ref().and_then(usual_port);
+    let number = port.published.or(usual).unwrap_or_else(|| address.port());
+    let is_ipv6_only = port.host_ip == Some(Ipv6Addr::UNSPECIFIED.into());
+    let is_everywhere =
+        port.limits.members.is_empty() && !port.limits.is_host_mode && !has_failed && !is_ipv6_only;
+    let prefers_public = port.limits.scope != Some(Scope::Private);
+    let own = member.addresses.iter().copied().filter(|ip| ip.is_ipv6() || !is_ipv6_only);
+    let own = own.filter(|_| address.ip().is_unspecified() && !is_everywhere);
+    let own = own.min_by_key(|ip| (ip.is_ipv6(), is_public(*ip) != prefers_public));
+    let host = match (&port.http, own.unwrap_or(address.ip())) {
+        (Some(http), _) if !http.host.is_empty() => http.host.clone(),
+        _ if port.limits.scope == Some(Scope::Mesh) => format!("{}.{DOMAIN}", member.name),
+        (_, ip) if ip.is_unspecified() && is_ipv6_only => format!("{}.{DOMAIN}", member.name),
+        // Whoever shows it knows an address of this machine.
+        (_, ip) if ip.is_unspecified() => ANY_ADDRESS.to_owned(),
+        (_, IpAddr::V6(ip)) => format!("[{ip}]"),
+        (_, ip) => ip.to_string(),
+    };
+    let is_http = port.http.is_some()
+        || (port.protocol == PortProtocol::Tcp && HTTP_TARGETS.contains(&port.target));
+    let is_https = port.http.as_ref().is_some_and(|http| http.https);
+    let path = port.http.as_ref().map_or("", |http| &http.path);
+    match (is_http, number) {
+        (true, HTTPS_PORT) if is_https => format!("https://{host}{path}"),
+        (true, _) if is_https => format!("https://{host}:{number}{path}"),
+        (true, HTTP_PORT) => format!("http://{host}{path}"),
+        (true, _) => format!("http://{host}:{number}{path}"),
+        (false, _) => format!("{host}:{number}/{}", port.protocol),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_model::{Health, TaskStatus};
+    use raptor_runtime::RuntimeKind;
+
+    use super::*;
+
+    fn app(port: PublishedPort) -> AppSpec {
+        let service = ServiceSpec { ports: vec![port], ..ServiceSpec::default() };
+        let services = BTreeMap::from([("web".to_owned(), service)]);
+        AppSpec { name: "shop".to_owned(), services, ..AppSpec::default() }
+    }
+
+    /// The backends of each listener, after its name.
+    fn published(port: PublishedPort, nodes: &[NodeId], me: NodeId) -> Vec<(String, Vec<String>)> {
+        let id = "shop.web.1.1".parse().unwrap();
+        let addresses = BTreeMap::from([(8000, ([127, 0, 0, 1], 9).into())]);
+        let (now, revision, fingerprint) = (Moment::START, "a".into(), "1".into());
+        let (phase, health) = (TaskPhase::Running, Health::Healthy);
+        let status = TaskStatus {
+            is_listening: false,
+            id,
+            revision,
+            fingerprint,
+            phase,
+            health,
+            addresses,
+            restarts: 0,
+            started_at: None,
+            unnamed_volumes: BTreeMap::new(),
+            namespace: None,
+        };
+        let tasks = [KnownTask::adopted(now, RuntimeKind::Process, status)];
+        let nodes = BTreeMap::from([("web".to_owned(), nodes.iter().copied().collect())]);
+        let record = &AppRecord { nodes, ..AppRecord::default() };
+        let (app, socket) = (&app(port), Path::new("/agent.sock"));
+        let network = &MemberNetwork::default();
+        let found = listeners(&Publisher { app, tasks: &tasks, now, record, me, network, socket });
+        let backends = |listener: &Listener| {
+            let backends = listener.routes[0].backends.iter();
+            backends.map(|backend| backend.address.to_string()).collect()
+        };
+        found.iter().map(|listener| (listener.name.clone(), backends(listener))).collect()
+    }
+
+    #[test]
+    fn port_for_loopback_is_bound_there_unless_routes_share_it() {
+        for (host_ip, http, scope, expected) in [
+            (None, None, Scope::Loopback, "127.0.0.1"),
+            (Some("0.0.0.0"), None, Scope::Loopback, "127.0.0.1"),
+            (Some("::"), None, Scope::Loopback, "::1"),
+            (None, Some(HttpRoute::default()), Scope::Loopback, "::"),
+            (Some("0.0.0.0"), None, Scope::Public, "0.0.0.0"),
+            (None, None, Scope::Mesh, "::"),
+        ] {
+            let host_ip = host_ip.map(|text| text.parse().unwrap());
+            let port = PublishedPort { host_ip, http, ..PublishedPort::default() };
+            assert_eq!(listen_address(&port, scope).to_string(), expected, "{port:?}");
+        }
+    }
+
+    #[test]
+    fn published_port_leads_to_other_members_and_the_internal_one_only_to_own_tasks() {
+        let (me, other) = (key(1).node_id(), key(2).node_id());
+        let port = PublishedPort {
+            host_ip: None,
+            published: Some(80),
+            target: 8000,
+            protocol: PortProtocol::Tcp,
+            ..PublishedPort::default()
+        };
+        let task = "127.0.0.1:9".to_owned();
+        let far = format!("shop/web:8000/tcp of {}", other.short());
+        assert_eq!(
+            published(port.clone(), &[me, other], me),
+            [
+                ("shop/web 80:8000/tcp".to_owned(), vec![task.clone(), far]),
+                ("shop/web:0/tcp".to_owned(), vec![]),
+                ("shop/web:0/udp".to_owned(), vec![]),
+                ("shop/web:8000/tcp".to_owned(), vec![task.clone()]),
+            ]
+        );
+        // Nobody has reported where the service runs.
+        let only = [("shop/web 80:8000/tcp".to_owned(), vec![task.clone()])];
+        assert_eq!(published(port.clone(), &[], me), only);
+        let mut on_host = port.clone();
+        on_host.limits.is_host_mode = true;
+        assert_eq!(published(on_host, &[me, other], me)[0], only[0]);
+        let udp = PublishedPort { protocol: PortProtocol::Udp, ..port };
+        let far = format!("shop/web:8000/udp of {}", other.short());
+        assert_eq!(
+            published(udp, &[me, other], me),
+            [
+                ("shop/web 80:8000/udp".to_owned(), vec![task.clone(), far]),
+                ("shop/web:0/tcp".to_owned(), vec![]),
+                ("shop/web:0/udp".to_owned(), vec![]),
+                ("shop/web:8000/udp".to_owned(), vec![task]),
+            ]
+        );
+    }
+
+    fn route(http: serde_json::Value) -> PublishedPort {
+        let mut port = serde_json::json!({"target": 8000});
+        port["http"] = http;
+        serde_json::from_value(port).unwrap()
+    }
+
+    fn listeners_of(port: PublishedPort) -> Vec<Listener> {
+        let (app, record, socket) = (&app(port), &AppRecord::default(), Path::new("/agent.sock"));
+        listeners(&Publisher {
+            app,
+            tasks: &[],
+            now: Moment::START,
+            record,
+            me: key(1).node_id(),
+            network: &MemberNetwork::default(),
+            socket,
+        })
+    }
+
+    #[test]
+    fn gateway_releases_a_port_that_the_next_revision_opens_itself() {
+        for (published, name, network_mode, left) in [
+            (80, "web", NetworkMode::Host, 0),
+            (80, "renamed", NetworkMode::Host, 0),
+            (80, "web", NetworkMode::App, 1),
+            (8080, "web", NetworkMode::Host, 1),
+        ] {
+            let port = serde_json::json!({"target": 80, "published": published});
+            let port: PublishedPort = serde_json::from_value(port).unwrap();
+            let (mut listeners, old) = (listeners_of(port.clone()), app(port));
+            let mut new = old.clone();
+            new.services =
+                [(name.to_owned(), ServiceSpec { network_mode, ..ServiceSpec::default() })].into();
+            release_task_ports(&mut listeners, &old, &new);
+            assert_eq!(listeners.len(), left, "{published} {name} {network_mode:?}");
+        }
+    }
+
+    #[test]
+    fn restriction_of_either_revision_holds_during_an_update() {
+        let open = |host: &str| listeners_of(route(serde_json::json!({"host": host})));
+        let options =
+            serde_json::json!({"allow": ["10.0.0.0/8"], "basic_auth": {"secret": "users"}});
+        let closed = || listeners_of(route(serde_json::json!({"host": "a", "options": options})));
+        for (old, new) in [(open("a"), closed()), (closed(), open("a")), (open("b"), closed())] {
+            for listener in merge_listeners(old, new) {
+                assert_eq!(listener.routes[0].options, closed()[0].routes[0].options);
+            }
+        }
+    }
+
+    #[test]
+    fn link_names_a_member_unless_every_address_of_every_member_works() {
+        let addresses = ["10.0.0.2", "fd00::2"].map(|ip| ip.parse().unwrap()).into();
+        let member = MemberNetwork { addresses, ..MemberNetwork::default() };
+        for (host_ip, has_failed, expected) in [
+            (None, false, "0.0.0.0:25/tcp"),
+            (None, true, "10.0.0.2:25/tcp"),
+            (Some(Ipv6Addr::UNSPECIFIED.into()), false, "[fd00::2]:25/tcp"),
+        ] {
+            let port = PublishedPort { host_ip, target: 25, ..PublishedPort::default() };
+            let address = (Ipv6Addr::UNSPECIFIED, 25).into();
+            assert_eq!(place(&port, address, &member, has_failed), expected);
+        }
+    }
+
+    #[test]
+    fn link_has_the_path_and_a_port_of_ports_is_any_free_one() {
+        let link = |port: PublishedPort| {
+            let wanted = listeners_of(port.clone())[0].port;
+            place(
+                &port,
+                ([127, 0, 0, 1], wanted.unwrap_or(4711)).into(),
+                &MemberNetwork::default(),
+                false,
+            )
+        };
+        assert_eq!(
+            link(route(serde_json::json!({"host": "a", "path": "/public"}))),
+            "http://a/public"
+        );
+        let exact = route(serde_json::json!({"options": {"is_exact_port": true}}));
+        assert_eq!(link(exact), "http://127.0.0.1:4711");
+    }
+}

@@ -1,0 +1,76 @@
+//! When the program of a task was started again, and how bad that is.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use raptor_model::{Moment, Severity};
+
+/// So many restarts within [`BURST_TIME`] are a problem.
+const BURST_MIN: usize = 3;
+const BURST_TIME: Duration = Duration::from_secs(10 * 60);
+
+/// For so long a restart is a warning.
+const WARNING_TIME: Duration = Duration::from_secs(60 * 60);
+
+const KEPT_MAX: usize = 1_000;
+
+/// The restarts that this agent has seen, oldest first.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct Restarts(VecDeque<Moment>);
+
+impl Restarts {
+    pub(crate) fn add(&mut self, now: Moment, count: u32) {
+        self.0.extend(std::iter::repeat_n(now, KEPT_MAX.min(count as usize)));
+        self.0.drain(..self.0.len().saturating_sub(KEPT_MAX));
+    }
+
+    fn within(&self, now: Moment, time: Duration) -> impl Iterator<Item = Moment> {
+        self.0.iter().copied().filter(move |at| now.since(*at) < time)
+    }
+
+    /// How many there were within [`BURST_TIME`] before the last one.
+    pub(crate) fn last_burst(&self) -> usize {
+        self.0.back().map_or(0, |last| self.within(*last, BURST_TIME).count())
+    }
+
+    /// `restarted 4 times in 3 minutes`; none if it has been quiet for long.
+    pub(crate) fn summary(&self, now: Moment) -> Option<(Severity, String)> {
+        let is_burst = self.within(now, BURST_TIME).count() >= BURST_MIN;
+        let (severity, time) = if is_burst {
+            (Severity::Problem, BURST_TIME)
+        } else {
+            (Severity::Warning, WARNING_TIME)
+        };
+        let minutes = now.since(self.within(now, time).next()?).as_secs().div_ceil(60);
+        let span = if minutes <= 1 { "a minute".to_owned() } else { format!("{minutes} minutes") };
+        let text = match self.within(now, time).count() {
+            1 => format!("restarted {span} ago"),
+            count => format!("restarted {count} times in {span}"),
+        };
+        Some((severity, text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn burst_is_a_problem_then_a_warning_then_nothing() {
+        let at = |minutes: u64| Moment::at(Duration::from_secs(minutes * 60));
+        let mut restarts = Restarts::default();
+        restarts.add(at(0), 1);
+        let said = |severity, text: &str| Some((severity, text.to_owned()));
+        assert_eq!(restarts.summary(at(0)), said(Severity::Warning, "restarted a minute ago"));
+        restarts.add(at(2), 3);
+        assert_eq!(
+            restarts.summary(at(3)),
+            said(Severity::Problem, "restarted 4 times in 3 minutes")
+        );
+        let later = said(Severity::Warning, "restarted 4 times in 20 minutes");
+        assert_eq!(restarts.summary(at(20)), later);
+        assert_eq!((restarts.summary(at(62)), restarts.last_burst()), (None, 4));
+        restarts.add(at(63), u32::MAX);
+        assert_eq!(restarts.last_burst(), KEPT_MAX);
+    }
+}

@@ -1,0 +1,434 @@
+//! This member's part of a takeover: stops Compose's containers before the first task, and starts them again
+//! if the deploy fails.
+//!
+//! How they were is on disk before they are changed, so the way back needs neither the command nor this
+//! agent process.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use hyper::{Method, StatusCode};
+use raptor_api::error::chain;
+use raptor_model::service::Runtime;
+use raptor_model::{AppRecord, AppRecords, AppSpec, ClusterId, NodeId, Takeover};
+use raptor_planner::services::survey::written_data;
+use raptor_runtime::STOP_GRACE;
+use raptor_sys::docker::{DockerClient, DockerError};
+use raptor_sys::error::SystemError;
+use raptor_sys::files::{create_folder, read_bounded, write_atomic};
+use raptor_sys::task::spawn_blocking;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+
+use crate::cluster::Cluster;
+use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
+use crate::cluster::handle::Fact;
+use crate::cluster::view::ClusterView;
+use crate::node::problems::Subsystem;
+use crate::tasks::foreign_containers::{self, ForeignContainer};
+use crate::tasks::handle::AppsHandle;
+
+const NOTES_FILE: &str = "takeovers.json";
+const NOTES_SIZE_MAX: u64 = 4 * 1024 * 1024;
+
+/// Time between two looks while the tasks of a failed takeover end; after an error; and otherwise.
+const ENDING_INTERVAL: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What this member remembers about the takeover of an app, also after `service rm`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Note {
+    pub(crate) takeover: Takeover,
+    pub(crate) was_accepted: bool,
+    /// The containers to bring back, those that depend on others first.
+    pub(crate) stopped: Vec<StoppedContainer>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct StoppedContainer {
+    id: String,
+    name: String,
+    restart_policy: Value,
+    was_running: bool,
+    grace_seconds: u64,
+    /// The length of its service's longest chain of dependencies.
+    depth: usize,
+}
+
+type Notes = BTreeMap<String, Note>;
+
+pub(crate) fn read_notes(folder: &Path) -> Result<Notes, String> {
+    let path = folder.join(NOTES_FILE);
+    match read_bounded(&path, NOTES_SIZE_MAX) {
+        Ok(text) => serde_json::from_slice(&text)
+            .map_err(|error| format!("{} is damaged: {error}; remove it", path.display())),
+        Err(error) if error.source.kind() == ErrorKind::NotFound => Ok(Notes::new()),
+        Err(error) => Err(chain(&error)),
+    }
+}
+
+pub(crate) struct Takeovers {
+    me: NodeId,
+    cluster: ClusterId,
+    /// `services` in the agent's home.
+    folder: PathBuf,
+    apps: AppsHandle,
+    docker: DockerClient,
+    /// Held while the notes or Compose's containers are changed.
+    lock: Mutex<()>,
+}
+
+/// Follows the outcome of each takeover, and brings Compose's containers back if it fails.
+pub(crate) struct TakeoverController {
+    pub(crate) takeovers: Arc<Takeovers>,
+    pub(crate) cluster: Cluster,
+}
+
+impl Controller for TakeoverController {
+    const NAME: &'static str = "compose-takeover";
+    const BACKOFF: Backoff = Backoff::constant(RETRY_INTERVAL);
+    type Input = Arc<AppRecords>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        Arc::clone(&view.document.apps)
+    }
+
+    async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
+        // A task that has not seen the failure yet may be about to write its first note.
+        let lock = self.takeovers.lock.lock().await;
+        let notes = read_notes(&self.takeovers.folder);
+        drop(lock);
+
+        let mut requeue = Requeue::OnChange;
+        let mut problems = Vec::from_iter(notes.as_ref().err().cloned());
+        for (app, _) in notes.iter().flatten() {
+            match self.takeovers.follow(app).await {
+                Ok(next) => requeue = requeue.min(next),
+                Err(problem) => problems.push(problem),
+            }
+        }
+
+        let problem = (!problems.is_empty()).then(|| problems.join("; "));
+        self.cluster.announce(Fact::Problem(Subsystem::Takeover, problem.clone())).await;
+        match problem {
+            Some(problem) => Err(anyhow::Error::msg(problem)),
+            None => Ok(requeue),
+        }
+    }
+}
+
+impl Takeovers {
+    pub(crate) fn new(
+        me: NodeId,
+        cluster: ClusterId,
+        folder: PathBuf,
+        apps: AppsHandle,
+        docker: DockerClient,
+    ) -> Arc<Self> {
+        Arc::new(Self { me, cluster, folder, apps, docker, lock: Mutex::default() })
+    }
+
+    /// The app's record, if it has taken a project on this member over.
+    fn record(&self, app: &str) -> Option<(Arc<AppRecord>, Takeover)> {
+        let records = self.apps.view.apps();
+        let record = records.get(app)?;
+        let takeover = record.takeover.as_ref().filter(|takeover| takeover.node == self.me)?;
+        Some((record.clone(), takeover.clone()))
+    }
+
+    /// Returns when no container of Compose writes the data of `service`. It must not be dropped: the engine
+    /// would finish a stop after the container has been brought back.
+    pub(crate) async fn make_room(&self, app: &AppSpec, service: &str) -> Result<(), String> {
+        // Also without a takeover: the deploy may not have seen this member, or Compose was started later.
+        let mut project = app.name.clone();
+        if self.record(&app.name).is_some() {
+            let _lock = self.lock.lock().await;
+            let known = self.record(&app.name).filter(|(record, _)| !record.is_takeover_failed());
+            let Some((record, takeover)) = known else {
+                return Err("the takeover from Compose has ended".to_owned());
+            };
+            if record.last_good.is_none() {
+                let stopped = self.stop_project(app, &takeover).await;
+                stopped.map_err(|why| format!("cannot stop Compose's containers: {why}"))?;
+            }
+            project = takeover.project;
+        } else if app.services.get(service).is_some_and(|it| it.runtime == Runtime::Process) {
+            return Ok(());
+        }
+        let records = self.apps.view.apps();
+        let data = records.get(&app.name).map(|record| written_data(app, record, service));
+        let Some(data) = data.filter(|data| !data.is_empty()) else { return Ok(()) };
+        let docker = &self.docker;
+        let inspect = move |id: String| async move {
+            foreign_containers::inspect(docker.engine().await?, &id).await
+        };
+        let found = self.list().await?;
+        check_writers(&found, &project, &data, inspect).await
+    }
+
+    /// Repeating it changes nothing, and finishes what a crash has interrupted.
+    async fn stop_project(&self, app: &AppSpec, takeover: &Takeover) -> Result<(), String> {
+        let before = read_notes(&self.folder)?.remove(&app.name);
+        let mut note = Note {
+            takeover: takeover.clone(),
+            was_accepted: before
+                .as_ref()
+                .is_some_and(|it| it.was_accepted && it.takeover == *takeover),
+            stopped: before.as_ref().map(|it| it.stopped.clone()).unwrap_or_default(),
+        };
+        let depths = depths(app);
+        let engine = self.docker.engine().await.map_err(|error| chain(&error))?;
+        for found in self.list().await? {
+            let container = &found.container;
+            if !found.is_of(takeover) || note.stopped.iter().any(|it| it.id == container.id) {
+                continue;
+            }
+            let details = foreign_containers::inspect(engine, &container.id).await;
+            let details = details.map_err(|error| chain(&error))?;
+            let grace = details["Config"]["StopTimeout"].as_u64();
+            note.stopped.push(StoppedContainer {
+                id: container.id.clone(),
+                name: container.name.clone(),
+                restart_policy: details["HostConfig"]["RestartPolicy"].clone(),
+                was_running: container.is_running,
+                grace_seconds: grace.unwrap_or(STOP_GRACE.as_secs()).min(u64::from(u32::MAX)),
+                depth: depths.get(&container.service).copied().unwrap_or_default(),
+            });
+        }
+        note.stopped.sort_by_key(|container| Reverse(container.depth));
+        if before.as_ref() != Some(&note) {
+            self.save(&app.name, &note).await?;
+        }
+        let levels: Vec<&[StoppedContainer]> =
+            note.stopped.chunk_by(|one, other| one.depth == other.depth).collect();
+        for level in levels {
+            let mut stops = Vec::new();
+            for container in level {
+                stops.push(self.change(container, json!({"Name": "no"}), Some("stop")));
+            }
+            join_all(stops).await.into_iter().collect::<Result<(), String>>()?;
+        }
+        Ok(())
+    }
+
+    /// Sets a container's restart policy, and stops or starts it. One that is gone needs neither.
+    async fn change(
+        &self,
+        container: &StoppedContainer,
+        policy: Value,
+        action: Option<&'static str>,
+    ) -> Result<(), String> {
+        let StoppedContainer { id, name, grace_seconds, .. } = container;
+        let change = async {
+            let engine = self.docker.engine().await?;
+            let (path, body) =
+                (format!("/containers/{id}/update"), json!({"RestartPolicy": policy}));
+            let answer = engine.call(Method::POST, &path, Some(&body)).await?;
+            if answer.status() == StatusCode::NOT_FOUND {
+                return Ok(());
+            }
+            answer.done("update").await?;
+            if let Some(action) = action {
+                let (path, grace) =
+                    (format!("/containers/{id}/{action}"), Duration::from_secs(*grace_seconds));
+                engine.call_within(grace, Method::POST, &path).await?.done(action).await?;
+            }
+            Ok::<(), DockerError>(())
+        };
+        change.await.map_err(|error| format!("{name}: {}", chain(&error)))
+    }
+
+    async fn list(&self) -> Result<Vec<ForeignContainer>, String> {
+        let engine = match self.docker.engine().await {
+            Err(DockerError::System(SystemError::ProgramMissing { .. })) => return Ok(Vec::new()),
+            found => found.map_err(|error| chain(&error))?,
+        };
+        foreign_containers::list(engine, self.cluster).await.map_err(|error| chain(&error))
+    }
+
+    async fn save(&self, app: &str, note: &Note) -> Result<(), String> {
+        let (folder, mut notes) = (self.folder.clone(), read_notes(&self.folder)?);
+        notes.insert(app.to_owned(), note.clone());
+        let text = serde_json::to_vec(&notes).map_err(|error| error.to_string())?;
+        let write = move || {
+            create_folder(&folder).and_then(|()| write_atomic(&folder.join(NOTES_FILE), &text))
+        };
+        let written = spawn_blocking(write).await.map_err(|error| error.to_string())?;
+        written.map_err(|error| chain(&error))
+    }
+
+    /// Returns when to look again. The error is a problem for `status`.
+    async fn follow(&self, app: &str) -> Result<Requeue, String> {
+        let lock = self.lock.lock().await;
+        let Some(mut note) = read_notes(&self.folder)?.remove(app) else {
+            return Ok(Requeue::OnChange);
+        };
+        match self.record(app).filter(|(record, _)| !record.is_takeover_failed()) {
+            Some((record, _)) if record.last_good.is_none() => Ok(Requeue::OnChange),
+            Some((record, _)) => {
+                if !note.was_accepted || !note.stopped.is_empty() {
+                    (note.was_accepted, note.stopped) = (true, Vec::new());
+                    self.save(app, &note).await?;
+                }
+                drop(lock);
+                self.check_stopped(app, &record, &note.takeover)
+                    .await
+                    .map(|()| Requeue::After(CHECK_INTERVAL))
+            }
+            None if note.stopped.is_empty() => Ok(Requeue::OnChange),
+            None if !self.has_left(app) => Ok(Requeue::After(ENDING_INTERVAL)),
+            None => match self.bring_back(app, note).await {
+                Ok(()) => Ok(Requeue::OnChange),
+                Err(why) => Err(format!(
+                    "Compose's containers are not back after the takeover by {app} ({why}); run \
+                     `docker compose up -d --force-recreate` in their folder"
+                )),
+            },
+        }
+    }
+
+    /// Whether it is certain that the app has neither tasks nor ports here.
+    fn has_left(&self, app: &str) -> bool {
+        let (own, prefix) = (self.apps.own.borrow(), format!("{app}/"));
+        own.version > 0
+            && own.docker_problem.is_none()
+            && own.tasks.keys().all(|id| id.app() != app)
+            && own.listeners.iter().all(|listener| !listener.name.starts_with(&prefix))
+    }
+
+    /// A container that does not start holds no other back, and stays in the note.
+    async fn bring_back(&self, app: &str, mut note: Note) -> Result<(), String> {
+        let (mut outcome, count) = (Ok(()), note.stopped.len());
+        for container in std::mem::take(&mut note.stopped).into_iter().rev() {
+            let action = container.was_running.then_some("start");
+            let changed = self.change(&container, container.restart_policy.clone(), action).await;
+            if changed.is_err() {
+                note.stopped.insert(0, container);
+                outcome = changed;
+            }
+        }
+        if note.stopped.len() < count {
+            self.save(app, &note).await?;
+        }
+        outcome
+    }
+
+    async fn check_stopped(
+        &self,
+        app: &str,
+        record: &AppRecord,
+        takeover: &Takeover,
+    ) -> Result<(), String> {
+        // An engine that does not answer is a problem of its own.
+        let mut running = self.list().await.unwrap_or_default();
+        running.retain(|it| {
+            let shares_data = record.volumes.keys().any(|key| it.container.writes(key));
+            (it.container.is_running && it.is_of(takeover))
+                || (it.project == takeover.project && shares_data)
+        });
+        let names: Vec<&str> = running.iter().map(|it| it.container.name.as_str()).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        Err(format!(
+            "Compose runs beside {app}, and both may write the same data; run `docker stop {}` there",
+            names.join(" ")
+        ))
+    }
+}
+
+async fn check_writers<F: Future<Output = Result<Value, DockerError>>>(
+    found: &[ForeignContainer],
+    project: &str,
+    data: &[String],
+    inspect: impl Fn(String) -> F,
+) -> Result<(), String> {
+    for ForeignContainer { container, project: own, .. } in found {
+        let Some(key) = data.iter().find(|key| own == project && container.writes(key)) else {
+            continue;
+        };
+        // The engine's list still calls a container running for a moment after its stop has returned.
+        let details = inspect(container.id.clone()).await.map_err(|error| chain(&error))?;
+        if details["State"]["Running"] == true {
+            let name = &container.name;
+            return Err(format!(
+                "Compose's container {name} writes {key}; `docker stop {name}` ends it"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn depths(app: &AppSpec) -> BTreeMap<String, usize> {
+    let mut depths: BTreeMap<String, usize> = BTreeMap::new();
+    for _ in 0..app.services.len() {
+        for (name, service) in &app.services {
+            let below = service.depends_on.keys().filter_map(|other| depths.get(other)).max();
+            let depth = below.map_or(0, |depth| depth + 1);
+            depths.insert(name.clone(), depth);
+        }
+    }
+    depths
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::ServiceSpec;
+    use raptor_model::service::Dependency;
+    use raptor_planner::services::survey::{Container, ContainerMount};
+
+    use super::*;
+
+    #[test]
+    fn dependents_are_deeper_than_what_they_need() {
+        let mut app = AppSpec::default();
+        for (name, needs) in [("a", &["b", "c"][..]), ("b", &["c"]), ("c", &[])] {
+            let depends_on =
+                needs.iter().map(|it| ((*it).to_owned(), Dependency::default())).collect();
+            app.services
+                .insert(name.to_owned(), ServiceSpec { depends_on, ..ServiceSpec::default() });
+        }
+        assert_eq!(depths(&app).into_values().collect::<Vec<_>>(), [2, 1, 0]);
+    }
+
+    #[tokio::test]
+    async fn only_a_writer_of_the_same_project_that_still_runs_stops_a_start() {
+        let (source, target) = ("shop_db".to_owned(), "/db".to_owned());
+        let mounts = vec![ContainerMount { source, target, is_written: true }];
+        let found = [ForeignContainer {
+            container: Container { is_running: true, mounts, ..Container::default() },
+            project: "shop".to_owned(),
+            folder: String::new(),
+            file: String::new(),
+            is_service: true,
+        }];
+        for (project, key, is_running, is_refused) in [
+            ("shop", "shop_db", true, true),
+            ("blog", "shop_db", true, false),
+            ("shop", "shop_logs", true, false),
+            // It has stopped slowly, and the list lags behind.
+            ("shop", "shop_db", false, false),
+        ] {
+            let inspect =
+                |_: String| std::future::ready(Ok(json!({"State": {"Running": is_running}})));
+            let checked = check_writers(&found, project, &[key.to_owned()], inspect).await;
+            assert_eq!(checked.is_err(), is_refused, "{project} {key} {is_running}");
+            assert!(checked.err().is_none_or(|error| error.contains("writes shop_db")));
+        }
+    }
+
+    #[test]
+    fn damaged_notes_are_not_taken_for_none() {
+        let folder = tempfile::tempdir().unwrap();
+        assert_eq!(read_notes(folder.path()), Ok(Notes::new()));
+        std::fs::write(folder.path().join(NOTES_FILE), "{").unwrap();
+        assert!(read_notes(folder.path()).unwrap_err().contains("is damaged"));
+    }
+}

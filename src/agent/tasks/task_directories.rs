@@ -1,0 +1,148 @@
+//! Knows the directories of this host in which a task may have planted a symbolic link.
+//!
+//! Such a link could make root read, write or mount any file of the host. `raptor cp` and the check of mounts
+//! therefore follow no link inside these directories, even after the task is gone.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Component, Path, PathBuf};
+
+use raptor_machines::config::Home;
+use raptor_model::nested_mounts::is_system_directory;
+use raptor_sys::files::{outermost_home, write_atomic};
+use raptor_sys::mount_table::MountTable;
+use raptor_sys::pinned_mounts::PINS_DIRECTORY;
+use raptor_sys::untrusted_files::{
+    LocateError, ResolvedPath, UntrustedPath, locate_below, resolve,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// The directories in which some tasks can plant links, as real paths.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteAccess {
+    pub directories: BTreeSet<PathBuf>,
+    /// The sources of read-only mounts that leave the file systems below them writable.
+    pub read_only_sources: BTreeSet<PathBuf>,
+}
+
+impl WriteAccess {
+    /// Returns every path of the writable directories. That depends on what the host has mounted now.
+    pub(crate) fn paths(&self, table: &MountTable) -> BTreeSet<PathBuf> {
+        let mut directories = self.directories.clone();
+        for source in &self.read_only_sources {
+            directories.extend(table.writable_below(source));
+        }
+
+        let mut paths: BTreeSet<PathBuf> =
+            directories.iter().flat_map(|directory| table.aliases(directory)).collect();
+        paths.extend(directories);
+        paths.retain(|path| !is_system_directory(&path.to_string_lossy()));
+        paths
+    }
+
+    pub(crate) fn add(&mut self, other: Self) {
+        self.directories.extend(other.directories);
+        self.read_only_sources.extend(other.read_only_sources);
+    }
+}
+
+/// The volumes and files of all tasks, and the directories of the host that tasks have been allowed to write.
+#[derive(Debug, Clone, Default)]
+pub struct TaskDirectories {
+    /// Real paths, with their aliases.
+    written: BTreeSet<PathBuf>,
+}
+
+impl TaskDirectories {
+    /// Reads what the member in `home`, and the `local` members beside it, have remembered.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the list exists, but cannot be read.
+    pub fn load(home: &Path) -> io::Result<Self> {
+        Ok(Self { written: remembered_access(home)?.paths(&MountTable::read()) })
+    }
+
+    /// Follows the links in `path` up to the first of these directories; see [`resolve`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the path cannot be resolved.
+    pub fn resolve(&self, path: &Path) -> io::Result<ResolvedPath> {
+        resolve(path, |directory| self.written.contains(directory) || is_made_for_tasks(directory))
+    }
+
+    /// Fails if `path` leads through a link in one of these directories. The path need not exist.
+    pub(crate) fn reject_planted_link(&self, path: &Path) -> io::Result<()> {
+        let reject =
+            |why: &str| Err(io::Error::other(format!("cannot mount {}: {why}", path.display())));
+        let Some(UntrustedPath { directory, rest }) = self.resolve(path)?.untrusted else {
+            return Ok(());
+        };
+        // The engine would resolve `link/..` by following the link.
+        if path.components().any(|component| component == Component::ParentDir) {
+            return reject("write it without `..`");
+        }
+        if rest.as_os_str().is_empty() {
+            return Ok(());
+        }
+
+        let opened = File::open(directory).map_err(LocateError::Io);
+        match opened.and_then(|directory| locate_below(directory, &rest)) {
+            Ok(_) => Ok(()),
+            // The engine reports a missing path.
+            Err(LocateError::Io(error)) if error.kind() == ErrorKind::NotFound => Ok(()),
+            // This includes a directory that the agent may not read. The engine would follow a link in there.
+            Err(error) => reject(&error.to_string()),
+        }
+    }
+}
+
+/// Recognizes volumes and the files of tasks by the layout of their path. Asking the engine would miss other
+/// engines, and fail while it is down.
+pub(crate) fn is_made_for_tasks(directory: &Path) -> bool {
+    let names: Vec<&str> = directory.iter().map(|name| name.to_str().unwrap_or("?")).collect();
+    let is_in_home = |levels: usize| {
+        let home = directory.ancestors().nth(levels);
+        home.is_some_and(|home| Home::new(home).agent_folder().exists())
+    };
+
+    match names.as_slice() {
+        [.., "volumes", _, "_data"] | [.., "overlay" | "overlay2", _, "diff" | "merged"] => true,
+        // `root`, `cwd` and `fd/N` lead into the files of a process, which may be in a container.
+        ["/", "proc", _, _, ..] => directory.is_symlink(),
+        [.., "volumes", _] => is_in_home(2),
+        [.., "services", "tasks", _] => is_in_home(3),
+        _ => directory == Path::new(PINS_DIRECTORY),
+    }
+}
+
+/// `local` members share one list, because a link outlives its member too.
+fn list_file(home: &Path) -> PathBuf {
+    Home::new(outermost_home(home)).services_folder().join("written-paths.json")
+}
+
+/// Reads what all past and present tasks on the host of the member in `home` could write.
+pub(crate) fn remembered_access(home: &Path) -> io::Result<WriteAccess> {
+    Ok(read_json(&list_file(home))?.unwrap_or_default())
+}
+
+/// Replaces the list that [`TaskDirectories::load`] reads. The caller must hold the lock of the mount claims.
+///
+/// # Errors
+///
+/// Fails if the list cannot be written.
+pub fn remember_access(home: &Path, access: &WriteAccess) -> io::Result<()> {
+    write_atomic(&list_file(home), &serde_json::to_vec(access)?).map_err(io::Error::other)
+}
+
+/// Returns `None` if the file does not exist. An error names the file.
+pub(crate) fn read_json<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
+    let value = match fs::read(file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+    };
+    value.map_err(|error| io::Error::other(format!("{}: {error}", file.display())))
+}

@@ -1,0 +1,18 @@
+//! Automatic failover (decision 42). As an owner, a member renews its lease ([`holder`]), and a [`fence`]
+//! ends its tasks if that fails. As a [`grantor`], it renews the leases of others, or gives their data to the
+//! standby.
+
+pub mod fence;
+pub mod grantor;
+pub mod holder;
+
+use crate::server::context::AgentContext;
+
+/// Runs as long as the agent.
+pub(crate) async fn run(agent: &AgentContext) {
+    let driver = agent.driver();
+    tokio::join!(
+        driver.run(holder::LeaseKeepers::new(agent)),
+        driver.run(grantor::OwnerWatchers::new(agent))
+    );
+}

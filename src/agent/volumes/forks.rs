@@ -1,0 +1,239 @@
+//! Saves the writes that this member made to a volume which another member owns now.
+//! [`raptor_planner::services::forks`] has the rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raptor_api::AgentError;
+use raptor_model::snapshot::{LeftOut, SnapshotKind, StoreReport};
+use raptor_model::volume_history::ForkCheck;
+use raptor_model::{AppRecord, AppRecords, EventKind, Name, NodeId};
+use raptor_planner::services::forks::{Leftover, leftovers_on, unpacking_remedy};
+use raptor_planner::services::volumes::AppVolume;
+use raptor_sys::async_fs;
+use raptor_sys::clock::wall_clock;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::scheduler::member_link::{ClusterMember, MemberLink as _};
+use crate::server::context::AgentContext;
+use crate::volumes::guard::check_unwritten;
+use crate::volumes::owner::SnapshotPlan;
+use crate::volumes::restore::tasks_with;
+use crate::volumes::write_json;
+
+/// How long one attempt waits for the coordinator to stop the old tasks.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The leftovers that the member `me` must check.
+pub(crate) fn own_leftovers<'a>(
+    app: &'a str,
+    record: &'a AppRecord,
+    me: NodeId,
+) -> Vec<Leftover<'a>> {
+    let mut own = leftovers_on(app, record, me);
+    own.retain(|leftover| leftover.copied_volume().is_some());
+    own
+}
+
+/// What this member remembers on disk about one leftover.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct StoredCheck {
+    check: ForkCheck,
+    /// The id of the generation that wrote the files.
+    generation: String,
+}
+
+impl StoredCheck {
+    /// Returns the check to report for the files of `generation`, or `None` if they must be compared with
+    /// `current` again. Both arguments are ids of generations.
+    ///
+    /// A later recovery asks for a new check, but the same fork is saved again only if it may be lost.
+    fn reuse(
+        &self,
+        generation: &str,
+        current: &str,
+        is_reachable: impl Fn(NodeId) -> bool,
+    ) -> Option<ForkCheck> {
+        if self.generation != generation {
+            return None;
+        }
+
+        let is_fork_available = self.check.fork_holder.is_some_and(is_reachable);
+        if self.check.compared_with != current && !is_fork_available {
+            return None;
+        }
+        Some(ForkCheck { compared_with: current.to_owned(), ..self.check.clone() })
+    }
+}
+
+struct SavedFork {
+    /// `None` if the files had no writes that the current data lacks.
+    holder: Option<NodeId>,
+    /// The volumes that are absent or were saved in part.
+    left_out: BTreeMap<String, LeftOut>,
+}
+
+/// Compares this member's leftovers with the current data, and saves a fork if they differ. Returns the
+/// checks for the coordinator. They are also kept on disk, so that a restart saves no second fork.
+pub(crate) async fn check_leftovers(
+    agent: &AgentContext,
+    app: &str,
+    record: &AppRecord,
+) -> Result<BTreeMap<String, ForkCheck>, AgentError> {
+    // If the file is missing or damaged, the leftovers are merely checked again.
+    let path = agent.copies().scratch(app).join("fork-checks.json");
+    let json = async_fs::read(&path).await.unwrap_or_default();
+    let on_disk: BTreeMap<String, StoredCheck> = serde_json::from_slice(&json).unwrap_or_default();
+    let mut checks = on_disk.clone();
+
+    let members = agent.membership().await?.members;
+    let is_reachable = |node: NodeId| members.get(&node).is_some_and(ClusterMember::answers);
+    let mut unchecked = Vec::new();
+    for leftover in own_leftovers(app, record, agent.me()) {
+        if let Some(stored) = checks.get_mut(leftover.key)
+            && let Some(check) =
+                stored.reuse(&leftover.generation.id(), &leftover.current.id(), is_reachable)
+        {
+            stored.check = check;
+        } else {
+            unchecked.push(leftover);
+        }
+    }
+
+    if !unchecked.is_empty() {
+        let fork = save_fork(agent, app, record, &unchecked).await?;
+        for leftover in unchecked {
+            let reason = fork.left_out.get(&leftover.name);
+            let check = ForkCheck {
+                compared_with: leftover.current.id(),
+                had_files: reason != Some(&LeftOut::NotCreated),
+                is_partial: matches!(reason, Some(LeftOut::Incomplete { .. })),
+                fork_holder: fork.holder,
+            };
+            let stored = StoredCheck { check, generation: leftover.generation.id() };
+            checks.insert(leftover.key.clone(), stored);
+        }
+    }
+
+    if checks != on_disk {
+        write_json(path, checks.clone()).await?;
+    }
+    Ok(checks.into_iter().map(|(key, stored)| (key, stored.check)).collect())
+}
+
+/// Returns the name of a fork that `member` saves now.
+pub(crate) fn fork_name(member: &Name) -> String {
+    format!("fork-{member}-{}", wall_clock().compact())
+}
+
+/// Takes one snapshot of `leftovers`. The files stay, so a fork has two copies.
+async fn save_fork(
+    agent: &AgentContext,
+    app: &str,
+    record: &AppRecord,
+    leftovers: &[Leftover<'_>],
+) -> Result<SavedFork, AgentError> {
+    let mut volumes = Vec::<AppVolume>::new();
+    let mut known_contents = BTreeSet::new();
+    for leftover in leftovers {
+        known_contents.extend(leftover.history.earlier_contents().cloned());
+        if volumes.iter().all(|volume| volume.name != leftover.name) {
+            volumes.extend(leftover.copied_volume());
+        }
+    }
+
+    let me = agent.cluster().own_name();
+    let name = fork_name(&me);
+    let plan = SnapshotPlan {
+        kind: SnapshotKind::Fork,
+        name: &name,
+        known_contents: &known_contents,
+        ..SnapshotPlan::new(app, record, &volumes)
+    };
+
+    // The old tasks may write until they are gone, and may even start again.
+    let (sources, _) = plan.sources(agent).await?;
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while Instant::now() < deadline
+        && (!tasks_with(agent, &volumes).is_empty()
+            || check_unwritten(agent, &sources).await.is_err())
+    {
+        sleep(STOP_POLL_INTERVAL).await;
+    }
+
+    // The new owner usually has most of the data in its store.
+    let _alone = agent.copies().work.lock(app).await;
+    let owners: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| volume.node).collect();
+    check_complete(&plan.sources(agent).await?.1)?;
+    let (holder, round) = plan.take_anywhere(agent, owners).await?;
+    if round.is_added {
+        let text = format!("kept the newer writes of {app} on {me} as {name}");
+        agent.journal().record(EventKind::Volume, app, text, None);
+    }
+
+    check_complete(&round.left_out)?;
+    Ok(SavedFork { holder: round.is_added.then_some(holder), left_out: round.left_out })
+}
+
+/// Fails if a volume that exists cannot be part of the fork. A volume that lacks only some paths passes,
+/// because another attempt would lack them too. Its check is partial, which protects the old volume.
+pub(crate) fn check_complete(left_out: &BTreeMap<String, LeftOut>) -> Result<(), AgentError> {
+    let is_final =
+        |reason: &LeftOut| matches!(reason, LeftOut::NotCreated | LeftOut::Incomplete { .. });
+    match left_out.iter().find(|(_, reason)| !is_final(reason)) {
+        Some((name, reason)) => Err(AgentError::Unavailable(format!("{name}: {reason}"))),
+        None => Ok(()),
+    }
+}
+
+/// Describes the first fork in `stores` whose app is not among `deployed`, with a remedy after a semicolon.
+pub(crate) fn fork_of_removed_app(stores: &[StoreReport], deployed: &AppRecords) -> Option<String> {
+    let stores = stores.iter().filter(|store| !deployed.contains_key(&store.id.app));
+    let mut snapshots = stores.flat_map(|store| &store.snapshots);
+    let fork = snapshots.find(|snapshot| snapshot.kind == SnapshotKind::Fork)?;
+    let volume = fork.volumes.keys().next_back()?;
+
+    let remedy = unpacking_remedy(fork, volume);
+    Some(format!("{volume} may lack the writes that are kept as {}; {remedy}", fork.name))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    fn check(compared_with: &str) -> ForkCheck {
+        ForkCheck {
+            compared_with: compared_with.to_owned(),
+            had_files: true,
+            is_partial: true,
+            fork_holder: Some(key(2).node_id()),
+        }
+    }
+
+    #[test]
+    fn path_that_no_snapshot_can_hold_does_not_block_the_check() {
+        let deep = LeftOut::Incomplete { path: "deep".to_owned() };
+        assert!(check_complete(&[("db".to_owned(), deep)].into()).is_ok());
+        assert!(check_complete(&[("db".to_owned(), LeftOut::Unreadable)].into()).is_err());
+    }
+
+    #[test]
+    fn second_recovery_reuses_a_check_only_if_its_fork_is_reachable() {
+        let forked = StoredCheck { check: check("1-b"), generation: "0-a".to_owned() };
+        assert_eq!(forked.reuse("0-a", "1-b", |_| false), Some(check("1-b")));
+        assert_eq!(forked.reuse("0-a", "2-c", |_| true), Some(check("2-c")));
+        assert_eq!(forked.reuse("0-a", "2-c", |_| false), None);
+
+        // The member has owned the volume again, so its files have changed.
+        assert_eq!(forked.reuse("2-a", "3-c", |_| true), None);
+
+        // The second recovery may have discarded the state to which the files were identical.
+        let mut identical = forked;
+        identical.check.fork_holder = None;
+        assert_eq!(identical.reuse("0-a", "2-c", |_| true), None);
+    }
+}

@@ -1,0 +1,159 @@
+//! Records what would be lost with this member, so that the others still know it while it is unreachable:
+//! the snapshots of removed apps, which have no coordinator, and the members that run inside its machine.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use raptor_api::volume_history::HistoryWriter;
+use raptor_api::{AgentError, DocumentChange, WriteRequest};
+use raptor_machines::data_notes;
+use raptor_model::data_note::DataNote;
+use raptor_model::snapshot::{StoreId, StoreReport};
+use raptor_model::volume_history::KeptSnapshots;
+use raptor_model::{AppRecords, FieldPath, NodeId};
+use raptor_planner::computers::GUESTS;
+use raptor_store::document::MACHINES;
+use serde_json::json;
+
+use crate::server::context::AgentContext;
+use crate::volumes::blocking;
+
+/// Call this after the stores were published. After a failure, the next upkeep tries again.
+pub(crate) async fn record(agent: &AgentContext) {
+    if let Err(error) = write_changes(agent).await {
+        tracing::debug!(%error, "cannot record what this member holds");
+    }
+}
+
+async fn write_changes(agent: &AgentContext) -> Result<(), AgentError> {
+    let me = agent.me();
+    // A machine is in the document before its note is written, so the notes must be read first.
+    let mut noted = read_notes(agent).await?;
+    noted.retain(|note| matches!(note, DataNote::Guest(_)));
+    let fleet = agent.cluster().observe().await?;
+
+    let nested = fleet.computers.nested_in(me);
+    let mut guests = BTreeSet::new();
+    for (request_id, machine) in fleet.machines.iter() {
+        let note = DataNote::Guest(*request_id);
+        if noted.contains(&note) || machine.node.is_some_and(|node| nested.contains(&node)) {
+            guests.insert(note);
+        }
+    }
+    replace_notes(agent, noted, guests).await?;
+
+    if fleet.members.get(&me).is_none_or(|member| member.role.is_worker()) {
+        return Ok(());
+    }
+
+    let apps = agent.cluster().apps_with_removed();
+    let mut changes = changed_snapshots(me, &apps, &agent.apps().copies.borrow().stores);
+    if let Some((machine, guests)) = fleet.computers.unrecorded_guests(me, &fleet.machines) {
+        let path = FieldPath::root().join(MACHINES).join(machine.to_string()).join(GUESTS);
+        changes.push(DocumentChange::Set { path: path.to_string(), value: json!(guests) });
+    }
+    if changes.is_empty() {
+        return Ok(());
+    }
+
+    let note = "record what this member holds".to_owned();
+    agent.cluster().write(WriteRequest { note, changes }).await
+}
+
+/// Updates the data notes for this member's `stores`.
+pub(crate) async fn note_snapshots(
+    agent: &AgentContext,
+    stores: &[StoreReport],
+) -> Result<(), AgentError> {
+    let apps = agent.cluster().apps();
+    let dead = agent.cluster().view().current().dead_members.clone();
+
+    let mut wanted = BTreeSet::new();
+    for StoreReport { id, snapshots, notice, .. } in stores {
+        // A store whose catalog cannot be read looks empty.
+        let is_unreadable = snapshots.is_empty() && notice.is_some();
+        if is_unreadable || snapshots.iter().any(|snapshot| !snapshot.kind.expires()) {
+            wanted.insert(DataNote::KeptSnapshots);
+        }
+        if !snapshots.is_empty() && (dead.contains(&id.owner) || !is_of_former_owner(id, &apps)) {
+            wanted.insert(DataNote::Copies(id.clone()));
+        }
+    }
+
+    let mut noted = read_notes(agent).await?;
+    noted.retain(|note| matches!(note, DataNote::Copies(_) | DataNote::KeptSnapshots));
+    replace_notes(agent, noted, wanted).await
+}
+
+/// Whether all data that the store's owner once had of the app has gone to other members.
+fn is_of_former_owner(store: &StoreId, apps: &AppRecords) -> bool {
+    let Some(record) = apps.get(&store.app) else { return false };
+    let histories = || record.data.histories.values();
+    histories().any(|history| history.has_been_on(store.owner))
+        && histories().all(|history| history.owner() != Some(store.owner))
+}
+
+async fn read_notes(agent: &AgentContext) -> Result<BTreeSet<DataNote>, AgentError> {
+    let home = agent.home().clone();
+    blocking(move || data_notes::list(&home).map_err(io::Error::other)).await
+}
+
+async fn replace_notes(
+    agent: &AgentContext,
+    old: BTreeSet<DataNote>,
+    new: BTreeSet<DataNote>,
+) -> Result<(), AgentError> {
+    let home = agent.home().clone();
+    blocking(move || data_notes::replace(&home, &old, &new).map_err(io::Error::other)).await
+}
+
+fn changed_snapshots(me: NodeId, apps: &AppRecords, stores: &[StoreReport]) -> Vec<DocumentChange> {
+    let mut changes = Vec::new();
+    for (app, record) in apps {
+        let recorded = record.data.kept_snapshots.get(&me);
+        if (record.is_removed() || recorded.is_some())
+            && let Some(kept) = kept_snapshots(app, stores)
+            && kept != recorded.cloned().unwrap_or_default()
+        {
+            changes.push(HistoryWriter { app, record }.set_kept_snapshots(me, &kept));
+        }
+    }
+    changes
+}
+
+/// Returns `None` if a store may only look empty, because its catalog cannot be read.
+fn kept_snapshots(app: &str, stores: &[StoreReport]) -> Option<KeptSnapshots> {
+    let mut kept = KeptSnapshots::default();
+    for store in stores.iter().filter(|store| store.id.app == app) {
+        if store.snapshots.is_empty() && store.notice.is_some() {
+            return None;
+        }
+        for snapshot in &store.snapshots {
+            kept.has_named |= !snapshot.kind.expires();
+            kept.owners.insert(store.id.owner);
+        }
+    }
+    Some(kept)
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::AppRecord;
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    #[test]
+    fn holder_clears_only_its_own_record_when_its_snapshots_are_gone() {
+        let holder = key(1).node_id();
+        let mut removed = AppRecord::default();
+        removed.data.kept_snapshots.entry(holder).or_default().has_named = true;
+        let apps = AppRecords::from([("shop".to_owned(), removed.into())]);
+
+        assert!(matches!(
+            changed_snapshots(holder, &apps, &[])[..],
+            [DocumentChange::Unset { .. }]
+        ));
+        assert!(changed_snapshots(key(2).node_id(), &apps, &[]).is_empty());
+    }
+}

@@ -1,0 +1,628 @@
+//! The volumes of this member: folders for processes, and those of the Docker engine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::error::chain;
+use raptor_api::{AgentError, VolumeDriver, VolumeReport};
+use raptor_model::sealed::SEALED_REFERENCE;
+use raptor_model::snapshot::is_plain_name;
+use raptor_model::{AppRecord, AppRecords, ClusterId, NodeId};
+use raptor_planner::services::volumes::{
+    AppVolume, app_volumes, is_working_volume, restore_marker,
+};
+use raptor_snapshots::data_bytes;
+use raptor_sys::disk::{Flush, flush};
+use raptor_sys::docker::{DockerClient, DockerError};
+use raptor_sys::error::SystemError;
+use raptor_sys::files::{FileError, create_folder, sync_folder};
+use raptor_sys::mount_table::MountTable;
+use raptor_sys::process::boot_id;
+use raptor_sys::untrusted_files::remove_tree;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::host::Host;
+use crate::secrets::Vault;
+use crate::server::context::AgentContext;
+use crate::tasks::data_guard::{DataGuard, directory_identity, identity_of};
+use crate::tasks::file_work::FileWork;
+use crate::tasks::project_folder::has_lost_path;
+use crate::tasks::project_folder::parts::PathSelection;
+
+const NAME_LENGTH_MAX: usize = 128;
+
+/// Most files that are counted for the size of a volume.
+const FILES_MAX: usize = 200_000;
+
+/// Less than other members wait for the list, so that they learn that it is the engine which hangs.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// After this time the list goes out without sizes, so that large volumes do not make it fail.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(7);
+
+pub(crate) struct OwnVolumes {
+    docker_binary: &'static str,
+    pub(crate) folder: PathBuf,
+    pub(crate) guard: DataGuard,
+    pub(crate) me: NodeId,
+    pub(crate) apps: Arc<AppRecords>,
+    pub(crate) vault: Arc<Vault>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct EngineVolumes {
+    volumes: Option<Vec<EngineVolume>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct EngineVolume {
+    name: String,
+    driver: String,
+    mountpoint: String,
+    labels: Option<BTreeMap<String, String>>,
+    options: Option<BTreeMap<String, String>>,
+}
+
+impl OwnVolumes {
+    pub(crate) fn of(agent: &AgentContext) -> Self {
+        Self {
+            docker_binary: agent.host().docker_binary(),
+            folder: agent.home().volumes_folder(),
+            guard: agent.data_guard().clone(),
+            me: agent.me(),
+            apps: agent.cluster().apps(),
+            vault: Arc::clone(agent.vault()),
+        }
+    }
+
+    /// All folders, the volumes of the engine that `cluster` has made or used, and what apps miss here.
+    pub(crate) async fn list(&self, cluster: ClusterId) -> Vec<VolumeReport> {
+        let (used, mut reports) = (app_volumes(&self.apps), Vec::new());
+        let deadline = Instant::now() + MEASURE_TIMEOUT;
+        let entries = fs::read_dir(&self.folder);
+        if let Err(error) = &entries
+            && error.kind() != ErrorKind::NotFound
+        {
+            reports.push(VolumeReport {
+                error: Some(format!("cannot read {}: {error}", self.folder.display())),
+                ..VolumeReport::named("", VolumeDriver::Folder)
+            });
+        }
+        let mut identities = BTreeMap::new();
+        for entry in entries.into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let identity = directory_identity(&entry.path());
+            let mounted =
+                used.iter().find(|volume| volume.name == name && volume.node == Some(self.me));
+            let lacks_data = self.guard.is_replaced(VolumeDriver::Folder, &name, &identity)
+                || has_lost_path(entry.path(), mounted).await;
+            identities.insert(self.guard.key(VolumeDriver::Folder, &name), identity);
+
+            let named = VolumeReport::named(&name, VolumeDriver::Folder);
+            reports.push(VolumeReport {
+                path: entry.path().display().to_string(),
+                lacks_data,
+                ..named
+            });
+        }
+        let listed = timeout(ENGINE_TIMEOUT, engine_volumes(self.docker_binary)).await;
+        let (engine, volumes, problem) = match listed {
+            Ok(Ok((engine, volumes))) => (engine, volumes, None),
+            Ok(Err(DockerError::System(SystemError::ProgramMissing { .. }))) => {
+                (None, Vec::new(), None)
+            }
+            Ok(Err(error)) => (None, Vec::new(), Some(chain(&error))),
+            Err(_) => (None, Vec::new(), Some("its Docker engine does not answer".to_owned())),
+        };
+        for EngineVolume { name, mountpoint, labels, .. } in volumes {
+            let labels = labels.unwrap_or_default();
+            identities.insert(name.clone(), identity_of(&labels));
+            // `raptor volume create` names no cluster.
+            let is_ours = labels.contains_key("raptor.volume")
+                && labels.get("raptor.cluster").is_none_or(|owner| *owner == cluster.to_string());
+            if is_ours
+                || used.iter().any(|it| it.name == name)
+                || !self.guard.notes(&name).is_empty()
+            {
+                let named = VolumeReport::named(&name, VolumeDriver::Docker);
+                let lacks_data =
+                    self.guard.is_replaced(VolumeDriver::Docker, &name, &identities[&name]);
+                reports.push(VolumeReport {
+                    path: mountpoint,
+                    engine: engine.clone(),
+                    lacks_data,
+                    ..named
+                });
+            }
+        }
+        for volume in used.into_iter().filter(|volume| volume.node == Some(self.me)) {
+            let driver = VolumeDriver::of(&volume);
+            let found = reports.iter_mut().find(|it| it.name == volume.name && it.driver == driver);
+            if let Some(report) = found {
+                let key = self.guard.key(driver, &volume.name);
+                let identity = Some(identities.get(&key).map_or("", String::as_str));
+                if self.guard.is_lost(&key, (&volume.app, &self.apps[&volume.app]), identity).await
+                {
+                    report.error = Some("it was replaced by another of the same name".to_owned());
+                    report.is_missing = true;
+                }
+                report.apps.push(volume.app);
+                continue;
+            }
+            let unknown = problem.clone().filter(|_| volume.is_container);
+            reports.push(VolumeReport {
+                apps: vec![volume.app],
+                is_missing: unknown.is_none(),
+                error: Some(unknown.unwrap_or_else(|| "it is missing".to_owned())),
+                ..VolumeReport::named(&volume.name, driver)
+            });
+        }
+        if problem.is_some() {
+            reports.push(VolumeReport {
+                error: problem,
+                is_empty: !self.guard.has_used_engine(),
+                ..VolumeReport::named("", VolumeDriver::Docker)
+            });
+        }
+        timeout_at(deadline, measured(reports.clone())).await.unwrap_or(reports)
+    }
+
+    /// Leaves a volume that exists as it is.
+    pub(crate) async fn create(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
+        check_name(name)?;
+        let uses = self.uses(driver, name);
+        if driver == VolumeDriver::Folder {
+            create_folder(&self.folder.join(name))
+                .map_err(|error| AgentError::Unavailable(chain(&error)))?;
+        } else if self.find(driver, name).await?.is_none() {
+            let declared = uses.iter().find_map(|volume| {
+                self.apps
+                    .get(&volume.app)?
+                    .current_specs()
+                    .find(|spec| spec.volumes.contains_key(&volume.key))
+                    .map(|spec| {
+                        self.vault.open_all_services(&Arc::new(spec.clone())).volumes[&volume.key]
+                            .clone()
+                    })
+            });
+            let declared = declared.unwrap_or_default();
+            if declared.driver_options.values().any(|value| value.starts_with(SEALED_REFERENCE)) {
+                let why = format!("this member cannot read the options of the volume {name}");
+                return Err(AgentError::Unavailable(why));
+            }
+            let mut options = vec!["--label=raptor.volume=true".to_owned()];
+            options.extend(
+                declared.labels.iter().map(|(key, value)| format!("--label={key}={value}")),
+            );
+            options.extend(declared.driver.map(|driver| format!("--driver={driver}")));
+            options.extend(
+                declared.driver_options.iter().map(|(key, value)| format!("--opt={key}={value}")),
+            );
+            let options: Vec<&str> = options.iter().map(String::as_str).collect();
+            self.guard.note_engine_use().await.map_err(AgentError::Unavailable)?;
+            self.docker(&[&["volume", "create"], options.as_slice(), &["--", name]].concat())
+                .await?;
+        }
+        self.accept(driver, name).await
+    }
+
+    /// Lets the apps that use a volume start with the one that is here.
+    async fn accept(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
+        let key = self.guard.key(driver, name);
+        let uses = self.uses(driver, name);
+        // The project directory of a removed app has the name of a working volume, but it has notes.
+        if uses.is_empty() && is_working_volume(name) && self.guard.notes(&key).is_empty() {
+            return Ok(());
+        }
+
+        let identity = match self.find(driver, name).await? {
+            Some(Content::Folder(_, identity)) => identity,
+            Some(Content::Elsewhere) | None => String::new(),
+        };
+        if uses.is_empty() {
+            // The note keeps the machine from being destroyed while it is unreachable.
+            let noted = self.guard.note(&key, ("", &AppRecord::default()), identity).await;
+            return noted.map_err(AgentError::Unavailable);
+        }
+
+        for volume in uses {
+            let Some(record) = self.apps.get(&volume.app) else { continue };
+            let noted = self.guard.note(&key, (&volume.app, record), identity.clone()).await;
+            noted.map_err(AgentError::Unavailable)?;
+        }
+        Ok(())
+    }
+
+    /// Removes a volume with its data. Refused while an app uses it.
+    pub(crate) async fn remove(&self, driver: VolumeDriver, name: &str) -> Result<(), AgentError> {
+        check_name(name)?;
+        let uses =
+            self.uses(driver, name).into_iter().filter(|volume| volume.node == Some(self.me));
+        let apps = uses.map(|volume| volume.app).collect::<Vec<_>>().join(", ");
+        if !apps.is_empty() {
+            return Err(AgentError::Conflict(format!("the volume {name} is used by {apps}")));
+        }
+        match driver {
+            VolumeDriver::Folder => {
+                match FileWork::RemoveFolder(self.folder.join(name)).run().await {
+                    Ok(true) => Ok(()),
+                    Ok(false) => Err(AgentError::NotFound(format!("there is no volume {name}"))),
+                    Err(why) => Err(AgentError::Unavailable(why)),
+                }
+            }
+            VolumeDriver::Docker => {
+                let removed = self.docker(&["volume", "rm", "--", name]).await;
+                if removed.is_err() && matches!(self.find(driver, name).await, Ok(None)) {
+                    return Err(AgentError::NotFound(format!("there is no volume {name}")));
+                }
+                removed.map(drop)
+            }
+        }?;
+        for note in self.guard.notes(&self.guard.key(driver, name)) {
+            // One that stays makes a later start ask for `volume create`.
+            let _ = fs::remove_file(note);
+        }
+        Ok(())
+    }
+
+    /// Removes a volume whose files a snapshot has. Returns false if it stays, as one does with a file system
+    /// mounted in it: others may use that.
+    pub(crate) async fn remove_saved(&self, driver: VolumeDriver, name: &str) -> bool {
+        let Ok(old) = self.folder_of(driver, name).await else { return false };
+        let above = if driver == VolumeDriver::Docker { 2 } else { 1 };
+        let new = old.ancestors().nth(above).unwrap_or(&old).to_owned();
+        let mount = FileWork::FindObstructingMount { old, new }.run::<Option<PathBuf>>().await;
+        mount == Ok(None) && self.remove(driver, name).await.is_ok()
+    }
+
+    /// Exchanges the content of two volumes in one step, and creates `name` if it is missing. Returns false
+    /// if it cannot do that: then no task starts with `name` until its [`restore_marker`] is removed.
+    async fn swap(&self, driver: VolumeDriver, name: &str, with: &str) -> Result<bool, AgentError> {
+        check_name(name).and(check_name(with))?;
+        if driver == VolumeDriver::Docker {
+            let filter = format!("--filter=volume={name}");
+            let users =
+                self.docker(&["ps", "--format={{.Names}}", &filter]).await?.replace('\n', ", ");
+            if !users.is_empty() {
+                return Err(AgentError::Conflict(format!("the volume {name} is used by {users}")));
+            }
+            self.remove_empty_replacement(name).await?;
+        }
+        let marker = restore_marker(name);
+        if self.find(driver, name).await?.is_none() {
+            // No task may start on the empty one.
+            self.create(driver, &marker).await?;
+            self.create(driver, name).await?;
+        }
+        let folders = (self.find(driver, name).await?, self.find(driver, with).await?);
+        let is_swapped = match folders {
+            (Some(Content::Folder(old, _)), Some(Content::Folder(new, _))) => {
+                FileWork::Exchange { old, new }
+                    .run::<bool>()
+                    .await
+                    .map_err(AgentError::Unavailable)?
+            }
+            (_, None) => return Err(AgentError::NotFound(format!("there is no volume {with}"))),
+            _ => false,
+        };
+        if !is_swapped {
+            self.create(driver, &marker).await?;
+        } else if self.find(driver, &marker).await?.is_some() {
+            self.remove(driver, &marker).await?;
+        }
+        self.accept(driver, name).await?;
+        Ok(is_swapped)
+    }
+
+    /// Removes an empty Docker volume that was created by hand in the place of a lost one. It has no labels, so
+    /// if it received the data, raptor could not tell it from the next replacement.
+    async fn remove_empty_replacement(&self, name: &str) -> Result<(), AgentError> {
+        if let Some(Content::Folder(directory, identity)) =
+            self.find(VolumeDriver::Docker, name).await?
+            && self.guard.is_replaced(VolumeDriver::Docker, name, &identity)
+            && fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
+            && let Err(error) = self.docker(&["volume", "rm", "--", name]).await
+        {
+            // A stopped container may still refer to the volume. That must not block a restore.
+            tracing::warn!(volume = name, %error, "restoring into a volume that raptor has not created");
+        }
+        Ok(())
+    }
+
+    /// Gives `name` the content of `with`, or only the selected paths of a project directory.
+    pub(crate) async fn replace(
+        &self,
+        (driver, name): (VolumeDriver, &str),
+        with: &str,
+        selection: Option<PathSelection>,
+    ) -> Result<(), AgentError> {
+        if selection.is_none() && self.swap(driver, name, with).await? {
+            return Ok(());
+        }
+        let (old, new) = (self.folder_of(driver, name).await?, self.folder_of(driver, with).await?);
+        let Some(selection) = selection else {
+            FileWork::Replace { old, new }.run::<()>().await.map_err(AgentError::Unavailable)?;
+            self.accept(driver, name).await?;
+            return self.remove(driver, &restore_marker(name)).await;
+        };
+        FileWork::ExchangePaths { old, new, selection }.run().await.map_err(AgentError::Unavailable)
+    }
+
+    pub(crate) async fn folder_of(
+        &self,
+        driver: VolumeDriver,
+        name: &str,
+    ) -> Result<PathBuf, AgentError> {
+        match self.find(driver, name).await? {
+            Some(Content::Folder(folder, _)) => Ok(folder),
+            _ => {
+                Err(AgentError::Conflict(format!("the volume {name} is no folder of this member")))
+            }
+        }
+    }
+
+    /// None if there is no such volume.
+    pub(crate) async fn find(
+        &self,
+        driver: VolumeDriver,
+        name: &str,
+    ) -> Result<Option<Content>, AgentError> {
+        if driver == VolumeDriver::Folder {
+            let folder = self.folder.join(name);
+            let identity = directory_identity(&folder);
+            return Ok(folder.exists().then_some(Content::Folder(folder, identity)));
+        }
+        let (_, volumes) =
+            engine_volumes(self.docker_binary).await.map_err(|error| unavailable(&error))?;
+        Ok(volumes.into_iter().find(|volume| volume.name == name).map(|volume| {
+            let is_plain =
+                volume.driver == "local" && volume.options.unwrap_or_default().is_empty();
+            let identity = identity_of(&volume.labels.unwrap_or_default());
+            if is_plain {
+                Content::Folder(volume.mountpoint.into(), identity)
+            } else {
+                Content::Elsewhere
+            }
+        }))
+    }
+
+    /// Whether the user of a process task can enter the volumes of `driver` that it owns, mounted or not.
+    pub(crate) fn are_open_to_tasks(&self, driver: VolumeDriver) -> bool {
+        // The mask of an ACL appears as the group's permissions.
+        let is_closed = fs::metadata(&self.folder).is_ok_and(|found| found.mode() & 0o011 == 0);
+        driver == VolumeDriver::Folder && !is_closed
+    }
+
+    async fn docker(&self, arguments: &[&str]) -> Result<String, AgentError> {
+        DockerClient::new(self.docker_binary)
+            .text(arguments)
+            .await
+            .map_err(|error| unavailable(&error))
+    }
+
+    /// How apps use this volume, on whichever member.
+    pub(crate) fn uses(&self, driver: VolumeDriver, name: &str) -> Vec<AppVolume> {
+        let mut uses = app_volumes(&self.apps);
+        uses.retain(|volume| volume.name == name && VolumeDriver::of(volume) == driver);
+        uses
+    }
+}
+
+/// Where the files of a volume are.
+pub(crate) enum Content {
+    /// With the identity that the [`DataGuard`] knows it by.
+    Folder(PathBuf, String),
+    /// Only the engine reaches them.
+    Elsewhere,
+}
+
+async fn measured(mut reports: Vec<VolumeReport>) -> Vec<VolumeReport> {
+    let folders: Vec<String> = reports.iter().map(|report| report.path.clone()).collect();
+    let has_folders = folders.iter().any(|folder| !folder.is_empty());
+    match FileWork::Sizes(folders).run_with_rights::<Vec<Measurement>>(has_folders).await {
+        Ok(sizes) => {
+            for (report, measurement) in reports.iter_mut().zip(sizes) {
+                report.size_bytes = measurement.size_bytes;
+                report.is_empty |= measurement.is_empty;
+            }
+        }
+        Err(error) => tracing::warn!(%error, "the sizes of the volumes are unknown"),
+    }
+    reports
+}
+
+/// False if there is none.
+pub(crate) fn remove_folder(folder: &Path) -> Result<bool, FileError> {
+    match remove_tree(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        removed => removed.map(|()| true).map_err(FileError::new("remove", folder)),
+    }
+}
+
+/// Puts `new` on the disk, and exchanges the folders in one step. False if the agent cannot reach them, or
+/// their file system cannot do that.
+pub(crate) fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
+    refuse_mounts_in(old)?;
+    let Ok(folder) = File::open(new) else { return Ok(false) };
+    flush(&folder, Flush::FileSystem).map_err(FileError::new("write", new))?;
+    match renameat_with(CWD, old, CWD, new, RenameFlags::EXCHANGE) {
+        Ok(()) => sync_folder(old.parent().unwrap_or(old)).map(|()| true),
+        Err(Errno::ACCESS | Errno::PERM | Errno::XDEV | Errno::INVAL | Errno::BUSY) => Ok(false),
+        Err(errno) => Err(FileError::new("replace", old)(errno.into())),
+    }
+}
+
+/// A file system that is mounted inside a folder would move with it, and be emptied with the old data.
+pub(crate) fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
+    let Ok(folder) = folder.canonicalize() else { return Ok(()) };
+    let inside = MountTable::read()
+        .mount_points()
+        .find(|point| point.starts_with(&folder) && *point != folder);
+    inside.map_or(Ok(()), |point| {
+        Err(FileError::new("replace", &point)(std::io::Error::other("unmount it first")))
+    })
+}
+
+/// The mount point that keeps `new` from taking the place of `old`.
+pub(crate) fn obstructing_mount(old: &Path, new: &Path) -> Option<PathBuf> {
+    let (old, new) = (old.canonicalize().ok()?, new.canonicalize().ok()?);
+    MountTable::read().mount_points().find(|point| obstructs(point, &old, &new))
+}
+
+fn obstructs(mount_point: &Path, old: &Path, new: &Path) -> bool {
+    mount_point.starts_with(old) || (old.starts_with(mount_point) && !new.starts_with(mount_point))
+}
+
+/// Like [`exchange`] in three steps, for a file system that has no other way.
+pub(crate) fn replace(old: &Path, new: &Path) -> Result<(), FileError> {
+    refuse_mounts_in(old)?;
+    let aside = new.with_added_extension("old");
+    let rename =
+        |from: &Path, to: &Path| fs::rename(from, to).map_err(FileError::new("move", from));
+    let is_there = old.symlink_metadata().is_ok();
+    is_there.then(|| rename(old, &aside)).transpose()?;
+    rename(new, old)?;
+    is_there.then(|| rename(&aside, new)).transpose()?;
+    sync_folder(old.parent().unwrap_or(old))
+}
+
+/// The engine's own id, which the records of the machines that run in it have as their scope.
+pub(crate) async fn engine_id(host: &dyn Host) -> Option<String> {
+    let client = DockerClient::new(host.docker_binary());
+    timeout(ENGINE_TIMEOUT, client.engine_id()).await.ok()?.ok()
+}
+
+/// What identifies the engine, and its volumes. Not the engine's own id: copies of a disk share that.
+async fn engine_volumes(
+    docker_binary: &str,
+) -> Result<(Option<String>, Vec<EngineVolume>), DockerError> {
+    let client = DockerClient::new(docker_binary);
+    let engine = client.engine().await?;
+    let listed = engine.get::<EngineVolumes>("/volumes").await?;
+    let socket = fs::metadata(engine.host().trim_start_matches("unix://")).ok();
+    let id = socket.map(|socket| format!("{}-{}-{}", boot_id(), socket.dev(), socket.ino()));
+    Ok((id, listed.and_then(|listed| listed.volumes).unwrap_or_default()))
+}
+
+/// The fields of a [`VolumeReport`] that need access to the files.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Measurement {
+    size_bytes: Option<u64>,
+    is_empty: bool,
+}
+
+pub(crate) fn measure(folder: &Path) -> Measurement {
+    let size_bytes = size(folder);
+    // Links, empty files and files that are stored in their inodes have no size, but they are data.
+    let mut entries = walkdir::WalkDir::new(folder).into_iter();
+    let is_empty = size_bytes == Some(0)
+        && entries.all(|entry| entry.is_ok_and(|entry| entry.file_type().is_dir()));
+    Measurement { size_bytes, is_empty }
+}
+
+/// The bytes of all files in a folder, without holes and with hard links counted once. None if they cannot
+/// be read, or are too many to count.
+pub(crate) fn size(folder: &Path) -> Option<u64> {
+    let mut size = 0;
+    let mut inodes = BTreeSet::new();
+    for (count, entry) in walkdir::WalkDir::new(folder).into_iter().enumerate() {
+        let metadata = entry.ok()?.metadata().ok()?;
+        if metadata.is_file() && (metadata.nlink() == 1 || inodes.insert(metadata.ino())) {
+            size += data_bytes(metadata.len(), metadata.blocks());
+        }
+        if count > FILES_MAX {
+            return None;
+        }
+    }
+    Some(size)
+}
+
+/// The same names as Docker's.
+pub(crate) fn check_name(name: &str) -> Result<(), AgentError> {
+    let is_sound = (1..=NAME_LENGTH_MAX).contains(&name.len())
+        && name.as_bytes()[0].is_ascii_alphanumeric()
+        && is_plain_name(name);
+    let why =
+        "a volume's name has letters, digits, '_', '.' and '-', and begins with a letter or digit";
+    if is_sound { Ok(()) } else { Err(AgentError::Invalid(why.to_owned())) }
+}
+
+fn unavailable(error: &DockerError) -> AgentError {
+    AgentError::Unavailable(match error.refusal() {
+        Some(message) => format!("docker: {message}"),
+        None => chain(error),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn swap_exchanges_the_content_and_creates_a_missing_volume() {
+        let home = tempfile::tempdir().unwrap();
+        let home = raptor_machines::config::Home::new(home.path());
+        let (folder, me) =
+            (home.volumes_folder(), raptor_model::identity::testing::key(1).node_id());
+        let own = OwnVolumes {
+            docker_binary: "docker",
+            folder: folder.clone(),
+            guard: DataGuard::new(&home),
+            me,
+            apps: Arc::default(),
+            vault: Arc::new(Vault::new(Vec::new())),
+        };
+        for word in ["old", "new"] {
+            own.create(VolumeDriver::Folder, "next").await.unwrap();
+            fs::write(folder.join("next/word"), word).unwrap();
+            assert!(own.swap(VolumeDriver::Folder, "db", "next").await.unwrap());
+            assert_eq!(fs::read_to_string(folder.join("db/word")).unwrap(), word);
+        }
+        assert_eq!(fs::read_to_string(folder.join("next/word")).unwrap(), "old");
+        assert!(!folder.join(restore_marker("db")).exists());
+        assert!(own.swap(VolumeDriver::Folder, "db", "none").await.is_err());
+    }
+
+    #[test]
+    fn only_a_mount_of_or_in_the_volume_itself_obstructs_a_restore() {
+        let [old, new] = ["/volumes/db/_data", "/volumes/db.next/_data"].map(Path::new);
+        for point in ["/volumes/db", "/volumes/db/_data", "/volumes/db/_data/films"] {
+            assert!(obstructs(point.as_ref(), old, new), "{point}");
+        }
+        for point in ["/", "/volumes", "/volumes/d", "/volumes/db2"] {
+            assert!(!obstructs(point.as_ref(), old, new), "{point}");
+        }
+        assert_eq!(obstructing_mount("/proc/self".as_ref(), "/".as_ref()), Some("/proc".into()));
+    }
+
+    #[test]
+    fn size_counts_the_bytes_of_all_files() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir(folder.path().join("a")).unwrap();
+        fs::write(folder.path().join("a/b"), "four").unwrap();
+        fs::write(folder.path().join("c"), "five!").unwrap();
+        fs::hard_link(folder.path().join("c"), folder.path().join("link")).unwrap();
+        File::create(folder.path().join("hole")).unwrap().set_len(1 << 30).unwrap();
+        assert_eq!(size(folder.path()), Some(9));
+        assert_eq!(size(&folder.path().join("none")), None);
+    }
+
+    #[test]
+    fn volume_with_a_file_of_no_size_is_not_empty() {
+        let folder = tempfile::tempdir().unwrap();
+        assert!(measure(folder.path()).is_empty);
+
+        fs::write(folder.path().join("flag"), "").unwrap();
+        assert!(!measure(folder.path()).is_empty);
+    }
+}

@@ -1,0 +1,509 @@
+//! Moves volumes to another member, and loses no write. Their owner does it, so that one member decides
+//! whether its tasks start again or the target's do.
+//!
+//! It sends drafts while the tasks run, until one is quick. Then it stops the tasks, sends the rest, and
+//! writes the new generation. After any failure before that write, the coordinator starts the tasks here
+//! again.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::snapshots::{Moved, PlanMoves, RestoreMode, RestoreSnapshots, VolumeRestore};
+use raptor_api::volume_history::HistoryWriter;
+use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
+use raptor_model::manifest::{is_within, location};
+use raptor_model::snapshot::{LeftOut, Snapshot, StoreId};
+use raptor_model::time::millis;
+use raptor_model::volume_history::DataOrigin;
+use raptor_model::{AppRecord, AppRecords, EventKind, TaskPhase};
+use raptor_planner::services::copies::volume_groups;
+use raptor_planner::services::plan::{DataMove, MovePlan, MovePlanner, forecast_drain, with_load};
+use raptor_planner::services::volumes::{AppVolume, data_name, project_volume};
+use raptor_planner::services::{AppView, Traffic};
+use raptor_snapshots::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot};
+use raptor_sys::task::spawn;
+use tokio::sync::{OwnedMutexGuard, OwnedRwLockWriteGuard, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::scheduler::member_link::{ClusterMember, MemberLink as _};
+use crate::server::context::AgentContext;
+use crate::tasks::fetches::fetch_on;
+use crate::tasks::handle::AppsHandle;
+use crate::tasks::known_app::KnownApp;
+use crate::tasks::known_task::{KnownTask, OwnTasks};
+use crate::tasks::project_folder::written_paths;
+use crate::tasks::runner::STOP_FIRST_REQUEST_TIMEOUT;
+use crate::volumes::copier::CopierJob;
+use crate::volumes::failover::holder::suspend;
+use crate::volumes::guard::check_unwritten;
+use crate::volumes::local::OwnVolumes;
+use crate::volumes::owner::{SnapshotPlan, computer, standbys};
+use crate::volumes::restore::{is_needed_here, stop_tasks, tasks_with};
+use crate::volumes::session::Session;
+
+/// A round as quick as this leaves little for the time in which the tasks are stopped.
+const QUICK_ROUND: Duration = Duration::from_secs(2);
+const ROUNDS_MAX: usize = 5;
+
+/// The tasks start here again if the rest takes longer than this and three times the last round.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
+
+const MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const JOB_TIMEOUT: Duration = Duration::from_secs(60);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl AppsHandle {
+    /// Only the coordinator knows.
+    pub(crate) fn plan_moves(
+        &self,
+        apps: &AppRecords,
+        request: &PlanMoves,
+    ) -> Result<MovePlan, AgentError> {
+        let (views, mut plan) = (self.views.borrow().clone(), MovePlan::default());
+        let (views, members) = views.as_ref();
+        for (name, record) in apps {
+            let is_concerned = match request {
+                PlanMoves::Service { app, .. } => app == name,
+                PlanMoves::Drain { sources, .. } => {
+                    record.volumes.values().any(|owner| sources.contains(owner))
+                }
+                PlanMoves::Evacuate { source, .. } => {
+                    record.volumes.values().any(|owner| owner == source)
+                }
+            };
+            let view = match views.get(name).filter(|view| view.desired == record.desired) {
+                _ if !is_concerned => continue,
+                Some(view) => view.clone(),
+                None => return Err(AgentError::Unavailable(format!("no member plans {name}"))),
+            };
+            // The view is older than what its own round has written.
+            let (volumes, last_good) = (record.volumes.clone(), record.last_good.clone());
+            let failed = record.failed.keys().cloned().collect();
+            let mut members =
+                with_load(members, views.values().filter(|other| other.name != *name));
+            match request {
+                PlanMoves::Service { target, .. } => {
+                    members.entry(*target).and_modify(|member| member.is_drained = false);
+                }
+                PlanMoves::Drain { sources, .. } => {
+                    for (node, member) in &mut members {
+                        member.is_drained |= sources.contains(node);
+                    }
+                }
+                PlanMoves::Evacuate { source, targets } => {
+                    members.retain(|node, _| node == source || targets.contains(node));
+                }
+            }
+            let members = &members;
+            let planner = MovePlanner {
+                apps,
+                view: &AppView { volumes, last_good, failed, ..view },
+                members,
+            };
+            match request {
+                PlanMoves::Service { service, target, .. } => {
+                    planner.move_service(service, *target, &mut plan);
+                }
+                PlanMoves::Drain { sources, .. } => {
+                    for source in sources {
+                        planner.drain(*source, &mut plan);
+                    }
+                }
+                PlanMoves::Evacuate { source, .. } => {
+                    planner.drain(*source, &mut plan);
+                }
+            }
+        }
+
+        if let PlanMoves::Drain { sources, leaves_data } = request {
+            let moves = if *leaves_data { &[] } else { plan.moves.as_slice() };
+            plan.drain = forecast_drain(views.clone(), members.clone(), sources, moves);
+        }
+        Ok(plan)
+    }
+}
+
+/// Dropping the future ends the move, unless the tasks have begun to stop.
+pub(crate) async fn move_data(agent: AgentContext, plan: DataMove) -> Result<Moved, AgentError> {
+    let (_caller, hang_up) = oneshot::channel::<()>();
+    let moving = spawn(async move {
+        let _one_move = agent.copies().work.lock(&format!("{}/move", plan.app)).await;
+        let moved = run(&agent, &plan, hang_up).await;
+        let names = if plan.volumes.is_empty() { &plan.services } else { &plan.volumes };
+        let volumes = names.iter().map(String::as_str).collect::<Vec<_>>();
+        let DataMove { app, source_name, target_name, .. } = &plan;
+        let verb = if moved.is_ok() { "moved" } else { "could not move" };
+        let text = format!("{verb} {} from {source_name} to {target_name}", volumes.join(", "));
+        let error = moved.as_ref().err().map(ToString::to_string);
+        agent.journal().record(EventKind::Volume, app, text, error);
+        moved
+    });
+    moving.await.map_err(|error| AgentError::Bug(error.to_string()))?
+}
+
+async fn run(
+    agent: &AgentContext,
+    plan: &DataMove,
+    hang_up: oneshot::Receiver<()>,
+) -> Result<Moved, AgentError> {
+    let (record, volumes) = current(agent, plan).await?;
+    // A worker keeps no store. It reads the drafts from its own store on this member, which has no other data.
+    let is_to_worker = agent.worker(plan.target).is_some();
+    let holder = if is_to_worker { agent.me() } else { plan.target };
+    let owner = if is_to_worker { plan.target } else { agent.me() };
+    let store = StoreId { app: plan.app.clone(), owner };
+    // As long as it is open, no prune removes the drafts.
+    let session = Session::open(agent, (holder, &store), true).await?;
+    // The volumes are deleted here afterwards, so the first round reads every file. An earlier snapshot can lack
+    // a write whose timestamps a power cut has lost.
+    let mut transfer = Transfer {
+        agent,
+        plan,
+        record,
+        volumes,
+        store,
+        session,
+        parent: None,
+        moved: Moved::default(),
+    };
+    let last_round = tokio::select! {
+        biased;
+        _ = hang_up => Err(AgentError::Conflict("its command has ended".to_owned())),
+        sent = transfer.send_ahead() => sent,
+    };
+    let moved = async { transfer.hand_over(last_round?).await }.await;
+    if moved.is_err() {
+        let (agent, request) = (agent.clone(), transfer.request(RestoreMode::Stage, Vec::new()));
+        // Otherwise the target does it after an hour.
+        spawn(async move { timeout(DISCARD_TIMEOUT, agent.call(request.node, &request)).await });
+    }
+    moved.map(|()| transfer.moved)
+}
+
+async fn current(
+    agent: &AgentContext,
+    plan: &DataMove,
+) -> Result<(Arc<AppRecord>, Vec<AppVolume>), AgentError> {
+    let apps = agent.cluster().staged_apps().await?;
+    let found = apps.get(&plan.app).and_then(|it| Some((it.clone(), plan.current_volumes(it)?)));
+    found.ok_or_else(|| {
+        AgentError::Conflict(format!(
+            "somebody has deployed, moved or removed {} meanwhile",
+            plan.app
+        ))
+    })
+}
+
+struct Transfer<'a> {
+    agent: &'a AgentContext,
+    plan: &'a DataMove,
+    /// As before the move.
+    record: Arc<AppRecord>,
+    volumes: Vec<AppVolume>,
+    store: StoreId,
+    session: Session<'a>,
+    /// The last snapshot that the target has got. Those of a move are in no catalog.
+    parent: Option<Snapshot>,
+    moved: Moved,
+}
+
+impl Transfer<'_> {
+    /// Waits until the target has the images and the files of all services that move.
+    async fn fetch_services(&mut self) -> Result<(), AgentError> {
+        let DataMove { app, services, target, target_name, .. } = self.plan;
+        let known = KnownApp::read(&self.record, self.agent.vault(), None);
+        let Some(revision) = known.target_revision() else { return Ok(()) };
+
+        for service in services {
+            let order = known.fetch_order(app, revision, service, 1);
+            let fetched = self.session.during(fetch_on(self.agent, *target, order)).await;
+            fetched.map_err(|error| {
+                AgentError::Unavailable(format!(
+                    "{target_name} cannot prepare the new task of {service}: {error}"
+                ))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Sends the images, the files and most of the data. Returns how long the last round has taken.
+    async fn send_ahead(&mut self) -> Result<Duration, AgentError> {
+        self.fetch_services().await?;
+        let mut last = Duration::MAX;
+        for _ in 0..ROUNDS_MAX {
+            let (started, alone) =
+                (Instant::now(), self.agent.copies().lock_app(&self.plan.app).await);
+            let volumes = self.send(Consistency::Draft).await?;
+            drop(alone);
+            self.unpack(RestoreMode::Stage, volumes).await?;
+            let before = std::mem::replace(&mut last, started.elapsed());
+            // The tasks write as fast as the link carries.
+            if last <= QUICK_ROUND || last > before / 4 * 3 {
+                break;
+            }
+        }
+        Ok(last)
+    }
+
+    /// All volumes that exist, whatever their size.
+    async fn sources(&self) -> Result<Vec<SourceVolume>, AgentError> {
+        let plan = SnapshotPlan::new(&self.plan.app, &self.record, &self.volumes);
+        let (sources, left_out) = plan.sources(self.agent).await?;
+        for (name, why) in left_out {
+            return Err(AgentError::Conflict(match why {
+                LeftOut::NotCreated | LeftOut::TooLarge => continue,
+                LeftOut::Missing => {
+                    format!(
+                        "the volume {name} is missing; `raptor volume recover {name}` brings it back"
+                    )
+                }
+                LeftOut::Unreadable => format!("only root reads {name}, and the agent is not root"),
+                why => format!("cannot move {name}: {why}"),
+            }));
+        }
+        Ok(sources.into_iter().map(|source| SourceVolume { size_max: None, ..source }).collect())
+    }
+
+    /// Takes a snapshot into the store of the move, and returns what the target must unpack.
+    async fn send(&mut self, consistency: Consistency) -> Result<Vec<VolumeRestore>, AgentError> {
+        let sources = self.sources().await?;
+        if consistency == Consistency::Stopped {
+            check_unwritten(self.agent, &sources).await?;
+        }
+        let request = SnapshotRequest {
+            sources: sources.clone(),
+            consistency,
+            scratch: self.agent.copies().scratch(&self.plan.app),
+            parent: self.parent.take().map(|snapshot| snapshot.id),
+            unless_listing: None,
+            space: self.session.store.space,
+            may_leave_out: false,
+            may_leave_out_slowest: false,
+            host: self.plan.source_name.to_string(),
+            tag: "move".to_owned(),
+        };
+        let password = self.session.store.password.clone();
+        let job = CopierJob::Take { password, request, pause_max: Duration::ZERO };
+        let taken: TakenSnapshot = self.session.run(job).await?;
+        if let Some((name, why)) = taken.left_out.first_key_value() {
+            return Err(AgentError::Conflict(format!("cannot move {name}: {why}")));
+        }
+        self.parent = taken.snapshot;
+        let Some(snapshot) = &self.parent else { return Ok(Vec::new()) };
+        self.moved.sent_bytes += snapshot.sent_bytes;
+        let sent = self.volumes.iter().filter(|it| sources.iter().any(|s| s.name == it.name));
+        // The target drops every path of a project directory that the request does not name.
+        let keys_of = |volume: &AppVolume| -> BTreeSet<String> {
+            let moving =
+                self.plan.keys.iter().filter(|key| data_name(&volume.app, key) == volume.name);
+            moving.chain(&volume.placed_by).cloned().collect()
+        };
+        let restore = |volume: &AppVolume| VolumeRestore {
+            name: volume.name.clone(),
+            is_container: volume.is_container,
+            store: self.store.clone(),
+            holder: self.session.holder,
+            snapshot: snapshot.id.clone(),
+            source: volume.name.clone(),
+            keys: keys_of(volume),
+            kept_paths: BTreeSet::new(),
+            computer: computer(),
+        };
+        Ok(sent.map(restore).collect())
+    }
+
+    fn request(&self, mode: RestoreMode, volumes: Vec<VolumeRestore>) -> RestoreSnapshots {
+        RestoreSnapshots {
+            node: self.plan.target,
+            app: self.plan.app.clone(),
+            volumes,
+            mode,
+            from: None,
+        }
+    }
+
+    async fn unpack(
+        &mut self,
+        mode: RestoreMode,
+        volumes: Vec<VolumeRestore>,
+    ) -> Result<(), AgentError> {
+        let request = self.request(mode, volumes);
+        let mut new = self.session.during(self.agent.call_member(request.node, &request)).await?;
+        new.warnings.retain(|warning| !self.moved.restored.warnings.contains(warning));
+        new.warnings.append(&mut self.moved.restored.warnings);
+        new.saved_as.append(&mut self.moved.restored.saved_as);
+        self.moved.restored = new;
+        Ok(())
+    }
+
+    async fn hand_over(&mut self, last_round: Duration) -> Result<(), AgentError> {
+        let (agent, plan) = (self.agent, self.plan);
+        let (_alone, gate) = self.session.during(close_gate(agent, plan, &self.volumes)).await?;
+        let started = Instant::now();
+        current(agent, plan).await?;
+        self.session.during(drain_and_stop(agent, &self.volumes)).await?;
+        let (stopped_at, limit) = (Instant::now(), HANDOVER_TIMEOUT + 3 * last_round);
+        let rest = async {
+            let volumes = self.send(Consistency::Stopped).await?;
+            self.unpack(RestoreMode::TakeOver, volumes).await
+        };
+        let late = format!("the last changes did not arrive in {} s", limit.as_secs());
+        tokio::select! {
+            sent = timeout(limit, rest) => sent.unwrap_or(Err(AgentError::Unavailable(late)))?,
+            error = failure_of_target(agent, plan) => return Err(error),
+        }
+        self.give_away().await?;
+        drop(gate);
+        self.moved.handover_ms = millis(started.elapsed());
+        if let Err(error) = self.keep_copy(stopped_at).await {
+            let (source, target) = (&plan.source_name, &plan.target_name);
+            self.moved.restored.warnings.push(format!(
+                "until the first snapshot of {target}, a recovery lacks the last writes on {source}: {error}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Writes the new generations. Returns once no task can start here any more.
+    async fn give_away(&self) -> Result<(), AgentError> {
+        let (agent, plan @ DataMove { app, target, .. }) = (self.agent, self.plan);
+        // Another command may have removed the target since it received the data.
+        if !agent.cluster().members().await?.iter().any(|member| member.id == *target) {
+            return Err(AgentError::Conflict(format!("{} has left the cluster", plan.target_name)));
+        }
+
+        let _no_failover = suspend(agent, app).await?;
+        let (record, _) = current(agent, plan).await?;
+        let sent = self.parent.as_ref().map(|it| it.volumes.clone()).unwrap_or_default();
+        let history = HistoryWriter { app, record: &record };
+        let changes = plan.keys.iter().map(|key| {
+            let name = data_name(app, key);
+            let parent = history.current_id(key);
+            let origin = if self.moved.restored.shared.contains(&name) {
+                DataOrigin::SameVolume { parent }
+            } else {
+                let content = sent.get(&name).map_or("", |volume| &volume.content).to_owned();
+                DataOrigin::Move { parent, content }
+            };
+            history.add_generation(key, *target, origin)
+        });
+        let note = format!("move data of {app} to {}", plan.target_name);
+        let request = WriteRequest { note, changes: changes.collect() };
+        let written = agent.cluster().write(request).await;
+        let is_given = |apps: &AppRecords| {
+            let is_kept = |it: &AppRecord, key| it.volumes.get(key) == Some(&plan.source);
+            !apps.get(app).is_some_and(|it| plan.keys.iter().all(|key| is_kept(it, key)))
+        };
+        // The view decides, not the result: another write may have changed the owner as well.
+        if !is_given(&agent.cluster().apps()) {
+            return Err(written
+                .err()
+                .unwrap_or(AgentError::Conflict("the write was undone".into())));
+        }
+        Ok(())
+    }
+
+    /// Whether `name` is a project directory in which tasks may have written a path that has no owner. The
+    /// target has dropped such a path, so this member has its only files.
+    async fn has_unrecorded_paths(&self, own: &OwnVolumes, name: &str) -> bool {
+        if name != project_volume(&self.plan.app) {
+            return false;
+        }
+        let Ok(written) = written_paths(own.folder.join(name)).await else { return true };
+
+        let is_recorded = |path: &String| {
+            let mut recorded = self.record.volumes.keys().filter(|key| key.starts_with('.'));
+            recorded.any(|key| is_within(&location(path), &location(key)))
+        };
+        !written.iter().all(is_recorded)
+    }
+
+    /// The target may die before its first snapshot, so another member keeps the state that it began with.
+    /// The files that this snapshot has are deleted here: a later deploy could take them for the app's data.
+    async fn keep_copy(&mut self, stopped_at: Instant) -> Result<(), AgentError> {
+        let (agent, plan) = (self.agent, self.plan);
+        let mut copied: Vec<AppVolume> =
+            volume_groups(&plan.app, &self.record).into_iter().flat_map(|it| it.volumes).collect();
+        copied.retain(|it| {
+            self.volumes.contains(it) && !self.moved.restored.shared.contains(&it.name)
+        });
+        let snapshot = SnapshotPlan {
+            stopped_at: Some(stopped_at),
+            ..SnapshotPlan::new(&plan.app, &self.record, &copied)
+        };
+        let holders = standbys(agent, &self.record).into_iter().filter(|it| *it != plan.target);
+        let (_, round) = snapshot.take_anywhere(agent, holders).await?;
+        let own = OwnVolumes::of(agent);
+        for volume in
+            copied.iter().filter(|it| round.age.is_some() && !round.left_out.contains_key(&it.name))
+        {
+            let (driver, name) = (VolumeDriver::of(volume), &volume.name);
+            if !is_needed_here(&own, &plan.app, driver, name)
+                && !self.has_unrecorded_paths(&own, name).await
+                && own.remove_saved(driver, name).await
+            {
+                self.moved.removed.insert(volume.name.clone());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Takes the app's lock and closes its gate, at a moment when no job works on the volumes: a run is never
+/// cut short.
+async fn close_gate(
+    agent: &AgentContext,
+    plan: &DataMove,
+    volumes: &[AppVolume],
+) -> Result<(OwnedMutexGuard<()>, OwnedRwLockWriteGuard<()>), AgentError> {
+    let running_job = || {
+        let (users, own) = (tasks_with(agent, volumes), agent.apps().own.borrow());
+        let has_ended = |task: &KnownTask| matches!(task.phase(), Some(TaskPhase::Exited { .. }));
+        users.into_iter().find(|id| {
+            own.tasks.get(id).is_some_and(|it| (it.is_job || id.is_one_off()) && !has_ended(it))
+        })
+    };
+    let mut changes = agent.apps().own.subscribe();
+    let wait = async { while running_job().is_some() && changes.changed().await.is_ok() {} };
+    let _ = timeout(JOB_TIMEOUT, wait).await;
+    let closed =
+        (agent.copies().lock_app(&plan.app).await, agent.apps().gates.close(&plan.app).await);
+    running_job().map_or(Ok(closed), |task| {
+        Err(AgentError::Conflict(format!("{task} works on the data; try again when it has ended")))
+    })
+}
+
+/// Ends when the target fails. A call to it would wait for longer, and the services are down.
+async fn failure_of_target(agent: &AgentContext, plan: &DataMove) -> AgentError {
+    loop {
+        sleep(MEMBER_POLL_INTERVAL).await;
+        let members = agent.membership().await.unwrap_or_default().members;
+        if !members.get(&plan.target).is_some_and(ClusterMember::answers) {
+            return AgentError::Unavailable(format!("{} does not answer", plan.target_name));
+        }
+    }
+}
+
+/// Lets open requests end first. The gateways hold the new ones.
+pub(crate) async fn drain_and_stop(
+    agent: &AgentContext,
+    volumes: &[AppVolume],
+) -> Result<(), AgentError> {
+    let (mut own, mut tasks) = (agent.apps().own.subscribe(), tasks_with(agent, volumes));
+    if tasks.is_empty() {
+        return Ok(());
+    }
+
+    let ready = agent.apps().task_readiness().unwrap_or_default();
+    tasks.retain(|id| ready.get(&id.to_string()) == Some(&true));
+    agent
+        .apps()
+        .act(tasks.iter().cloned().map(|task| TaskAction::Drain { task }).collect())
+        .await?;
+    let are_drained = |own: &OwnTasks| {
+        tasks.iter().all(|id| own.tasks.get(id).is_none_or(|it| it.traffic == Traffic::Drained))
+    };
+    let _ = timeout(STOP_FIRST_REQUEST_TIMEOUT, own.wait_for(are_drained)).await;
+    stop_tasks(agent, volumes).await
+}

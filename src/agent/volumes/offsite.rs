@@ -1,0 +1,131 @@
+//! Volumes at backup targets (decision 41). The member that writes backups [`upload`]s the files of the
+//! standbys' stores as they are, so each is a restic repository there, too. A [`catalog`] lists them, because
+//! some targets cannot. A restore reads what it needs from there, and [`download`]s nothing else.
+
+pub mod catalog;
+pub mod download;
+pub mod folder;
+pub mod upload;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::snapshots::{BackUpVolumes, VolumesBackedUp};
+use raptor_api::{AgentError, WriteRequest};
+use raptor_model::display::abridged_list;
+use raptor_sys::clock::wall_clock;
+use tokio::time::{Instant, sleep};
+
+use crate::backups::scheduler::backup_member;
+use crate::cluster::backups::{BackupState, LastBackup, volumes_record};
+use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
+use crate::cluster::view::ClusterView;
+use crate::fleet::observer::INITIAL_SYNC_MAX;
+use crate::server::context::AgentContext;
+
+/// While volumes are due: another member may have to take over. Also the shortest time between two attempts.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+const ERRORS_MAX: usize = 3;
+
+/// Backs up the volumes when they are due.
+pub(crate) struct VolumeBackups {
+    pub(crate) agent: AgentContext,
+}
+
+impl Controller for VolumeBackups {
+    const NAME: &'static str = "volume-backups";
+    type Input = Arc<BackupState>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        Arc::clone(&view.document.backups)
+    }
+
+    async fn reconcile(&mut self, state: &Self::Input) -> ReconcileResult {
+        let due = state
+            .volume_targets()
+            .filter_map(|target| Some((state.volumes_due_at(target)?, target)));
+        let Some((due_at, target)) = due.min() else { return Ok(Requeue::OnChange) };
+
+        let wait = due_at.since(wall_clock());
+        if wait.is_zero() && check_responsible(&self.agent).await.is_ok() {
+            back_up(&self.agent, target).await?;
+        }
+        Ok(Requeue::After(wait))
+    }
+
+    fn cooldown(&self) -> Duration {
+        POLL_INTERVAL
+    }
+
+    fn lasting_failure(&self) -> Option<String> {
+        let state = &self.agent.cluster().document().backups;
+        state
+            .volume_targets()
+            .find_map(|target| Some(format!("{target}: {}", state.volumes(target).error?)))
+    }
+}
+
+async fn check_responsible(agent: &AgentContext) -> Result<(), AgentError> {
+    let fleet = agent.cluster().observe().await?;
+    let replaced = || AgentError::Unavailable("another member writes the backups now".to_owned());
+    (backup_member(&fleet) == Some(fleet.me)).then_some(()).ok_or_else(replaced)
+}
+
+pub(crate) async fn back_up_now(
+    agent: &AgentContext,
+    request: &BackUpVolumes,
+) -> Result<VolumesBackedUp, AgentError> {
+    // A member that has just started does not know its cluster yet.
+    let deadline = Instant::now() + INITIAL_SYNC_MAX;
+    let member = loop {
+        match backup_member(&agent.cluster().observe().await?) {
+            None if Instant::now() < deadline => sleep(POLL_INTERVAL / 20).await,
+            member => break member,
+        }
+    };
+    match member {
+        Some(node) if node == agent.me() => back_up(agent, &request.target).await,
+        Some(node) => agent.call_member(node, request).await,
+        None => Err(AgentError::Unavailable("no member can write backups now".to_owned())),
+    }
+}
+
+/// Also records the result.
+async fn back_up(agent: &AgentContext, target: &str) -> Result<VolumesBackedUp, AgentError> {
+    let name = volumes_record(target);
+    let _alone = agent.copies().work.lock(&name).await;
+    let started = wall_clock();
+    let state = Arc::clone(&agent.cluster().document().backups);
+    if state.volume_targets().all(|it| it != target) {
+        return Err(AgentError::Invalid(format!("the backup target {target} takes no volumes")));
+    }
+    let result = upload::all(agent, target).await;
+    // Its successor has the newer result.
+    check_responsible(agent).await?;
+    let before = state.volumes(target);
+    // The clock of the member that wrote the archive may be ahead.
+    let tried_at = Some(started).max(state.record(target).at);
+    let mut record = LastBackup {
+        tried_at,
+        by: Some(agent.me()),
+        name: state.volumes_place(target),
+        ..before.clone()
+    };
+    match &result {
+        Ok(VolumesBackedUp { volumes, errors, left, .. }) => {
+            (record.volumes, record.left) = (volumes.clone(), left.clone());
+            record.error = Some(abridged_list(errors, ERRORS_MAX)).filter(|it| !it.is_empty());
+            record.at = if errors.is_empty() { tried_at } else { before.at };
+        }
+        Err(error) => record.error = Some(error.to_string()),
+    }
+    let request = WriteRequest {
+        note: "backup".to_owned(),
+        changes: record.changes(&name, &agent.cluster().document().backups.record(&name)),
+    };
+    if let Err(error) = agent.cluster().write(request).await {
+        tracing::warn!(%error, "the result of a backup could not be recorded");
+    }
+    result
+}

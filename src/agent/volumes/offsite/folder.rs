@@ -1,0 +1,133 @@
+//! The folder of one cluster's volumes at a backup target.
+
+use data_encoding::HEXLOWER;
+use raptor_api::AgentError;
+use raptor_model::ClusterId;
+use raptor_store::backup::BackupLocation;
+use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
+use raptor_sys::clock::random;
+use zeroize::Zeroizing;
+
+use crate::backups::scheduler::open_target;
+use crate::server::context::AgentContext;
+use crate::volumes::offsite::catalog::Catalog;
+use crate::volumes::stores::rekey::password_prefix;
+use crate::volumes::unavailable;
+
+const CATALOG: &str = "catalog";
+
+/// Images and project folders are stored in pieces of this size, so that none must fit into memory.
+pub(crate) const PIECE_SIZE: u64 = 4 << 20;
+
+pub(crate) struct BackupFolder {
+    target: BackupLocation,
+    key: BackupMacKey,
+    path: String,
+}
+
+impl BackupFolder {
+    /// `target` is a name in `backup.targets`. A new recovery key begins a new folder.
+    pub(crate) fn open(
+        agent: &AgentContext,
+        target: &str,
+        cluster: ClusterId,
+    ) -> Result<Self, AgentError> {
+        let found = agent.cluster().document().backups.config.targets.get(target).cloned();
+        let unknown = || AgentError::Invalid(format!("`backup.targets` has no target {target:?}"));
+        let target = open_target(&found.ok_or_else(unknown)?, agent.vault(), &agent.copies().home);
+        let key = agent.vault().open(PROOF_SECRET).ok().and_then(|it| BackupMacKey::from_text(&it));
+        let key = key.ok_or_else(|| {
+            AgentError::Unavailable(format!(
+                "this member lacks the secret {PROOF_SECRET}; `raptor secret recovery --new` creates it"
+            ))
+        })?;
+        let target = target.map_err(AgentError::Unavailable)?;
+        let mut folder = Self { target, key, path: String::new() };
+        folder.path = format!("volumes/{}", folder.name_for(&format!("cluster {cluster}")));
+        Ok(folder)
+    }
+
+    /// Returns whether a store with this password was created under the same recovery key as this directory.
+    pub(crate) fn accepts_password(&self, password: &str) -> bool {
+        password.starts_with(&password_prefix(&self.key))
+    }
+
+    /// A name that tells nothing about `subject`.
+    pub(crate) fn name_for(&self, subject: &str) -> String {
+        HEXLOWER.encode(&self.key.prove(format!("name of {subject}").as_bytes())[..12])
+    }
+
+    /// The names of the pieces of a file with this SHA-256 and size.
+    pub(crate) fn pieces(&self, digest: &str, size: u64) -> Vec<String> {
+        let name = self.name_for(digest);
+        (0..size.div_ceil(PIECE_SIZE)).map(|number| format!("files/{name}.{number}")).collect()
+    }
+
+    fn place(&self, name: &str) -> String {
+        format!("{}/{name}", self.path)
+    }
+
+    pub(crate) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, AgentError> {
+        self.target.store.get(&self.place(name)).await.map_err(|error| unavailable(&error))
+    }
+
+    pub(crate) async fn put(&self, name: &str, content: &[u8]) -> Result<(), AgentError> {
+        self.target.store.put(&self.place(name), content).await.map_err(|error| unavailable(&error))
+    }
+
+    pub(crate) async fn delete(&self, name: &str) -> Result<(), AgentError> {
+        self.target.store.delete(&self.place(name)).await.map_err(|error| unavailable(&error))
+    }
+
+    pub(crate) fn seal(&self, name: &str, text: &[u8]) -> Result<Vec<u8>, AgentError> {
+        let salt = random().map_err(|error| unavailable(&error))?;
+        self.key.seal(&self.place(name), text, &salt).map_err(|error| unavailable(&error))
+    }
+
+    /// Fails with [`AgentError::NotFound`] if it is missing, and [`AgentError::Refused`] if it was changed.
+    pub(crate) async fn get_sealed(&self, name: &str) -> Result<Zeroizing<Vec<u8>>, AgentError> {
+        let (title, place) = (&self.target.title, self.place(name));
+        let missing = || AgentError::NotFound(format!("{title} has no file {place}"));
+        let opened = self.key.open(&place, &self.get(name).await?.ok_or_else(missing)?);
+        opened.map_err(|_| {
+            AgentError::Refused(format!("{title}: {place} was changed or is incomplete"))
+        })
+    }
+
+    pub(crate) async fn has_sealed(&self, name: &str) -> Result<bool, AgentError> {
+        match self.get_sealed(name).await {
+            Err(AgentError::NotFound(_) | AgentError::Refused(_)) => Ok(false),
+            read => read.map(|_| true),
+        }
+    }
+
+    /// None if the cluster has never written here. There are two copies, because not every target replaces a
+    /// file in one step.
+    pub(crate) async fn catalog(&self) -> Result<Option<Catalog>, AgentError> {
+        let mut read = self.get_sealed(CATALOG).await;
+        if let Err(first @ (AgentError::NotFound(_) | AgentError::Refused(_))) = &read {
+            read = match self.get_sealed(&format!("{CATALOG}.copy")).await {
+                Err(AgentError::NotFound(_)) => Err(first.clone()),
+                second => second,
+            };
+        }
+        match read {
+            Err(AgentError::NotFound(_)) => Ok(None),
+            Err(AgentError::Refused(why)) => Err(AgentError::Refused(format!(
+                "{why}; move the folder {} away, so that all is sent again",
+                self.path
+            ))),
+            read => serde_json::from_slice(&read?).map(Some).map_err(|error| unavailable(&error)),
+        }
+    }
+
+    pub(crate) async fn save(&self, catalog: &Catalog) -> Result<(), AgentError> {
+        let json =
+            Zeroizing::new(serde_json::to_vec(catalog).map_err(|error| unavailable(&error))?);
+        for name in [format!("{CATALOG}.copy"), CATALOG.to_owned()] {
+            self.put(&name, &self.seal(&name, &json)?).await?;
+            self.get_sealed(&name).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,65 @@
+//! Combines what the snapshots for an app's standbys have left out into one report.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raptor_model::snapshot::{LeftOut, OwnerReport};
+use raptor_model::{NodeId, Timestamp};
+
+/// A former standby counts as too small for this long. Otherwise two small members would take turns.
+const TOO_SMALL_FOR: Duration = Duration::from_secs(6 * 3600);
+
+/// The volumes that the last snapshot for each standby has left out.
+#[derive(Default)]
+pub(crate) struct Omissions(BTreeMap<NodeId, BTreeMap<String, LeftOut>>);
+
+impl Omissions {
+    /// Records a snapshot for `standby`. A volume stays in `report` as long as any present standby lacks it.
+    pub(crate) fn record(
+        &mut self,
+        report: &mut OwnerReport,
+        standby: NodeId,
+        left_out: BTreeMap<String, LeftOut>,
+        now: Timestamp,
+    ) {
+        report.too_small.retain(|node, at| *node != standby && now.since(*at) < TOO_SMALL_FOR);
+        if left_out.values().any(|why| matches!(why, LeftOut::DoesNotFit { .. })) {
+            report.too_small.insert(standby, now);
+        }
+
+        // Only the lack of space differs between standbys. For the rest, the latest snapshot is right.
+        self.0.retain(|node, _| report.since.contains_key(node));
+        for earlier in self.0.values_mut() {
+            earlier.retain(|_, why| matches!(why, LeftOut::DoesNotFit { .. }));
+        }
+        self.0.insert(standby, left_out);
+        report.left_out = self.0.values().flat_map(Clone::clone).collect();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    #[test]
+    fn small_standby_is_reported_until_it_is_replaced_and_remembered_afterwards() {
+        let small = key(1).node_id();
+        let large = key(2).node_id();
+        let now = Timestamp::from_millis(1);
+        let mut report =
+            OwnerReport { since: [(small, now), (large, now)].into(), ..OwnerReport::default() };
+        let mut omissions = Omissions::default();
+
+        let why = LeftOut::DoesNotFit { needed_bytes: 2, free_bytes: 1 };
+        omissions.record(&mut report, small, [("media".to_owned(), why)].into(), now);
+        omissions.record(&mut report, large, BTreeMap::new(), now);
+        assert!(report.left_out.contains_key("media"));
+
+        report.since.remove(&small);
+        omissions.record(&mut report, large, BTreeMap::new(), now);
+        assert!(report.left_out.is_empty());
+        assert_eq!(report.too_small, [(small, now)].into());
+    }
+}

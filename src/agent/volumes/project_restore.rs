@@ -1,0 +1,179 @@
+//! Limits a restore, recovery or move of a project directory to the paths that its request names.
+
+use std::collections::BTreeSet;
+
+use raptor_api::snapshots::{RestoreMode, RestoreSnapshots, VolumeRestore};
+use raptor_api::{AgentError, VolumeDriver};
+use raptor_model::display::{abridged_list, printable_prefix};
+use raptor_model::manifest::{is_within, location};
+use raptor_model::shell::hint_argument;
+use raptor_planner::services::copies::paths_on;
+use raptor_planner::services::volumes::restore_marker;
+
+use crate::tasks::file_work::FileWork;
+use crate::tasks::project_folder::parts::{PathSelection, Pruned};
+use crate::volumes::local::OwnVolumes;
+use crate::volumes::restore::staged;
+
+const PATHS_SHOWN_MAX: usize = 5;
+const PATH_LENGTH_MAX: usize = 100;
+
+fn has_paths(volume: &VolumeRestore) -> bool {
+    volume.keys.iter().any(|key| key.starts_with('.'))
+}
+
+/// Renames all parts of a project directory but the first, so that each is unpacked into its own volume.
+pub(crate) fn with_distinct_names(request: &RestoreSnapshots) -> RestoreSnapshots {
+    let mut renamed = request.clone();
+    let mut names = BTreeSet::new();
+    for (index, volume) in renamed.volumes.iter_mut().enumerate() {
+        if has_paths(volume) && !names.insert(volume.name.clone()) {
+            volume.name = format!("{}.{index}", volume.name);
+        }
+    }
+    renamed
+}
+
+/// Moves the `unpacked` parts of a project directory into the first part, and returns a request that names the
+/// directory once. If each part replaced its paths separately, tasks would start and snapshots would be taken
+/// while the other paths are missing. `unpacked` comes from [`with_distinct_names`].
+pub(crate) async fn join_parts(
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+    unpacked: &[VolumeRestore],
+) -> Result<RestoreSnapshots, AgentError> {
+    let mut volumes: Vec<VolumeRestore> = Vec::new();
+    for (part, renamed) in request.volumes.iter().zip(unpacked) {
+        let is_first_part = |known: &VolumeRestore| has_paths(part) && known.name == part.name;
+        let Some(index) = volumes.iter().position(is_first_part) else {
+            volumes.push(part.clone());
+            continue;
+        };
+        let first = &mut volumes[index];
+        let destination = staged(first);
+        let source = staged(renamed);
+
+        // The author of either snapshot may have planted a link where the other snapshot's paths belong.
+        let taken = requested_paths(own, request, part).taken;
+        let selection = PathSelection { taken, kept: first.keys.clone() };
+        prune(own, &destination, requested_paths(own, request, first)).await?;
+        prune(own, &source, selection.clone()).await?;
+
+        first.keys.extend(selection.taken.iter().cloned());
+        own.replace((VolumeDriver::Folder, &destination), &source, Some(selection)).await?;
+    }
+    Ok(RestoreSnapshots { volumes, ..request.clone() })
+}
+
+/// Deletes everything but the taken paths from the staged volume `name`.
+async fn prune(
+    own: &OwnVolumes,
+    name: &str,
+    selection: PathSelection,
+) -> Result<Pruned, AgentError> {
+    let root = own.folder_of(VolumeDriver::Folder, name).await?;
+    FileWork::PruneProject { root, selection }.run().await.map_err(AgentError::Unavailable)
+}
+
+/// Deletes the paths that `volume` must not provide from its unpacked snapshot. Returns
+/// the paths to exchange, or `None` if the whole volume can be exchanged in one step.
+pub(crate) async fn select_paths(
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+    volume: &VolumeRestore,
+    warnings: &mut Vec<String>,
+) -> Result<Option<PathSelection>, AgentError> {
+    if !has_paths(volume) {
+        return Ok(None);
+    }
+
+    let name = &volume.name;
+    let is_restore = request.mode == RestoreMode::Replace;
+    let is_intact = own.find(VolumeDriver::Folder, name).await?.is_some()
+        && own.find(VolumeDriver::Folder, &restore_marker(name)).await?.is_none();
+
+    let mut selection = requested_paths(own, request, volume);
+    let mut expected = volume.keys.clone();
+    if is_restore && !is_intact && volume.store.owner == own.me {
+        // No recovery names these paths, but they were lost with the directory.
+        for path in stationary_paths(own, &request.app, name) {
+            selection.kept.remove(&path);
+            selection.taken.insert(path.clone());
+            expected.insert(path);
+        }
+    }
+
+    let pruned = prune(own, &staged(volume), selection.clone()).await?;
+    if !pruned.dropped.is_empty() {
+        let paths = list(&pruned.dropped);
+        warnings.push(format!("these paths in the snapshot of {name} were not used: {paths}"));
+    }
+
+    for path in pruned.missing.intersection(&expected) {
+        let mut present = volume.keys.difference(&pruned.missing);
+        let is_nested = present.any(|outer| is_within(&location(path), &location(outer)));
+        let outcome = if is_restore && is_intact && !is_nested {
+            selection.taken.remove(path);
+            selection.kept.insert(path.clone());
+            "keeps its present data"
+        } else {
+            "has no data now"
+        };
+        warnings.push(format!("the snapshot of {name} lacks {path}, which {outcome}"));
+    }
+
+    if selection.kept.is_empty() {
+        return Ok(None);
+    }
+    if is_intact {
+        return Ok(Some(selection));
+    }
+
+    let lost = format!("{name} was missing or incomplete, and lacks {}", list(&selection.kept));
+    if !is_restore {
+        return Err(AgentError::Conflict(format!("{lost}; restore that data first")));
+    }
+    warnings.push(format!("{lost} until another snapshot provides that data"));
+    Ok(None)
+}
+
+/// Returns this member's paths in the directory `name` that only global services or earlier revisions write.
+fn stationary_paths(own: &OwnVolumes, app: &str, name: &str) -> BTreeSet<String> {
+    let Some(record) = own.apps.get(app) else { return BTreeSet::new() };
+    let uses = own.uses(VolumeDriver::Folder, name);
+
+    let mut paths = paths_on(record, own.me);
+    paths.retain(|path| uses.iter().all(|used| !used.placed_by.contains(path)));
+    paths
+}
+
+fn requested_paths(
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+    volume: &VolumeRestore,
+) -> PathSelection {
+    let mut taken = volume.keys.clone();
+    let mut kept = volume.kept_paths.clone();
+
+    if let Some(record) = own.apps.get(&request.app) {
+        kept.extend(paths_on(record, own.me));
+
+        // Paths that only earlier revisions write come along, because the author may never return.
+        let uses = own.uses(VolumeDriver::Folder, &volume.name);
+        for path in paths_on(record, volume.store.owner) {
+            let is_used = record.global_volumes.contains_key(&path)
+                || uses.iter().any(|used| used.placed_by.contains(&path));
+            if request.mode == RestoreMode::TakeOver && !is_used && !kept.contains(&path) {
+                taken.insert(path);
+            }
+        }
+    }
+
+    kept.retain(|path| !volume.keys.contains(path));
+    PathSelection { taken, kept }
+}
+
+fn list(paths: &BTreeSet<String>) -> String {
+    let quoted = paths.iter().map(|path| hint_argument(printable_prefix(path, PATH_LENGTH_MAX)));
+    abridged_list(quoted, PATHS_SHOWN_MAX)
+}

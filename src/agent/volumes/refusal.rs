@@ -1,0 +1,98 @@
+//! Gives a leaving member the last word about its data (decision 45).
+//!
+//! A move, a recovery and a first placement all pass through the member that gets the data. That member
+//! therefore decides whether the data or its own removal came first, even if the documents differ.
+
+use std::time::Duration;
+
+use raptor_api::AgentError;
+use raptor_api::snapshots::RefuseData;
+use raptor_model::{NodeId, ServiceSpec, Status, TaskId, TaskPhase};
+use raptor_planner::services::volumes::app_data;
+use tokio::time::timeout;
+
+use crate::server::context::AgentContext;
+
+/// How long a member refuses data. The refusal expires, so that a killed command leaves nothing behind.
+pub(crate) const REFUSAL_TIME: Duration = Duration::from_secs(60);
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Handles [`RefuseData`].
+///
+/// # Errors
+/// Returns a conflict if services have data on `node`. Also fails if `node` is alive, but does not confirm.
+pub(crate) async fn refuse_data(agent: &AgentContext, node: NodeId) -> Result<(), AgentError> {
+    // This comes first, because the tasks of an owner must still be able to restart.
+    check_has_no_data(agent, node).await?;
+
+    if node == agent.me() {
+        agent.apps().gates.refuse_data_for(REFUSAL_TIME);
+    } else {
+        let request = RefuseData { node };
+        let response = timeout(RESPONSE_TIMEOUT, agent.call_member(node, &request)).await;
+        match response {
+            Ok(Ok(())) => {}
+            Ok(Err(objection @ AgentError::Conflict(_))) => return Err(objection),
+            Ok(Err(error)) => check_is_unreachable(agent, node, &error.to_string()).await?,
+            Err(_) => check_is_unreachable(agent, node, "the request timed out").await?,
+        }
+    }
+
+    // Data may have arrived just before the refusal began.
+    check_has_no_data(agent, node).await
+}
+
+/// A failed request is no consent. Only an unreachable member is left to the removal plan.
+async fn check_is_unreachable(
+    agent: &AgentContext,
+    node: NodeId,
+    cause: &str,
+) -> Result<(), AgentError> {
+    let members = agent.cluster().members().await?;
+    match members.iter().find(|member| member.id == node && member.status == Status::Alive) {
+        Some(member) => Err(AgentError::Unavailable(format!(
+            "{} has not confirmed that it has no data: {cause}",
+            member.name
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Fails while this member refuses data.
+pub(crate) fn check_accepts_data(agent: &AgentContext) -> Result<(), AgentError> {
+    if agent.apps().gates.end_of_refusal().is_some() {
+        let why =
+            "the target is being removed from the cluster; if it stays, try again in a minute";
+        return Err(AgentError::Conflict(why.to_owned()));
+    }
+    Ok(())
+}
+
+async fn check_has_no_data(agent: &AgentContext, node: NodeId) -> Result<(), AgentError> {
+    let apps = agent.cluster().apps_with_removed();
+    let mut data = apps
+        .iter()
+        .flat_map(|(app, record)| app_data(app, record))
+        .find(|(owner, _)| *owner == node)
+        .map(|(_, name)| name);
+    if data.is_none() && node == agent.me() {
+        data = running_writer(agent).map(|task| format!("the data of {task}"));
+    }
+    let Some(data) = data else { return Ok(()) };
+
+    let member = agent.cluster().find_member(node.to_string()).await;
+    let name = member.map_or_else(|_| node.short(), |member| member.name.to_string());
+    Err(AgentError::Conflict(format!("{data} has arrived on {name} meanwhile")))
+}
+
+/// Finds a task that writes to a volume. The order to start it can arrive before the record of its owner.
+fn running_writer(agent: &AgentContext) -> Option<TaskId> {
+    let own = agent.apps().own.borrow();
+    let (id, _) = own.tasks.iter().find(|(id, task)| {
+        !id.is_one_off()
+            && matches!(task.phase(), Some(TaskPhase::Starting | TaskPhase::Running))
+            && task.service().is_some_and(ServiceSpec::has_own_volume)
+    })?;
+    Some(id.clone())
+}

@@ -1,0 +1,659 @@
+//! Puts snapshots into the volumes of this member.
+//!
+//! Each is unpacked beside its volume while the tasks run. Then these stop, what is there is saved, and the
+//! folders are exchanged. If the agent dies at any point, a volume has its old data or the new. If only some
+//! paths of a project directory are replaced, they are exchanged one after the other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use raptor_api::deploy::leave_data;
+use raptor_api::snapshots::{
+    RestoreMode, RestoreSnapshots, Restored, SessionOutcome, VolumeRestore,
+};
+use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
+use raptor_model::shell::hint_argument;
+use raptor_model::snapshot::{BEFORE_RESTORE, DataName, LeftOut, REPLACED, SnapshotKind};
+use raptor_model::{EventKind, Name, TaskId};
+use raptor_planner::services::copies::superseded_contents;
+use raptor_planner::services::desired::owning_service;
+use raptor_planner::services::forks::volumes_needing_fork;
+use raptor_planner::services::volumes::{AppVolume, app_data, occupying_app};
+use raptor_snapshots::{Privileges, SourceVolume, is_exhausted};
+use raptor_sys::async_fs;
+use raptor_sys::clock::wall_clock;
+use raptor_sys::sync::lock;
+use raptor_sys::task::spawn;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::scheduler::member_link::{ClusterMember, MemberLink as _};
+use crate::server::context::AgentContext;
+use crate::tasks::file_work::FileWork;
+use crate::tasks::known_task::OwnTasks;
+use crate::volumes::copier::CopierJob;
+use crate::volumes::forks::{check_complete, fork_name};
+use crate::volumes::guard::check_unwritten;
+use crate::volumes::local::{Content, OwnVolumes, check_name};
+use crate::volumes::moves::drain_and_stop;
+use crate::volumes::offsite::download::BackedUpStore;
+use crate::volumes::owner::{SnapshotPlan, computer, standbys};
+use crate::volumes::project_restore::{join_parts, select_paths, with_distinct_names};
+use crate::volumes::refusal::check_accepts_data;
+use crate::volumes::session::Session;
+use crate::volumes::{unavailable, write_json};
+
+/// Longer than any usual `stop_grace_period`.
+const STOP_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// After a boot, the Docker engine may answer later than the agent starts.
+const CLEAN_UP_TRIES: usize = 30;
+const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The services of a move are down meanwhile, and a move in the other direction may wait for its source.
+const HANDOVER_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a move has unpacked is removed if its source says no more for so long.
+const STAGE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The staged volumes of an app have these snapshots, whole and untouched.
+pub(crate) struct Staged {
+    volumes: Vec<VolumeRestore>,
+    at: Instant,
+}
+
+impl Staged {
+    fn snapshot_of(&self, volume: &VolumeRestore) -> Option<String> {
+        let place = |it: &VolumeRestore| (staged(it), it.is_container, it.store.clone(), it.holder);
+        self.volumes.iter().find(|it| place(it) == place(volume)).map(|it| it.snapshot.clone())
+    }
+}
+
+fn driver(volume: &VolumeRestore) -> VolumeDriver {
+    if volume.is_container { VolumeDriver::Docker } else { VolumeDriver::Folder }
+}
+
+/// The volume into which a snapshot is unpacked.
+pub(crate) fn staged(volume: &VolumeRestore) -> String {
+    format!("{}.raptor-unpacking", volume.name)
+}
+
+/// Lists the staged volumes of an app, so that the next agent finds them if this one is killed.
+fn staged_list(agent: &AgentContext, app: &str) -> PathBuf {
+    agent.copies().scratch(app).join("staged.json")
+}
+
+async fn note_staged(agent: &AgentContext, request: &RestoreSnapshots) -> Result<(), AgentError> {
+    let volumes: Vec<_> = request.volumes.iter().map(|it| (driver(it), staged(it))).collect();
+    write_json(staged_list(agent, &request.app), volumes).await
+}
+
+/// Needs the app's lock. Returns false if one stays; `volume ls` lists that.
+async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
+    let json = async_fs::read(list).await.unwrap_or_default();
+    let volumes: Vec<(VolumeDriver, String)> = serde_json::from_slice(&json).unwrap_or_default();
+    let mut are_gone = true;
+    for (driver, name) in volumes {
+        are_gone &= own.remove(driver, &name).await.is_ok()
+            || matches!(own.find(driver, &name).await, Ok(None));
+    }
+    are_gone && async_fs::remove_file(list).await.is_ok()
+}
+
+/// Removes what a restore has left when the last agent was killed, or a move when its source was.
+pub(crate) async fn clean_up(agent: AgentContext, app: String) {
+    let list = staged_list(&agent, &app);
+    for _ in (0..CLEAN_UP_TRIES).take_while(|_| list.exists()) {
+        let alone = agent.copies().work.lock(&app).await;
+        if lock(&agent.copies().staged).contains_key(&app) {
+            return;
+        }
+        let own = OwnVolumes::of(&agent);
+        if remove_staged(&own, &list).await {
+            return;
+        }
+        drop(alone);
+        sleep(CLEAN_UP_INTERVAL).await;
+    }
+}
+
+pub(crate) async fn restore(
+    agent: &AgentContext,
+    request: &RestoreSnapshots,
+) -> Result<Restored, AgentError> {
+    let (copies, app) = (agent.copies(), &request.app);
+    TaskId::new(app, "a", 1, 1).map_err(|_| AgentError::Invalid(format!("{app:?} is no app")))?;
+    let ends_move = request.mode == RestoreMode::TakeOver && lock(&copies.staged).contains_key(app);
+    let limit = if ends_move { HANDOVER_LOCK_TIMEOUT } else { Duration::MAX };
+    let _alone = timeout(limit, copies.lock_app(app)).await.map_err(|_| {
+        AgentError::Unavailable(format!("it is busy with another move or snapshot of {app}"))
+    })?;
+    let own = OwnVolumes::of(agent);
+    let earlier = lock(&copies.staged).remove(app);
+    let restored = restore_with(agent, &own, request, earlier).await;
+    if !lock(&copies.staged).contains_key(app) {
+        remove_staged(&own, &staged_list(agent, app)).await;
+    }
+    copies.restored.send_replace(app.clone());
+    restored
+}
+
+async fn restore_with(
+    agent: &AgentContext,
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+    earlier: Option<Staged>,
+) -> Result<Restored, AgentError> {
+    check_accepts_data(agent)?;
+    check(agent, own, request).await?;
+    let (app, shared) = (&request.app, shared_volumes(agent, own, request).await?);
+    let volumes = request.volumes.iter().filter(|it| !shared.contains(&it.name)).cloned().collect();
+    let request =
+        &RestoreSnapshots { volumes, app: app.clone(), from: request.from.clone(), ..*request };
+    let earlier = earlier.filter(|earlier| {
+        earlier.volumes.len() == request.volumes.len()
+            && request.volumes.iter().all(|it| earlier.snapshot_of(it).is_some())
+    });
+    let mut restored = Restored { shared, ..Restored::default() };
+    let unpacked = with_distinct_names(request);
+    if let Err(error) = stage(agent, own, &unpacked, earlier.as_ref(), &mut restored).await {
+        return Err(explain_full_disk(own, request, error).await);
+    }
+
+    if request.mode != RestoreMode::Stage {
+        let joined = join_parts(own, request, &unpacked.volumes).await?;
+        replace(agent, &joined, &mut restored).await?;
+        // A removal that began meanwhile has not seen these files, so their source must keep its own.
+        check_accepts_data(agent)?;
+    } else if !request.volumes.is_empty() {
+        let staged = Staged { volumes: request.volumes.clone(), at: Instant::now() };
+        lock(&agent.copies().staged).insert(app.clone(), staged);
+        spawn(expire(agent.clone(), app.clone()));
+    }
+    Ok(restored)
+}
+
+/// Unpacks each snapshot beside its volume. No task stops, and no volume that is in use changes.
+async fn stage(
+    agent: &AgentContext,
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+    earlier: Option<&Staged>,
+    restored: &mut Restored,
+) -> Result<(), AgentError> {
+    if earlier.is_none() {
+        remove_staged(own, &staged_list(agent, &request.app)).await;
+        if request.mode == RestoreMode::Stage {
+            remove_unused(agent, own, request, restored).await?;
+        }
+        note_staged(agent, request).await?;
+    }
+
+    for volume in &request.volumes {
+        let base = earlier.and_then(|earlier| earlier.snapshot_of(volume));
+        let mut unpacked = unpack(agent, own, (request, volume), base.clone()).await;
+        if unpacked.is_err() && base.is_some() {
+            unpacked = unpack(agent, own, (request, volume), None).await;
+        }
+        restored.warnings.extend(unpacked?);
+    }
+    Ok(())
+}
+
+/// Adds the remedy to an `error` of [`stage`] if the disk of a volume is full. That shows as an error of
+/// whichever step writes next, so the disk is measured instead, before the staged files are removed.
+async fn explain_full_disk(
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+    error: AgentError,
+) -> AgentError {
+    if request.mode != RestoreMode::Replace || !matches!(error, AgentError::Unavailable(_)) {
+        return error;
+    }
+
+    for volume in &request.volumes {
+        let Ok(directory) = own.folder_of(driver(volume), &volume.name).await else { continue };
+        let space = FileWork::Space(directory.clone()).run::<Option<(u64, u64)>>().await;
+        if let Ok(Some((free_bytes, disk_bytes))) = space
+            && is_exhausted(free_bytes, disk_bytes)
+        {
+            let app = hint_argument(&request.app);
+            let name = hint_argument(&volume.name);
+            return AgentError::Conflict(format!(
+                "{error}. Nothing was changed. The disk is too full to unpack the snapshot beside {name}. \
+                 To free space, run `raptor service stop {app}`, save the present data with \
+                 `raptor volume snapshot {name}` if you need it, and delete files inside {}. \
+                 Then restore again, and run `raptor service start {app}`",
+                directory.display()
+            ));
+        }
+    }
+    error
+}
+
+/// The source of a move may die.
+async fn expire(agent: AgentContext, app: String) {
+    sleep(STAGE_TIMEOUT).await;
+    lock(&agent.copies().staged).retain(|_, staged| staged.at.elapsed() < STAGE_TIMEOUT);
+    clean_up(agent, app).await;
+}
+
+/// Also true for a project folder with a path that only an earlier revision writes: a rollback needs it.
+pub(crate) fn is_needed_here(
+    own: &OwnVolumes,
+    app: &str,
+    driver: VolumeDriver,
+    name: &str,
+) -> bool {
+    let data = own.apps.get(app).map(|record| app_data(app, record)).unwrap_or_default();
+    data.contains(&(own.me, name.to_owned()))
+        || own.uses(driver, name).iter().any(|it| it.node == Some(own.me))
+}
+
+/// Saves and removes the volumes that a move would replace and no app uses, so that this does not happen
+/// while the services are stopped. One that is as an earlier owner has handed it over needs no snapshot.
+async fn remove_unused(
+    agent: &AgentContext,
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+    restored: &mut Restored,
+) -> Result<(), AgentError> {
+    let (app, mut unused) = (&request.app, Vec::new());
+    for volume in &request.volumes {
+        let (driver, name) = (driver(volume), &volume.name);
+        if !is_needed_here(own, app, driver, name)
+            && matches!(own.find(driver, name).await?, Some(Content::Folder(..)))
+        {
+            unused.push(volume.clone());
+        }
+    }
+    let known = own.apps.get(app).map(|app| superseded_contents(app)).unwrap_or_default();
+    let unsaved = save(agent, own, request, &unused, &known, restored).await?;
+    unused.retain(|volume| !unsaved.contains_key(&volume.name));
+    for volume in &unused {
+        // What stays is saved again.
+        own.remove_saved(driver(volume), &volume.name).await;
+    }
+    Ok(())
+}
+
+async fn check(
+    agent: &AgentContext,
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+) -> Result<(), AgentError> {
+    let all_apps = agent.cluster().apps_with_removed();
+    for volume in &request.volumes {
+        let name = &volume.name;
+        check_name(&staged(volume))?;
+        if matches!(request.mode, RestoreMode::TakeOver | RestoreMode::Stage)
+            && let Some(other) = occupying_app(&all_apps, &request.app, name, own.me)
+        {
+            return Err(AgentError::Conflict(format!(
+                "the volume {name} belongs to another app there ({other}); choose another member, \
+                 or delete that volume with `raptor volume rm` if it is unused"
+            )));
+        }
+
+        let record = own.apps.get(&request.app);
+        let is_own = |key: &String| record.is_some_and(|it| it.volumes.get(key) == Some(&own.me));
+        let uses = own.uses(driver(volume), name);
+        let owners: Vec<_> = uses.iter().filter_map(|it| it.node).collect();
+        let conflict = match request.mode {
+            RestoreMode::Replace if !owners.is_empty() && !owners.contains(&own.me) => {
+                "is on another member"
+            }
+            RestoreMode::Create if own.find(driver(volume), name).await?.is_some() => "exists",
+            RestoreMode::TakeOver | RestoreMode::Stage if volume.keys.iter().any(is_own) => {
+                "has been recovered"
+            }
+            _ => continue,
+        };
+        return Err(AgentError::Conflict(format!("the volume {name} {conflict} already")));
+    }
+    Ok(())
+}
+
+/// Members on one computer use one engine. Its volume is newer than any copy.
+async fn shared_volumes(
+    agent: &AgentContext,
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+) -> Result<BTreeSet<String>, AgentError> {
+    let mut shared = BTreeSet::new();
+    for volume in request.volumes.iter().filter(|it| it.is_container && it.computer.is_some()) {
+        let name = volume.name.clone();
+        if matches!(request.mode, RestoreMode::TakeOver | RestoreMode::Stage)
+            && volume.computer == computer()
+            && let Some(Content::Folder(folder, _)) = own.find(VolumeDriver::Docker, &name).await?
+        {
+            if request.mode == RestoreMode::TakeOver {
+                let source = SourceVolume { name: name.clone(), folder, size_max: None };
+                check_unwritten(agent, &[source]).await?;
+                own.create(VolumeDriver::Docker, &name).await?;
+            }
+            shared.insert(name);
+        }
+    }
+    Ok(shared)
+}
+
+/// `base` is the snapshot that the staged volume has. Returns warnings.
+async fn unpack(
+    agent: &AgentContext,
+    own: &OwnVolumes,
+    (request, volume): (&RestoreSnapshots, &VolumeRestore),
+    mut base: Option<String>,
+) -> Result<Vec<String>, AgentError> {
+    let (driver, staged) = (driver(volume), staged(volume));
+    // A task could have planted links in the staged volume, through which root would write.
+    if own.are_open_to_tasks(driver) {
+        base = None;
+    }
+    if base.is_none() {
+        if own.find(driver, &staged).await?.is_some() {
+            own.remove(driver, &staged).await?;
+        }
+        own.create(driver, &staged).await?;
+    }
+    let folder = own.folder_of(driver, &staged).await?;
+    check_replaceable(own, volume, &folder).await?;
+    let author = volume.store.owner;
+    let is_trusted = author == agent.me() || agent.peers().table().is_trusted_author(author);
+    let job = |password: &str, new_ids: &BTreeMap<String, String>| CopierJob::Unpack {
+        password: password.to_owned(),
+        scratch: agent.copies().scratch(&request.app),
+        base: base.map(|id| new_ids.get(&id).cloned().unwrap_or(id)),
+        snapshot: new_ids.get(&volume.snapshot).unwrap_or(&volume.snapshot).clone(),
+        volume: volume.source.clone(),
+        folder,
+        privileges: if is_trusted { Privileges::Keep } else { Privileges::Drop },
+    };
+    if let Some(target) = &request.from {
+        let mut store = BackedUpStore::open(agent, target, volume).await?;
+        let job = job(store.password(), &BTreeMap::new());
+        return job.run(agent.host(), &mut store).await.map_err(|error| unavailable(&error));
+    }
+    let mut session = Session::open(agent, (volume.holder, &volume.store), false).await?;
+    let warnings = session.run(job(&session.store.password, &session.store.new_ids)).await?;
+    // Otherwise it ends by itself.
+    let _ = session.close(SessionOutcome::Nothing).await;
+    Ok(warnings)
+}
+
+/// Refuses before any task stops.
+async fn check_replaceable(
+    own: &OwnVolumes,
+    volume: &VolumeRestore,
+    new: &Path,
+) -> Result<(), AgentError> {
+    let (driver, name) = (driver(volume), &volume.name);
+    if own.find(driver, name).await?.is_none() {
+        return Ok(());
+    }
+    let work =
+        FileWork::FindObstructingMount { old: own.folder_of(driver, name).await?, new: new.into() };
+    let found: Option<PathBuf> = work.run().await.map_err(AgentError::Unavailable)?;
+    found.map_or(Ok(()), |point| {
+        Err(AgentError::Conflict(format!(
+            "the volume {name} cannot be replaced, because a file system is mounted at {}; unmount it, or \
+             unpack the snapshot with `raptor volume restore --as NEW` and copy its files",
+            point.display()
+        )))
+    })
+}
+
+/// Exchanges the volumes for the staged ones, and notes in `restored` where their previous data is.
+async fn replace(
+    agent: &AgentContext,
+    request: &RestoreSnapshots,
+    restored: &mut Restored,
+) -> Result<(), AgentError> {
+    // The unpacking may have taken hours.
+    let own = OwnVolumes::of(agent);
+    check(agent, &own, request).await?;
+    let uses_of = |volume: &VolumeRestore| {
+        let mut uses = own.uses(driver(volume), &volume.name);
+        uses.retain(|it| it.node == Some(own.me));
+        uses
+    };
+    let uses: Vec<AppVolume> = request.volumes.iter().flat_map(uses_of).collect();
+
+    let mut selections = Vec::new();
+    for volume in &request.volumes {
+        selections.push(select_paths(&own, request, volume, &mut restored.warnings).await?);
+    }
+
+    let mut closed = Vec::new();
+    for app in uses.iter().map(|it| &it.app).collect::<BTreeSet<_>>() {
+        closed.push(agent.apps().gates.close(app).await);
+    }
+    drain_and_stop(agent, &uses).await?;
+    let unsaved = save(agent, &own, request, &request.volumes, &BTreeSet::new(), restored).await?;
+    for (volume, selection) in request.volumes.iter().zip(selections) {
+        // A recovery leaves a volume alone that another app uses here.
+        let is_shared = request.mode == RestoreMode::TakeOver && !uses_of(volume).is_empty();
+        if !is_shared || volume.keys.iter().all(|key| key.starts_with('.')) {
+            let mut new = staged(volume);
+            if let Some(why) = unsaved.get(&volume.name) {
+                new = restage_permanently(&own, volume).await?;
+                // A full disk must not block the restore.
+                if let Err(error) = record_kept_volume(agent, &request.app, &new).await {
+                    restored.warnings.push(format!("scaling rules do not know of {new}: {error}"));
+                }
+
+                let text = format!(
+                    "the previous data of {} is kept as the volume {new}, because it cannot be saved as a \
+                     snapshot: {why}",
+                    volume.name
+                );
+                agent.journal().record(EventKind::Volume, &request.app, text.clone(), None);
+                restored.warnings.push(text);
+            }
+            own.replace((driver(volume), &volume.name), &new, selection).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Keeps scaling rules from removing this member while it has the unused volume `name`.
+async fn record_kept_volume(agent: &AgentContext, app: &str, name: &str) -> Result<(), AgentError> {
+    let machines = agent.cluster().document().machines.clone();
+    let Some(change) = leave_data(&machines, agent.me(), name, app) else { return Ok(()) };
+
+    let request = WriteRequest { note: format!("keep the volume {name}"), changes: vec![change] };
+    agent.cluster().write(request).await
+}
+
+/// Moves the unpacked files into a volume that is never cleaned up, and returns its name. The exchange then
+/// leaves the previous data there, so that it is not deleted even if the agent dies.
+async fn restage_permanently(
+    own: &OwnVolumes,
+    volume: &VolumeRestore,
+) -> Result<String, AgentError> {
+    let name = format!("{:.96}.before-restore-{}", volume.name, wall_clock().compact());
+    if own.find(driver(volume), &name).await?.is_some() {
+        return Err(AgentError::Conflict(format!("the volume {name} exists already; try again")));
+    }
+    own.replace((driver(volume), &name), &staged(volume), None).await?;
+    Ok(name)
+}
+
+/// This member's tasks of the services that use these volumes.
+pub(crate) fn tasks_with(agent: &AgentContext, uses: &[AppVolume]) -> Vec<TaskId> {
+    let is_user = |id: &&TaskId| {
+        let service = owning_service(id.service());
+        uses.iter().any(|it| it.app == id.app() && it.services.iter().any(|name| name == service))
+    };
+    agent.apps().own.borrow().tasks.keys().filter(is_user).cloned().collect()
+}
+
+/// The coordinator orders new ones at once, which wait at the gate.
+pub(crate) async fn stop_tasks(agent: &AgentContext, uses: &[AppVolume]) -> Result<(), AgentError> {
+    let (mut own, tasks) = (agent.apps().own.subscribe(), tasks_with(agent, uses));
+    if tasks.is_empty() {
+        return Ok(());
+    }
+    let stop = async {
+        agent
+            .apps()
+            .act(tasks.iter().cloned().map(|task| TaskAction::Stop { task }).collect())
+            .await?;
+        let are_gone = |own: &OwnTasks| tasks.iter().all(|id| !own.tasks.contains_key(id));
+        own.wait_for(are_gone).await.map(drop).map_err(|_| AgentError::stopping())
+    };
+    let late = |_| Err(AgentError::Unavailable("the tasks that use it do not stop".to_owned()));
+    timeout(STOP_TIMEOUT, stop).await.unwrap_or_else(late)
+}
+
+#[derive(Default)]
+struct Saved {
+    /// The name of the snapshot; none if there was nothing, only known contents, or an error.
+    name: Option<DataName>,
+    /// The volumes whose files must be kept because no snapshot has all of them, each with the reason.
+    unsaved: BTreeMap<String, String>,
+}
+
+/// Saves volumes that are about to be replaced, and names the snapshots in `restored`. Returns the volumes whose
+/// files must be kept because no snapshot has all of them, each with the reason.
+///
+/// Volumes that may have writes from before a recovery become a fork, because `status` reports such writes only
+/// as a fork. They get a snapshot of their own, because full members reject a worker's fork of any other volume.
+async fn save(
+    agent: &AgentContext,
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+    volumes: &[VolumeRestore],
+    known_contents: &BTreeSet<String>,
+    restored: &mut Restored,
+) -> Result<BTreeMap<String, String>, AgentError> {
+    let app = &request.app;
+    let is_move = request.mode == RestoreMode::Stage;
+    let needing_fork = match own.apps.get(app) {
+        Some(record) if request.mode != RestoreMode::Replace => {
+            let members = agent.membership().await?.members;
+            let is_reachable = |node| members.get(&node).is_some_and(ClusterMember::answers);
+            volumes_needing_fork(app, record, own.me, is_reachable)
+        }
+        _ => BTreeSet::new(),
+    };
+
+    let mut forked = Vec::new();
+    let mut others = Vec::new();
+    for volume in volumes {
+        if needing_fork.contains(&volume.name) {
+            forked.push(volume.clone());
+        } else {
+            others.push(volume.clone());
+        }
+    }
+
+    let mut unsaved = BTreeMap::new();
+    for (kind, volumes) in [(SnapshotKind::Fork, forked), (SnapshotKind::BeforeRestore, others)] {
+        if volumes.is_empty() {
+            continue;
+        }
+
+        let saved = take_snapshot(agent, own, request, kind, &volumes, known_contents).await?;
+        if let Some(name) = saved.name {
+            if is_move {
+                let text = format!("saved old files of {app} as the snapshot {name} before a move");
+                agent.journal().record(EventKind::Volume, app, text, None);
+            }
+            restored.saved_as.push(name);
+        }
+        unsaved.extend(saved.unsaved);
+    }
+    Ok(unsaved)
+}
+
+/// Takes one snapshot for [`save`]. Except for a fork, the size or content of the volumes never makes this fail,
+/// because a broken or hacked app could then block its own restore.
+async fn take_snapshot(
+    agent: &AgentContext,
+    own: &OwnVolumes,
+    request: &RestoreSnapshots,
+    kind: SnapshotKind,
+    volumes: &[VolumeRestore],
+    known_contents: &BTreeSet<String>,
+) -> Result<Saved, AgentError> {
+    let app = request.app.as_str();
+    let me = agent.cluster().own_name();
+
+    // `--at before-restore` must still undo the last restore after a move.
+    let prefix = if request.mode == RestoreMode::Replace { BEFORE_RESTORE } else { REPLACED };
+    let name = if kind == SnapshotKind::Fork {
+        fork_name(&me)
+    } else if agent.worker(agent.me()).is_some() {
+        // Full members accept this snapshot from a worker only under the worker's own name.
+        format!("{prefix}-{me}-{}", wall_clock().compact())
+    } else {
+        format!("{prefix}-{}", wall_clock().compact())
+    };
+    let checked_name =
+        DataName::try_from(name.clone()).map_err(|error| AgentError::Bug(error.to_string()))?;
+    let volume = |volume: &VolumeRestore| AppVolume {
+        app: app.to_owned(),
+        services: Vec::new(),
+        key: String::new(),
+        name: volume.name.clone(),
+        is_container: volume.is_container,
+        is_external: false,
+        node: Some(own.me),
+        placed_by: BTreeSet::new(),
+    };
+    let (record, volumes): (_, Vec<_>) =
+        (own.apps.get(app).cloned().unwrap_or_default(), volumes.iter().map(volume).collect());
+    let plan = SnapshotPlan {
+        kind,
+        name: &name,
+        known_contents,
+        ..SnapshotPlan::new(app, &record, &volumes)
+    };
+    let unsaved = |why: &str| {
+        AgentError::Unavailable(format!("nothing is replaced, because it cannot be saved: {why}"))
+    };
+    let (sources, left_out) = plan.sources(agent).await?;
+    if left_out.values().any(|why| *why != LeftOut::NotCreated) {
+        return Err(unsaved("only root reads the volumes of Docker"));
+    }
+
+    let mut saved = Saved::default();
+    match plan.take_anywhere(agent, standbys(agent, &record)).await {
+        Ok((_, mut round)) => {
+            if kind == SnapshotKind::Fork {
+                check_complete(&round.left_out)
+                    .map_err(|error| unsaved_fork(&volumes, &me, &error))?;
+            }
+
+            round.left_out.retain(|_, why| *why != LeftOut::NotCreated);
+            saved
+                .unsaved
+                .extend(round.left_out.into_iter().map(|(name, why)| (name, why.to_string())));
+            saved.name = round.is_added.then_some(checked_name);
+        }
+        Err(error) if kind == SnapshotKind::Fork && !sources.is_empty() => {
+            return Err(unsaved_fork(&volumes, &me, &error));
+        }
+        Err(error) => {
+            check_unwritten(agent, &sources).await.map_err(|error| unsaved(&error.to_string()))?;
+            saved
+                .unsaved
+                .extend(sources.into_iter().map(|source| (source.name, error.to_string())));
+        }
+    }
+    Ok(saved)
+}
+
+fn unsaved_fork(volumes: &[AppVolume], member: &Name, cause: &AgentError) -> AgentError {
+    let commands: Vec<String> = volumes
+        .iter()
+        .map(|volume| format!("`raptor volume rm {} --node {member}`", hint_argument(&volume.name)))
+        .collect();
+
+    AgentError::Conflict(format!(
+        "an old volume on {member} may have writes that the current data lacks, and cannot be \
+         saved as a fork: {cause}; choose another member, or copy the files that you need and run {}",
+        commands.join(" and ")
+    ))
+}

@@ -1,0 +1,133 @@
+//! Keeps the upkeep of a worker's store from holding up other stores (decision 46).
+//!
+//! A worker can forge a store whose prune, check or change of key never finishes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raptor_model::snapshot::StoreId;
+use raptor_model::{NodeId, Role};
+use raptor_planner::workers::mark_worker_text;
+use raptor_snapshots::SnapshotError;
+use raptor_sys::sync::lock;
+use raptor_sys::task::spawn;
+use serde::de::DeserializeOwned;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use crate::server::context::AgentContext;
+use crate::volumes::copier::CopierJob;
+use crate::volumes::stores::Stores;
+
+/// How long the other stores wait for a store that is busy.
+pub(crate) const TURN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A job on a worker's store may take this long, plus the time to read the store at [`BYTES_PER_SECOND_MIN`].
+const JOB_TIMEOUT_MIN: Duration = Duration::from_secs(600);
+const BYTES_PER_SECOND_MIN: u64 = 1_000_000;
+
+/// Returns the role of the member that has written `store`. An unknown or stolen member counts as a worker.
+pub(crate) fn author_role(agent: &AgentContext, store: &StoreId) -> Role {
+    if store.owner == agent.me() || agent.peers().table().is_trusted_author(store.owner) {
+        Role::Full
+    } else {
+        Role::Worker
+    }
+}
+
+/// The upkeep that continues in the background, with at most one task per worker.
+#[derive(Default)]
+pub(crate) struct WorkerUpkeep(BTreeMap<NodeId, JoinHandle<()>>);
+
+impl WorkerUpkeep {
+    /// Starts `work` and waits briefly for it. Does nothing while earlier work for `worker` still runs.
+    pub(crate) async fn take_turn(
+        &mut self,
+        worker: NodeId,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.0.retain(|_, task| !task.is_finished());
+        if self.0.contains_key(&worker) {
+            return;
+        }
+
+        let task = self.0.entry(worker).or_insert(spawn(work));
+        let _ = timeout(TURN_TIMEOUT, task).await;
+    }
+}
+
+impl Drop for WorkerUpkeep {
+    fn drop(&mut self) {
+        self.0.values().for_each(JoinHandle::abort);
+    }
+}
+
+impl Stores {
+    /// Runs a job that reads the content of `store`. The caller must have exclusive use of the store.
+    pub(crate) async fn run_job<T: DeserializeOwned>(
+        &self,
+        agent: &AgentContext,
+        store: &StoreId,
+        job: CopierJob,
+    ) -> Result<T, SnapshotError> {
+        let result = if author_role(agent, store).is_worker() {
+            let size = self.size_of(store).await;
+            let bytes = size.map_err(|error| SnapshotError::Unavailable(error.to_string()))?;
+            confine(bytes, CopierJob::Untrusted(Box::new(job)).run(agent.host(), &mut ())).await
+        } else {
+            job.run(agent.host(), &mut ()).await
+        };
+
+        lock(&self.shares).invalidate(store);
+        result
+    }
+}
+
+/// Limits the duration of a job on a worker's store, and marks the errors that may quote the store's files.
+async fn confine<T>(
+    store_bytes: u64,
+    job: impl Future<Output = Result<T, SnapshotError>>,
+) -> Result<T, SnapshotError> {
+    let limit = JOB_TIMEOUT_MIN + Duration::from_secs(store_bytes / BYTES_PER_SECOND_MIN);
+    match timeout(limit, job).await {
+        Ok(Err(SnapshotError::Damaged(why))) => Err(SnapshotError::Damaged(mark_worker_text(&why))),
+        Ok(result) => result,
+        Err(_) => Err(SnapshotError::Unavailable(format!(
+            "reading the store timed out after {} minutes, so the disk is slow or its owner has forged it",
+            limit.as_secs() / 60
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use raptor_model::identity::testing::key;
+    use tokio::sync::oneshot;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn endless_upkeep_of_a_workers_store_holds_up_no_other_store() {
+        let mut upkeep = WorkerUpkeep::default();
+        let started = Instant::now();
+        for _ in 0..3 {
+            upkeep.take_turn(key(1).node_id(), pending()).await;
+        }
+
+        let (sender, mut receiver) = oneshot::channel();
+        upkeep.take_turn(key(2).node_id(), async move { sender.send(()).unwrap() }).await;
+
+        assert!(receiver.try_recv().is_ok());
+        assert!(started.elapsed() < 2 * TURN_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn endless_job_on_a_workers_store_times_out() {
+        let error = confine::<()>(60 * BYTES_PER_SECOND_MIN, pending()).await.unwrap_err();
+
+        assert!(error.to_string().contains("after 11 minutes"), "{error}");
+    }
+}

@@ -1,0 +1,232 @@
+//! Encrypts every store again when the recovery key changes (decision 47).
+//!
+//! A backup target gets the files of a store as they are, and every full member can read a store's password.
+//! Without a new key, a stolen member could read all later backups.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use anyhow::Context as _;
+use data_encoding::HEXLOWER;
+use raptor_api::AgentError;
+use raptor_model::SecretRecords;
+use raptor_model::snapshot::StoreId;
+use raptor_snapshots::SnapshotError;
+use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
+use raptor_sys::clock::wall_clock;
+use raptor_sys::files::{create_folder, sync_folder, write_atomic};
+use tokio::time::{Instant, timeout};
+
+use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
+use crate::cluster::view::ClusterView;
+use crate::server::context::AgentContext;
+use crate::volumes::copier::CopierJob;
+use crate::volumes::stores::isolation::{TURN_TIMEOUT, author_role};
+use crate::volumes::stores::{
+    Catalog, SESSION_POLL_INTERVAL, Stores, UPKEEP_INTERVAL, random_text,
+};
+use crate::volumes::{blocking, unavailable};
+
+/// The directory beside the stores in which a new store is built.
+const STAGING: &str = ".rekeyed";
+
+/// Followed by its id, the name of an old store while the new store takes its place.
+const REPLACED_PREFIX: &str = ".replaced-";
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(600);
+
+const FAILURE_NOTICE: &str = "the store cannot get a new key, so it is left out of backups";
+
+/// The beginning of every store password that was created under the recovery key from which `key` is derived.
+pub(crate) fn password_prefix(key: &BackupMacKey) -> String {
+    HEXLOWER.encode(&key.prove(b"prefix of store passwords")[..8])
+}
+
+/// Returns `None` if the cluster has no recovery key, or this member has not received the secret yet.
+fn current_prefix(agent: &AgentContext) -> Option<String> {
+    let secret = agent.vault().open(PROOF_SECRET).ok()?;
+    Some(password_prefix(&BackupMacKey::from_text(&secret)?))
+}
+
+/// Returns a random password. If the prefix is not known yet, [`run`] replaces the key later.
+pub(crate) fn new_password(agent: &AgentContext) -> Result<String, AgentError> {
+    Ok(current_prefix(agent).unwrap_or_default() + &random_text()?)
+}
+
+/// Replaces outdated keys for as long as the agent runs.
+pub(crate) async fn run(agent: &AgentContext) {
+    agent.copies().stores.remove_leftovers().await;
+    agent.driver().run(KeyRotation { agent: agent.clone(), failed_at: BTreeMap::new() }).await;
+}
+
+struct KeyRotation {
+    agent: AgentContext,
+    failed_at: BTreeMap<StoreId, Instant>,
+}
+
+impl Controller for KeyRotation {
+    const NAME: &'static str = "snapshot-keys";
+    type Input = Arc<SecretRecords>;
+
+    fn input(view: &ClusterView) -> Self::Input {
+        Arc::clone(&view.document.secrets)
+    }
+
+    async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
+        let agent = &self.agent;
+        let stores = &agent.copies().stores;
+        let mut pause = UPKEEP_INTERVAL;
+        self.failed_at.retain(|_, at| at.elapsed() < RETRY_INTERVAL);
+
+        // Workers go last, because a forged store can use up its whole timeout.
+        let mut ids = Vec::from_iter(stores.ids().context("cannot list the stores")?);
+        ids.sort_by_cached_key(|store| author_role(agent, store).is_worker());
+        for store in ids {
+            if self.failed_at.contains_key(&store) || !stores.has_outdated_key(agent, &store).await
+            {
+                continue;
+            }
+            let Ok(Some(_alone)) = timeout(TURN_TIMEOUT, stores.exclusive(&store)).await else {
+                pause = SESSION_POLL_INTERVAL;
+                continue;
+            };
+
+            let result = stores.rekey(agent, &store).await;
+            stores.remove_leftovers().await;
+            if let Err(error) = result {
+                stores.note_rekey_failure(&store, &error).await;
+                self.failed_at.insert(store, Instant::now());
+            }
+            stores.publish(agent).await;
+        }
+        Ok(Requeue::After(pause))
+    }
+
+    fn lasting_failure(&self) -> Option<String> {
+        self.failed_at.keys().next().map(|store| format!("{store}: {FAILURE_NOTICE}"))
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum RekeyError {
+    #[error(transparent)]
+    Copy(#[from] SnapshotError),
+    #[error(transparent)]
+    Store(#[from] AgentError),
+}
+
+impl Stores {
+    async fn has_outdated_key(&self, agent: &AgentContext, store: &StoreId) -> bool {
+        let Some(prefix) = current_prefix(agent) else { return false };
+        self.password(store).await.is_ok_and(|password| !password.starts_with(&prefix))
+    }
+
+    /// Replaces a store with a copy under a new key. The caller must have exclusive use of the store.
+    async fn rekey(&self, agent: &AgentContext, store: &StoreId) -> Result<(), RekeyError> {
+        let staging = self.folder.join(STAGING);
+        create_folder(&staging).map_err(|error| unavailable(&error))?;
+        let password = new_password(agent)?;
+        let job = CopierJob::Rekey {
+            password: self.password(store).await?,
+            folder: self.path(store, "repository"),
+            kept: self.catalog(store).await?.ids(),
+            new_password: password.clone(),
+            new_folder: staging.join("repository"),
+        };
+        let new_ids: BTreeMap<String, String> = self.run_job(agent, store, job).await?;
+
+        // Read the catalog again, because a snapshot may have been forgotten during the copy.
+        let _no_change = self.catalog_locks.lock(&store.to_string()).await;
+        let mut catalog = self.catalog(store).await?;
+        catalog.notice.take_if(|(_, notice)| notice.starts_with(FAILURE_NOTICE));
+        catalog.change_ids(&new_ids)?;
+
+        // No report may list the stores between the two renames.
+        let _no_report = self.catalog_locks.lock("").await;
+        let stores = self.folder.clone();
+        let name = store.to_string();
+        let commit = move || {
+            write_atomic(&staging.join("password"), password.as_bytes())
+                .map_err(io::Error::other)?;
+            write_atomic(&staging.join("catalog.json"), &serde_json::to_vec(&catalog)?)
+                .map_err(io::Error::other)?;
+            fs::rename(stores.join(&name), stores.join(format!("{REPLACED_PREFIX}{name}")))?;
+            fs::rename(staging, stores.join(name))
+                .inspect_err(|_| undo_interrupted_swaps(&stores))?;
+            sync_folder(&stores).map_err(io::Error::other)
+        };
+        Ok(blocking(commit).await?)
+    }
+
+    async fn note_rekey_failure(&self, store: &StoreId, error: &RekeyError) {
+        tracing::warn!(%store, %error, "{FAILURE_NOTICE}");
+        let note = |catalog: &mut Catalog| {
+            catalog.notice = Some((wall_clock(), format!("{FAILURE_NOTICE}: {error}")));
+            catalog.is_check_wanted |= matches!(error, RekeyError::Copy(SnapshotError::Damaged(_)));
+            Ok(())
+        };
+        // Even without the notice, the next backup reports the old key.
+        let _ = self.change(store, note).await;
+    }
+
+    /// Deletes an unfinished copy, and the old stores whose successors are in place.
+    async fn remove_leftovers(&self) {
+        let mut leftovers = vec![self.folder.join(STAGING)];
+        leftovers.extend(
+            self.ids()
+                .unwrap_or_default()
+                .iter()
+                .map(|store| self.folder.join(format!("{REPLACED_PREFIX}{store}"))),
+        );
+        let remove =
+            move || leftovers.iter().filter(|path| path.exists()).try_for_each(fs::remove_dir_all);
+        if let Err(error) = blocking(remove).await {
+            tracing::warn!(%error, "an unused copy of a store could not be deleted");
+        }
+    }
+}
+
+/// Puts back each old store whose successor never took its place. Call it before any store is opened.
+pub(crate) fn undo_interrupted_swaps(stores: &Path) {
+    for entry in fs::read_dir(stores).into_iter().flatten().flatten() {
+        let name = entry.file_name();
+        if let Some(store) = name.to_string_lossy().strip_prefix(REPLACED_PREFIX)
+            && !stores.join(store).exists()
+            && let Err(error) = fs::rename(entry.path(), stores.join(store))
+        {
+            tracing::error!(store, %error, "a store of snapshots could not be put back");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn crash_at_any_step_of_a_key_change_leaves_exactly_one_store() {
+        let store = StoreId { app: "shop".to_owned(), owner: key(1).node_id() };
+        let live = store.to_string();
+        let replaced = format!("{REPLACED_PREFIX}{store}");
+
+        for (old, new, expected) in
+            [(&live, STAGING, "old"), (&replaced, STAGING, "old"), (&replaced, &live, "new")]
+        {
+            let root = tempfile::tempdir().unwrap();
+            for (name, password) in [(old.as_str(), "old"), (new, "new")] {
+                fs::create_dir(root.path().join(name)).unwrap();
+                fs::write(root.path().join(name).join("password"), password).unwrap();
+            }
+
+            let stores = Stores::new(root.path().to_owned());
+            stores.remove_leftovers().await;
+            assert_eq!(stores.password(&store).await.unwrap(), expected);
+            assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
+        }
+    }
+}

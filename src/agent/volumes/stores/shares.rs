@@ -1,0 +1,198 @@
+//! Limits how much of this member's disk each store may use (decision 46).
+//!
+//! A store may grow only while the free space beyond the disk's reserve exceeds a fraction of the store's size.
+//! So the largest store stops first, and leaves space for the others. This is the rule of Choudhury and Hahne,
+//! "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches" (1998).
+
+use std::collections::BTreeMap;
+use std::io;
+
+use raptor_api::AgentError;
+use raptor_model::Role;
+use raptor_model::snapshot::{StoreId, StoreSpace};
+use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder, store_space};
+use raptor_sys::sync::lock;
+
+use crate::volumes::blocking;
+use crate::volumes::stores::Stores;
+
+/// A full member's store may be this many times as large as the space that it leaves free.
+const FULL_MEMBER_RATIO: u64 = 16;
+
+/// A smaller file counts as this many bytes, so that tiny files cannot use up the inodes. By default, ext4 has
+/// one inode per 16 KiB.
+const FILE_BYTES_MIN: u64 = 16 * 1024;
+
+#[derive(Default)]
+struct Usage {
+    bytes: u64,
+    /// Whether an upload has hit the limit. Its files stay until the next prune.
+    has_overflowed: bool,
+}
+
+/// The sizes of the stores. A store is measured when it is first used, and again after each upkeep job.
+#[derive(Default)]
+pub(crate) struct Shares(BTreeMap<StoreId, Usage>);
+
+impl Shares {
+    /// Returns how many of the disk's `free_bytes` may be added to `store`. `role` is that of its owner.
+    fn allowance(&self, store: &StoreId, role: Role, free_bytes: u64) -> u64 {
+        if role.is_worker() {
+            // All stores of a worker count together, and must leave as much space as they use.
+            let owned = self.0.iter().filter(|(other, _)| other.owner == store.owner);
+            let used: u64 = owned.map(|(_, usage)| usage.bytes).sum();
+            return free_bytes.saturating_sub(used) / 2;
+        }
+
+        let used = self.0.get(store).map_or(0, |usage| usage.bytes);
+        free_bytes.saturating_sub(free_bytes.saturating_add(used) / (FULL_MEMBER_RATIO + 1))
+    }
+
+    /// Counts a new file. Returns `false` if the file exceeds the store's allowance.
+    fn try_add(&mut self, store: &StoreId, role: Role, free_bytes: u64, file_bytes: u64) -> bool {
+        let bytes = file_bytes.max(FILE_BYTES_MIN);
+        let fits = bytes <= self.allowance(store, role, free_bytes);
+
+        let usage = self.0.entry(store.clone()).or_default();
+        if fits {
+            usage.bytes += bytes;
+        } else {
+            usage.has_overflowed = true;
+        }
+        fits
+    }
+
+    pub(crate) fn has_overflowed(&self, store: &StoreId) -> bool {
+        self.0.get(store).is_some_and(|usage| usage.has_overflowed)
+    }
+
+    /// Call this after deleting files of `store`.
+    pub(crate) fn invalidate(&mut self, store: &StoreId) {
+        self.0.remove(store);
+    }
+}
+
+impl Stores {
+    /// Returns what an upload may add to `store`, or `None` if the disk does not report its size.
+    pub(crate) async fn space_for(
+        &self,
+        store: &StoreId,
+        role: Role,
+    ) -> Result<Option<StoreSpace>, AgentError> {
+        self.measure(store, role).await?;
+
+        let Some(disk) = store_space(&self.folder) else { return Ok(None) };
+        let free_bytes = lock(&self.shares).allowance(store, role, disk.free_bytes);
+        Ok(Some(StoreSpace { free_bytes, ..disk }))
+    }
+
+    /// Enforces [`Self::space_for`] on one file, because the owner's own check may be wrong or missing.
+    pub(crate) async fn claim_space(
+        &self,
+        store: &StoreId,
+        role: Role,
+        file_bytes: u64,
+    ) -> Result<(), AgentError> {
+        self.measure(store, role).await?;
+
+        let Some(disk) = store_space(&self.folder) else { return Ok(()) };
+        if lock(&self.shares).try_add(store, role, disk.free_bytes, file_bytes) {
+            return Ok(());
+        }
+        let why =
+            "its disk has no room for snapshots of this app; free space there, or add a member";
+        Err(AgentError::Unavailable(why.to_owned()))
+    }
+
+    /// Returns the size of a store in bytes, and remembers it.
+    pub(crate) async fn size_of(&self, store: &StoreId) -> Result<u64, AgentError> {
+        let known = lock(&self.shares).0.get(store).map(|usage| usage.bytes);
+        if let Some(bytes) = known {
+            return Ok(bytes);
+        }
+
+        let repository = StoreFolder(self.path(store, "repository"));
+        let bytes = blocking(move || counted_bytes(&repository)).await?;
+        lock(&self.shares).0.entry(store.clone()).or_insert(Usage { bytes, has_overflowed: false });
+        Ok(bytes)
+    }
+
+    /// Measures the stores on which the allowance of `store` depends, unless their sizes are known.
+    async fn measure(&self, store: &StoreId, role: Role) -> Result<(), AgentError> {
+        if !role.is_worker() {
+            return self.size_of(store).await.map(drop);
+        }
+
+        let ids = self.ids().map_err(|error| {
+            AgentError::Unavailable(format!("cannot list its snapshots: {error}"))
+        })?;
+        for other in ids {
+            if other.owner == store.owner {
+                self.size_of(&other).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn counted_bytes(repository: &StoreFolder) -> io::Result<u64> {
+    let mut bytes = 0;
+    for kind in [FileKind::Index, FileKind::Snapshot, FileKind::Pack] {
+        for (_, size) in repository.list(kind)? {
+            bytes += u64::from(size).max(FILE_BYTES_MIN);
+        }
+    }
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    const MB: u64 = 1_000_000;
+
+    fn store(app: &str) -> StoreId {
+        StoreId { app: app.to_owned(), owner: key(1).node_id() }
+    }
+
+    /// Uploads until a file is rejected. Returns the bytes that are still free.
+    fn fill(shares: &mut Shares, app: &str, role: Role, mut free_bytes: u64) -> u64 {
+        while shares.try_add(&store(app), role, free_bytes, MB) {
+            free_bytes -= MB;
+        }
+        free_bytes
+    }
+
+    #[test]
+    fn worker_fills_at_most_half_of_a_standby_with_all_its_apps() {
+        let mut shares = Shares::default();
+
+        assert_eq!(fill(&mut shares, "shop", Role::Worker, 1000 * MB), 500 * MB);
+        assert_eq!(fill(&mut shares, "blog", Role::Worker, 500 * MB), 500 * MB);
+        assert!(shares.has_overflowed(&store("shop")));
+    }
+
+    #[test]
+    fn store_that_grows_in_small_steps_leaves_space_for_other_apps() {
+        let mut shares = Shares::default();
+        assert_eq!(shares.allowance(&store("photos"), Role::Full, 1700 * MB), 1600 * MB);
+
+        assert_eq!(fill(&mut shares, "photos", Role::Full, 1700 * MB), 100 * MB);
+        assert!(shares.try_add(&store("bank"), Role::Full, 100 * MB, 90 * MB));
+    }
+
+    #[tokio::test]
+    async fn tiny_files_from_before_a_restart_count_against_a_worker() {
+        let home = tempfile::tempdir().unwrap();
+        let stores = Stores::new(home.path().to_owned());
+        let index = stores.path(&store("shop"), "repository/index");
+        std::fs::create_dir_all(&index).unwrap();
+        std::fs::write(index.join("0".repeat(64)), "x").unwrap();
+
+        stores.measure(&store("blog"), Role::Worker).await.unwrap();
+
+        assert_eq!(lock(&stores.shares).allowance(&store("blog"), Role::Worker, FILE_BYTES_MIN), 0);
+    }
+}

@@ -1,0 +1,376 @@
+//! Answers the survey before a deploy: which of an app's data is on this member, and who else uses it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raptor_api::request::SurveyMember;
+use raptor_api::{AgentError, VolumeDriver};
+use raptor_model::manifest::location;
+use raptor_model::{ClusterId, Member, Status, Takeover};
+use raptor_planner::services::survey::{
+    ComposeProject, DataKind, EngineState, Found, HostFirewall, Inventory, MemberInventory,
+    PortBinding, Survey,
+};
+use raptor_planner::services::volumes::project_volume;
+use raptor_sys::docker::{DockerClient, DockerError, Engine, encode};
+use raptor_sys::error::SystemError;
+use raptor_sys::files::file_id;
+use raptor_sys::process::boot_id;
+use serde_json::Value;
+use tokio::time::timeout;
+
+use crate::host::Host;
+use crate::process::program;
+use crate::server::context::AgentContext;
+use crate::tasks::data_guard::{DataGuard, directory_identity, identity_of};
+use crate::tasks::foreign_containers::{self, ForeignContainer, PROJECT_LABEL};
+use crate::tasks::known_task::architecture;
+use crate::tasks::project_folder::written_paths;
+use crate::tasks::takeover::read_notes;
+
+/// How long a member may take if a decision depends on its answer, and if none does.
+const NEEDED_TIMEOUT: Duration = Duration::from_secs(15);
+const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time limit for the engine, and for a look at the files.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Most bytes that a script prints for one path.
+const LINE_LENGTH_MAX: usize = 100;
+
+/// The scripts print one line for `$path`. A program looks at the files, because the agent's sandbox hides
+/// `/home`, `/tmp` and `/dev`. What cannot be read counts as data.
+const STATE_SCRIPT: &str = r#"case $(stat -L -c there -- "$path" 2>&1) in
+    *": No such file or directory"*) echo missing ;;
+    *) if [ -z "$(find "$path/." -mindepth 1 -maxdepth 1 2>&1 | head -n 1)" ]
+       then echo empty; else echo data; fi ;;
+esac"#;
+const ID_SCRIPT: &str = r#"stat -L -c %d:%i -- "$path" || echo"#;
+const DIGEST_SCRIPT: &str = r#"[ -f "$path" ] && head -c 4194304 -- "$path" | sha256sum || echo"#;
+
+/// Lists the firewall's rules. Fails if an installed tool fails, because the other tool may not see its rules.
+/// For example, the agent's sandbox does not permit the legacy `iptables`. A kernel may lack IPv6.
+const FIREWALL_SCRIPT: &str = "PATH=$PATH:/usr/sbin:/sbin; exec 2>/dev/null; status=1
+if command -v iptables >/dev/null; then iptables -w -S || exit; status=0; fi
+ip6tables -w -S
+if command -v nft >/dev/null; then nft --terse list ruleset || exit; status=0; fi
+exit $status";
+const FIREWALL_TIMEOUT: Duration = Duration::from_secs(4);
+const FIREWALL_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+pub(crate) async fn ask_all(
+    agent: AgentContext,
+    survey: Survey,
+) -> Result<Vec<MemberInventory>, AgentError> {
+    let members = agent.cluster().members().await?;
+    let limit = if survey.is_needed { NEEDED_TIMEOUT } else { OPTIONAL_TIMEOUT };
+    let request = SurveyMember(survey);
+    Ok(join_all(members.into_iter().map(|member| ask(&agent, member, &request, limit))).await)
+}
+
+async fn ask(
+    agent: &AgentContext,
+    member: Member,
+    request: &SurveyMember,
+    limit: Duration,
+) -> MemberInventory {
+    let mut inventory = None;
+    if matches!(member.status, Status::Alive | Status::Suspect) {
+        match timeout(limit, agent.call(member.id, request)).await {
+            Ok(Ok(answer)) => inventory = Some(answer),
+            Ok(Err(error)) => tracing::warn!(member = %member.name, %error, "its data is unknown"),
+            Err(_) => {}
+        }
+    }
+    let is_alive = inventory.is_some() || matches!(member.status, Status::Alive);
+    MemberInventory {
+        node: member.id,
+        name: member.name,
+        labels: member.labels,
+        role: member.role,
+        is_alive,
+        inventory,
+    }
+}
+
+pub(crate) async fn answer(
+    agent: AgentContext,
+    SurveyMember(survey): SurveyMember,
+) -> Result<Inventory, AgentError> {
+    let note = read_notes(&agent.home().services_folder())
+        .map_err(AgentError::Unavailable)?
+        .remove(&survey.app);
+    let mut inventory = Inventory {
+        computer: file_id(Path::new("/")).unwrap_or_else(|| agent.me().to_string()),
+        is_taking_over: note.as_ref().is_some_and(|note| !note.stopped.is_empty()),
+        found: find_paths(agent.host(), &agent.home().volumes_folder(), &survey).await?,
+        docker_architecture: program::is_installed(agent.host().docker_binary())
+            .then(|| architecture().to_owned()),
+        ..Inventory::default()
+    };
+
+    let guard = agent.data_guard();
+    for (name, kind) in &survey.data {
+        if *kind == DataKind::FolderVolume && inventory.found.contains_key(name) {
+            let identity = directory_identity(&agent.home().volumes_folder().join(name));
+            if guard.is_replaced(VolumeDriver::Folder, name, &identity) {
+                inventory.replaced_volumes.insert(name.clone());
+            }
+        }
+    }
+
+    if survey.asks_engines {
+        let cluster = agent.cluster().id();
+        let earlier = note.filter(|note| note.was_accepted).map(|note| note.takeover);
+        let asking =
+            ask_engine(agent.host(), &survey, cluster, earlier.as_ref(), guard, &mut inventory);
+        let answer = timeout(STEP_TIMEOUT, asking).await;
+        inventory.engine = match answer {
+            Ok(Ok(())) => EngineState::Answered,
+            Ok(Err(Failure::Docker(DockerError::System(SystemError::ProgramMissing {
+                ..
+            })))) => EngineState::NotInstalled,
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "the engine's volumes and containers are unknown");
+                EngineState::Unknown
+            }
+            Err(_) => EngineState::Unknown,
+        };
+    }
+    if !inventory.projects.is_empty() {
+        inventory.firewall = read_firewall().await;
+    }
+    Ok(inventory)
+}
+
+async fn read_firewall() -> HostFirewall {
+    let argv = ["/bin/sh", "-c", FIREWALL_SCRIPT].map(str::to_owned);
+    match program::output(&argv, Stdio::null(), FIREWALL_TIMEOUT, FIREWALL_BYTES_MAX).await {
+        Ok((0, rules)) if rules.len() < FIREWALL_BYTES_MAX => HostFirewall::from_rules(&rules),
+        _ => HostFirewall { is_unknown: true, ..HostFirewall::default() },
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error(transparent)]
+    Docker(#[from] DockerError),
+    #[error(transparent)]
+    Files(#[from] AgentError),
+}
+
+async fn find_paths(
+    host: &dyn Host,
+    volumes: &Path,
+    survey: &Survey,
+) -> Result<BTreeMap<String, Found>, AgentError> {
+    let (project, mut data) = (volumes.join(project_volume(&survey.app)), survey.data.clone());
+    if survey.is_needed {
+        let written = written_paths(project.clone()).await;
+        let written = written.map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        data.extend(written.into_iter().map(|path| (path, DataKind::ProjectPath)));
+    }
+    let mut paths = BTreeMap::new();
+    for (key, kind) in &data {
+        let path = match kind {
+            DataKind::DockerVolume => continue,
+            DataKind::HostPath => PathBuf::from(key),
+            DataKind::FolderVolume => volumes.join(key),
+            DataKind::ProjectPath => project.join(location(key)),
+        };
+        paths.insert(key.clone(), path.display().to_string());
+    }
+    let found = host.inspect_paths(paths.values().cloned().collect()).await?;
+    Ok(paths.into_iter().filter_map(|(key, path)| Some((key, *found.get(&path)?))).collect())
+}
+
+/// Implements [`Host::inspect_paths`] for the real machine.
+pub(crate) async fn inspect_paths(
+    paths: BTreeSet<String>,
+) -> Result<BTreeMap<String, Found>, AgentError> {
+    let mut found = BTreeMap::new();
+    for (path, state) in look(STATE_SCRIPT, paths).await? {
+        if state != "missing" {
+            found.insert(path, if state == "empty" { Found::Empty } else { Found::Data });
+        }
+    }
+    Ok(found)
+}
+
+/// The line that `script` prints for each path.
+async fn look(
+    script: &str,
+    paths: BTreeSet<String>,
+) -> Result<BTreeMap<String, String>, AgentError> {
+    if paths.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let script = format!("export LC_ALL=C; exec 2>/dev/null; for path; do {script}; done");
+    let mut argv = ["/bin/sh", "-c", script.as_str(), "sh"].map(str::to_owned).to_vec();
+    argv.extend(paths.iter().cloned());
+    let ran =
+        program::output(&argv, Stdio::null(), STEP_TIMEOUT, paths.len() * LINE_LENGTH_MAX).await;
+    let why = match ran {
+        Ok((0, text)) if text.lines().count() == paths.len() => {
+            return Ok(paths.into_iter().zip(text.lines().map(str::to_owned)).collect());
+        }
+        Ok((status, text)) => format!("status {status}: {text}"),
+        Err(why) => why,
+    };
+    Err(AgentError::Unavailable(format!("cannot look at the machine's files: {why}")))
+}
+
+async fn ask_engine(
+    host: &dyn Host,
+    survey: &Survey,
+    cluster: ClusterId,
+    earlier: Option<&Takeover>,
+    guard: &DataGuard,
+    inventory: &mut Inventory,
+) -> Result<(), Failure> {
+    let client = DockerClient::new(host.docker_binary());
+    let profile = async { client.engine().await?.profile().await };
+    match profile.await {
+        Ok(_) => {}
+        Err(error @ DockerError::Unsupported(_)) => {
+            inventory.unsupported_engine = Some(format!("{error}; {}", error.hint()));
+        }
+        Err(error) => return Err(error.into()),
+    }
+
+    let engine = client.engine().await?;
+    for (name, kind) in &survey.data {
+        if *kind == DataKind::DockerVolume
+            && let Some(volume) = engine.get::<Value>(&format!("/volumes/{}", encode(name))).await?
+        {
+            inventory.found.insert(name.clone(), Found::Data);
+            if volume["Labels"][PROJECT_LABEL].is_string() {
+                inventory.compose_volumes.insert(name.clone());
+            }
+            let labels = serde_json::from_value(volume["Labels"].clone()).unwrap_or_default();
+            if guard.is_replaced(VolumeDriver::Docker, name, &identity_of(&labels)) {
+                inventory.replaced_volumes.insert(name.clone());
+            }
+        }
+    }
+    let foreign = foreign_containers::list(engine, cluster).await?;
+    for ForeignContainer { container, .. } in &foreign {
+        if survey.data.keys().any(|key| container.writes(key)) {
+            inventory.writers.push(container.clone());
+        }
+    }
+    inventory.projects = find_projects(survey, engine, earlier, foreign).await?;
+    Ok(())
+}
+
+async fn find_projects(
+    survey: &Survey,
+    engine: &Engine,
+    earlier: Option<&Takeover>,
+    mut foreign: Vec<ForeignContainer>,
+) -> Result<Vec<ComposeProject>, Failure> {
+    foreign.retain(|it| it.is_service);
+    foreign.sort_by(|one, other| one.container.name.cmp(&other.container.name));
+    let mut folders: BTreeSet<String> = foreign.iter().map(|it| it.folder.clone()).collect();
+    folders.extend(earlier.map(|takeover| takeover.folder.clone()));
+    let (ids, boot) = (look(ID_SCRIPT, folders).await?, boot_id());
+    let project = |name: &str, folder: &str| {
+        let id = ids.get(folder).filter(|id| !id.is_empty());
+        let is_earlier = earlier.is_some_and(|it| it.project == name && it.folder == folder);
+        let project = ComposeProject {
+            name: name.to_owned(),
+            folder: folder.to_owned(),
+            is_same_folder: id.is_some_and(|id| survey.folder_id == Some(format!("{boot}:{id}"))),
+            // A person who has deleted the folder begins anew.
+            was_taken_over: is_earlier && id.is_some(),
+            ..ComposeProject::default()
+        };
+        ((name.to_owned(), folder.to_owned()), project)
+    };
+    let mut projects = BTreeMap::new();
+    let remembered = earlier.map(|takeover| project(&takeover.project, &takeover.folder));
+    projects.extend(remembered.filter(|(_, project)| project.was_taken_over));
+    foreign.retain(|it| {
+        let (_, its) = project(&it.project, &it.folder);
+        its.name == survey.app || its.is_same_folder || its.was_taken_over
+    });
+    let files: BTreeSet<String> = foreign.iter().map(|it| it.file.clone()).collect();
+    let digests = look(DIGEST_SCRIPT, files).await?;
+    for ForeignContainer { mut container, project: name, folder, file, .. } in foreign {
+        // The list has only the image's id once its tag has moved.
+        let details = foreign_containers::inspect(engine, &container.id).await?;
+        details["Config"]["Image"].as_str().unwrap_or_default().clone_into(&mut container.image);
+        let (key, new) = project(&name, &folder);
+        let known: &mut ComposeProject = projects.entry(key).or_insert(new);
+        let digest = digests.get(&file).and_then(|line| line.split_whitespace().next());
+        known.has_same_file |= digest.is_some() && digest == survey.file_digest.as_deref();
+        let ports = PortBinding::from_engine(&details["HostConfig"]["PortBindings"]);
+        known.ports.get_or_insert_default().extend(ports);
+        known.containers.push(container);
+    }
+    Ok(projects.into_values().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use raptor_sys::files::sha256;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn paths_are_missing_empty_or_have_data() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name).display().to_string();
+        for name in
+            ["empty", "with a\nbreak/.hidden", "shop.project/files/a/b", "shop.project/parent1/up"]
+        {
+            fs::create_dir_all(path(name)).unwrap();
+        }
+        fs::write(path("file"), "").unwrap();
+        std::os::unix::fs::symlink("empty", path("link")).unwrap();
+        let expected = [
+            (path("none"), DataKind::HostPath, None),
+            (path("link"), DataKind::HostPath, Some(Found::Empty)),
+            (path("with a\nbreak"), DataKind::HostPath, Some(Found::Data)),
+            (path("file"), DataKind::HostPath, Some(Found::Data)),
+            ("/dev/null".to_owned(), DataKind::HostPath, Some(Found::Data)),
+            ("empty".to_owned(), DataKind::FolderVolume, Some(Found::Empty)),
+            (".".to_owned(), DataKind::ProjectPath, Some(Found::Data)),
+            ("./a".to_owned(), DataKind::ProjectPath, Some(Found::Data)),
+            ("./up".to_owned(), DataKind::ProjectPath, None),
+            ("../up".to_owned(), DataKind::ProjectPath, Some(Found::Empty)),
+        ];
+        let data = expected.iter().map(|(key, kind, _)| (key.clone(), *kind)).collect();
+        let survey = Survey { app: "shop".to_owned(), data, ..Survey::default() };
+        let found =
+            find_paths(&crate::daemon::system::System, folder.path(), &survey).await.unwrap();
+        for (key, _, state) in expected {
+            assert_eq!(found.get(&key).copied(), state, "{key}");
+        }
+
+        let applied = r#"{"entries": {}, "digests": {}, "pending": {}, "written": ["./a"]}"#;
+        fs::write(path("shop.project/applied.json"), applied).unwrap();
+        let survey = Survey { app: "shop".to_owned(), is_needed: true, ..Survey::default() };
+        let unasked =
+            find_paths(&crate::daemon::system::System, folder.path(), &survey).await.unwrap();
+        assert_eq!(unasked, BTreeMap::from([("./a".to_owned(), Found::Data)]));
+    }
+
+    #[tokio::test]
+    async fn scripts_agree_with_the_command_about_identity_and_digest() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), "text").unwrap();
+        let name = file.path().display().to_string();
+        let paths: BTreeSet<String> = [name.clone(), "/no/such/path".to_owned()].into();
+        let ids = look(ID_SCRIPT, paths.clone()).await.unwrap();
+        assert_eq!(Some(format!("{}:{}", boot_id(), ids[&name])), file_id(file.path()));
+        let digests = look(DIGEST_SCRIPT, paths).await.unwrap();
+        assert!(digests[&name].starts_with(&sha256(&b"text"[..]).unwrap()));
+        assert_eq!((ids["/no/such/path"].as_str(), digests["/no/such/path"].as_str()), ("", ""));
+    }
+}

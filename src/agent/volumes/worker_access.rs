@@ -1,0 +1,98 @@
+//! What a worker may do with the stores of this member (decision 46).
+
+use std::time::Duration;
+
+use raptor_api::AgentError;
+use raptor_api::snapshots::SessionOutcome;
+use raptor_model::snapshot::{Snapshot, StoreId};
+use raptor_planner::services::copies::{UploadRefusal, WorkerUpload};
+
+use crate::server::access::Caller;
+use crate::server::context::AgentContext;
+
+/// Checks that the caller may open `store`. Every session begins here, including this member's own sessions.
+pub(crate) fn check_open(
+    agent: &AgentContext,
+    store: &StoreId,
+    writes: bool,
+) -> Result<(), AgentError> {
+    if agent.worker(agent.me()).is_some() {
+        let why = "a worker keeps no snapshots, so it needs a reachable full member as its standby";
+        return Err(AgentError::Forbidden(why.to_owned()));
+    }
+
+    check_worker(agent, store, |upload| if writes { upload.check_access() } else { Ok(()) })
+}
+
+/// Checks and corrects what a worker reports at the end of a session. `known` is the store's catalog.
+pub(crate) fn check_outcome(
+    agent: &AgentContext,
+    store: &StoreId,
+    known: &[Snapshot],
+    session_age: Duration,
+    outcome: &mut SessionOutcome,
+) -> Result<(), AgentError> {
+    check_worker(agent, store, |upload| {
+        limit_claims(outcome, session_age, upload.worker.is_local);
+        match outcome {
+            SessionOutcome::Nothing | SessionOutcome::FoundDamage => Ok(()),
+            SessionOutcome::Added { snapshot, .. } => upload.check_addition(snapshot, known),
+            SessionOutcome::Unchanged { id, .. } => {
+                let mut named = known.iter().filter(|snapshot| snapshot.id == *id);
+                named.try_for_each(|snapshot| upload.check_snapshot(snapshot))
+            }
+        }
+    })
+}
+
+/// Corrects when and where a worker claims to have taken a snapshot.
+fn limit_claims(outcome: &mut SessionOutcome, session_age: Duration, is_local: bool) {
+    // A backdated snapshot would pass for one from before the worker was compromised.
+    if let SessionOutcome::Added { age, .. } | SessionOutcome::Unchanged { age, .. } = outcome {
+        *age = session_age.min(*age);
+    }
+
+    // A recovery keeps the files that it finds if the snapshot was taken on the same host.
+    if let SessionOutcome::Added { snapshot, .. } = outcome
+        && !is_local
+    {
+        snapshot.computer = None;
+    }
+}
+
+/// If the caller is a worker, requires that `store` is its own and that `check` passes.
+fn check_worker(
+    agent: &AgentContext,
+    store: &StoreId,
+    check: impl FnOnce(WorkerUpload<'_>) -> Result<(), UploadRefusal>,
+) -> Result<(), AgentError> {
+    let Caller::Worker(node) = agent.caller() else { return Ok(()) };
+    let foreign = || AgentError::Forbidden("a worker uses only its own stores".to_owned());
+
+    if store.owner != node {
+        return Err(foreign());
+    }
+    let worker = agent.worker(node).ok_or_else(foreign)?;
+    let apps = agent.cluster().apps();
+    let record = apps.get(&store.app).ok_or_else(foreign)?;
+
+    let upload = WorkerUpload { worker: &worker, holder: agent.me(), app: &store.app, record };
+    check(upload).map_err(|refusal| AgentError::Forbidden(refusal.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn worker_cannot_backdate_a_snapshot_or_claim_another_host() {
+        let snapshot = Snapshot { computer: Some("a".to_owned()), ..Snapshot::default() };
+        let mut outcome = SessionOutcome::Added { snapshot: snapshot.into(), age: Duration::MAX };
+
+        limit_claims(&mut outcome, Duration::from_secs(3), false);
+
+        let SessionOutcome::Added { snapshot, age } = outcome else { panic!("{outcome:?}") };
+        assert_eq!(age, Duration::from_secs(3));
+        assert_eq!(snapshot.computer, None);
+    }
+}
