@@ -6,7 +6,7 @@ pub mod exchange;
 pub mod logins;
 pub mod requests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -20,8 +20,8 @@ use raptor_machines::initialise;
 use raptor_mesh::interfaces;
 use raptor_mesh::tun::ban_filter::BanFilter;
 use raptor_model::display::abridged_list;
-use raptor_model::{ClusterId, Name, NodeId, Role, Status, Timestamp};
-use raptor_store::bans::{BanEntry, BanList, ENTRIES_MAX, ProtectedAddresses};
+use raptor_model::{ClusterId, Name, NodeId, Timestamp};
+use raptor_store::bans::{BanEntry, BanList, ENTRIES_MAX};
 use raptor_sys::clock::wall_clock;
 use raptor_sys::files::{FileError, read_bounded, write_atomic};
 use raptor_sys::sync::lock;
@@ -30,11 +30,15 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
-use crate::cluster::handle::{Command, Fact};
+use crate::cluster::Cluster;
+use crate::cluster::controller_driver::{
+    Backoff, Controller, ControllerDriver, ReconcileResult, Requeue,
+};
+use crate::cluster::facts::{Fact, Subsystem};
+use crate::cluster::handle::Command;
+use crate::cluster::observations::BanView;
 use crate::cluster::view::ClusterView;
-use crate::node::problems::Subsystem;
-use crate::server::context::AgentContext;
+use crate::peers::api::MemberApi;
 
 /// How often the rules are checked, and the list is compared with another member's.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -56,19 +60,12 @@ const NAMES_MAX: usize = 5;
 pub(crate) const SHARED: &str =
     "not enforced: a machine that shares its computer leaves the firewall alone";
 
-/// What the event loop knows that bans depend on.
-#[derive(Debug)]
-pub struct BanView {
-    pub cluster: ClusterId,
-    pub role: Role,
-    /// The packet filter is not this member's alone.
-    pub shares_computer: bool,
-    pub mesh_port: u16,
-    pub own: ProtectedAddresses,
-    /// With this one.
-    pub members: Vec<(NodeId, Name, Status)>,
-    pub neighbours: Vec<NodeId>,
-    pub workers: BTreeSet<NodeId>,
+/// The parts of the agent that bans use.
+#[derive(Clone)]
+pub(crate) struct BanContext {
+    pub(crate) bans: Arc<Bans>,
+    pub(crate) cluster: Cluster,
+    pub(crate) api: MemberApi,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -172,20 +169,20 @@ impl Bans {
 }
 
 /// Runs until it is dropped.
-pub(crate) async fn run(agent: AgentContext) {
+pub(crate) async fn run(agent: BanContext, driver: ControllerDriver) {
     let enforcer = BanEnforcer {
         agent: &agent,
         progress: Progress::default(),
-        load_problem: lock(&agent.bans().problem).clone(),
+        load_problem: lock(&agent.bans.problem).clone(),
         // Even without a ban, a file means that the last agent may have left rules.
-        is_active: file_of(&agent.bans().home).exists(),
+        is_active: file_of(&agent.bans.home).exists(),
     };
-    tokio::join!(agent.driver().run(enforcer), exchange::run(&agent), logins::run(&agent));
+    tokio::join!(driver.run(enforcer), exchange::run(&agent), logins::run(&agent));
 }
 
 /// Brings the packet filter and the file in line with the list.
 struct BanEnforcer<'a> {
-    agent: &'a AgentContext,
+    agent: &'a BanContext,
     progress: Progress,
     /// Why the stored list was lost. This is reported until the list is in use again.
     load_problem: Option<String>,
@@ -195,13 +192,13 @@ struct BanEnforcer<'a> {
 
 impl BanEnforcer<'_> {
     async fn enforce(&mut self) -> Result<(), AgentError> {
-        let bans = self.agent.bans();
+        let bans = &self.agent.bans;
         let problems = Box::pin(round(self.agent, &mut self.progress)).await?;
 
         let problem =
             if problems.is_empty() { self.load_problem.clone() } else { Some(problems.join("; ")) };
         lock(&bans.problem).clone_from(&problem);
-        self.agent.cluster().announce(Fact::Problem(Subsystem::Bans, problem)).await;
+        self.agent.cluster.announce(Fact::Problem(Subsystem::Bans, problem)).await;
 
         self.is_active = bans.list().is_in_use();
         bans.has_unsent.notify_one();
@@ -221,36 +218,36 @@ impl Controller for BanEnforcer<'_> {
 
     async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
         let began = Instant::now();
-        if self.agent.bans().list().is_in_use() {
+        if self.agent.bans.list().is_in_use() {
             self.load_problem = None;
             self.is_active = true;
         }
 
         let result = if self.is_active { self.enforce().await } else { Ok(()) };
-        self.agent.bans().rounds.done.send_replace(Some(began));
+        self.agent.bans.rounds.done.send_replace(Some(began));
         result?;
         Ok(if self.is_active { Requeue::After(CHECK_INTERVAL) } else { Requeue::OnChange })
     }
 
     async fn next_event(&mut self) {
-        self.agent.bans().rounds.wanted.notified().await;
+        self.agent.bans.rounds.wanted.notified().await;
     }
 
     fn cooldown(&self) -> Duration {
         if !self.is_active {
             return Duration::ZERO;
         }
-        let entries = u32::try_from(self.agent.bans().list().entries().len()).unwrap_or(u32::MAX);
+        let entries = u32::try_from(self.agent.bans.list().entries().len()).unwrap_or(u32::MAX);
         PAUSE_OF_ENTRY.saturating_mul(entries).max(PAUSE_MIN)
     }
 
     fn lasting_failure(&self) -> Option<String> {
-        lock(&self.agent.bans().problem).clone()
+        lock(&self.agent.bans.problem).clone()
     }
 }
 
-async fn round(agent: &AgentContext, progress: &mut Progress) -> Result<Vec<String>, AgentError> {
-    let bans = Arc::clone(agent.bans());
+async fn round(agent: &BanContext, progress: &mut Progress) -> Result<Vec<String>, AgentError> {
+    let bans = Arc::clone(&agent.bans);
     let revision = bans.list().revision();
     let is_fresh = |(read, at): (u64, Instant)| read == revision && at.elapsed() < LOGINS_INTERVAL;
     let mut unread = None;
@@ -258,7 +255,7 @@ async fn round(agent: &AgentContext, progress: &mut Progress) -> Result<Vec<Stri
         unread = logins::refresh(&bans).await;
         progress.logins_read = unread.is_none().then(|| (revision, Instant::now()));
     }
-    let mut view = agent.handle().ask(Command::BanView).await?;
+    let mut view = agent.cluster.event_loop().ask(Command::BanView).await?;
     if let Err(error) = add_networks(&mut view) {
         return Ok(vec![format!("not enforced: {error}")]);
     }
@@ -270,8 +267,8 @@ async fn round(agent: &AgentContext, progress: &mut Progress) -> Result<Vec<Stri
     Ok(problems)
 }
 
-async fn view(agent: &AgentContext) -> Result<BanView, AgentError> {
-    let mut view = agent.handle().ask(Command::BanView).await?;
+async fn view(agent: &BanContext) -> Result<BanView, AgentError> {
+    let mut view = agent.cluster.event_loop().ask(Command::BanView).await?;
     add_networks(&mut view)?;
     Ok(view)
 }

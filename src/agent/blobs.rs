@@ -1,4 +1,4 @@
-//! TODO
+//! Large files that members download from each other: artefacts, project files and images.
 
 pub mod artefact_fetcher;
 pub mod images;

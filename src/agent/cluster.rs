@@ -7,7 +7,9 @@ pub mod backups;
 pub mod configuration_problems;
 pub mod controller_driver;
 pub mod document;
+pub mod facts;
 pub mod handle;
+pub mod observations;
 pub mod view;
 
 use std::sync::Arc;
@@ -17,9 +19,10 @@ use raptor_model::{AppRecords, ClusterId, Genesis, Member, Name, NodeId, Stamp};
 use serde_json::Value;
 
 use crate::cluster::document::DocumentView;
-use crate::cluster::handle::{AgentHandle, Command, Fact};
+use crate::cluster::facts::Fact;
+use crate::cluster::handle::{AgentHandle, Command};
+use crate::cluster::observations::FleetObservation;
 use crate::cluster::view::ViewReader;
-use crate::fleet::observer::FleetObservation;
 
 /// A feature's access to the cluster. Clones are cheap.
 ///
@@ -51,6 +54,11 @@ impl Cluster {
 
     pub(crate) fn own_name(&self) -> Name {
         self.view.current().own_name.clone()
+    }
+
+    /// For requests that only one feature makes.
+    pub(crate) fn event_loop(&self) -> &AgentHandle {
+        &self.event_loop
     }
 
     pub(crate) fn view(&self) -> &ViewReader {
@@ -142,4 +150,8 @@ impl Cluster {
     pub(crate) async fn announce(&self, fact: Fact) {
         let _ = self.event_loop.ask(|reply| Command::SetFact(fact, reply)).await;
     }
+}
+
+pub(crate) fn not_synced() -> AgentError {
+    AgentError::Unavailable("this machine has not received the cluster's document yet".to_owned())
 }

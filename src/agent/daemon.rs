@@ -1,5 +1,8 @@
 //! Starts an agent from its home, runs it and stops it.
 
+pub mod apps;
+pub mod boot_firewall;
+pub mod file_jobs;
 pub mod system;
 
 use std::collections::BTreeMap;
@@ -34,7 +37,8 @@ use crate::blobs::project_fetcher::ProjectFetcher;
 use crate::cluster::Cluster;
 use crate::cluster::handle::AgentHandle;
 use crate::cluster::view::ViewWriter;
-use crate::fleet::{ControllerContext, ControllerQueue, FleetController};
+use crate::daemon::apps::AppController;
+use crate::fleet::{FleetContext, FleetController, FleetRequests};
 use crate::host::{Host, Socket};
 use crate::ingress::certificates::delivery::{self, Delivery};
 use crate::ingress::certificates::orders::Orders;
@@ -51,10 +55,11 @@ use crate::node::membership::AgentInstance;
 use crate::node::storage::{self, Storage};
 use crate::node::{Core, CoreParts, StopReason};
 use crate::peers::client::PeerClient;
+use crate::peers::table::PeerTable;
+use crate::process::supervisor::Ending;
 use crate::ring::TickWatcher;
 use crate::server::context::AgentContext;
-use crate::server::peer_streams::{PeerServer, PeerTable};
-use crate::tasks::AppController;
+use crate::server::peer_streams::PeerServer;
 use crate::tasks::retirement::{RetirementError, retire_tasks};
 use crate::{bans, upgrade};
 
@@ -90,15 +95,8 @@ pub struct StartedAgent {
     streams: StreamEndpoint,
     names: DnsService,
     mapping: Option<PortMapping>,
-    queue: ControllerQueue,
+    queue: FleetRequests,
     pub context: AgentContext,
-}
-
-/// What the process does when its agent has ended without an error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
-    Stop,
-    Restart,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -194,7 +192,7 @@ pub async fn start(
         last_ran_at: storage::peers_written_at(&home),
         key,
         genesis,
-        controller: context.controller().clone(),
+        features: context.features().clone(),
         view,
         file,
         document,
@@ -292,7 +290,7 @@ fn spawn_controllers(agent: &AgentContext) -> JoinSet<()> {
         store: agent.artefacts().clone(),
         cluster: cluster.clone(),
         client: agent.peers().clone(),
-        errors: agent.controller().download_errors.clone(),
+        errors: agent.download_errors().clone(),
     };
     let project_files =
         ProjectFetcher::new(agent.project_files().clone(), cluster.clone(), agent.peers().clone());
@@ -301,15 +299,15 @@ fn spawn_controllers(agent: &AgentContext) -> JoinSet<()> {
         view: cluster.view().clone(),
         home: home.clone(),
     };
-    let https_problems = agent.controller().https_problems.clone();
+    let https_problems = agent.features().https_problems.clone();
 
     let mut tasks = JoinSet::from_iter([
         AppController::new(agent.clone()).run().boxed(),
-        upgrade::run(agent.clone(), home.clone()).boxed(),
+        upgrade::run(agent.upgrade(), home.clone(), driver.clone()).boxed(),
         driver.run(artefacts),
         driver.run(project_files),
         driver.run(event_hooks),
-        driver.run(TickWatcher::new(agent.clone())),
+        driver.run(TickWatcher::new(agent.ring())),
         driver.run(ImageCleaner::new(images.clone())),
         driver.run(DiskMonitor::new(cluster.clone(), images.clone(), home.root().to_owned())),
         driver.run(ModuleMonitor::new(cluster.clone(), home.health_folder())),
@@ -317,20 +315,20 @@ fn spawn_controllers(agent: &AgentContext) -> JoinSet<()> {
         driver.run(Delivery::new(home, cluster, Arc::clone(agent.vault()), https_problems)),
     ]);
     if agent.host().has_firewall() {
-        tasks.spawn(bans::run(agent.clone()).boxed());
+        tasks.spawn(bans::run(agent.bans(), driver.clone()).boxed());
     }
     tasks
 }
 
 /// Starts the controllers that act outside this member: they create machines and write backups.
-fn spawn_fleet_controllers(agent: &AgentContext, queue: ControllerQueue) -> JoinSet<()> {
-    let context = ControllerContext {
+fn spawn_fleet_controllers(agent: &AgentContext, queue: FleetRequests) -> JoinSet<()> {
+    let context = FleetContext {
         infrastructure: agent.host().infrastructure(),
         home: agent.home().clone(),
         cluster: agent.cluster().clone(),
-        client: agent.api_of(agent.me()),
+        client: agent.api().client(agent.me()),
         vault: Arc::clone(agent.vault()),
-        faults: Arc::clone(&agent.controller().faults),
+        faults: Arc::clone(&agent.features().fleet.faults),
     };
     let fleet = FleetController::new(context, agent.journal().clone(), queue);
     let backups = BackupScheduler {
@@ -405,7 +403,7 @@ impl StartedAgent {
         background.abort_all();
         if is_evicted {
             if self.context.host().has_firewall() {
-                self.context.bans().retire();
+                self.context.bans().bans.retire();
             }
             ended = retire(self.context.host(), &self.home, cluster, me).await.and(ended);
         }

@@ -9,7 +9,6 @@ pub mod spare_hosts;
 pub mod step_events;
 pub mod step_runner;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +29,7 @@ use crate::cluster::Cluster;
 use crate::cluster::configuration_problems::{is_of_absent_module, to_cluster_problem};
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::document::DocumentView;
-use crate::cluster::handle::Fact;
+use crate::cluster::facts::{Fact, Subsystem};
 use crate::cluster::view::ClusterView;
 use crate::fleet::fingerprint::DriverFingerprints;
 use crate::fleet::hooks::{HookQueue, MembershipWatcher};
@@ -39,9 +38,7 @@ use crate::fleet::spare_hosts::SpareHostMonitor;
 use crate::fleet::step_events::StepEvents;
 use crate::fleet::step_runner::{StepResult, StepRunner};
 use crate::journal::JournalHandle;
-use crate::node::problems::Subsystem;
 use crate::secrets::Vault;
-use crate::tasks::handle::AppsHandle;
 
 /// Time between two rounds: while steps are running, with rules, and without rules.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,7 +51,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 const CONCURRENT: usize = 8;
 
 /// Values that stay the same while an agent runs.
-pub(crate) struct ControllerContext {
+pub(crate) struct FleetContext {
     pub(crate) infrastructure: Arc<dyn Infrastructure>,
     pub(crate) home: Home,
     pub(crate) cluster: Cluster,
@@ -64,7 +61,7 @@ pub(crate) struct ControllerContext {
 }
 
 pub(crate) struct FleetController {
-    context: ControllerContext,
+    context: FleetContext,
     clock: Clock,
     executor: FleetExecutor,
     observer: FleetObserver,
@@ -77,7 +74,7 @@ pub(crate) struct FleetController {
     journal: JournalHandle,
     reports: mpsc::Sender<(OperationId, StepResult)>,
     finished_steps: mpsc::Receiver<(OperationId, StepResult)>,
-    requests: ControllerQueue,
+    requests: FleetRequests,
     /// The requests that the next run responds to.
     received_requests: Vec<oneshot::Sender<FleetSnapshot>>,
     /// The executor needs this signal, but it is never sent: the agent cancels the steps instead.
@@ -138,9 +135,9 @@ impl Controller for FleetController {
 
 impl FleetController {
     pub(crate) fn new(
-        context: ControllerContext,
+        context: FleetContext,
         journal: JournalHandle,
-        requests: ControllerQueue,
+        requests: FleetRequests,
     ) -> Self {
         let (reports, finished_steps) = mpsc::channel(CONCURRENT * 2);
         Self {
@@ -295,48 +292,27 @@ pub struct FleetSnapshot {
     pub executor: Option<MachineExecutor>,
 }
 
+/// The controller's end of a [`FleetHandle`].
+pub struct FleetRequests(pub(crate) mpsc::Receiver<oneshot::Sender<FleetSnapshot>>);
+
+/// Connects the fleet controller with the API and the event loop.
 #[derive(Clone)]
-pub struct ControllerHandle {
-    /// Changed by the event loop when the document, the members or the routes change.
-    pub watchers: watch::Sender<()>,
-    /// The secrets that this machine may read.
-    pub vault: Arc<Vault>,
-    /// Why the last download of each missing artefact has failed, by its SHA-256.
-    pub download_errors: watch::Sender<BTreeMap<String, String>>,
+pub(crate) struct FleetHandle {
     /// Problems of the configuration.
-    pub faults: Arc<watch::Sender<Vec<Problem>>>,
-    pub apps: AppsHandle,
-    /// Why this member's gateway cannot serve `https`.
-    pub https_problems: watch::Sender<Vec<String>>,
-    pub journal: JournalHandle,
-    asks: mpsc::Sender<oneshot::Sender<FleetSnapshot>>,
+    pub(crate) faults: Arc<watch::Sender<Vec<Problem>>>,
+    requests: mpsc::Sender<oneshot::Sender<FleetSnapshot>>,
 }
 
-/// The controller's end of a [`ControllerHandle`].
-pub struct ControllerQueue(pub(crate) mpsc::Receiver<oneshot::Sender<FleetSnapshot>>);
-
-impl ControllerHandle {
-    pub fn new(vault: Vault, apps: AppsHandle, journal: JournalHandle) -> (Self, ControllerQueue) {
-        let (asks, queue) = mpsc::channel(ASKS);
-        (
-            Self {
-                watchers: watch::Sender::default(),
-                vault: Arc::new(vault),
-                download_errors: watch::Sender::default(),
-                faults: Arc::default(),
-                apps,
-                https_problems: watch::Sender::default(),
-                journal,
-                asks,
-            },
-            ControllerQueue(queue),
-        )
+impl FleetHandle {
+    pub(crate) fn new() -> (Self, FleetRequests) {
+        let (requests, queue) = mpsc::channel(ASKS);
+        (Self { faults: Arc::default(), requests }, FleetRequests(queue))
     }
 
     /// Returns `None` if no controller is running.
-    pub async fn snapshot(&self) -> Option<FleetSnapshot> {
-        let (reply, answer) = oneshot::channel();
-        self.asks.send(reply).await.ok()?;
-        answer.await.ok()
+    pub(crate) async fn snapshot(&self) -> Option<FleetSnapshot> {
+        let (reply, response) = oneshot::channel();
+        self.requests.send(reply).await.ok()?;
+        response.await.ok()
     }
 }

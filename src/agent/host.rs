@@ -1,7 +1,11 @@
 //! The machine on which an agent runs: its socket, its signals, and the other programs that work for the agent.
 //!
-//! [`System`] is the real machine. The simulation in `tests/sim` has the other implementation. Clocks, randomness
+//! `daemon::system::System` is the real machine. The simulation in `tests/sim` has the other implementation. Clocks, randomness
 //! and disks are replaced one level lower, by [`raptor_sys::simulation`].
+
+pub mod copier;
+pub mod disk_space;
+pub mod gateway;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,9 +30,9 @@ use raptor_snapshots::SnapshotError;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use crate::ingress::gateway::Gateway;
+use crate::host::copier::{CopierHandler, CopierJob};
+use crate::host::gateway::Gateway;
 use crate::process::program::ProcessEvent;
-use crate::volumes::copier::{CopierHandler, CopierJob};
 
 #[async_trait]
 pub trait Host: Send + Sync {

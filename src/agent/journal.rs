@@ -5,7 +5,7 @@
 pub mod hooks;
 pub mod replication;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,11 +18,9 @@ use raptor_api::request::ListEvents;
 use raptor_api::{AgentError, MetricFamily, MetricKind};
 use raptor_machines::config::Home;
 use raptor_model::{
-    ClusterId, EVENT_SIZE_MAX, Event, EventKind, Name, NewEvent, NodeId, Role, SecretKey, Timestamp,
+    ClusterId, EVENT_SIZE_MAX, Event, EventKind, NewEvent, NodeId, Role, SecretKey, Timestamp,
 };
-use raptor_store::journal::{
-    AuthorKey, EventError, JournalStore, Selection, SeriesId, SignedEvent,
-};
+use raptor_store::journal::{EventError, JournalStore, Selection, SeriesId, SignedEvent};
 use raptor_sys::clock::value_id;
 use raptor_sys::files::FileError;
 use raptor_sys::task::{spawn, spawn_blocking};
@@ -30,6 +28,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::timeout;
 
 use crate::cluster::handle::{AgentHandle, Command};
+use crate::cluster::observations::{JournalMember, JournalView};
 use crate::journal::replication::Outbox;
 use crate::peers::client::PeerClient;
 
@@ -38,47 +37,6 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Limit of work that waits for the disk while nobody waits for it.
 const BACKLOG_MAX: usize = 256;
-
-/// What the journal needs from the event loop.
-#[derive(Debug)]
-pub struct JournalView {
-    pub now: Timestamp,
-    pub cutoff: Timestamp,
-    /// With the evicted ones.
-    pub members: BTreeMap<AuthorKey, JournalMember>,
-    pub neighbours: BTreeSet<NodeId>,
-}
-
-#[derive(Debug)]
-pub struct JournalMember {
-    pub node: NodeId,
-    pub name: Name,
-    pub role: Role,
-    pub is_evicted: bool,
-    pub added_at: Timestamp,
-}
-
-impl JournalView {
-    /// `None` for an evicted member, too.
-    fn role(&self, node: NodeId) -> Option<Role> {
-        self.members.get(node.as_bytes()).filter(|it| !it.is_evicted).map(|it| it.role)
-    }
-
-    fn writer(&self, key: &AuthorKey) -> Option<NodeId> {
-        self.members.get(key).filter(|it| it.role == Role::Full).map(|it| it.node)
-    }
-
-    fn last_admission(&self) -> Timestamp {
-        let members = self.members.values().filter(|member| !member.is_evicted);
-        members.map(|member| member.added_at).max().unwrap_or_default()
-    }
-
-    fn event(&self, signed: SignedEvent) -> Event {
-        let author = self.members.get(&signed.header.series.author);
-        let member = author.map_or_else(|| Name::from_hostname("unknown"), |it| it.name.clone());
-        Event { time: signed.header.time, member, content: signed.content }
-    }
-}
 
 /// What is known without asking the disk.
 #[derive(Debug, Default)]
@@ -294,7 +252,7 @@ impl JournalHandle {
     }
 
     fn own<'v>(&self, view: &'v JournalView) -> Result<&'v JournalMember, AgentError> {
-        view.members.get(self.me().as_bytes()).ok_or_else(crate::node::not_synced)
+        view.members.get(self.me().as_bytes()).ok_or_else(crate::cluster::not_synced)
     }
 
     async fn view(&self) -> Result<JournalView, AgentError> {

@@ -1,7 +1,8 @@
-//! The agent that runs on every member. One event loop (`core`) owns its sockets, timers and state; the
-//! controllers for machines, services and certificates and the API (`http`) send it commands.
+//! The agent that runs on every member. Each top-level module is one feature, and `ARCHITECTURE.md` shows which
+//! features may import which.
 //!
-//! It must not block that loop, print for people, or make decisions that the planner can make without I/O.
+//! The agent must not block its event loop (`node`), print for users, or make decisions that the planner can make
+//! without I/O.
 
 pub mod backups;
 pub mod bans;

@@ -1,4 +1,4 @@
-//! The machine in the network: its interface, DNS, peers and the port that its router forwards.
+//! The machine in the network: its interface, DNS, forwarded connections, and the port mapping on its router.
 
 pub mod dns;
 pub mod interface;

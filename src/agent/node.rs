@@ -11,6 +11,7 @@ pub mod endpoints;
 pub mod event_loop;
 pub mod eviction_notice;
 pub mod fleet;
+pub mod initial_sync;
 pub mod ipv4;
 pub mod join;
 pub mod journal;
@@ -31,7 +32,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::{AgentError, EchoReport};
+use raptor_api::EchoReport;
 use raptor_machines::config::Home;
 use raptor_machines::machine_file::MachineFile;
 use raptor_mesh::gossip::Gossip;
@@ -46,26 +47,29 @@ use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::cluster::document::DocumentView;
+use crate::cluster::facts::{ModuleReport, Subsystem};
 use crate::cluster::handle::{AgentHandle, ReplySender};
+use crate::cluster::observations::INITIAL_SYNC_MAX;
 use crate::cluster::view::ViewWriter;
-use crate::fleet::ControllerHandle;
-use crate::fleet::observer::{INITIAL_SYNC_MAX, InitialSync};
+use crate::fleet::FleetHandle;
 use crate::host::{Host, Socket};
 use crate::ingress::published_ports::PublishedPorts;
-use crate::monitors::modules::ModuleReport;
+use crate::journal::JournalHandle;
 use crate::monitors::panics::LastPanic;
 use crate::net::dns::DnsHandle;
-use crate::net::interface::Interface;
+use crate::net::interface::{Interface, ProtectedIpv4};
 use crate::net::link_policy::LinkPolicy;
 use crate::node::document::{PendingWrite, UnsentUpdates};
 use crate::node::endpoints::EndpointTracker;
+use crate::node::initial_sync::InitialSync;
 use crate::node::join::JoinResponse;
 use crate::node::membership::{AgentInstance, LeaveState};
-use crate::node::problems::Subsystem;
-use crate::node::storage::{ProtectedIpv4, Storage};
+use crate::node::storage::Storage;
 use crate::node::suspension::{ClockReading, SuspensionDetector};
 use crate::peers::client::{PeerClient, SyncResult};
-use crate::server::peer_streams::PeerTable;
+use crate::peers::table::PeerTable;
+use crate::secrets::Vault;
+use crate::tasks::handle::TasksHandle;
 
 /// How often the document is compared with a random member's, in case a pushed update was lost.
 const SYNC_INTERVAL: Duration = Duration::from_secs(10);
@@ -79,6 +83,20 @@ const REFRESH_SHARE: u32 = 10;
 /// A rebuild seems to last as long as the process or its machine was suspended in the middle of it. All
 /// controllers have an outdated list of members until the next rebuild.
 const REFRESH_DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// The state of the features that the event loop reads or updates.
+#[derive(Clone)]
+pub struct FeatureHandles {
+    /// The event loop sends a signal when the document, the members or the routes change.
+    pub(crate) watchers: watch::Sender<()>,
+    /// The secrets that this machine may read.
+    pub(crate) vault: Arc<Vault>,
+    pub(crate) fleet: FleetHandle,
+    pub(crate) tasks: TasksHandle,
+    pub(crate) journal: JournalHandle,
+    /// Why this member's gateway cannot serve `https`.
+    pub(crate) https_problems: watch::Sender<Vec<String>>,
+}
 
 pub struct CoreParts {
     pub home: Home,
@@ -104,7 +122,7 @@ pub struct CoreParts {
     pub streams: StreamEndpoint,
     pub peer_table: Arc<PeerTable>,
     pub handle: AgentHandle,
-    pub controller: ControllerHandle,
+    pub features: FeatureHandles,
     pub view: ViewWriter,
     pub clock: Clock,
     pub own_endpoints: LocalEndpoints,
@@ -326,7 +344,7 @@ impl Core {
 
     /// Changes when other ports are published.
     pub fn published_ports(&self) -> watch::Receiver<PublishedPorts> {
-        self.parts.controller.apps.published_ports.subscribe()
+        self.parts.features.tasks.published_ports.subscribe()
     }
 
     /// Sends goodbyes and stops, without passing on anything else.
@@ -466,21 +484,6 @@ impl Core {
 
 fn refresh_delay(last_rebuild: Duration) -> Duration {
     (last_rebuild * REFRESH_SHARE).clamp(REFRESH_DELAY, REFRESH_DELAY_MAX)
-}
-
-pub(crate) fn not_synced() -> AgentError {
-    AgentError::Unavailable("this machine has not received the cluster's document yet".to_owned())
-}
-
-/// Wakes the receivers only if `value` is new.
-pub(crate) fn send_if_changed<T: Clone + PartialEq>(sender: &watch::Sender<T>, value: &T) {
-    sender.send_if_modified(|known| {
-        let is_new = known != value;
-        if is_new {
-            known.clone_from(value);
-        }
-        is_new
-    });
 }
 
 #[cfg(test)]

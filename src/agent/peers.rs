@@ -3,7 +3,10 @@
 //! Each request is one bidirectional stream: a JSON header frame, then what the kind of request defines. The
 //! stream's handshake has checked the peer's key before.
 
+pub mod api;
+pub mod caller;
 pub mod client;
+pub mod table;
 pub mod worker_responses;
 
 use bytes::Bytes;

@@ -1,5 +1,6 @@
-//! Programs that run for others: processes, terminals, hooks.
+//! Child processes: programs and terminals for users, hooks, file jobs, and the supervisor of the agent.
 
+pub mod file_job;
 pub mod hooks;
 pub mod program;
 pub mod supervisor;

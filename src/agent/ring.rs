@@ -26,10 +26,11 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
+use crate::peers::api::MemberApi;
 use crate::process::hooks;
-use crate::server::context::AgentContext;
 
 /// How long the monitor holds back its answer to [`NextLap`]. It is well below [`HOP_TIMEOUT`], so that a
 /// monitor that waits differs from one that hangs.
@@ -37,6 +38,14 @@ const HOLD_TIME: Duration = Duration::from_secs(1);
 
 /// How soon a new hook starts the token, and how soon a change in this machine's own file is noticed.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The parts of the agent that the token ring uses.
+#[derive(Clone)]
+pub struct RingContext {
+    pub(crate) ring: Arc<RingState>,
+    pub(crate) cluster: Cluster,
+    pub(crate) api: MemberApi,
+}
 
 pub struct RingState {
     station: Mutex<Station>,
@@ -88,8 +97,8 @@ impl RingState {
 }
 
 /// Workers are left out: they may not call other members, nor cause programs to run there.
-async fn view(agent: &AgentContext) -> Result<Ring, AgentError> {
-    let members = agent.cluster().observe().await?.members;
+async fn view(agent: &RingContext) -> Result<Ring, AgentError> {
+    let members = agent.cluster.observe().await?.members;
     let full = members.into_iter().filter(|(_, seen)| seen.role == Role::Full);
     let members = full.map(|(id, seen)| {
         let is_alive = matches!(seen.status, Status::Alive | Status::Suspect);
@@ -98,12 +107,12 @@ async fn view(agent: &AgentContext) -> Result<Ring, AgentError> {
     Ok(Ring::new(members.collect()))
 }
 
-async fn call<R>(agent: &AgentContext, node: NodeId, request: &R) -> Result<R::Answer, AgentError>
+async fn call<R>(agent: &RingContext, node: NodeId, request: &R) -> Result<R::Answer, AgentError>
 where
     R: Request<Answer: DeserializeOwned>,
 {
     let late = |_| Err(AgentError::Unavailable("it did not answer in time".to_owned()));
-    timeout(HOP_TIMEOUT, agent.call(node, request)).await.unwrap_or_else(late)
+    timeout(HOP_TIMEOUT, agent.api.call(node, request)).await.unwrap_or_else(late)
 }
 
 fn interval(every_ms: u64) -> Result<Duration, AgentError> {
@@ -113,12 +122,12 @@ fn interval(every_ms: u64) -> Result<Duration, AgentError> {
 }
 
 pub async fn watch(
-    agent: AgentContext,
+    agent: RingContext,
     request: WatchRing,
 ) -> Result<impl Stream<Item = Lap> + Send + 'static, AgentError> {
     let every_ms = request.every_ms.unwrap_or(EVERY_MS_DEFAULT);
     interval(every_ms)?;
-    if view(&agent).await?.member(agent.me()).is_none() {
+    if view(&agent).await?.member(agent.cluster.me()).is_none() {
         let why = "this member is not in the ring: it is a worker, or has not finished joining";
         return Err(AgentError::Unavailable(why.to_owned()));
     }
@@ -137,12 +146,12 @@ pub async fn watch(
 
 /// Watches the token for as long as this member is responsible for a `tick` hook.
 pub(crate) struct TickWatcher {
-    agent: AgentContext,
+    agent: RingContext,
     last_lap: Option<(NodeId, u64)>,
 }
 
 impl TickWatcher {
-    pub(crate) fn new(agent: AgentContext) -> Self {
+    pub(crate) fn new(agent: RingContext) -> Self {
         Self { agent, last_lap: None }
     }
 }
@@ -164,8 +173,8 @@ impl Controller for TickWatcher {
 }
 
 /// The monitor watches for the hooks in the document, and each member watches for those in its own file.
-async fn ring_to_watch(agent: &AgentContext) -> anyhow::Result<Option<Ring>> {
-    let layer = agent.cluster().document().config.clone();
+async fn ring_to_watch(agent: &RingContext) -> anyhow::Result<Option<Ring>> {
+    let layer = agent.cluster.document().config.clone();
     let mut shared_hooks = layer["hooks"].as_object().into_iter().flatten();
     let is_shared = shared_hooks.any(|(_, hook)| hook["event"] == json!(HookEvent::Tick));
     if !is_shared && !has_own_tick_hook(agent).await? {
@@ -174,17 +183,17 @@ async fn ring_to_watch(agent: &AgentContext) -> anyhow::Result<Option<Ring>> {
 
     let ring = view(agent).await?;
     let is_responsible = if is_shared {
-        ring.living().next() == Some(agent.me())
+        ring.living().next() == Some(agent.cluster.me())
     } else {
-        ring.member(agent.me()).is_some()
+        ring.member(agent.cluster.me()).is_some()
     };
     Ok(is_responsible.then_some(ring))
 }
 
-async fn has_own_tick_hook(agent: &AgentContext) -> anyhow::Result<bool> {
+async fn has_own_tick_hook(agent: &RingContext) -> anyhow::Result<bool> {
     // This spares an idle agent from loading the whole configuration every few seconds.
     let file =
-        raptor_sys::async_fs::read_to_string(sibling_home(&agent.ring().home).config_file()).await;
+        raptor_sys::async_fs::read_to_string(sibling_home(&agent.ring.home).config_file()).await;
     if !file.is_ok_and(|text| text.contains("\"tick\"")) {
         return Ok(false);
     }
@@ -193,7 +202,7 @@ async fn has_own_tick_hook(agent: &AgentContext) -> anyhow::Result<bool> {
 
 /// `last` is the monitor that answered last, with its [`NextLapAnswer::seen`].
 async fn ask_monitor(
-    agent: &AgentContext,
+    agent: &RingContext,
     ring: &Ring,
     every_ms: u64,
     last: &mut Option<(NodeId, u64)>,
@@ -209,8 +218,8 @@ async fn ask_monitor(
     None
 }
 
-pub async fn next_lap(agent: AgentContext, request: NextLap) -> Result<NextLapAnswer, AgentError> {
-    let (state, every) = (agent.ring(), interval(request.every_ms)?);
+pub async fn next_lap(agent: RingContext, request: NextLap) -> Result<NextLapAnswer, AgentError> {
+    let (state, every) = (&agent.ring, interval(request.every_ms)?);
     let seen = request.seen.unwrap_or_else(|| lock(&state.station).latest_lap());
     let (ring, end) = (view(&agent).await?, state.clock.now() + HOLD_TIME);
     loop {
@@ -229,9 +238,9 @@ pub async fn next_lap(agent: AgentContext, request: NextLap) -> Result<NextLapAn
     }
 }
 
-async fn start(agent: AgentContext, ring: Ring, handover: Handover) {
+async fn start(agent: RingContext, ring: Ring, handover: Handover) {
     // The watcher may have missed the real monitor, which others still follow.
-    for earlier in ring.living().take_while(|node| *node != agent.me()) {
+    for earlier in ring.living().take_while(|node| *node != agent.cluster.me()) {
         if call(&agent, earlier, &OfferToken).await.is_ok() {
             return;
         }
@@ -239,8 +248,8 @@ async fn start(agent: AgentContext, ring: Ring, handover: Handover) {
     pass_on(agent, handover).await;
 }
 
-async fn pass_on(agent: AgentContext, mut handover: Handover) {
-    let state = agent.ring();
+async fn pass_on(agent: RingContext, mut handover: Handover) {
+    let state = &agent.ring;
     while let Some(node) = handover.next_member() {
         let passing = async {
             let challenge = call(&agent, node, &OfferToken).await?;
@@ -254,8 +263,8 @@ async fn pass_on(agent: AgentContext, mut handover: Handover) {
     }
 }
 
-pub async fn receive(agent: AgentContext, request: PassToken) -> Result<(), AgentError> {
-    let (state, ring) = (agent.ring(), view(&agent).await?);
+pub async fn receive(agent: RingContext, request: PassToken) -> Result<(), AgentError> {
+    let (state, ring) = (&agent.ring, view(&agent).await?);
     // What is not base64 counts as forged.
     let token = BASE64.decode(request.token.as_bytes()).unwrap_or_default();
     let arrival = lock(&state.station).receive(state.clock.now(), &ring, &token);
@@ -274,11 +283,12 @@ pub async fn receive(agent: AgentContext, request: PassToken) -> Result<(), Agen
 }
 
 /// Ticks have a queue of their own, so that they do not crowd out the hooks of rare events.
-async fn run_hooks(agent: AgentContext, first: Tick) {
-    let (state, mut next) = (agent.ring(), Some(first));
+async fn run_hooks(agent: RingContext, first: Tick) {
+    let (state, mut next) = (&agent.ring, Some(first));
     while let Some(Tick { lap, ticks }) = next {
         let event = HookEvent::Tick;
-        let payload = json!({"event": event, "node": agent.me(), "lap": lap, "ticks": ticks});
+        let payload =
+            json!({"event": event, "node": agent.cluster.me(), "lap": lap, "ticks": ticks});
         match tick_hooks(&agent).await {
             Ok(all) => drop(hooks::run_all(&all, event, &payload, &state.home).await),
             Err(error) => tracing::warn!(%error, "the hooks of a tick cannot run"),
@@ -287,9 +297,9 @@ async fn run_hooks(agent: AgentContext, first: Tick) {
     }
 }
 
-async fn tick_hooks(agent: &AgentContext) -> anyhow::Result<Hooks> {
-    let state = agent.ring();
-    let layer = agent.cluster().document().config.clone();
+async fn tick_hooks(agent: &RingContext) -> anyhow::Result<Hooks> {
+    let state = &agent.ring;
+    let layer = agent.cluster.document().config.clone();
     let now = state.clock.now();
     if let Some(known) = &*lock(&state.hooks)
         && known.layer == layer

@@ -1,4 +1,4 @@
-//! Answers the agent's API: HTTP/1.1 on a unix socket that only the agent's user can open.
+//! Serves the agent's API on its unix socket, and the streams that other members open.
 
 pub mod access;
 pub mod app_logs;
@@ -6,6 +6,7 @@ pub mod apps;
 pub mod bans;
 pub mod context;
 pub mod evacuation;
+pub mod exec;
 pub mod files;
 pub mod fleet;
 pub mod peer_streams;

@@ -1,13 +1,12 @@
-//! Services: the [`coordinator`] plans the apps of the cluster, and the [`manager`] of each member carries
-//! out its orders, with one [`runner`] for each task.
+//! Runs the tasks of this member. The [`manager`] carries out the scheduler's orders, with one [`runner`] for each task.
 //!
 //! No loop here awaits Docker, the gateway or a hook. Each of these is called from a future that has an owner
 //! and ends with it. The tasks themselves outlive the agent.
 
 pub mod boot_marker;
+pub mod data_directories;
 pub mod data_guard;
 pub mod fetches;
-pub mod file_work;
 pub mod foreign_containers;
 pub mod gate;
 pub mod handle;
@@ -22,7 +21,6 @@ pub mod nested_mounts;
 pub mod one_off;
 pub mod project_folder;
 pub mod project_merge;
-pub mod publish;
 pub mod restarts;
 pub mod retirement;
 pub mod runner;
@@ -31,157 +29,13 @@ pub mod takeover;
 pub mod task_directories;
 pub mod task_spec;
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use raptor_api::error::chain;
 use raptor_machines::config::Home;
-use raptor_model::{ClusterId, NodeId};
-use raptor_runtime::{DockerRuntimeSettings, Runtimes, TaskError};
-use raptor_sys::clock::wall_clock;
-use raptor_sys::docker::DockerClient;
-use tokio::sync::mpsc;
+use raptor_model::NodeId;
+use raptor_runtime::DockerRuntimeSettings;
 
 use crate::host::Host;
-use crate::ingress::service_names::ServiceNames;
-use crate::scheduler::coordinator::Coordinator;
-use crate::secrets::Vault;
-use crate::server::context::AgentContext;
-use crate::tasks::handle::{AppsHandle, LocalTasks};
-use crate::tasks::hooks::{AppHooks, run_hooks};
-use crate::tasks::logs::{AccessLogs, PreviousLogs};
-use crate::tasks::manager::{ManagerParts, TaskManager};
-use crate::tasks::project_folder::{ProjectCleaner, ProjectFolders};
-use crate::tasks::takeover::{TakeoverController, Takeovers};
-use crate::tasks::task_spec::TaskPreparer;
-use crate::volumes;
 
-/// Pause after the runtimes could not be opened.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-
-const ORDER_QUEUE: usize = 16;
-
-pub struct AppController {
-    home: Home,
-    cluster: ClusterId,
-    me: NodeId,
-    context: AgentContext,
-    vault: Arc<Vault>,
-    apps: AppsHandle,
-}
-
-impl AppController {
-    pub fn new(context: AgentContext) -> Self {
-        Self {
-            home: context.home().clone(),
-            cluster: context.cluster().id(),
-            me: context.me(),
-            vault: Arc::clone(context.vault()),
-            apps: context.apps().clone(),
-            context,
-        }
-    }
-
-    pub async fn run(self) {
-        // Most members never have an app, or tasks of an earlier agent.
-        if !self.home.services_folder().exists() {
-            self.apps.view.wait_for_apps(|apps| !apps.is_empty()).await;
-        }
-
-        let (hooks, events) = AppHooks::new(self.me);
-        let coordinator = Coordinator {
-            me: self.me,
-            cluster: self.cluster,
-            link: Arc::new(self.context.clone()),
-            apps: self.apps.clone(),
-            hooks: hooks.clone(),
-            vault: Arc::clone(&self.vault),
-            term: None,
-        };
-        tokio::join!(
-            self.context.driver().run(coordinator),
-            self.manage_tasks(hooks),
-            volumes::run(&self.context),
-            run_hooks(&self.home, self.context.cluster(), events)
-        );
-    }
-
-    async fn manage_tasks(&self, hooks: AppHooks) {
-        let Self { home, cluster, me, apps, .. } = self;
-        let runtimes = loop {
-            match self.open_runtimes() {
-                Ok(runtimes) => break runtimes,
-                Err(error) => {
-                    tracing::error!(error = %chain(&error), "services cannot run on this member");
-                }
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        };
-        let previous_logs = PreviousLogs::new(home.services_folder().join("previous-logs"));
-        if let Err(error) = previous_logs.clean(wall_clock()) {
-            tracing::warn!(%error, "old logs of removed tasks stay");
-        }
-        let (notes, engine) =
-            (home.services_folder(), DockerClient::new(self.context.host().docker_binary()));
-        let takeovers = Takeovers::new(*me, *cluster, notes, apps.clone(), engine);
-        let projects = ProjectFolders::new(home);
-        let parts = ManagerParts {
-            takeovers: Arc::clone(&takeovers),
-            me: *me,
-            socket: home.socket_file(),
-            apps: apps.clone(),
-            hooks,
-            preparer: TaskPreparer {
-                cluster: *cluster,
-                home: home.clone(),
-                projects: projects.clone(),
-                vault: Arc::clone(&self.vault),
-            },
-            guard: self.context.data_guard().clone(),
-            names: ServiceNames::new(
-                &home.gateway_folder(),
-                Arc::clone(&runtimes.docker),
-                *cluster,
-            ),
-        };
-        let gateway = self.context.host().gateway(home, *cluster, *me);
-        let (orders, queue) = mpsc::channel(ORDER_QUEUE);
-        let local = apps.local.get_or_init(|| LocalTasks {
-            cluster: *cluster,
-            orders,
-            runtimes,
-            gateway,
-            previous_logs,
-            access_logs: AccessLogs { gateway: home.gateway_folder(), owner: me.to_string() },
-        });
-
-        let driver = self.context.driver();
-        tokio::join!(
-            driver.run(TaskManager::new(parts, local, queue)),
-            async {
-                // A takeover stops the containers of the machine's owner.
-                if apps.accept.tasks {
-                    driver
-                        .run(TakeoverController {
-                            takeovers,
-                            cluster: self.context.cluster().clone(),
-                        })
-                        .await;
-                }
-            },
-            driver.run(ProjectCleaner::new(projects, apps.clone()))
-        );
-    }
-
-    fn open_runtimes(&self) -> Result<Runtimes, TaskError> {
-        let host = self.context.host();
-        let process = host.open_process_runtime(&self.home)?;
-        let docker = self.context.images().runtime(&docker_settings(host, &self.home, self.me));
-        Ok(Runtimes { process, docker: Arc::new(docker) })
-    }
-}
-
-fn docker_settings(host: &dyn Host, home: &Home, me: NodeId) -> DockerRuntimeSettings {
+pub(crate) fn docker_settings(host: &dyn Host, home: &Home, me: NodeId) -> DockerRuntimeSettings {
     DockerRuntimeSettings {
         program: host.docker_binary().to_owned(),
         node: me,

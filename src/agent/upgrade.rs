@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use raptor_api::{AgentError, ApiClient, DocumentChange, WriteRequest};
 use raptor_gateway::client::GatewayClient;
-use raptor_machines::config::{Home, load};
+use raptor_machines::config::{ArtefactStore, Home, load};
 use raptor_machines::executor::create::sibling_home;
 use raptor_machines::provision::install::release_name;
 use raptor_model::FieldPath;
 use raptor_planner::upgrade::{
-    ProgramFile, REFUSED, Upgrade, UpgradeMember, UpgradePhase, UpgradeProgress, UpgradeView,
+    ProgramFile, REFUSED, Upgrade, UpgradeMember, UpgradePhase, UpgradeProgress,
 };
 use raptor_store::document::UPGRADES;
 use raptor_sys::files::{OWN_PROGRAM, sha256};
@@ -26,13 +26,18 @@ use raptor_sys::task::spawn_blocking;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
-use crate::cluster::handle::{Command, Fact};
+use crate::blobs::artefact_fetcher::DownloadErrors;
+use crate::cluster::Cluster;
+use crate::cluster::controller_driver::{Controller, ControllerDriver, ReconcileResult, Requeue};
+use crate::cluster::facts::Fact;
+use crate::cluster::handle::Command;
+use crate::cluster::observations::UpgradeObservation;
 use crate::cluster::view::ClusterView;
 use crate::ingress::gateway::{is_outdated, start_gateway};
-use crate::server::context::AgentContext;
-use crate::tasks::file_work::FileWork;
-use crate::upgrade::library::Library;
+use crate::process::file_job::FileJob;
+use crate::process::supervisor;
+use crate::tasks::handle::TasksHandle;
+use crate::upgrade::library::{AddRelease, Library};
 use crate::upgrade::state::{Trial, UpgradeState};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -43,14 +48,13 @@ const GATEWAY_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long a new agent must be healthy without a break.
 pub const MIN_HEALTHY_TIME: Duration = Duration::from_secs(5);
 
-#[derive(Debug)]
-pub struct UpgradeObservation {
-    pub(crate) view: UpgradeView,
-    /// What does not work on this member and could be the fault of its program, by a key that stays the same.
-    pub(crate) faults: BTreeMap<String, String>,
-    pub(crate) is_cut_off: bool,
-    /// Whether it has had time to learn that an upgrade was stopped while it was away.
-    pub(crate) is_settled: bool,
+/// The parts of the agent that an upgrade uses.
+#[derive(Clone)]
+pub(crate) struct UpgradeContext {
+    pub(crate) cluster: Cluster,
+    pub(crate) tasks: TasksHandle,
+    pub(crate) artefacts: ArtefactStore,
+    pub(crate) download_errors: DownloadErrors,
 }
 
 /// What the first facts of a new agent say.
@@ -58,18 +62,18 @@ pub(crate) fn stored_progress(home: &Home) -> UpgradeProgress {
     UpgradeState::load(home).progress
 }
 
-pub(crate) async fn run(agent: AgentContext, home: Home) {
+pub(crate) async fn run(agent: UpgradeContext, home: Home, driver: ControllerDriver) {
     let state = UpgradeState::load(&home);
-    let mut upgrader = Upgrader { agent: agent.clone(), home, state, own_sha256: OnceCell::new() };
+    let mut upgrader = Upgrader { agent, home, state, own_sha256: OnceCell::new() };
 
     // This fails only when the agent stops. The next agent then continues the trial.
     if upgrader.finish_trial().await.is_ok() {
-        agent.driver().run(upgrader).await;
+        driver.run(upgrader).await;
     }
 }
 
 struct Upgrader {
-    agent: AgentContext,
+    agent: UpgradeContext,
     home: Home,
     state: UpgradeState,
     own_sha256: OnceCell<String>,
@@ -101,7 +105,7 @@ impl Upgrader {
     async fn finish_trial(&mut self) -> Result<(), AgentError> {
         if let Some(trial) = self.state.trial.clone() {
             self.report(UpgradePhase::Checking, "").await?;
-            if launcher::is_trial() {
+            if supervisor::is_trial() {
                 self.wait_until_healthy(trial).await?;
                 return self.restart().await;
             }
@@ -117,8 +121,8 @@ impl Upgrader {
 
     /// Takes the next step. False if there is no more until the document changes.
     async fn follow(&mut self) -> Result<bool, AgentError> {
-        let seen = self.agent.handle().ask(Command::Upgrade).await?;
-        let me = seen.view.member(self.agent.me()).filter(|me| !me.build.is_empty());
+        let seen = self.agent.cluster.event_loop().ask(Command::Upgrade).await?;
+        let me = seen.view.member(self.agent.cluster.me()).filter(|me| !me.build.is_empty());
         let (Some(upgrade), Some(me)) = (&seen.view.upgrade, me) else { return Ok(true) };
         let failure = seen.view.failure_for(me.role);
         if let Some(failure) =
@@ -151,9 +155,8 @@ impl Upgrader {
             // A worker's failure is not recorded, so it ends when that worker is evicted.
             return self.report(UpgradePhase::Idle, "").await.map(|()| upgrade.stopped.is_none());
         }
-        if self.agent.artefacts().find(&program.sha256).is_none() {
-            let error =
-                self.agent.controller().download_errors.borrow().get(&program.sha256).cloned();
+        if self.agent.artefacts.find(&program.sha256).is_none() {
+            let error = self.agent.download_errors.borrow().get(&program.sha256).cloned();
             self.report(UpgradePhase::Downloading, &error.unwrap_or_default()).await?;
         } else if !seen.is_settled || seen.view.predecessor(me.id).is_some() {
             self.report(UpgradePhase::Waiting, "").await?;
@@ -173,7 +176,7 @@ impl Upgrader {
     ) -> Result<&'u ProgramFile, String> {
         // The files count at once: their owner may have just closed the machine.
         let accept = load::accept(&self.home).and(load::accept(&sibling_home(&self.home)));
-        if !accept.and(self.agent.apps().accept).takes_upgrades() {
+        if !accept.and(self.agent.tasks.accept).takes_upgrades() {
             return Err(REFUSED.to_owned());
         }
         if !upgrade.concerns(me) {
@@ -195,11 +198,11 @@ impl Upgrader {
         seen: &UpgradeObservation,
     ) -> Result<(), String> {
         let (library, release) = (Library::of(&self.home), release_name(&upgrade.version, sha256));
-        let (file, sha256) = (self.agent.artefacts().folder().join(sha256), sha256.clone());
-        FileWork::AddRelease { library, release: release.clone(), file, sha256: sha256.clone() }
-            .run::<()>()
+        let (file, sha256) = (self.agent.artefacts.folder().join(sha256), sha256.clone());
+        AddRelease { library, release: release.clone(), file, sha256: sha256.clone() }
+            .run()
             .await?;
-        let tasks = self.agent.apps().task_readiness().unwrap_or_default();
+        let tasks = self.agent.tasks.task_readiness().unwrap_or_default();
         (self.state.progress.phase, self.state.progress.reason) =
             (UpgradePhase::Restarting, String::new());
         self.state.trial = Some(Trial {
@@ -221,11 +224,11 @@ impl Upgrader {
         let mut healthy_since = Instant::now();
         while healthy_since.elapsed() < MIN_HEALTHY_TIME {
             sleep(POLL_INTERVAL).await;
-            let seen = self.agent.handle().ask(Command::Upgrade).await?;
+            let seen = self.agent.cluster.event_loop().ask(Command::Upgrade).await?;
             let answer = async { ApiClient::new(&self.home.socket_file())?.status().await };
             let fault = answer.await.err().map(|error| error.to_string());
             let Some(fault) =
-                fault.or_else(|| regression(&trial, &seen, self.agent.apps().task_readiness()))
+                fault.or_else(|| regression(&trial, &seen, self.agent.tasks.task_readiness()))
             else {
                 continue;
             };
@@ -245,7 +248,7 @@ impl Upgrader {
         let (gateway, began) = (GatewayClient::new(&self.home.gateway_folder()), Instant::now());
         let mut is_retried = false;
         // Without apps a gateway ends by itself.
-        while !self.agent.cluster().apps().is_empty()
+        while !self.agent.cluster.apps().is_empty()
             && gateway.status().await.is_ok_and(|status| is_outdated(&self.home, &status))
         {
             if began.elapsed() > Duration::from_millis(timeout_ms) {
@@ -264,9 +267,9 @@ impl Upgrader {
 
     async fn restart(&mut self) -> Result<(), AgentError> {
         let phase =
-            if launcher::is_trial() { UpgradePhase::Checking } else { UpgradePhase::Restarting };
+            if supervisor::is_trial() { UpgradePhase::Checking } else { UpgradePhase::Restarting };
         self.report(phase, "").await?;
-        self.agent.handle().ask(Command::Restart).await?;
+        self.agent.cluster.event_loop().ask(Command::Restart).await?;
         std::future::pending().await
     }
 
@@ -288,7 +291,11 @@ impl Upgrader {
     async fn report(&mut self, phase: UpgradePhase, reason: &str) -> Result<(), AgentError> {
         (self.state.progress.phase, self.state.progress.reason) = (phase, reason.to_owned());
         let progress = self.state.progress.clone();
-        self.agent.handle().ask(|reply| Command::SetFact(Fact::Upgrade(progress), reply)).await
+        self.agent
+            .cluster
+            .event_loop()
+            .ask(|reply| Command::SetFact(Fact::Upgrade(progress), reply))
+            .await
     }
 
     async fn record_failure(&self, upgrade: &Upgrade, failure: &str) {
@@ -296,7 +303,7 @@ impl Upgrader {
         let changes = vec![DocumentChange::Set { path, value: failure.into() }];
         let request =
             WriteRequest { note: format!("stop the upgrade to {}", upgrade.version), changes };
-        if let Err(error) = self.agent.cluster().write(request).await {
+        if let Err(error) = self.agent.cluster.write(request).await {
             tracing::warn!(%error, "the failure of the upgrade is not in the document");
         }
     }
@@ -324,6 +331,8 @@ fn regression(
 
 #[cfg(test)]
 mod tests {
+    use raptor_planner::upgrade::UpgradeView;
+
     use super::*;
 
     #[test]

@@ -24,11 +24,11 @@ pub mod worker_access;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raptor_api::AgentError;
-use raptor_machines::config::Home;
+use raptor_machines::config::{ArtefactStore, Home};
 use raptor_runtime::NamedLocks;
 use raptor_sys::files::{create_folder, write_atomic};
 use raptor_sys::sync::lock;
@@ -37,12 +37,44 @@ use serde::Serialize;
 use tokio::sync::{OwnedMutexGuard, Semaphore, watch};
 use tokio::time::Instant;
 
-use crate::server::context::AgentContext;
+use crate::blobs::images::Images;
+use crate::cluster::Cluster;
+use crate::cluster::controller_driver::ControllerDriver;
+use crate::host::Host;
+use crate::journal::JournalHandle;
+use crate::peers::api::MemberApi;
+use crate::peers::caller::Caller;
+use crate::peers::client::PeerClient;
+use crate::scheduler::member_link::MemberLink;
+use crate::secrets::Vault;
+use crate::tasks::data_guard::DataGuard;
+use crate::tasks::handle::TasksHandle;
 use crate::volumes::failover::{grantor, holder};
 use crate::volumes::stores::Stores;
 
 /// Most take under 100 MB. With fewer, two first copies of large apps would hold up all others.
 const SCHEDULED_COPIERS_MAX: usize = 3;
+
+/// The parts of the agent that volumes use.
+#[derive(Clone)]
+pub(crate) struct VolumeContext {
+    pub(crate) copies: Arc<Copies>,
+    pub(crate) data_guard: DataGuard,
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) home: Home,
+    pub(crate) cluster: Cluster,
+    pub(crate) driver: ControllerDriver,
+    pub(crate) api: MemberApi,
+    pub(crate) peers: PeerClient,
+    pub(crate) link: Arc<dyn MemberLink>,
+    pub(crate) tasks: TasksHandle,
+    pub(crate) journal: JournalHandle,
+    pub(crate) vault: Arc<Vault>,
+    pub(crate) images: Images,
+    pub(crate) project_files: ArtefactStore,
+    /// The sender of the request that is being handled.
+    pub(crate) caller: Caller,
+}
 
 pub(crate) struct Copies {
     home: Home,
@@ -97,13 +129,13 @@ impl Copies {
 }
 
 /// Runs as long as the agent.
-pub(crate) async fn run(agent: &AgentContext) {
+pub(crate) async fn run(agent: &VolumeContext) {
     tokio::join!(
         owner::run(agent),
         stores::rekey::run(agent),
-        agent.driver().run(stores::StoreUpkeep::new(agent)),
+        agent.driver.run(stores::StoreUpkeep::new(agent)),
         failover::run(agent),
-        agent.driver().run(offsite::VolumeBackups { agent: agent.clone() })
+        agent.driver.run(offsite::VolumeBackups { agent: agent.clone() })
     );
 }
 

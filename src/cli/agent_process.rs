@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use raptor_agent::daemon::system::System;
-use raptor_agent::daemon::{self, AgentFailure, AgentSettings, Ending};
+use raptor_agent::daemon::{self, AgentFailure, AgentSettings, boot_firewall};
 use raptor_agent::monitors::panics;
 use raptor_agent::net::dns::DnsSettings;
-use raptor_agent::net::interface::{self, InterfaceChoice, InterfaceSettings};
+use raptor_agent::net::interface::{InterfaceChoice, InterfaceSettings};
 use raptor_agent::net::link_policy::LinkPolicy;
-use raptor_agent::process::supervisor;
+use raptor_agent::process::supervisor::{self, Ending};
 use raptor_agent::server::routes;
 use raptor_agent::upgrade::launcher;
 use raptor_api::error::chain;
@@ -126,7 +126,7 @@ fn not_restarted(error: &std::io::Error) -> CliError {
 pub fn protect(globals: &GlobalOptions) -> Result<(), CliError> {
     let home = Home::new(&globals.home);
     let (config, pin) = configuration(globals, &home)?;
-    let held = interface::hold_firewall(&home, &settings(&config, pin).interface);
+    let held = boot_firewall::hold_firewall(&home, &settings(&config, pin).interface);
     held.map(drop).map_err(|error| CliError::caused(ErrorKind::User, &error))
 }
 

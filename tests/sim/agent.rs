@@ -8,7 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::unfold;
-use raptor_agent::daemon::{AgentFailure, AgentSettings, Ending, start};
+use raptor_agent::daemon::{AgentFailure, AgentSettings, start};
+use raptor_agent::process::supervisor::Ending;
 use raptor_agent::server::context::AgentContext;
 use raptor_api::deploy::records;
 use raptor_api::transport::{Body, RawRequest, RawResponse, Transport};
@@ -55,12 +56,12 @@ impl Agent {
     }
 
     pub fn is_coordinator(&self) -> bool {
-        self.context.get().is_some_and(|context| context.apps().reports.borrow().is_some())
+        self.context.get().is_some_and(AgentContext::is_coordinator)
     }
 
     /// The apps that this agent's controllers know.
     pub fn apps(&self) -> Option<Arc<AppRecords>> {
-        self.context.get()?.apps().records()
+        self.context.get()?.tasks().records()
     }
 }
 
@@ -103,7 +104,7 @@ async fn sample_document(
             }
         }
 
-        let apps = agent.apps().records();
+        let apps = agent.tasks().records();
         if apps == previous_apps && apps.as_deref().is_some_and(|apps| *apps != records(&document))
         {
             lagging_samples.fetch_add(1, Ordering::Relaxed);

@@ -22,8 +22,8 @@ use crate::backups;
 use crate::cluster::Cluster;
 use crate::cluster::backups::BackupState;
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
+use crate::cluster::observations::FleetObservation;
 use crate::cluster::view::ClusterView;
-use crate::fleet::observer::FleetObservation;
 use crate::secrets::Vault;
 
 /// Time between two checks while a backup is due.

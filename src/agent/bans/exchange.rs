@@ -12,37 +12,36 @@ use raptor_store::bans::BanEntry;
 use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, timeout};
 
-use crate::bans::CHECK_INTERVAL;
+use crate::bans::{BanContext, CHECK_INTERVAL};
 use crate::cluster::handle::Command;
-use crate::server::context::AgentContext;
 
 /// Entries in one request. The largest ones still fit into its body.
 const PAGE: usize = 400;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) async fn run(agent: &AgentContext) {
+pub(crate) async fn run(agent: &BanContext) {
     // The members that have got all changes since they were compared.
     let mut in_step = BTreeSet::<NodeId>::new();
     // Members start at different places, so that they do not all ask the same one.
-    let (mut compared, mut compared_at) = (agent.me(), Instant::now());
+    let (mut compared, mut compared_at) = (agent.cluster.me(), Instant::now());
     loop {
-        agent.bans().has_unsent.notified().await;
-        let Ok(view) = agent.handle().ask(Command::BanView).await else { continue };
-        if !agent.bans().list().is_in_use() || view.role.is_worker() {
+        agent.bans.has_unsent.notified().await;
+        let Ok(view) = agent.cluster.event_loop().ask(Command::BanView).await else { continue };
+        if !agent.bans.list().is_in_use() || view.role.is_worker() {
             continue;
         }
-        let unsent = agent.bans().list().take_unsent();
+        let unsent = agent.bans.list().take_unsent();
         let mut living = BTreeSet::new();
         for (node, _, status) in &view.members {
-            if *status == Status::Alive && *node != agent.me() {
+            if *status == Status::Alive && *node != agent.cluster.me() {
                 living.insert(*node);
             }
         }
         let mut targets: BTreeSet<NodeId> = view.neighbours.into_iter().collect();
         if !view.workers.is_empty() {
             // Workers pass nothing on, so each full member serves all up to the next one.
-            let ring = living.range(agent.me()..).chain(living.range(..agent.me()));
+            let ring = living.range(agent.cluster.me()..).chain(living.range(..agent.cluster.me()));
             for node in ring {
                 targets.insert(*node);
                 if !view.workers.contains(node) {
@@ -68,7 +67,7 @@ pub(crate) async fn run(agent: &AgentContext) {
 
 /// Sends the `changes`, or without them whatever `node` lacks.
 async fn send(
-    agent: &AgentContext,
+    agent: &BanContext,
     node: NodeId,
     changes: Option<&[BanEntry]>,
 ) -> Result<(), AgentError> {
@@ -77,14 +76,15 @@ async fn send(
     let entries = if let Some(changes) = changes {
         changes
     } else {
-        let request = CompareBans { digest: agent.bans().list().digest() };
-        let theirs = timeout(REQUEST_TIMEOUT, agent.call(node, &request)).await.map_err(late)??;
-        lacking = theirs.map(|theirs| agent.bans().list().differing(&theirs)).unwrap_or_default();
+        let request = CompareBans { digest: agent.bans.list().digest() };
+        let theirs =
+            timeout(REQUEST_TIMEOUT, agent.api.call(node, &request)).await.map_err(late)??;
+        lacking = theirs.map(|theirs| agent.bans.list().differing(&theirs)).unwrap_or_default();
         lacking.as_slice()
     };
     for page in entries.chunks(PAGE) {
         let request = PushBans { clock: wall_clock(), entries: page.to_vec() };
-        timeout(REQUEST_TIMEOUT, agent.call(node, &request)).await.map_err(late)??;
+        timeout(REQUEST_TIMEOUT, agent.api.call(node, &request)).await.map_err(late)??;
     }
     Ok(())
 }

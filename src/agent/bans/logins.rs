@@ -18,8 +18,7 @@ use raptor_sys::process;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncSeekExt as _, BufReader};
 use tokio::time::{Instant, timeout};
 
-use crate::bans::{Bans, LOGINS_WAIT};
-use crate::server::context::AgentContext;
+use crate::bans::{BanContext, Bans, LOGINS_WAIT};
 
 const LOGS: [&str; 4] =
     ["/var/log/auth.log", "/var/log/auth.log.1", "/var/log/secure", "/var/log/messages"];
@@ -108,13 +107,13 @@ pub(crate) async fn refresh(bans: &Bans) -> Option<String> {
 }
 
 /// Reads logins whenever somebody asks, and each time only the new part of the logs.
-pub(crate) async fn run(agent: &AgentContext) {
-    let bans = agent.bans();
+pub(crate) async fn run(agent: &BanContext) {
+    let bans = &agent.bans;
     let (mut journal_read_at, mut offsets) = (Timestamp::default(), BTreeMap::new());
     loop {
         bans.logins.wanted.notified().await;
         let (began, now) = (Instant::now(), wall_clock());
-        let name = agent.cluster().own_name().to_string();
+        let name = agent.cluster.own_name().to_string();
         let add = |logins: Logins| {
             let mut list = bans.list();
             for (address, at) in logins.into_iter().filter(|(_, at)| now.since(*at) < LOGIN_TTL) {

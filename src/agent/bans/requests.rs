@@ -19,8 +19,8 @@ use raptor_sys::sync::lock;
 use raptor_sys::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::bans::{BanView, Bans, SHARED, logins, not_enforced, view, warnings};
-use crate::server::context::AgentContext;
+use crate::bans::{BanContext, Bans, SHARED, logins, not_enforced, view, warnings};
+use crate::cluster::observations::BanView;
 
 /// How long a person waits for another member, and for this one to enforce and store a change.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
@@ -29,11 +29,11 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(25);
 const SILENT: &str = "no answer, so its logins are unknown; it gets the list when it is back";
 const STAYS: &str = "no answer, so it may still have the ban; run this again when it is back";
 
-pub(crate) async fn list(agent: AgentContext, _: ListBans) -> Result<BanOverview, AgentError> {
+pub(crate) async fn list(agent: BanContext, _: ListBans) -> Result<BanOverview, AgentError> {
     let (view, now) = (view(&agent).await?, wall_clock());
     let mut overview = BanOverview::default();
     {
-        let list = agent.bans().list();
+        let list = agent.bans.list();
         overview.bans.extend(list.bans(now).map(|ban| BanRow {
             address: ban.address,
             expires_at: ban.expires_at(),
@@ -49,8 +49,8 @@ pub(crate) async fn list(agent: AgentContext, _: ListBans) -> Result<BanOverview
     Ok(overview)
 }
 
-pub(crate) async fn add(agent: AgentContext, request: AddBans) -> Result<BanChange, AgentError> {
-    let (bans, view) = (agent.bans(), commanding(&agent).await?);
+pub(crate) async fn add(agent: BanContext, request: AddBans) -> Result<BanChange, AgentError> {
+    let (bans, view) = (&agent.bans, commanding(&agent).await?);
     let AddBans { addresses, ttl_ms, reason, operator, source, login, dry_run } = request;
     let (addresses, ttl) = (canonical(addresses), Duration::from_millis(ttl_ms));
     if ttl.is_zero() || ttl > TTL_MAX {
@@ -103,10 +103,10 @@ pub(crate) async fn add(agent: AgentContext, request: AddBans) -> Result<BanChan
 }
 
 pub(crate) async fn remove(
-    agent: AgentContext,
+    agent: BanContext,
     request: RemoveBans,
 ) -> Result<BanChange, AgentError> {
-    let (bans, view) = (agent.bans(), commanding(&agent).await?);
+    let (bans, view) = (&agent.bans, commanding(&agent).await?);
     let only = request.source.map(|source| program(&view, source));
     let mut change = BanChange::default();
     for address in canonical(request.addresses) {
@@ -135,14 +135,14 @@ pub(crate) async fn remove(
     Ok(change)
 }
 
-pub(crate) async fn check(agent: AgentContext, request: CheckBans) -> Result<BanCheck, AgentError> {
-    let bans = agent.bans();
+pub(crate) async fn check(agent: BanContext, request: CheckBans) -> Result<BanCheck, AgentError> {
+    let bans = &agent.bans;
     let unread = if request.addresses.is_empty() { None } else { logins::refresh(bans).await };
     let view = view(&agent).await?;
     let unable = if view.shares_computer {
         Some(SHARED.to_owned())
     } else {
-        let filter = BanFilter::new(agent.me().address());
+        let filter = BanFilter::new(agent.cluster.me().address());
         let probe = spawn_blocking(move || filter.is_installed()).await;
         probe.map_err(|_| AgentError::stopping())?.err().map(|error| not_enforced(&error))
     };
@@ -173,7 +173,7 @@ pub(crate) fn compare(bans: &Bans, request: &CompareBans) -> Option<Vec<u64>> {
 
 /// The answer of each member; none if it is silent.
 async fn check_all(
-    agent: &AgentContext,
+    agent: &BanContext,
     view: &BanView,
     addresses: Vec<IpAddr>,
 ) -> Vec<(Name, Option<BanCheck>)> {
@@ -182,14 +182,14 @@ async fn check_all(
         if matches!(status, Status::Failed | Status::Left) {
             return (name.clone(), None);
         }
-        let answer = timeout(CHECK_TIMEOUT, agent.call(*node, request)).await;
+        let answer = timeout(CHECK_TIMEOUT, agent.api.call(*node, request)).await;
         (name.clone(), answer.ok().and_then(Result::ok))
     });
     join_all(asked).await
 }
 
 /// What all members have against banning these addresses, and which of them cannot enforce bans.
-async fn ask_all(agent: &AgentContext, view: &BanView, addresses: Vec<IpAddr>) -> BanChange {
+async fn ask_all(agent: &BanContext, view: &BanView, addresses: Vec<IpAddr>) -> BanChange {
     let (mut refused, mut problems) = (BTreeMap::new(), Vec::new());
     for (name, answer) in check_all(agent, view, addresses).await {
         let silent = || BanCheck { refused: BTreeMap::new(), problem: Some(SILENT.to_owned()) };
@@ -227,7 +227,7 @@ fn check_disk(bans: &Bans, view: &BanView) -> Result<(), AgentError> {
     })
 }
 
-async fn commanding(agent: &AgentContext) -> Result<BanView, AgentError> {
+async fn commanding(agent: &BanContext) -> Result<BanView, AgentError> {
     let view = view(agent).await?;
     if view.role != Role::Full {
         let why = format!("{} is a worker; only full members change bans", view.own.name);

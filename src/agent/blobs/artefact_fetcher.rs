@@ -25,12 +25,15 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 /// Artefacts that are unused for this long are deleted.
 const UNWANTED_FOR: Duration = Duration::from_secs(900);
 
+/// Why the last download of each missing artefact has failed, by its SHA-256.
+pub(crate) type DownloadErrors = watch::Sender<BTreeMap<String, String>>;
+
 pub(crate) struct ArtefactFetcher {
     pub(crate) store: ArtefactStore,
     pub(crate) cluster: Cluster,
     pub(crate) client: PeerClient,
     /// Why the last download of each missing artefact has failed, by its SHA-256.
-    pub(crate) errors: watch::Sender<BTreeMap<String, String>>,
+    pub(crate) errors: DownloadErrors,
 }
 
 /// Returns the artefacts that this member must keep, or `None` if this version cannot read their list. Full members

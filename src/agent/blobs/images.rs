@@ -47,7 +47,7 @@ use zeroize::Zeroizing;
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
-use crate::monitors::disks;
+use crate::host::disk_space;
 use crate::peers::client::PeerClient;
 use crate::secrets::Vault;
 
@@ -223,7 +223,7 @@ impl Images {
         for name in fetched.dispensable(&needed, wall_clock()) {
             let Some(root) = self.docker_root().await else { return };
             // A disk that the agent's sandbox hides counts as short.
-            if let Some((free, size)) = disks::space(&root).await
+            if let Some((free, size)) = disk_space::space(&root).await
                 && free.saturating_sub(incoming_bytes.saturating_mul(LOAD_FACTOR))
                     >= AMPLE_BYTES.min(size / 5)
             {
@@ -260,12 +260,12 @@ impl Images {
         self.free_images(needed).await;
         let Some(home) = store.folder().parent() else { return Ok(()) };
         // Once for the files, and once for the engine.
-        if disks::space(home).await.is_none_or(|(free, _)| free / 2 >= needed) {
+        if disk_space::space(home).await.is_none_or(|(free, _)| free / 2 >= needed) {
             return Ok(());
         }
         let kept: Vec<&str> = content.blobs().map(|blob| blob.sha256.as_str()).collect();
         self.free_layers(&kept, Duration::ZERO);
-        if disks::space(home).await.is_none_or(|(free, _)| free >= needed) {
+        if disk_space::space(home).await.is_none_or(|(free, _)| free >= needed) {
             return Ok(());
         }
         let name = self.shared.cluster.own_name();

@@ -1,6 +1,5 @@
 //! The handle of a running agent: the requests that its API and its own tasks send to the event loop.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,46 +9,16 @@ use raptor_api::{
     IssuedTicket, MeshGraph, MeshView, MetricFamily, SshInfo, TicketRequest, TicketRow,
     WriteRequest,
 };
-use raptor_model::pool::SpareState;
 use raptor_model::{AppRecords, Json, Member, NodeId, Stamp};
-use raptor_planner::upgrade::UpgradeProgress;
 use raptor_store::document::{Authorship, Batch, HistoryEntry, SyncRequest, SyncResponse};
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::bans::BanView;
-use crate::fleet::observer::FleetObservation;
-use crate::journal::JournalView;
-use crate::monitors::modules::ModuleReport;
-use crate::node::problems::Subsystem;
-use crate::upgrade::UpgradeObservation;
+use crate::cluster::facts::Fact;
+use crate::cluster::observations::{BanView, FleetObservation, JournalView, UpgradeObservation};
 
 /// Limit of queued requests. Further senders wait.
 pub const COMMAND_QUEUE: usize = 256;
-
-/// What a task of the agent has found out about this machine, for all members.
-#[derive(Debug)]
-pub enum Fact {
-    /// The compute types whose driver works here, and the scope of each.
-    Drives {
-        scopes: BTreeMap<String, String>,
-        is_complete: bool,
-    },
-    /// Whether a compute type would need consent to create a machine that runs containers.
-    LacksConsent {
-        compute_type: String,
-        lacks: bool,
-    },
-    /// What this member has found on a spare host. `None` withdraws an earlier finding.
-    SpareHost {
-        name: String,
-        state: Option<SpareState>,
-    },
-    /// What is wrong with a subsystem.
-    Problem(Subsystem, Option<String>),
-    ModuleReports(Vec<ModuleReport>),
-    Upgrade(UpgradeProgress),
-}
 
 pub type ReplySender<T> = oneshot::Sender<Result<T, AgentError>>;
 

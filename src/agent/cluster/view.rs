@@ -140,3 +140,14 @@ impl ViewReader {
         self.wait_for(|view| view.document.apps != *known).await;
     }
 }
+
+/// Wakes the receivers only if `value` is new.
+pub(crate) fn send_if_changed<T: Clone + PartialEq>(sender: &watch::Sender<T>, value: &T) {
+    sender.send_if_modified(|known| {
+        let is_new = known != value;
+        if is_new {
+            known.clone_from(value);
+        }
+        is_new
+    });
+}

@@ -28,10 +28,11 @@ use serde_json::Value;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
+use crate::host::copier::{CopierHandler, CopierJob};
+use crate::host::gateway::Gateway;
 use crate::host::{Host, HostEvent, Socket, Subscription};
-use crate::ingress::gateway::{Gateway, LocalGateway};
+use crate::ingress::gateway::LocalGateway;
 use crate::process::program::{self, ProcessEvent, is_systemd_unit};
-use crate::volumes::copier::{CopierHandler, CopierJob};
 use crate::volumes::failover::fence;
 use crate::volumes::{self, survey};
 

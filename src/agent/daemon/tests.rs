@@ -357,7 +357,7 @@ async fn requests_get_the_same_answers_over_the_socket_the_mesh_and_in_the_proce
     let machines = cluster(2).await;
     let node = machines[0].node;
     let [own, other] = [0, 1].map(|index| machines[index].context.as_ref().unwrap());
-    for client in [machines[0].serve(), own.api_of(node), other.api_of(node)] {
+    for client in [machines[0].serve(), own.api().client(node), other.api().client(node)] {
         assert_eq!(client.status().await.unwrap().node, node);
         assert_eq!(client.call(&GetDocumentLog { limit: Some(1) }).await.unwrap().len(), 1);
         assert_eq!(client.call(&GetSshInfo { node: node.to_string() }).await.unwrap().node, node);

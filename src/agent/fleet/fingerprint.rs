@@ -10,7 +10,7 @@ use raptor_model::Moment;
 use tokio::task::JoinSet;
 
 use crate::cluster::Cluster;
-use crate::cluster::handle::Fact;
+use crate::cluster::facts::Fact;
 use crate::fleet::step_runner::StepRunner;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);

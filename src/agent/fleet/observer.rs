@@ -6,100 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raptor_machines::config::usable::of_document;
-use raptor_machines::config::{AcceptConfig, Config, Modules};
+use raptor_machines::config::{Config, Modules};
 use raptor_machines::needs::source_settings;
 use raptor_model::{
     CreationLease, FleetLimits, Labels, Lifecycle, Machine, MachineRecords, Moment, Name, NodeId,
-    RemovalMark, RequestId, ScalingRules, Status, Timestamp, Tombstones,
+    RemovalMark, RequestId, ScalingRules, Status, Timestamp,
 };
-use raptor_planner::computers::Computers;
 use raptor_planner::machines::{
     Capacity, DriverListing, FleetView, ListedMachine, SeenMember, SourceSettings,
 };
 use raptor_store::document::MemberRecord;
 use serde_json::Value;
 
+use crate::cluster::observations::FleetObservation;
+
 /// Clocks that differ by less than this count as equal.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
-
-/// Minimum wait, so that the document is up to date.
-const INITIAL_SYNC_MIN: Duration = Duration::from_secs(3);
-
-/// Maximum wait. Members that have not answered by then count as missing.
-pub(crate) const INITIAL_SYNC_MAX: Duration = Duration::from_secs(10);
-
-#[derive(Debug)]
-pub struct FleetObservation {
-    pub me: NodeId,
-    pub machines: Arc<MachineRecords>,
-    pub tombstones: Arc<Tombstones>,
-    pub members: BTreeMap<NodeId, SeenMember>,
-    pub config: Arc<Value>,
-    /// Why this member must not act yet.
-    pub not_synced: Option<String>,
-    /// Whether this member has had time to see who answers.
-    pub is_settled: bool,
-    /// How long a suspected member that runs needs to say so, unless packets are lost.
-    pub refutation_time: Duration,
-    /// The members whose tasks must go to others.
-    pub drained: BTreeSet<NodeId>,
-    /// See [`FleetView::serving`].
-    pub serving: BTreeSet<NodeId>,
-    /// The members on which a job is running or about to start.
-    pub running_jobs: BTreeSet<NodeId>,
-    /// See [`FleetView::data`].
-    pub data: BTreeMap<NodeId, String>,
-    /// The members that may have run while all reachable members were down.
-    pub unobserved: BTreeSet<NodeId>,
-    /// The members whose agents have run for less than [`INITIAL_SYNC_MAX`].
-    pub started_now: BTreeSet<NodeId>,
-    /// The members that were repeatedly declared dead in the last minutes, although they were running.
-    pub flapping: BTreeSet<NodeId>,
-    /// The factor by which this member lengthens its timeouts because of overload, from 1 to 8.
-    pub slowdown: u32,
-    /// For each suspected member, the slowdown at the start of the suspicion.
-    pub suspicion_slowdowns: BTreeMap<NodeId, u32>,
-    pub pauses: PauseHistory,
-    /// The members that must not plan, because their disks take no changes or they cannot read all records.
-    /// Empty if no other could.
-    pub unable_to_plan: BTreeSet<NodeId>,
-    /// The members with a full disk, also if it is only Docker's.
-    pub full: BTreeSet<NodeId>,
-    /// Current times of the neighbours' clocks.
-    pub clocks: Vec<Timestamp>,
-    /// What the members' own files let the cluster do there, as far as is known.
-    pub accepts: BTreeMap<NodeId, AcceptConfig>,
-    pub computers: Computers,
-}
-
-/// How long this agent has run, and how often it was paused. During a pause, such as `SIGSTOP` or the sleep of a
-/// laptop, other members may have taken over its duties.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PauseHistory {
-    pub pause_count: u64,
-    /// How long the agent has run since its start, without pauses.
-    pub running_time: Duration,
-    /// The running time at the end of the latest pause.
-    pub resumed_after: Option<Duration>,
-}
-
-impl PauseHistory {
-    /// Returns whether the agent has run for less than `time` since a pause.
-    pub fn has_resumed_within(&self, time: Duration) -> bool {
-        self.resumed_after.is_some_and(|resumed_after| self.running_time < resumed_after + time)
-    }
-}
-
-impl FleetObservation {
-    /// Returns how long `node` gets to refute its current suspicion.
-    pub fn refutation_time_of(&self, node: NodeId) -> Duration {
-        self.refutation_time * self.suspicion_slowdowns.get(&node).copied().unwrap_or(1)
-    }
-
-    pub fn accept(&self, node: NodeId) -> AcceptConfig {
-        self.accepts.get(&node).copied().unwrap_or_default()
-    }
-}
 
 /// The member `node` as the document and `me` see it, without its own facts.
 pub fn seen_member(
@@ -362,50 +284,17 @@ fn clock_for_expiry(own: Timestamp, mut neighbours: Vec<Timestamp>) -> Timestamp
     if is_near { own } else { middle }
 }
 
-/// The first sync with the other members. It is complete when all members were alive at the same time, so
-/// that a member that is missing later has really gone.
-#[derive(Debug, Default)]
-pub struct InitialSync {
-    is_over: bool,
-    /// The members with which the document was compared meanwhile.
-    compared: BTreeSet<NodeId>,
-}
-
-impl InitialSync {
-    pub fn note_comparison(&mut self, node: NodeId) {
-        if !self.is_over {
-            self.compared.insert(node);
-        }
-    }
-
-    /// True if all other members are alive and have been asked, so that waiting would bring nothing new.
-    pub fn has_asked_all(&self, me: NodeId, members: &BTreeMap<NodeId, SeenMember>) -> bool {
-        let mut others = members.iter().filter(|(node, _)| **node != me);
-        others.all(|(node, member)| member.status == Status::Alive && self.compared.contains(node))
-    }
-
-    /// True if an agent may act after running for this long, with these `members`. Once true, it stays true.
-    pub fn is_over(
-        &mut self,
-        running_for: Duration,
-        members: &BTreeMap<NodeId, SeenMember>,
-    ) -> bool {
-        let are_all_there = || members.values().all(|member| member.status == Status::Alive);
-        self.is_over |=
-            running_for >= INITIAL_SYNC_MAX || running_for >= INITIAL_SYNC_MIN && are_all_there();
-        // There are no other members to wait for.
-        self.is_over || members.len() <= 1
-    }
-}
-
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use raptor_model::identity::testing::key;
     use raptor_model::{ClusterId, Moment};
     use raptor_store::document::MemberRecord;
     use serde_json::json;
 
+    use raptor_planner::computers::Computers;
+
     use super::*;
+    use crate::cluster::observations::PauseHistory;
 
     #[test]
     fn invalid_rule_does_not_affect_other_rules() {
@@ -517,7 +406,7 @@ mod tests {
         );
     }
 
-    fn members(statuses: &[Status]) -> BTreeMap<NodeId, SeenMember> {
+    pub(crate) fn members(statuses: &[Status]) -> BTreeMap<NodeId, SeenMember> {
         let nodes = (1..).map(|number| key(number).node_id());
         let seen = nodes.zip(statuses).map(|(node, status)| {
             let admission: MemberRecord = serde_json::from_value(serde_json::json!({
@@ -529,36 +418,5 @@ mod tests {
             (node, seen_member(me, node, &admission, &statuses, Moment::START))
         });
         seen.collect()
-    }
-
-    #[test]
-    fn initial_sync_ends_when_all_members_are_alive_or_after_a_timeout() {
-        let all = members(&[Status::Alive, Status::Alive]);
-        let some = members(&[Status::Alive, Status::Suspect]);
-        let mut sync = InitialSync::default();
-        assert!(!sync.is_over(Duration::from_millis(2_999), &all));
-        assert!(!sync.is_over(Duration::from_secs(9), &some));
-        assert!(sync.is_over(Duration::from_secs(10), &some));
-        let mut sync = InitialSync::default();
-        assert!(sync.is_over(INITIAL_SYNC_MIN, &all));
-        assert!(sync.is_over(INITIAL_SYNC_MIN, &some), "who was there is missed");
-    }
-
-    #[test]
-    fn nobody_is_left_to_ask_when_the_document_was_compared_with_all_members() {
-        let (all, me) = (members(&[Status::Alive; 3]), key(1).node_id());
-        let mut sync = InitialSync::default();
-        sync.note_comparison(key(2).node_id());
-        assert!(!sync.has_asked_all(me, &all));
-        sync.note_comparison(key(3).node_id());
-        assert!(sync.has_asked_all(me, &all));
-        assert!(!sync.has_asked_all(me, &members(&[Status::Alive, Status::Suspect])));
-    }
-
-    #[test]
-    fn initial_sync_of_a_single_member_ends_at_once() {
-        let mut sync = InitialSync::default();
-        assert!(sync.is_over(Duration::ZERO, &members(&[Status::Alive])));
-        assert!(!sync.is_over(Duration::ZERO, &members(&[Status::Alive, Status::Alive])));
     }
 }

@@ -11,7 +11,7 @@ use raptor_planner::machines::FleetView;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::cluster::Cluster;
-use crate::cluster::handle::Fact;
+use crate::cluster::facts::Fact;
 use crate::fleet::step_runner::StepRunner;
 
 const RETRY_MIN: Duration = Duration::from_secs(1);

@@ -32,7 +32,7 @@ use raptor_planner::services::evacuation::{DiskCheck, Loss, LossReason};
 use serde_json::json;
 use tokio::sync::OnceCell;
 
-use crate::fleet::ControllerContext;
+use crate::fleet::FleetContext;
 use crate::fleet::hooks::HookQueue;
 
 /// Time limit for one check: a login over a slow network and two answers.
@@ -64,7 +64,7 @@ pub(crate) struct StepRunner {
 impl StepRunner {
     pub(crate) fn new(
         executor: MachineExecutor,
-        shared: &ControllerContext,
+        shared: &FleetContext,
         hook_queue: Arc<HookQueue>,
     ) -> Self {
         Self {

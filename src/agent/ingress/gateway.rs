@@ -4,7 +4,7 @@
 //! The gateway is another process and may hang. So tables are numbered, a future of its own sends the latest
 //! one, and whoever depends on a table waits for its number.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -18,10 +18,7 @@ use async_trait::async_trait;
 use raptor_api::error::chain;
 use raptor_gateway::client::{GatewayClient, GatewayClientError};
 use raptor_machines::config::{GatewayConfig, Home};
-use raptor_model::gateway::{
-    ContainerNames, GatewayMachine, GatewayPart, GatewayStatus, Listener, ListenerReport,
-    WorkerAccess,
-};
+use raptor_model::gateway::{GatewayPart, GatewayStatus, Listener, ListenerReport};
 use raptor_model::version::is_newer;
 use raptor_model::{BUILD, ClusterId, NodeId, TaskId};
 use raptor_sys::clock::wall_clock;
@@ -31,8 +28,9 @@ use tokio::process::Command;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::host::gateway::{Gateway, GatewayTable};
 use crate::process::program::is_systemd_unit;
-use crate::upgrade::launcher;
+use crate::process::supervisor;
 
 /// How long a new gateway may take until it answers.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,21 +57,6 @@ const FAILING_TIME: Duration = Duration::from_secs(20);
 /// Its unit, if systemd runs the agent: the gateway outlives it.
 const UNIT: &str = "raptor-gateway";
 
-/// What this member asks of the gateway.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct GatewayTable {
-    pub listeners: Vec<Listener>,
-    /// What is open to these members ends.
-    pub dead: BTreeSet<NodeId>,
-    pub workers: BTreeMap<NodeId, WorkerAccess>,
-    pub machine: GatewayMachine,
-    pub config: GatewayConfig,
-    pub containers: Vec<ContainerNames>,
-    /// The tasks that open ports of the machine themselves. The end of one makes a new table, so the gateway
-    /// tries a taken port again at once.
-    pub port_owners: BTreeSet<TaskId>,
-}
-
 /// What became of a table.
 #[derive(Debug, Default)]
 pub(crate) struct Published {
@@ -92,16 +75,6 @@ impl Published {
     pub(crate) fn outcomes(&self) -> impl Iterator<Item = (&Listener, &ListenerReport)> {
         self.listeners.iter().zip(self.reports.iter().flatten())
     }
-}
-
-#[async_trait]
-pub trait Gateway: Send + Sync {
-    /// Replaces all that this member publishes.
-    async fn put(&self, table: &GatewayTable) -> Result<Vec<ListenerReport>, GatewayClientError>;
-
-    async fn status(&self) -> Result<GatewayStatus, GatewayClientError>;
-
-    async fn ended(&self);
 }
 
 /// Keeps the gateway up to date. Clones share everything.
@@ -294,7 +267,7 @@ impl Gateway for LocalGateway {
         }
         // During a trial the old gateway stays, so that going back does not concern it.
         let replace = running.as_ref().is_ok_and(|status| {
-            !is_checked && !launcher::is_trial() && is_outdated(&self.home, status)
+            !is_checked && !supervisor::is_trial() && is_outdated(&self.home, status)
         });
         if (running.is_err() || replace)
             && let Err(error) = start_gateway(&self.home, replace)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::net::IpAddr;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raptor_api::error::chain;
@@ -13,8 +13,9 @@ use raptor_model::TaskId;
 use raptor_runtime::TaskRuntime;
 use raptor_sys::files::{self, FileError};
 use raptor_sys::task::spawn_blocking;
+use serde::{Deserialize, Serialize};
 
-use crate::tasks::file_work::FileWork;
+use crate::process::file_job::FileJob;
 
 pub(crate) type Hosts = BTreeMap<String, IpAddr>;
 
@@ -31,7 +32,7 @@ pub(crate) async fn update(docker: Arc<dyn TaskRuntime>, task: TaskId, hosts: Ho
         if is_complete.await.unwrap_or(false) {
             return Ok(());
         }
-        FileWork::SetHosts { path, hosts }.run::<()>().await
+        SetHosts { path, hosts }.run().await
     };
     if let Err(error) = updating.await {
         tracing::warn!(%task, %error, "a container does not get the names of newer services");
@@ -67,6 +68,22 @@ fn with_hosts(text: &str, hosts: &Hosts) -> Option<String> {
     }
     lines.extend(missing.iter().map(|(name, address)| format!("{address}\t{name}")));
     Some(lines.join("\n") + "\n").filter(|changed| changed != text)
+}
+
+/// Writes names into a container's hosts file.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SetHosts {
+    path: PathBuf,
+    hosts: Hosts,
+}
+
+impl FileJob for SetHosts {
+    const NAME: &'static str = "set-hosts";
+    type Output = ();
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(write(&self.path, &self.hosts)?)
+    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use raptor_model::gateway::{Listener, ListenerReport, Protocol};
 use raptor_model::service::PortProtocol;
 use raptor_model::{AppRecord, AppSpec, NodeId};
 
-use crate::tasks::publish::{ListenerKey, usual_port};
+use crate::ingress::publish::{ListenerKey, usual_port};
 
 /// The number of an IP protocol, and a port.
 type Port = (u8, u16);

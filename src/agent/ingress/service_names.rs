@@ -17,8 +17,8 @@ use tokio::task::{self, JoinSet};
 
 use crate::ingress::gateway::Published;
 use crate::ingress::hosts_file::{self, Hosts};
+use crate::ingress::publish::{ListenerKey, Publisher, name_ports};
 use crate::process::program::is_installed;
-use crate::tasks::publish::{ListenerKey, Publisher, name_ports};
 
 /// The machine's network devices.
 const DEVICES: &str = "/sys/class/net";
@@ -362,10 +362,10 @@ fn can_add_addresses() -> bool {
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::AppRecord;
     use raptor_model::exposure::MemberNetwork;
     use raptor_model::gateway::{ListenerReport, Protocol};
     use raptor_model::identity::testing::key;
-    use raptor_model::{AppRecord, Moment};
 
     use super::*;
     use crate::scheduler::testing::{FakeRuntime, cluster};
@@ -442,7 +442,6 @@ mod tests {
         let publisher = Publisher {
             app: &app,
             tasks: &[],
-            now: Moment::START,
             record,
             me,
             network: &MemberNetwork::default(),

@@ -14,7 +14,8 @@ use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::sync::mpsc;
 
-use crate::journal::{JournalHandle, JournalView};
+use crate::cluster::observations::JournalView;
+use crate::journal::JournalHandle;
 use crate::peers::PeerRequest;
 use crate::peers::client::{EXCHANGE_TIMEOUT, read, within, write};
 
@@ -153,7 +154,7 @@ impl JournalHandle {
         let view = self.view().await?;
         if !view.members.contains_key(source.as_bytes()) {
             // The events come with the next comparison of the documents.
-            return Err(crate::node::not_synced());
+            return Err(crate::cluster::not_synced());
         }
         // An evicted key can date its events as it likes, so only members are heard.
         if view.role(source) != Some(Role::Full) {

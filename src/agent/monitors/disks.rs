@@ -4,17 +4,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use raptor_sys::task::spawn_blocking;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::blobs::images::Images;
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
-use crate::cluster::handle::Fact;
+use crate::cluster::facts::{Fact, Subsystem};
 use crate::cluster::view::ClusterView;
-use crate::node::problems::Subsystem;
-use crate::tasks::file_work::FileWork;
+use crate::host::disk_space::{MeasureSpace, space};
+use crate::process::file_job::FileJob;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -28,9 +27,6 @@ const HIDDEN_INTERVAL: Duration = Duration::from_secs(60);
 const TRANSFER_TIME: Duration = Duration::from_secs(10 * 60);
 
 const MIB: u64 = 1 << 20;
-
-/// With fewer, a change of the document cannot be written.
-const FREE_FILES_MIN: u64 = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fill {
@@ -55,19 +51,6 @@ impl Fill {
             Self::Roomy
         }
     }
-}
-
-/// The free bytes and the size of the disk with `path`. None if this user cannot see it.
-pub(crate) async fn space(path: &Path) -> Option<(u64, u64)> {
-    let path = path.to_owned();
-    spawn_blocking(move || read_space(&path)).await.ok()?
-}
-
-pub(crate) fn read_space(path: &Path) -> Option<(u64, u64)> {
-    let disk = raptor_sys::disk::space(path)?;
-    let has_no_files_left = disk.free_files.is_some_and(|files| files < FREE_FILES_MIN);
-    let free = if has_no_files_left { 0 } else { disk.free_bytes };
-    (disk.total_bytes > 0).then_some((free, disk.total_bytes))
 }
 
 async fn measure(path: &Path, before: Fill) -> Fill {
@@ -113,8 +96,7 @@ impl DiskMonitor {
         let visible_space = space(root).await;
         if visible_space.is_none() && Instant::now() >= self.next_hidden_check {
             self.next_hidden_check = Instant::now() + HIDDEN_INTERVAL;
-            self.hidden_space =
-                FileWork::Space(root.clone()).run().await.unwrap_or(self.hidden_space);
+            self.hidden_space = MeasureSpace(root.clone()).run().await.unwrap_or(self.hidden_space);
         }
         visible_space
             .or(self.hidden_space)

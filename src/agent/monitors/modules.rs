@@ -5,15 +5,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raptor_model::{Problem, ProblemKind};
 use raptor_sys::files::read_bounded;
 use raptor_sys::task::spawn_blocking;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
-use crate::cluster::handle::Fact;
+use crate::cluster::facts::{Fact, Level, ModuleReport};
 use crate::cluster::view::ClusterView;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -36,36 +34,6 @@ const LEVELS: [(Level, &str, usize); 4] = [
     (Level::Problem, "problem:", 380),
     (Level::Warning, "warning:", 380),
 ];
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Level {
-    Ok,
-    /// What users would lose with the machine. An empty text says that there is nothing.
-    Data,
-    Problem,
-    Warning,
-}
-
-/// One line of a module's file.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ModuleReport {
-    pub level: Level,
-    pub module: String,
-    pub text: String,
-}
-
-impl ModuleReport {
-    /// `names` are the members that have said it.
-    pub(crate) fn problem(&self, names: &str) -> Problem {
-        // A worker chooses the name too, and could blame another member or forge a remedy with it.
-        let module = self.module.replace(|it: char| !it.is_ascii_alphanumeric() && it != '-', "_");
-        let text = format!("{module} on {names}: {}", self.text);
-        Problem::from_error(ProblemKind::Module, &text, "see the module's log there")
-            .warning_if(self.level == Level::Warning)
-            .of_member(names)
-    }
-}
 
 /// Passes the reports in a directory on to all members.
 pub(crate) struct ModuleMonitor {

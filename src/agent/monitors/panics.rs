@@ -11,7 +11,7 @@ use raptor_machines::config::Home;
 use raptor_model::Timestamp;
 
 use crate::cluster::controller_driver::current_controller;
-use crate::node::problems::Subsystem;
+use crate::cluster::facts::Subsystem;
 
 /// `EX_SOFTWARE` of sysexits.h. The init system or raptor's supervisor restarts the agent.
 const EXIT_PANIC: i32 = 70;

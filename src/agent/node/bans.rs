@@ -6,8 +6,9 @@ use raptor_api::AgentError;
 use raptor_model::Status;
 use raptor_store::bans::ProtectedAddresses;
 
-use crate::bans::BanView;
-use crate::node::{Core, not_synced};
+use crate::cluster::not_synced;
+use crate::cluster::observations::BanView;
+use crate::node::Core;
 
 impl Core {
     pub(crate) fn ban_view(&self) -> Result<BanView, AgentError> {

@@ -23,10 +23,12 @@ use serde_json::json;
 use tokio::sync::oneshot;
 
 use crate::cluster::document::DocumentMembers;
-use crate::cluster::handle::{Command, Fact, ReplySender};
+use crate::cluster::facts::Fact;
+use crate::cluster::handle::{Command, ReplySender};
+use crate::cluster::not_synced;
 use crate::node::endpoints::BOOTSTRAP_PEERS_MAX;
 use crate::node::join::Ticket;
-use crate::node::{Core, StopReason, not_synced};
+use crate::node::{Core, StopReason};
 use crate::process::program::CONFINED;
 
 const TICKET_TTL_MS_MAX: u64 = 7 * 24 * 3600 * 1000;
@@ -206,7 +208,7 @@ impl Core {
             members: self.member_count(),
             links,
             recovery_keys: self.staged.recovery_keys.iter().cloned().collect(),
-            is_journal_incomplete: !self.parts.controller.journal.problems().is_empty(),
+            is_journal_incomplete: !self.parts.features.journal.problems().is_empty(),
             modules,
             problems: Vec::new(),
             warnings: Vec::new(),

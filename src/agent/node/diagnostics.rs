@@ -47,7 +47,7 @@ impl Core {
     /// Tells the clients that watch the cluster to look again.
     pub(crate) fn wake_watchers(&self) {
         // Does nothing without a receiver.
-        let _ = self.parts.controller.watchers.send(());
+        let _ = self.parts.features.watchers.send(());
     }
 
     fn known_members(&self) -> BTreeMap<NodeId, MemberDetails> {

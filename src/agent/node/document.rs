@@ -84,7 +84,7 @@ impl Core {
     /// Writes `changes` as one signed update. `done` runs when it is on disk.
     pub(crate) fn write(&mut self, note: &str, changes: &[FieldChange], done: WriteCallback) {
         if !self.is_ready() {
-            return done(self, Err(crate::node::not_synced()));
+            return done(self, Err(crate::cluster::not_synced()));
         }
         let checked = self.check_full_role().and_then(|()| self.check_backlog());
         if let Err(error) = checked.and_then(|()| self.check_all_can_read(changes)) {

@@ -22,13 +22,16 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use crate::cluster::document::Description;
-use crate::fleet::observer::{self, FleetObservation, seen_member};
+use crate::cluster::facts::Subsystem;
+use crate::cluster::not_synced;
+use crate::cluster::observations::{self, FleetObservation};
+use crate::fleet::observer::seen_member;
+use crate::node::Core;
 use crate::node::computers::root_fact;
 use crate::node::membership::INSTANCE;
-use crate::node::problems::{PROBLEMS, Subsystem};
+use crate::node::problems::PROBLEMS;
 use crate::node::versions::is_switching;
 use crate::node::workers::accept_of;
-use crate::node::{Core, not_synced};
 
 /// Key in the facts: the compute types whose driver works on this member, and the scope of each.
 const DRIVES: &str = "drives";
@@ -224,7 +227,7 @@ impl Core {
         let running_for = self.suspension.running_time(self.now());
         let is_early = !self.initial_sync.is_over(running_for, members);
         is_early.then(|| {
-            let left = observer::INITIAL_SYNC_MAX.saturating_sub(running_for).as_secs().max(1);
+            let left = observations::INITIAL_SYNC_MAX.saturating_sub(running_for).as_secs().max(1);
             format!("this agent has just started; automatic repair starts within {left} s")
         })
     }
@@ -314,7 +317,7 @@ impl Core {
             [(DRIVES.to_owned(), json!(drives)), (CAPACITY.to_owned(), json!(self.capacity))]
         });
         let restarts = self.announces_restart().then(|| (IS_RESTARTING.to_owned(), json!(true)));
-        let is_starting = self.now().elapsed() < observer::INITIAL_SYNC_MAX;
+        let is_starting = self.now().elapsed() < observations::INITIAL_SYNC_MAX;
         let starts = is_starting.then(|| (IS_STARTING.to_owned(), json!(true)));
         let instance = (INSTANCE.to_owned(), json!(self.instance));
         let problems = self.problem_facts().map(|problems| (PROBLEMS.to_owned(), problems));

@@ -6,13 +6,13 @@ use raptor_store::journal::cutoff;
 use raptor_sys::clock::wall_clock;
 
 use crate::cluster::document::DocumentMembers;
-use crate::journal::{JournalMember, JournalView};
+use crate::cluster::facts::Subsystem;
+use crate::cluster::observations::{JournalMember, JournalView};
 use crate::node::Core;
-use crate::node::problems::Subsystem;
 
 impl Core {
     pub(crate) fn maintain_journal(&mut self) {
-        let journal = &self.parts.controller.journal;
+        let journal = &self.parts.features.journal;
         journal.maintain(self.journal_cutoff());
         // Always the same words: the disk's error may differ each time, and new facts go to all members.
         let problem = (!journal.problems().is_empty()).then(|| "it may lack events".to_owned());

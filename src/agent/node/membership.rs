@@ -23,13 +23,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::cluster::document::{Description, DocumentMembers};
+use crate::cluster::facts::Subsystem;
 use crate::cluster::handle::ReplySender;
 use crate::node::commands::ticket_path;
 use crate::node::endpoints::JOIN_PEERS_MAX;
 use crate::node::eviction_notice::{self, EVICTION_PROOF};
 use crate::node::fleet::is_restarting;
 use crate::node::join::{JoinRefusal, JoinRequest, JoinResponse, TicketCheck};
-use crate::node::problems::Subsystem;
 use crate::node::{Core, CoreEvent, StopReason};
 
 /// How long members still talk to an evicted member. It has to learn of the eviction, and to send everybody's

@@ -10,7 +10,7 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use crate::bans::some_names;
-use crate::monitors::modules::{Level, ModuleReport};
+use crate::cluster::facts::{Level, ModuleReport};
 use crate::node::Core;
 use crate::node::problems::mark_advice;
 

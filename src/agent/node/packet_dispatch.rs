@@ -75,7 +75,7 @@ impl Core {
         let document = &self.staged.admissions;
         // Programs may still have connections to evicted members.
         let former = document.evicted.keys().map(NodeId::address);
-        let published = self.parts.controller.apps.published_ports.borrow().clone();
+        let published = self.parts.features.tasks.published_ports.borrow().clone();
         let mut limited = BTreeSet::new();
         for (node, member) in &document.members {
             let ipv4 = document.ipv4.members.get(node).copied().map(IpAddr::V4);
@@ -271,7 +271,7 @@ impl Core {
         }
         self.syncing.insert(node, false);
         let (client, inbox) = (self.client.clone(), self.inbox.clone());
-        let journal = self.parts.controller.journal.digest();
+        let journal = self.parts.features.journal.digest();
         spawn(async move {
             let synced = client.sync(node, journal).await;
             if let Err(error) = &synced {
@@ -286,7 +286,7 @@ impl Core {
             self.initial_sync.note_comparison(node);
             self.report_ahead(node, synced.ahead);
             if let Some(digest) = synced.journal {
-                self.parts.controller.journal.compare(node, digest);
+                self.parts.features.journal.compare(node, digest);
             }
             if synced.is_equal && !self.parts.repairs.is_empty() {
                 self.parts.repairs.clear();

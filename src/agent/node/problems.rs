@@ -10,13 +10,14 @@ use raptor_planner::services::forks::{FormerOwner, leftover_problems, lost_fork_
 use raptor_planner::workers::{WORKER_MARK, mark_worker_text};
 use raptor_store::document::RESTORING;
 use raptor_sys::clock::wall_clock;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::bans;
+use crate::cluster::facts::Subsystem;
+use crate::cluster::not_synced;
 use crate::ingress::certificates;
+use crate::node::Core;
 use crate::node::ipv4::CHANGE_RANGE;
-use crate::node::{Core, not_synced};
 
 /// Key in the facts: a sentence for each [`Subsystem`] that has a problem.
 pub(crate) const PROBLEMS: &str = "problems";
@@ -36,37 +37,6 @@ const FREE_SPACE: &str = "free space there; `docker system df` shows Docker's sh
 /// Shown on a member whose disk was copied.
 const COPIED: &str = "another machine uses this machine's key, probably on a copy of its disk, and was \
                       told to stop; run `sudo raptor clean` there to make it a separate machine";
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Subsystem {
-    Bans,
-    Journal,
-    /// The disk refuses changes of the document.
-    Document,
-    /// The disk with raptor's home.
-    FullDisk,
-    FullDockerDisk,
-    LowDisk,
-    Interface,
-    /// One of the machine's networks overlaps the members' IPv4 range.
-    Ipv4,
-    Names,
-    Https,
-    Fleet,
-    Takeover,
-    /// The member keeps forks of a removed app. The coordinator reports those of deployed apps.
-    Forks,
-    /// The directory with the stores of snapshots cannot be read.
-    Stores,
-    /// The document has a record that this version cannot read.
-    Unreadable,
-    /// The agent has restarted after a panic.
-    Panic,
-    RepeatedPanic,
-    /// The member was repeatedly declared dead, although its agent was running.
-    Flapping,
-}
 
 impl Subsystem {
     pub(crate) fn has_problem(self, facts: &Facts) -> bool {
@@ -183,7 +153,7 @@ impl Core {
         if self.parts.gossip.is_flapping(self.now()) {
             own.push((Subsystem::Flapping, String::new()));
         }
-        let https = self.parts.controller.https_problems.borrow().clone();
+        let https = self.parts.features.https_problems.borrow().clone();
         own.extend(https.into_iter().map(|it| (Subsystem::Https, it)));
         own
     }
@@ -247,7 +217,7 @@ impl Core {
     /// All but those of the apps, of the modules and of the plan for the machines.
     pub(crate) fn known_problems(&self) -> Vec<Problem> {
         use ProblemKind::{Clock, Document, Journal, Member, Network};
-        let (controller, members) = (&self.parts.controller, self.document_members());
+        let (features, members) = (&self.parts.features, self.document_members());
         let facts = |node| self.parts.gossip.facts(node);
         let link_mode = |node| facts(node).map(|facts| facts.link_mode).unwrap_or_default();
         let mut own: Vec<Problem> = self.committed.backups.problems().collect();
@@ -277,7 +247,7 @@ impl Core {
         own.extend(self.parts.repairs.iter().map(|repair| Problem::new(Document, repair, wait)));
         own.extend(self.old_volume_problems());
         own.extend(self.restore_problem());
-        let journal = controller.journal.problems();
+        let journal = features.journal.problems();
         own.extend(journal.iter().map(|it| Problem::from_error(Journal, it, "check that disk")));
         for notice in self.recent_notices() {
             let remedy = "check that this is as you want it; the warning ends after a day";
@@ -292,8 +262,8 @@ impl Core {
         own.extend(self.accept_problem());
         own.extend(self.theft_problems());
         own.extend(self.upgrade_view().problems());
-        own.extend(controller.faults.borrow().iter().cloned());
-        own.extend(certificates::problems(&self.committed, &controller.vault));
+        own.extend(features.fleet.faults.borrow().iter().cloned());
+        own.extend(certificates::problems(&self.committed, &features.vault));
         let machines = &self.committed.machines;
         own.extend(member_overview::evicted_machines(machines, &members.evicted));
         let name = self.own_name();

@@ -150,7 +150,7 @@ impl Core {
         // Agents with another home share the computer with somebody.
         let is_machine = self.parts.home.root() == Path::new(&InstallPaths::default().home());
         if !is_machine
-            || !self.parts.controller.apps.accept.commands
+            || !self.parts.features.tasks.accept.commands
             || is_existing_host(&description.compute_type)
         {
             return;

@@ -4,15 +4,13 @@
 //! `agent/peers.json` has the last endpoints of the other members. Otherwise they are only in memory, and a
 //! cluster whose agents all stopped at once could not reconnect.
 
-use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use raptor_api::BootstrapPeer;
 use raptor_api::error::chain;
 use raptor_machines::config::Home;
-use raptor_model::{Ipv4Range, Json, Timestamp};
+use raptor_model::{Json, Timestamp};
 use raptor_store::document::store::{self, HistoryLimits, HistoryWriter};
 use raptor_store::document::{Batch, DocumentStore, DocumentStoreError, HistoryEntry, Snapshot};
 use raptor_sys::clock::wall_clock;
@@ -20,6 +18,8 @@ use raptor_sys::files::{FileError, read_bounded, write_atomic};
 use raptor_sys::task::QueueThread;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
+
+use crate::net::interface::ProtectedIpv4;
 
 const VERSION: u32 = 1;
 
@@ -34,14 +34,6 @@ struct PeersFile {
     peers: Vec<BootstrapPeer>,
     #[serde(default)]
     ipv4: ProtectedIpv4,
-}
-
-/// The IPv4 addresses to protect at the next boot. Unlike those of IPv6 they do not follow from the keys.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProtectedIpv4 {
-    pub range: Ipv4Range,
-    pub own: Option<Ipv4Addr>,
-    pub addresses: BTreeSet<Ipv4Addr>,
 }
 
 /// Loads the saved members. The file is optional: if it is missing, damaged or newer than this version, the

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raptor_model::{Moment, Timestamp};
 
-use crate::fleet::observer::PauseHistory;
+use crate::cluster::observations::PauseHistory;
 
 /// A timer that fires this late indicates a suspension.
 const DELAY_MIN: Duration = Duration::from_secs(10);

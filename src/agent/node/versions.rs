@@ -13,10 +13,10 @@ use raptor_planner::workers::mark_worker_text;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
+use crate::cluster::facts::Subsystem;
+use crate::cluster::observations::UpgradeObservation;
 use crate::node::Core;
-use crate::node::problems::Subsystem;
 use crate::node::workers::accept_of;
-use crate::upgrade::UpgradeObservation;
 
 /// Key in the facts.
 const UPGRADE: &str = "upgrade";

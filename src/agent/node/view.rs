@@ -13,8 +13,8 @@ use raptor_model::gateway::GatewayMachine;
 use raptor_sys::os::has_cap_net_admin;
 
 use crate::cluster::document::{DocumentMembers, DocumentView};
+use crate::cluster::facts::Subsystem;
 use crate::node::Core;
-use crate::node::problems::Subsystem;
 
 impl Core {
     /// The members in the staged state.
@@ -51,7 +51,7 @@ impl Core {
             self.publish_names();
         }
 
-        self.parts.controller.vault.replace(Arc::clone(&self.committed.secrets));
+        self.parts.features.vault.replace(Arc::clone(&self.committed.secrets));
         self.parts.view.update(|view| {
             view.document = Arc::clone(&self.committed);
             view.has_document |= !self.committed.admissions.members.is_empty();

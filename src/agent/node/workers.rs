@@ -15,7 +15,7 @@ use raptor_planner::workers::Worker;
 use serde_json::{Value, json};
 
 use crate::node::Core;
-use crate::server::peer_streams::RecordedMembers;
+use crate::peers::table::RecordedMembers;
 
 /// Key in the facts: `accept` of the member's own file, if it refuses anything.
 const ACCEPT: &str = "accept";
@@ -66,7 +66,7 @@ impl Core {
     }
 
     pub(crate) fn accept_facts(&self) -> Option<(String, Value)> {
-        let accept = self.parts.controller.apps.accept;
+        let accept = self.parts.features.tasks.accept;
         let mut refused = json!(accept);
         refused.as_object_mut()?.retain(|_, is_accepted| *is_accepted == false);
         (accept != AcceptConfig::default()).then(|| (ACCEPT.to_owned(), refused))
@@ -74,7 +74,7 @@ impl Core {
 
     /// Its owner must not believe that the machine is closed while it is not.
     pub(crate) fn accept_problem(&self) -> Option<Problem> {
-        let (home, in_force) = (&self.parts.home, self.parts.controller.apps.accept);
+        let (home, in_force) = (&self.parts.home, self.parts.features.tasks.accept);
         (in_force.and(load::accept(home)).and(load::accept(&sibling_home(home))) != in_force).then(
             || {
                 let message = "this member still accepts what `accept` in its file refuses";

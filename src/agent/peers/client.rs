@@ -35,12 +35,12 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::cluster::handle::{AgentHandle, Command};
+use crate::peers::table::PeerTable;
 use crate::peers::worker_responses::{ResponseFilter, bind_mesh_view};
 use crate::peers::{
     BODY_SIZE_MAX, COMPRESSED, ConnectResult, PROCESS_FRAME_SIZE_MAX, PeerRequest, decode_event,
 };
 use crate::process::program::ProcessEvent;
-use crate::server::peer_streams::PeerTable;
 
 /// Time limit for a gossip exchange, a push, and each message of a sync.
 pub(crate) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -145,7 +145,11 @@ pub(crate) async fn output(
     ended.map(|status| (status, String::from_utf8_lossy(&output).into_owned()))
 }
 
-fn spawn(argv: &[String], input: Stdio, variables: Variables) -> Result<RunningProgram, String> {
+pub(crate) fn spawn(
+    argv: &[String],
+    input: Stdio,
+    variables: Variables,
+) -> Result<RunningProgram, String> {
     let program = argv.first().ok_or("no program was given")?;
     RunningProgram::spawn(argv, |command| {
         command.envs(variables).stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());

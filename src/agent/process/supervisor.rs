@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use raptor_sys::files::{OWN_PROGRAM, shorten_log};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, getppid, kill_process};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
@@ -118,6 +118,27 @@ pub(crate) async fn end(mut child: Child) -> io::Result<i32> {
         child.kill().await?;
         Ok(0)
     }
+}
+
+/// What the process does when its agent has ended without an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ending {
+    Stop,
+    Restart,
+}
+
+/// The variable with which the old program names its process to the new one.
+pub(crate) const TRIAL: &str = "RAPTOR_UPGRADE_TRIAL";
+
+/// The variable is inherited, so it counts only if it names the parent.
+pub(crate) fn is_child_of(variable: &str) -> bool {
+    let parent = getppid().map(|parent| parent.as_raw_nonzero().to_string());
+    parent.is_some() && std::env::var(variable).ok() == parent
+}
+
+/// Whether this process is a new program on trial.
+pub(crate) fn is_trial() -> bool {
+    is_child_of(TRIAL)
 }
 
 #[cfg(test)]

@@ -38,33 +38,32 @@ use raptor_planner::services::plan::{
 };
 use raptor_planner::services::{AppView, ServicePlan, Step, TaskState, TaskView, Traffic};
 use raptor_planner::workers::Grant;
-use raptor_sys::clock::wall_clock;
+use raptor_sys::clock::{Clock, wall_clock};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
-use crate::cluster::view::{ClusterView, StampHistory};
-use crate::node::send_if_changed;
+use crate::cluster::view::{ClusterView, StampHistory, ViewReader, send_if_changed};
+use crate::scheduler::app_status::{KnownReport, KnownReports, apps_with_tasks, removed_app};
 use crate::scheduler::copy_records::{assess, awaits_news, changed_standbys, checked_leftovers};
 use crate::scheduler::data_records::changed_data;
 use crate::scheduler::deploy_arrivals::DeployArrivals;
+use crate::scheduler::handle::SchedulerHandle;
 use crate::scheduler::jobs;
-use crate::scheduler::member_link::{ClusterMember, FIRST_REPORT_TIMEOUT, MemberLink, Membership};
+use crate::scheduler::member_link::MemberLink;
 use crate::scheduler::member_trouble::{
     firewall_warning, gateway_problem, name_member, note_full_members, note_unreachable_members,
     plugin_warnings, privilege_warnings, process_runtime_problem, protection_warnings,
 };
+use crate::scheduler::membership::{ClusterMember, FIRST_REPORT_TIMEOUT, Membership};
 use crate::scheduler::spare_images::SpareImages;
 use crate::scheduler::stamps::MemberStamps;
 use crate::scheduler::worker_reports::{self, WorkerTasks};
 use crate::secrets::Vault;
-use crate::tasks::handle::AppsHandle;
 use crate::tasks::hooks::AppHooks;
-use crate::tasks::known_app::{
-    KnownApp, KnownApps, KnownReport, KnownReports, apps_with_tasks, removed_app,
-};
+use crate::tasks::known_app::{KnownApp, KnownApps};
 use crate::tasks::known_task::Serials;
 
 /// Time between two rounds: while something changes, and otherwise.
@@ -114,7 +113,9 @@ pub(crate) struct Coordinator {
     pub(crate) me: NodeId,
     pub(crate) cluster: ClusterId,
     pub(crate) link: Arc<dyn MemberLink>,
-    pub(crate) apps: AppsHandle,
+    pub(crate) scheduler: SchedulerHandle,
+    pub(crate) view: ViewReader,
+    pub(crate) clock: Clock,
     pub(crate) hooks: AppHooks,
     pub(crate) vault: Arc<Vault>,
     /// `None` unless this member is elected.
@@ -333,25 +334,25 @@ impl Controller for Coordinator {
     }
 
     async fn reconcile(&mut self, input: &Self::Input) -> ReconcileResult {
-        self.apps.deploy_arrivals.note(&input.apps);
-        if input.apps.is_empty() && !self.apps.has_had_apps() {
+        self.scheduler.deploy_arrivals.note(&input.apps);
+        if input.apps.is_empty() && !self.scheduler.has_had_apps() {
             return Ok(Requeue::OnChange);
         }
-        self.apps.has_had_apps.store(true, Ordering::Relaxed);
+        self.scheduler.has_had_apps.store(true, Ordering::Relaxed);
 
         // An agent that is stopping is not elected.
         let seen = self.link.membership().await.unwrap_or_default();
         let is_elected = seen.coordinator == Some(self.me);
         // A new coordinator must ask even without apps, because the tasks of the last app may still run.
-        let is_new = self.apps.reports.borrow().is_none();
+        let is_new = self.scheduler.reports.borrow().is_none();
         let has_work =
             is_new || !input.apps.is_empty() || self.term.as_ref().is_some_and(Term::has_tasks);
 
         if !is_elected || !has_work {
             self.term = None;
             // A dry run must not go by members that have changed since.
-            self.apps.views.send_replace(Arc::default());
-            self.apps.reports.send_replace(is_elected.then(Arc::default));
+            self.scheduler.views.send_replace(Arc::default());
+            self.scheduler.reports.send_replace(is_elected.then(Arc::default));
             let coordinator = seen.coordinator.and_then(|node| seen.members.get(&node));
             let interval = match coordinator.map(|member| member.status) {
                 Some(Status::Alive) => IDLE_INTERVAL,
@@ -371,7 +372,7 @@ impl Controller for Coordinator {
 
     async fn next_event(&mut self) {
         match &mut self.term {
-            Some(term) => term.receive_news(&self.apps).await,
+            Some(term) => term.receive_news(self.clock).await,
             None => std::future::pending().await,
         }
     }
@@ -394,7 +395,7 @@ impl Coordinator {
         seen: &Membership,
         records: &AppRecords,
     ) -> Result<Duration, AgentError> {
-        let now = self.apps.clock.now();
+        let now = self.clock.now();
         if std::mem::replace(&mut term.pause_count, seen.pauses.pause_count)
             != seen.pauses.pause_count
         {
@@ -416,13 +417,13 @@ impl Coordinator {
         }
 
         let mut reports = term.known_reports(now, seen);
-        let grants = Arc::clone(&self.apps.view.document().grants);
+        let grants = Arc::clone(&self.view.document().grants);
         for (node, known) in reports.iter_mut().filter(|it| seen.members[it.0].role.is_worker()) {
             let grant = grants.get(node).cloned().unwrap_or_default();
             self.check_worker(term, (*node, &grant), records, &mut known.report);
         }
         term.read_apps(records, &self.vault, &reports);
-        let (views, members) = term.views(now, seen, &reports, &self.apps.deploy_arrivals);
+        let (views, members) = term.views(now, seen, &reports, &self.scheduler.deploy_arrivals);
         let mut plans = plan_all(&views, &members);
         for plan in plans.values_mut() {
             // The round would wait for the answer of a suspect.
@@ -466,7 +467,7 @@ impl Coordinator {
         }
 
         self.report(term, seen, &plans, &reports);
-        term.planning_time = self.apps.clock.now().since(now);
+        term.planning_time = self.clock.now().since(now);
 
         let written = self.write(term, decisions).await;
         match written {
@@ -480,7 +481,7 @@ impl Coordinator {
         for (name, _) in plans.iter().filter(|(_, plan)| plan.is_complete) {
             term.prefetch(name, &views, &members, &self.link);
         }
-        self.apps.views.send_replace(Arc::new((views, members)));
+        self.scheduler.views.send_replace(Arc::new((views, members)));
         written.map(|_| wait)
     }
 
@@ -492,7 +493,7 @@ impl Coordinator {
         views: &BTreeMap<String, AppView>,
         mut plans: BTreeMap<String, ServicePlan>,
     ) -> Result<WriteOutcome, AgentError> {
-        let grants = Arc::clone(&self.apps.view.document().grants);
+        let grants = Arc::clone(&self.view.document().grants);
         let mut decisions = Decisions::default();
         for (app, plan) in &mut plans {
             let (services, mut nodes) = (views[app].services_with_spares(), nodes(&views[app]));
@@ -558,7 +559,7 @@ impl Coordinator {
                 service: service.to_owned(),
                 attempt: known.record.desired.clone(),
             };
-            let is_allowed = term.recoveries.allows(self.apps.clock.now(), &rollout);
+            let is_allowed = term.recoveries.allows(self.clock.now(), &rollout);
             if is_allowed {
                 decisions.recovered.push(rollout);
             }
@@ -566,7 +567,7 @@ impl Coordinator {
         };
         placed.extend(changed_unready(&known.record, view, may_recover));
         placed.extend(changed_data(app, known, reports));
-        let grants = Arc::clone(&self.apps.view.document().grants);
+        let grants = Arc::clone(&self.view.document().grants);
         placed.extend(worker_reports::changed_slots(
             (app, &known.record),
             &plan.steps,
@@ -630,7 +631,7 @@ impl Coordinator {
         for app in apps_with_tasks(members).into_iter().filter(|app| !plans.contains_key(*app)) {
             reports.insert(app.to_owned(), removed_app(app, members));
         }
-        let silent = term.member_problems(self.apps.clock.now(), seen);
+        let silent = term.member_problems(self.clock.now(), seen);
         for (name, plan) in plans {
             let log = term.failure_logs.get(name).cloned().unwrap_or_default();
             let spares = term.prefetches.get(name).into_iter().flat_map(|it| it.spares.warnings());
@@ -656,7 +657,7 @@ impl Coordinator {
             note_unreachable_members(&mut report, &term.known[name].record, seen, members);
             reports.insert(name.clone(), report);
         }
-        self.apps.reports.send_if_modified(|known| {
+        self.scheduler.reports.send_if_modified(|known| {
             let is_new = known.as_deref() != Some(&reports);
             if is_new {
                 *known = Some(Arc::new(reports));
@@ -671,17 +672,17 @@ impl Coordinator {
             return;
         }
 
-        let Some(mut reports) = self.apps.reports.borrow().clone() else { return };
+        let Some(mut reports) = self.scheduler.reports.borrow().clone() else { return };
         for report in Arc::make_mut(&mut reports).values_mut() {
             report.problems.retain(|known| !problems.contains(known));
             report.problems.extend_from_slice(problems);
         }
-        send_if_changed(&self.apps.reports, &Some(reports));
+        send_if_changed(&self.scheduler.reports, &Some(reports));
     }
 
     /// Runs the hooks for each volume whose copy was not late in the last report.
     fn notify_late(&self, app: &str, volumes: &[CopyStatus]) {
-        let last = self.apps.reports.borrow();
+        let last = self.scheduler.reports.borrow();
         let last = last.as_ref().and_then(|reports| reports.get(app));
         for CopyStatus { volume, copied_at, .. } in volumes.iter().filter(|it| it.is_late) {
             if !last.is_some_and(|last| {
@@ -709,7 +710,7 @@ impl Coordinator {
         };
         // This write may reach a member before the orders of the same round.
         term.stamps.push(stamp);
-        term.recoveries.record(self.apps.clock.now(), recovered);
+        term.recoveries.record(self.clock.now(), recovered);
 
         for (kind, app, text, error) in events {
             self.link.record(kind, &app, text, error);
@@ -739,7 +740,7 @@ impl Coordinator {
         }
         for (node, answer) in join_all(answers).await {
             match answer {
-                Ok(Ok(report)) => term.note_report(self.apps.clock.now(), node, report),
+                Ok(Ok(report)) => term.note_report(self.clock.now(), node, report),
                 Ok(Err(error)) => tracing::warn!(%error, "a member does not take orders"),
                 Err(_) => {}
             }
@@ -886,12 +887,12 @@ impl Term {
     }
 
     /// Waits for news, and takes in all that there is. May be dropped.
-    async fn receive_news(&mut self, apps: &AppsHandle) {
+    async fn receive_news(&mut self, clock: Clock) {
         let mut batch = Vec::new();
         self.news_queue.recv_many(&mut batch, NEWS_QUEUE).await;
         for news in batch {
             match news {
-                News::Report(node, report) => self.note_report(apps.clock.now(), node, *report),
+                News::Report(node, report) => self.note_report(clock.now(), node, *report),
                 News::Pulled(node, stamp) => {
                     if let Some(member) = self.members.get_mut(&node) {
                         member.stamps.note_pulled(stamp);

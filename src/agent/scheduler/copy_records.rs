@@ -15,8 +15,8 @@ use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::plan::{MemberViews, choose_grantors, choose_standbys};
 use serde_json::json;
 
-use crate::scheduler::member_link::{ClusterMember, Membership};
-use crate::tasks::known_app::KnownReports;
+use crate::scheduler::app_status::KnownReports;
+use crate::scheduler::membership::{ClusterMember, Membership};
 
 /// A standby that has not answered for so long is replaced.
 const ABSENCE_MAX: Duration = Duration::from_secs(600);
@@ -251,7 +251,7 @@ mod tests {
     use raptor_model::{Name, Role};
 
     use super::*;
-    use crate::tasks::known_app::KnownReport;
+    use crate::scheduler::app_status::KnownReport;
 
     /// Whether a member counts as a holder after it has reported a snapshot of `kind`, or nothing yet.
     fn is_holder(was_holder: bool, kind: Option<SnapshotKind>) -> bool {

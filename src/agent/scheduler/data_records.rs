@@ -14,7 +14,8 @@ use raptor_planner::services::desired::command_hash;
 use raptor_planner::services::volumes::data_keys;
 use serde_json::json;
 
-use crate::tasks::known_app::{KnownApp, KnownReports};
+use crate::scheduler::app_status::KnownReports;
+use crate::tasks::known_app::KnownApp;
 
 /// A task that listens at this age is a server. A job may start one for a moment, to fill a database.
 const SERVER_AGE: Duration = Duration::from_secs(10);

@@ -1,6 +1,7 @@
 //! Collects what the planners need for `raptor plan --without`. This runs on the coordinator.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -8,21 +9,31 @@ use raptor_api::AgentError;
 use raptor_api::fleet::{Forecast, PlanWithout};
 use raptor_model::NodeId;
 use raptor_model::snapshot::StoreReport;
+use raptor_planner::machines::FleetView;
 use raptor_planner::machines::fleet::forecast::machines_without;
 use raptor_planner::services::plan::MemberViews;
 use raptor_planner::services::plan::forecast::{AppForecast, Outage};
 use tokio::time::timeout;
 
-use crate::scheduler::member_link::MemberLink as _;
-use crate::server::context::AgentContext;
+use crate::cluster::Cluster;
+use crate::scheduler::handle::SchedulerHandle;
+use crate::scheduler::member_link::MemberLink;
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The parts of the agent that a forecast uses.
+#[derive(Clone)]
+pub(crate) struct ForecastContext {
+    pub(crate) cluster: Cluster,
+    pub(crate) scheduler: SchedulerHandle,
+    pub(crate) link: Arc<dyn MemberLink>,
+}
+
 pub(crate) async fn forecast(
-    agent: &AgentContext,
+    agent: &ForecastContext,
+    view: FleetView,
     request: &PlanWithout,
 ) -> Result<Forecast, AgentError> {
-    let view = agent.fleet().await?.view;
     if let Some(why) = &view.not_synced {
         return Err(AgentError::Unavailable(why.clone()));
     }
@@ -39,15 +50,15 @@ pub(crate) async fn forecast(
 }
 
 async fn apps_without(
-    agent: &AgentContext,
+    agent: &ForecastContext,
     dead: &BTreeSet<NodeId>,
 ) -> Result<AppForecast, AgentError> {
-    let records = agent.cluster().apps_with_removed();
+    let records = agent.cluster.apps_with_removed();
     if records.is_empty() {
         return Ok(AppForecast::default());
     }
 
-    let planned = agent.apps().views.borrow().clone();
+    let planned = agent.scheduler.views.borrow().clone();
     let (views, members) = planned.as_ref();
     if records.iter().any(|(app, record)| !record.is_removed() && !views.contains_key(app)) {
         return Err(AgentError::Unavailable(
@@ -56,18 +67,21 @@ async fn apps_without(
     }
 
     // The coordinator is idle if only the data of removed apps is left.
-    let members =
-        if members.is_empty() { &agent.membership().await?.possible_members() } else { members };
+    let members = if members.is_empty() {
+        &agent.link.membership().await?.possible_members()
+    } else {
+        members
+    };
     let stores = surviving_stores(agent, members, dead).await?;
 
-    let reports = agent.apps().reports.borrow().clone().unwrap_or_default();
+    let reports = agent.scheduler.reports.borrow().clone().unwrap_or_default();
     let copies =
         reports.iter().map(|(app, report)| (app.as_str(), report.volumes.as_slice())).collect();
     Ok(Outage { dead, members, views, records: &records, copies, stores: &stores }.forecast())
 }
 
 async fn surviving_stores(
-    agent: &AgentContext,
+    agent: &ForecastContext,
     members: &MemberViews,
     dead: &BTreeSet<NodeId>,
 ) -> Result<Vec<StoreReport>, AgentError> {
@@ -77,7 +91,7 @@ async fn surviving_stores(
             requests.push(async move {
                 let late =
                     |_| AgentError::Unavailable(format!("{} did not list its copies", member.name));
-                timeout(REPORT_TIMEOUT, agent.next_report(*node, 0)).await.map_err(late)?
+                timeout(REPORT_TIMEOUT, agent.link.next_report(*node, 0)).await.map_err(late)?
             });
         }
     }

@@ -10,7 +10,8 @@ use raptor_planner::services::plan::JobRuns;
 use raptor_planner::services::{AppView, ServicePlan};
 use serde_json::json;
 
-use crate::tasks::known_app::{KnownApp, KnownReports};
+use crate::scheduler::app_status::KnownReports;
+use crate::tasks::known_app::KnownApp;
 
 /// A scheduled run that has not begun within this time is skipped.
 const SCHEDULE_WINDOW: Duration = Duration::from_secs(60);

@@ -1,165 +1,22 @@
 //! The coordinator's way to the members and the document.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use raptor_api::request::{GetLastLines, GetMemberReport, PerformActions};
-use raptor_api::{AgentError, MemberReport, PrefetchImage, WriteRequest};
-use raptor_model::{EventKind, Labels, Name, NodeId, Role, Stamp, Status};
-use raptor_planner::computers::Computers;
-use raptor_planner::machines::fleet::assign::choose;
-use raptor_planner::services::plan::{MemberView, MemberViews};
+use raptor_api::{AgentError, FetchOrder, MemberReport, PrefetchImage, TaskAction, WriteRequest};
+use raptor_model::{EventKind, NodeId, Stamp};
+use raptor_planner::services::plan::FetchState;
+use tokio::time::{Instant, sleep};
 
-use crate::fleet::observer::{FleetObservation, PauseHistory};
-use crate::server::context::AgentContext;
-
-/// What the coordinator is chosen for.
-const SUBJECT: &str = "apps";
-
-/// How long to wait for the first report of a reachable member, unless this member is overloaded.
-pub(crate) const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Elects the coordinator among the reachable full members that can store changes.
-///
-/// An agent that has just started does not know enough yet, and a flapping member would keep losing the role. They are
-/// elected only if there is no other candidate.
-pub(crate) fn elect_coordinator(seen: &FleetObservation) -> Option<NodeId> {
-    let mut candidates = Vec::new();
-    for (node, member) in &seen.members {
-        // A new coordinator asks every member for a report. Under overload, that is too costly for one lost probe.
-        let may_be_slow = member.status == Status::Suspect
-            && !member.is_restarting
-            && seen.suspicion_slowdowns.get(node).is_some_and(|factor| *factor > 1)
-            && member.status_for < seen.refutation_time_of(*node);
-        let is_reachable = member.status == Status::Alive || may_be_slow;
-        if is_reachable && member.role == Role::Full && !seen.unable_to_plan.contains(node) {
-            candidates.push(*node);
-        }
-    }
-
-    let drawbacks = |node: &NodeId| (seen.started_now.contains(node), seen.flapping.contains(node));
-    let least = candidates.iter().map(drawbacks).min()?;
-    choose(SUBJECT, candidates.into_iter().filter(|node| drawbacks(node) == least))
-}
-
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Membership {
-    /// None until this member has had time to see who answers.
-    pub(crate) coordinator: Option<NodeId>,
-    pub(crate) members: BTreeMap<NodeId, ClusterMember>,
-    pub(crate) computers: Computers,
-    pub(crate) pauses: PauseHistory,
-    /// The factor by which this member lengthens its timeouts because of overload.
-    pub(crate) slowdown: u32,
-}
-
-#[derive(Debug, Clone)]
-#[allow(clippy::struct_excessive_bools)] // They are independent.
-pub(crate) struct ClusterMember {
-    pub(crate) name: Name,
-    pub(crate) labels: Labels,
-    pub(crate) role: Role,
-    /// See [`MemberView::computer`].
-    pub(crate) computer: NodeId,
-    pub(crate) is_stand_in: bool,
-    pub(crate) refuses_tasks: bool,
-    pub(crate) status: Status,
-    pub(crate) status_for: Duration,
-    /// It is silent because its agent restarts, and will report the same tasks again.
-    pub(crate) is_restarting: bool,
-    /// It has had time to refute a suspicion, and has not.
-    pub(crate) is_suspect: bool,
-    pub(crate) is_flapping: bool,
-    pub(crate) is_drained: bool,
-    pub(crate) is_full: bool,
-}
-
-impl ClusterMember {
-    pub(crate) fn answers(&self) -> bool {
-        matches!(self.status, Status::Alive | Status::Suspect)
-    }
-
-    /// The member as a place for tasks. The planner adds its load.
-    pub(crate) fn view(&self, report: Option<&MemberReport>) -> MemberView {
-        MemberView {
-            name: self.name.clone(),
-            labels: self.labels.clone(),
-            role: self.role,
-            computer: self.computer,
-            is_stand_in: self.is_stand_in,
-            refuses_tasks: self.refuses_tasks,
-            is_alive: self.answers() && report.is_some(),
-            is_suspect: self.is_suspect,
-            is_flapping: self.is_flapping,
-            is_drained: self.is_drained,
-            has_docker: report.is_some_and(|report| report.has_docker),
-            plugins: report.map(|report| report.plugins.clone()).unwrap_or_default(),
-            is_full: self.is_full,
-            architecture: report.map(|report| report.architecture.clone()).unwrap_or_default(),
-            memory_bytes: report.map_or(0, |report| report.memory_bytes),
-            reserved_bytes: 0,
-            tasks: 0,
-        }
-    }
-}
-
-impl Membership {
-    pub(crate) fn of(seen: &FleetObservation) -> Self {
-        let mut members = BTreeMap::new();
-        for (node, member) in &seen.members {
-            let machine = member.request_id.and_then(|request_id| seen.machines.get(&request_id));
-            let member = ClusterMember {
-                name: member.name.clone(),
-                labels: member.labels.clone(),
-                role: member.role,
-                computer: seen.computers.representative(*node),
-                is_stand_in: machine.is_some_and(|machine| machine.lifecycle.stand_in),
-                refuses_tasks: !seen.accept(*node).tasks,
-                status: member.status,
-                status_for: member.status_for,
-                is_restarting: member.is_restarting && member.status == Status::Suspect,
-                is_suspect: member.status == Status::Suspect
-                    && !member.is_restarting
-                    && member.status_for >= seen.refutation_time_of(*node),
-                is_flapping: seen.flapping.contains(node),
-                is_drained: seen.drained.contains(node),
-                is_full: seen.full.contains(node),
-            };
-            members.insert(*node, member);
-        }
-        Self {
-            coordinator: if seen.is_settled { elect_coordinator(seen) } else { None },
-            members,
-            computers: seen.computers.clone(),
-            pauses: seen.pauses,
-            slowdown: seen.slowdown,
-        }
-    }
-
-    pub(crate) fn first_report_timeout(&self) -> Duration {
-        FIRST_REPORT_TIMEOUT * self.slowdown.max(1)
-    }
-
-    /// Returns for how long each member whose tasks are being replaced has been unreachable.
-    pub(crate) fn loss_ages(&self) -> Vec<Duration> {
-        let lost = self
-            .members
-            .values()
-            .filter(|member| member.is_suspect || member.status == Status::Failed);
-        lost.map(|member| member.status_for).collect()
-    }
-
-    pub(crate) fn is_suspect(&self, node: NodeId) -> bool {
-        self.members.get(&node).is_some_and(|member| member.is_suspect)
-    }
-
-    /// The members before any has reported what it runs. They may have Docker.
-    pub(crate) fn possible_members(&self) -> MemberViews {
-        let report = MemberReport { has_docker: true, ..MemberReport::default() };
-        self.members.iter().map(|(node, member)| (*node, member.view(Some(&report)))).collect()
-    }
-}
+use crate::blobs::images::Images;
+use crate::cluster::Cluster;
+use crate::journal::JournalHandle;
+use crate::peers::api::MemberApi;
+use crate::peers::client::PeerClient;
+use crate::scheduler::membership::Membership;
+use crate::tasks::handle::TasksHandle;
 
 /// All that the coordinator asks and orders. `node` may be its own member. The calls have no time limits.
 #[async_trait]
@@ -189,10 +46,20 @@ pub(crate) trait MemberLink: Send + Sync {
     async fn prefetch(&self, node: NodeId, image: &str) -> Result<(), AgentError>;
 }
 
+/// The [`MemberLink`] of a real agent. Requests to the own member skip the API.
+pub(crate) struct AgentLink {
+    pub(crate) cluster: Cluster,
+    pub(crate) api: MemberApi,
+    pub(crate) peers: PeerClient,
+    pub(crate) journal: JournalHandle,
+    pub(crate) tasks: TasksHandle,
+    pub(crate) images: Images,
+}
+
 #[async_trait]
-impl MemberLink for AgentContext {
+impl MemberLink for AgentLink {
     async fn membership(&self) -> Result<Membership, AgentError> {
-        Ok(Membership::of(&self.cluster().observe().await?))
+        Ok(Membership::of(&self.cluster.observe().await?))
     }
 
     async fn write_if_current(
@@ -200,45 +67,83 @@ impl MemberLink for AgentContext {
         request: WriteRequest,
         expected: Stamp,
     ) -> Result<Option<Stamp>, AgentError> {
-        self.cluster().write_if_current(request, expected).await
+        self.cluster.write_if_current(request, expected).await
     }
 
     async fn pull(&self, node: NodeId) -> Result<(), AgentError> {
-        if node != self.me() {
-            self.peers().pull(node).await?;
+        if node != self.cluster.me() {
+            self.peers.pull(node).await?;
         }
-        self.cluster().flush().await
+        self.cluster.flush().await
     }
 
     fn record(&self, kind: EventKind, app: &str, text: String, error: Option<String>) {
-        self.journal().record(kind, app, text, error);
+        self.journal.record(kind, app, text, error);
     }
 
     async fn next_report(&self, node: NodeId, after: u64) -> Result<MemberReport, AgentError> {
-        if node == self.me() {
-            return Ok(self.apps().own_report(after).await);
+        if node == self.cluster.me() {
+            return Ok(self.tasks.own_report(after).await);
         }
-        self.call(node, &GetMemberReport { after }).await
+        self.api.call(node, &GetMemberReport { after }).await
     }
 
     async fn order(&self, node: NodeId, order: PerformActions) -> Result<MemberReport, AgentError> {
-        if node == self.me() {
-            return self.apps().obey(order).await;
+        if node == self.cluster.me() {
+            return self.tasks.obey(order).await;
         }
-        self.call(node, &order).await
+        self.api.call(node, &order).await
     }
 
     async fn last_lines(&self, node: NodeId, task: &str) -> Result<Vec<String>, AgentError> {
-        if node == self.me() {
-            return Ok(self.apps().last_lines(task).await);
+        if node == self.cluster.me() {
+            return Ok(self.tasks.last_lines(task).await);
         }
-        self.call(node, &GetLastLines { task: task.to_owned() }).await
+        self.api.call(node, &GetLastLines { task: task.to_owned() }).await
     }
 
     async fn prefetch(&self, node: NodeId, image: &str) -> Result<(), AgentError> {
-        if node == self.me() {
-            return self.images().prefetch(image).await;
+        if node == self.cluster.me() {
+            return self.images.prefetch(image).await;
         }
-        self.call(node, &PrefetchImage { image: image.to_owned() }).await
+        self.api.call(node, &PrefetchImage { image: image.to_owned() }).await
+    }
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long a member may ignore an order because the revision or a secret has not reached it.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Orders a fetch on `node` and waits for it. This is for a move of data, which stops tasks without the planner.
+///
+/// # Errors
+///
+/// Fails if the fetch fails, or if the member is unreachable or does not accept the order.
+pub(crate) async fn fetch_on(
+    link: &dyn MemberLink,
+    node: NodeId,
+    order: FetchOrder,
+) -> Result<(), AgentError> {
+    let mut last_progress = Instant::now();
+    loop {
+        let actions = vec![TaskAction::Fetch(order.clone())];
+        let report = link.order(node, PerformActions { actions, stamps: BTreeSet::new() }).await?;
+        // An earlier revision may have ordered the same fetch.
+        let fetch = report.fetches.into_iter().find(|fetch| {
+            FetchOrder { revision: order.revision.clone(), ..fetch.order.clone() } == order
+        });
+
+        match fetch.map(|fetch| fetch.state) {
+            Some(FetchState::Done) => return Ok(()),
+            Some(FetchState::Failed { reason }) => return Err(AgentError::Unavailable(reason)),
+            Some(FetchState::Running { .. }) => last_progress = Instant::now(),
+            None if last_progress.elapsed() >= ACCEPT_TIMEOUT => {
+                let reason = "it has another revision of the service, or lacks one of its secrets";
+                return Err(AgentError::Unavailable(reason.to_owned()));
+            }
+            None => {}
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }

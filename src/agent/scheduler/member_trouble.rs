@@ -9,8 +9,8 @@ use raptor_model::{AppRecord, AppSpec, Name, Problem, ProblemKind, Severity};
 use raptor_planner::services::{ServicePlan, Step};
 use raptor_sys::error::mentions_full_disk;
 
-use crate::scheduler::member_link::Membership;
-use crate::tasks::known_app::{KnownReport, KnownReports};
+use crate::scheduler::app_status::{KnownReport, KnownReports};
+use crate::scheduler::membership::Membership;
 
 /// The report of the member `name`, whose tasks do not know where they run.
 pub(crate) fn name_member(report: &MemberReport, name: &Name) -> MemberReport {

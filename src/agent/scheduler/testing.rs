@@ -34,13 +34,15 @@ use tokio::time::sleep;
 
 use crate::cluster::controller_driver::ControllerDriver;
 use crate::cluster::view::ViewWriter;
-use crate::ingress::gateway::{Gateway, GatewayTable};
+use crate::host::gateway::{Gateway, GatewayTable};
 use crate::ingress::service_names::ServiceNames;
 use crate::scheduler::coordinator::Coordinator;
-use crate::scheduler::member_link::{ClusterMember, MemberLink, Membership};
+use crate::scheduler::handle::SchedulerHandle;
+use crate::scheduler::member_link::MemberLink;
+use crate::scheduler::membership::{ClusterMember, Membership};
 use crate::secrets::Vault;
 use crate::tasks::data_guard::DataGuard;
-use crate::tasks::handle::{AppsHandle, LocalTasks};
+use crate::tasks::handle::{LocalTasks, TasksHandle};
 use crate::tasks::hooks::AppHooks;
 use crate::tasks::logs::PreviousLogs;
 use crate::tasks::manager::{ManagerParts, TaskManager};
@@ -389,7 +391,7 @@ pub(crate) struct Member {
     pub(crate) gets_images: Mutex<Option<bool>>,
     folder: TempDir,
     pub(crate) view: ViewWriter,
-    agent: Mutex<Option<(AppsHandle, JoinSet<()>)>>,
+    agent: Mutex<Option<RunningAgent>>,
 }
 
 impl Member {
@@ -397,8 +399,12 @@ impl Member {
         Home::new(self.folder.path())
     }
 
-    pub(crate) fn apps(&self) -> AppsHandle {
-        lock(&self.agent).as_ref().unwrap().0.clone()
+    pub(crate) fn scheduler(&self) -> SchedulerHandle {
+        lock(&self.agent).as_ref().unwrap().scheduler.clone()
+    }
+
+    pub(crate) fn apps(&self) -> TasksHandle {
+        lock(&self.agent).as_ref().unwrap().tasks.clone()
     }
 
     /// Its report, as `TASK STATE`.
@@ -409,8 +415,8 @@ impl Member {
         report.tasks.into_iter().map(|task| state(task.report.id, task.report.state)).collect()
     }
 
-    fn link(&self) -> Result<AppsHandle, AgentError> {
-        lock(&self.agent).as_ref().map(|(apps, _)| apps.clone()).ok_or_else(AgentError::stopping)
+    fn link(&self) -> Result<TasksHandle, AgentError> {
+        lock(&self.agent).as_ref().map(|agent| agent.tasks.clone()).ok_or_else(AgentError::stopping)
     }
 }
 
@@ -461,7 +467,7 @@ impl Cluster {
             view.stamps.push(Stamp::default());
             view.machine.may_change_network = true;
         });
-        let apps = AppsHandle::new(member.view.reader(), AcceptConfig::default());
+        let apps = TasksHandle::new(member.view.reader(), AcceptConfig::default());
         let driver = ControllerDriver::new(member.view.reader());
         let (me, folder, vault) =
             (member.id, member.folder.path(), Arc::new(Vault::new(Vec::new())));
@@ -504,18 +510,21 @@ impl Cluster {
             gateway,
             previous_logs,
         });
+        let scheduler = SchedulerHandle::default();
         let mut futures = JoinSet::new();
         futures.spawn(driver.run(TaskManager::new(parts, local, queue)));
         futures.spawn(driver.run(Coordinator {
             me,
             cluster: cluster(),
             link: self.clone(),
-            apps: apps.clone(),
+            scheduler: scheduler.clone(),
+            view: apps.view.clone(),
+            clock: apps.clock,
             hooks,
             vault,
             term: None,
         }));
-        *lock(&member.agent) = Some((apps, futures));
+        *lock(&member.agent) = Some(RunningAgent { tasks: apps, scheduler, _futures: futures });
         self.edit(|_| {});
     }
 
@@ -705,4 +714,10 @@ impl MemberLink for Cluster {
         let _under_way = self.prefetches.subscribe();
         std::future::pending().await
     }
+}
+
+struct RunningAgent {
+    tasks: TasksHandle,
+    scheduler: SchedulerHandle,
+    _futures: JoinSet<()>,
 }

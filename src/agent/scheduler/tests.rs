@@ -187,8 +187,9 @@ async fn order_whose_coordinator_has_given_up_is_not_carried_out() {
     cluster.deploy("shop", web("one"));
     pass(6).await;
     let (apps, revision) = (member.apps(), cluster.record("shop").desired.revision().clone());
-    let fingerprint =
-        apps.views.borrow().0["shop"].revisions[&revision]["main"].fingerprint.clone();
+    let fingerprint = member.scheduler().views.borrow().0["shop"].revisions[&revision]["main"]
+        .fingerprint
+        .clone();
     let (app, service) = ("shop".to_owned(), "main".to_owned());
     let actions =
         vec![TaskAction::Start { app, service, slot: 1, last_serial: 0, revision, fingerprint }];
@@ -245,7 +246,7 @@ async fn engine_that_hangs_or_fails_is_named_and_a_slow_one_is_not() {
     let member = &cluster.members[0];
     cluster.deploy("tool", process("one"));
     let problems = |app: &str| -> Vec<String> {
-        let reports = member.apps().reports.borrow().clone().unwrap();
+        let reports = member.scheduler().reports.borrow().clone().unwrap();
         reports[app].services[0].engine_problems.iter().cloned().collect()
     };
     let hangs = ["Docker does not answer on m0: it hangs; restart it there"];
@@ -516,7 +517,7 @@ async fn failed_update_is_rolled_back_with_its_last_lines() {
         cluster.record("shop").failed.values().cloned().collect::<Vec<_>>(),
         ["main: exited 3"]
     );
-    assert_eq!(member.apps().reports.borrow().as_ref().unwrap()["shop"].log, ["last words"]);
+    assert_eq!(member.scheduler().reports.borrow().as_ref().unwrap()["shop"].log, ["last words"]);
     assert_eq!(member.docker.started(), ["one", "crash", "one"]);
 }
 
@@ -562,7 +563,7 @@ async fn next_coordinator_reports_the_last_app_until_its_tasks_have_ended() {
     cluster.remove("shop");
     pass(1).await;
     cluster.kill_agent(0);
-    let reported = || second.apps().reports.borrow().as_ref().map(|apps| apps.len());
+    let reported = || second.scheduler().reports.borrow().as_ref().map(|apps| apps.len());
     pass(1).await;
     assert_eq!(reported(), Some(1));
     second.docker.hang(&[]);

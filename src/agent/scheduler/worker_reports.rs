@@ -15,7 +15,7 @@ use raptor_planner::services::{Step, Traffic};
 use raptor_planner::workers::{Grant, Grants};
 use serde_json::json;
 
-use crate::tasks::known_app::KnownReports;
+use crate::scheduler::app_status::KnownReports;
 
 /// An app with so much recorded data gets no more unnamed volumes on workers, which could fill the document.
 const VOLUMES_MAX: usize = 1000;

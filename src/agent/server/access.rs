@@ -23,21 +23,8 @@ use raptor_model::NodeId;
 
 use crate::blobs::project_fetcher::PackList;
 use crate::node::workers::worker_refusal;
+use crate::peers::caller::{Caller, REFUSES_COMMANDS, REFUSES_TASKS};
 use crate::server::context::AgentContext;
-
-pub(crate) const REFUSES_COMMANDS: &str =
-    "that machine refuses commands: `accept.commands` is false in its own file";
-pub(crate) const REFUSES_TASKS: &str =
-    "that machine refuses tasks: `accept.tasks` is false in its own file";
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Caller {
-    /// Whoever reaches the socket, and the agent itself.
-    Owner,
-    /// On a machine that refuses commands. Elsewhere it counts as the owner.
-    FullMember,
-    Worker(NodeId),
-}
 
 macro_rules! routes_of {
     ($($request:ty),* $(,)?) => { &[$((<$request>::METHOD, <$request>::PATH)),*] };
@@ -117,7 +104,7 @@ pub(crate) fn check(agent: &AgentContext, method: &Method, path: &str) -> Result
         Caller::Owner => Ok(()),
         Caller::Worker(_) if has(OF_WORKERS) => Ok(()),
         Caller::Worker(_) => Err(worker_refusal(&"this machine")),
-        Caller::FullMember if has(OF_MEMBERS) || (has(FOR_TASKS) && agent.apps().accept.tasks) => {
+        Caller::FullMember if has(OF_MEMBERS) || (has(FOR_TASKS) && agent.tasks().accept.tasks) => {
             Ok(())
         }
         Caller::FullMember => {

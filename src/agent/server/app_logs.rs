@@ -150,10 +150,10 @@ async fn pass_on(mut source: mpsc::Receiver<LogEvent>, lines: mpsc::Sender<LogRe
 /// The log of one member. It ends early if the member cannot be reached.
 fn open(agent: &AgentContext, node: NodeId, query: &LogsRequest) -> mpsc::Receiver<LogEvent> {
     if node == agent.me() {
-        return agent.apps().logs(&query.app, query);
+        return agent.tasks().logs(&query.app, query);
     }
     let (sender, events) = mpsc::channel(QUEUE);
-    let (client, request) = (agent.api_of(node), GetOwnLogs(query.clone()));
+    let (client, request) = (agent.api().client(node), GetOwnLogs(query.clone()));
     let read = async move {
         let mut lines = client.lines(&request).await?;
         while let Some(line) = lines.next().await? {

@@ -32,13 +32,11 @@ use raptor_sys::clock::wall_clock;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::ingress::certificates::add_notes;
-use crate::scheduler::forecast::forecast;
-use crate::scheduler::member_link::elect_coordinator;
-use crate::server::access::Caller;
+use crate::peers::caller::Caller;
+use crate::scheduler::membership::elect_coordinator;
 use crate::server::app_logs;
 use crate::server::context::AgentContext;
 use crate::server::routes::Routes;
-use crate::volumes::survey;
 
 /// How long to wait for a new coordinator, and the time between two questions.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(7);
@@ -73,11 +71,13 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .json(plan)
         .json(plan_moves)
         .json(plan_without)
-        .json(survey::ask_all)
-        .json(survey::answer)
         .json(command)
         .json(|agent, GetAppSecrets { app }| async move {
-            agent.vault().of_app(&app).await.map_err(|error| AgentError::Unavailable(error.to_string()))
+            agent
+                .vault()
+                .of_app(&app)
+                .await
+                .map_err(|error| AgentError::Unavailable(error.to_string()))
         })
         .lines(one_off::run)
         .json(one_off::place)
@@ -85,12 +85,16 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .lines(logs)
         .json(|agent, ListCertificates| async move { Ok(agent.certificates()) })
         .json(reports)
-        .json(|agent, GetMemberReport { after }| async move { Ok(agent.apps().own_report(after).await) })
-        .json(|agent, order: PerformActions| async move { agent.apps().obey(order).await })
-        .json(|agent, GetLastLines { task }| async move { Ok(agent.apps().last_lines(&task).await) })
+        .json(|agent, GetMemberReport { after }| async move {
+            Ok(agent.tasks().own_report(after).await)
+        })
+        .json(|agent, order: PerformActions| async move { agent.tasks().obey(order).await })
+        .json(
+            |agent, GetLastLines { task }| async move { Ok(agent.tasks().last_lines(&task).await) },
+        )
         .json(|agent, GetOwnCommand(request)| async move { own_command(&agent, &request).await })
         .lines(|agent, GetOwnLogs(query)| async move {
-            Ok(app_logs::own(agent.apps().logs(&query.app, &query)))
+            Ok(app_logs::own(agent.tasks().logs(&query.app, &query)))
         })
 }
 
@@ -98,7 +102,7 @@ async fn list(agent: AgentContext, _: ListApps) -> Result<Vec<AppStatus>, AgentE
     let records = agent.cluster().apps();
     let asking = all_reports(&agent, GetAppReports::default());
     // Without apps only a removal can be missed, which is not worth the wait for a new coordinator.
-    let reports = if records.is_empty() && !agent.apps().has_had_apps() {
+    let reports = if records.is_empty() && !agent.scheduler().has_had_apps() {
         timeout(ANSWER_TIMEOUT, asking).await.ok().and_then(Result::ok)
     } else {
         asking.await.ok()
@@ -110,9 +114,11 @@ async fn poll_tasks(agent: AgentContext, _: PollTasks) -> Result<Vec<PolledMembe
     let poll = |member: Member| {
         let agent = &agent;
         async move {
-            let report =
-                timeout(POLL_TIMEOUT, agent.call_member(member.id, &GetMemberReport { after: 0 }))
-                    .await;
+            let report = timeout(
+                POLL_TIMEOUT,
+                agent.api().call_member(member.id, &GetMemberReport { after: 0 }),
+            )
+            .await;
             let tasks = match report {
                 Ok(Ok(report)) => Some(report.tasks.into_iter().map(|task| task.report).collect()),
                 Ok(Err(_)) | Err(_) => None,
@@ -158,7 +164,7 @@ async fn watch(
 pub(crate) fn follow(agent: AgentContext) -> impl Stream<Item = Vec<AppStatus>> + Send {
     unfold((agent, None, None), |(agent, mut reports, sent)| async move {
         loop {
-            let is_idle = agent.cluster().apps().is_empty() && !agent.apps().has_had_apps();
+            let is_idle = agent.cluster().apps().is_empty() && !agent.scheduler().has_had_apps();
             if !is_idle {
                 reports = next_reports(&agent, reports).await;
             }
@@ -198,7 +204,7 @@ async fn reports(
     agent: AgentContext,
     request: GetAppReports,
 ) -> Result<Versioned<Reports>, AgentError> {
-    let mut changes = agent.apps().reports.subscribe();
+    let mut changes = agent.scheduler().reports.subscribe();
     let reports = Versioned::new(own_reports(&agent)?);
     if request.after.as_ref() != Some(&reports.version) {
         return Ok(reports);
@@ -213,7 +219,7 @@ async fn reports(
 
 /// What this member knows as the coordinator.
 fn own_reports(agent: &AgentContext) -> Result<Reports, AgentError> {
-    let reports = agent.apps().reports.borrow().clone();
+    let reports = agent.scheduler().reports.borrow().clone();
     let view = agent.cluster().view().current();
     let has_no_apps = view.has_document && view.document.apps.is_empty();
     match reports {
@@ -227,7 +233,7 @@ fn own_reports(agent: &AgentContext) -> Result<Reports, AgentError> {
             }
             Ok(reports)
         }
-        None if has_no_apps && !agent.apps().has_had_apps() => Ok(Reports::new()),
+        None if has_no_apps && !agent.scheduler().has_had_apps() => Ok(Reports::new()),
         None => Err(AgentError::Unavailable("this member does not plan the apps".to_owned())),
     }
 }
@@ -240,7 +246,7 @@ async fn all_reports(
     let limit = if request.after.is_some() { HOLD_TIME + ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
     retry_while_unavailable(|| async {
         match other_coordinator(agent).await? {
-            Some(node) => within(limit, node, agent.call(node, &request)).await,
+            Some(node) => within(limit, node, agent.api().call(node, &request)).await,
             None => reports(agent.clone(), request.clone()).await,
         }
     })
@@ -267,8 +273,8 @@ pub(crate) async fn plan_moves(
 ) -> Result<MovePlan, AgentError> {
     retry_while_unavailable(|| async {
         match other_coordinator(&agent).await? {
-            Some(node) => within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await,
-            None => agent.apps().plan_moves(&agent.cluster().apps(), &request),
+            Some(node) => within(ANSWER_TIMEOUT, node, agent.api().call(node, &request)).await,
+            None => agent.scheduler().plan_moves(&agent.cluster().apps(), &request),
         }
     })
     .await
@@ -277,8 +283,8 @@ pub(crate) async fn plan_moves(
 async fn plan_without(agent: AgentContext, request: PlanWithout) -> Result<Forecast, AgentError> {
     retry_while_unavailable(|| async {
         match other_coordinator(&agent).await? {
-            Some(node) => within(FORECAST_TIMEOUT, node, agent.call(node, &request)).await,
-            None => forecast(&agent, &request).await,
+            Some(node) => within(FORECAST_TIMEOUT, node, agent.api().call(node, &request)).await,
+            None => agent.forecast(&request).await,
         }
     })
     .await
@@ -307,7 +313,7 @@ fn statuses(
 ) -> Vec<AppStatus> {
     let mut apps = Vec::new();
     for (app, record) in records {
-        let deploy_age = agent.apps().deploy_arrivals.age(app, &record.desired);
+        let deploy_age = agent.scheduler().deploy_arrivals.age(app, &record.desired);
         apps.push(status(app, record, reports, deploy_age));
     }
     for (app, report) in reports.into_iter().flatten() {
@@ -445,7 +451,7 @@ fn removing(app: &str, report: &AppReport) -> AppStatus {
 async fn plan(agent: AgentContext, request: PlanRequest) -> Result<Vec<Step>, AgentError> {
     retry_while_unavailable(|| async {
         if let Some(node) = other_coordinator(&agent).await? {
-            return within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await;
+            return within(ANSWER_TIMEOUT, node, agent.api().call(node, &request)).await;
         }
         own_reports(&agent)?;
         let records = agent.cluster().apps();
@@ -460,8 +466,8 @@ async fn own_command(
     request: &CommandRequest,
 ) -> Result<Vec<String>, AgentError> {
     // After a longer pause the engine says why it refuses.
-    let _ = timeout(PAUSE_TIMEOUT, agent.apps().gates.pass(&request.app)).await;
-    agent.apps().command(&request.app, request)
+    let _ = timeout(PAUSE_TIMEOUT, agent.tasks().gates.pass(&request.app)).await;
+    agent.tasks().command(&request.app, request)
 }
 
 /// The command for a task of this member, else of another.
@@ -481,7 +487,7 @@ async fn command(agent: AgentContext, request: CommandRequest) -> Result<TaskCom
     for task in &tasks {
         let Some(name) = task.node.as_ref().map(ToString::to_string) else { continue };
         let member = agent.cluster().find_member(name).await?;
-        match agent.call(member.id, &GetOwnCommand(request.clone())).await {
+        match agent.api().call(member.id, &GetOwnCommand(request.clone())).await {
             Err(AgentError::NotFound(_)) => {}
             argv => return Ok(TaskCommand { node: member.id, argv: argv? }),
         }
@@ -541,7 +547,7 @@ mod tests {
     use crate::server::routes::error_response;
 
     use crate::peers::client::PeerClient;
-    use crate::server::peer_streams::PeerTable;
+    use crate::peers::table::PeerTable;
 
     /// A coordinator that refuses everything, as its router would.
     struct Refusing(AgentError);

@@ -1,60 +1,55 @@
-//! What the API's handlers and the controllers can reach: the event loop, the controllers' state, and other
-//! members, on which it runs programs and opens terminals and connections.
+//! All parts of an agent, for the handlers of its API. A feature gets only the parts that it needs.
 
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
-use data_encoding::BASE64;
+use async_trait::async_trait;
 use raptor_api::error::chain;
-use raptor_api::transport::Transport;
+use raptor_api::fleet::{Forecast, PlanWithout};
+use raptor_api::transport::{RawRequest, RawResponse, Transport};
 use raptor_api::{
-    AgentError, ApiClient, CertificateStatus, Duplex, EchoReport, EchoRequest, ExecEvent,
-    ExecRequest, MeshView, MetricFamily, PlanRequest, Request, TerminalRequest, member_overview,
+    AgentError, CertificateStatus, ClientError, Duplex, EchoReport, EchoRequest, MeshView,
+    MetricFamily, PlanRequest, TerminalRequest,
 };
 use raptor_machines::config::{AcceptConfig, ArtefactStore, Home};
-use raptor_model::{AppRecord, Member, NodeId, SecretKey, Status};
+use raptor_model::{AppRecord, Member, NodeId, SecretKey};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::machines::fleet::forecast::plan_with_replacements;
 use raptor_planner::services::Step;
-use raptor_planner::workers::Worker;
 use raptor_store::secrets::Decryptor;
 use raptor_sys::task::spawn;
-use serde::de::DeserializeOwned;
 use tokio::io::duplex;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::watch;
 
-use crate::bans::Bans;
+use crate::bans::{BanContext, Bans};
+use crate::blobs::artefact_fetcher::DownloadErrors;
 use crate::blobs::images::Images;
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::ControllerDriver;
 use crate::cluster::handle::{AgentHandle, Command};
-use crate::fleet::observer::FleetObservation;
-use crate::fleet::{ControllerHandle, ControllerQueue, FleetSnapshot};
+use crate::cluster::observations::FleetObservation;
+use crate::fleet::{FleetHandle, FleetRequests, FleetSnapshot};
 use crate::host::Host;
 use crate::ingress::certificates;
 use crate::journal::JournalHandle;
 use crate::net::tcp_forward::{DialError, dial};
+use crate::node::FeatureHandles;
 use crate::peers::ConnectResult;
+use crate::peers::api::{MemberApi, without_id};
+use crate::peers::caller::Caller;
 use crate::peers::client::PeerClient;
-use crate::process::program::{self, ProcessEvent};
 use crate::process::terminal;
-use crate::ring::RingState;
+use crate::ring::{RingContext, RingState};
+use crate::scheduler::forecast::{ForecastContext, forecast};
+use crate::scheduler::handle::SchedulerHandle;
+use crate::scheduler::member_link::{AgentLink, MemberLink};
 use crate::secrets::Vault;
-use crate::server::access::Caller;
 use crate::server::presence::Leases;
-use crate::server::routes::InProcess;
+use crate::server::routes::dispatch;
 use crate::tasks::data_guard::DataGuard;
-use crate::tasks::handle::AppsHandle;
-use crate::volumes::Copies;
-
-/// Limit of members on which one `exec` runs in parallel.
-const EXEC_CONCURRENT: usize = 64;
-
-/// Limit of queued events of one `exec`.
-const EXEC_QUEUE: usize = 256;
+use crate::tasks::handle::TasksHandle;
+use crate::upgrade::UpgradeContext;
+use crate::volumes::{Copies, VolumeContext};
 
 /// Buffer size of a connection to this machine, in bytes.
 const PIPE_SIZE: usize = 64 * 1024;
@@ -62,21 +57,20 @@ const PIPE_SIZE: usize = 64 * 1024;
 /// Longest time limit for a ping.
 const ECHO_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// How often to check whether a member that runs a program has failed.
-const FAILURE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Additional time for the network, beyond the program's own time limit.
-const EXEC_SLACK: Duration = Duration::from_secs(10);
-
 #[derive(Clone)]
 pub struct AgentContext {
+    parts: Arc<AgentParts>,
+    caller: Caller,
+}
+
+struct AgentParts {
     host: Arc<dyn Host>,
     me: NodeId,
     handle: AgentHandle,
     cluster: Cluster,
     driver: ControllerDriver,
     client: PeerClient,
-    controller: ControllerHandle,
+    features: FeatureHandles,
     artefacts: ArtefactStore,
     project_files: ArtefactStore,
     bans: Arc<Bans>,
@@ -85,8 +79,10 @@ pub struct AgentContext {
     data_guard: DataGuard,
     copies: Arc<Copies>,
     ring: Arc<RingState>,
-    pub(crate) presence: Arc<Mutex<Leases>>,
-    caller: Caller,
+    presence: Mutex<Leases>,
+    api: MemberApi,
+    scheduler: SchedulerHandle,
+    download_errors: DownloadErrors,
 }
 
 impl AgentContext {
@@ -99,25 +95,34 @@ impl AgentContext {
         client: PeerClient,
         accept: AcceptConfig,
         home: &Home,
-    ) -> (Self, ControllerQueue) {
+    ) -> (Self, FleetRequests) {
         let me = key.node_id();
-        let (controller, queue) = ControllerHandle::new(
-            Vault::new(vec![Decryptor::member(key)]),
-            AppsHandle::new(cluster.view().clone(), accept),
-            JournalHandle::new(home, key, cluster.id(), &handle, &client),
-        );
-        let vault = Arc::clone(&controller.vault);
+        let (fleet, queue) = FleetHandle::new();
+        let features = FeatureHandles {
+            watchers: watch::Sender::default(),
+            vault: Arc::new(Vault::new(vec![Decryptor::member(key)])),
+            fleet,
+            tasks: TasksHandle::new(cluster.view().clone(), accept),
+            journal: JournalHandle::new(home, key, cluster.id(), &handle, &client),
+            https_problems: watch::Sender::default(),
+        };
+        let vault = Arc::clone(&features.vault);
         let images =
             Images::new(host.docker_binary(), home, cluster.clone(), client.clone(), vault);
 
-        let context = Self {
+        let parts = Arc::new_cyclic(|parts| AgentParts {
+            api: MemberApi::new(
+                cluster.clone(),
+                client.clone(),
+                Arc::new(InProcess(Weak::clone(parts))),
+            ),
             host,
             me,
             handle,
             driver: ControllerDriver::new(cluster.view().clone()),
             cluster,
             client,
-            controller,
+            features,
             artefacts: ArtefactStore::new(home),
             project_files: ArtefactStore::of_projects(home),
             bans: Arc::new(Bans::new(home, me)),
@@ -126,18 +131,105 @@ impl AgentContext {
             data_guard: DataGuard::new(home),
             copies: Arc::new(Copies::new(home)),
             ring: Arc::new(RingState::new(key, home)),
-            presence: Arc::default(),
-            caller: Caller::Owner,
+            presence: Mutex::default(),
+            scheduler: SchedulerHandle::default(),
+            download_errors: DownloadErrors::default(),
+        });
+        (Self { parts, caller: Caller::Owner }, queue)
+    }
+
+    pub(crate) fn bans(&self) -> BanContext {
+        BanContext {
+            bans: Arc::clone(&self.parts.bans),
+            cluster: self.cluster().clone(),
+            api: self.api().clone(),
+        }
+    }
+
+    pub(crate) fn ring(&self) -> RingContext {
+        RingContext {
+            ring: Arc::clone(&self.parts.ring),
+            cluster: self.cluster().clone(),
+            api: self.api().clone(),
+        }
+    }
+
+    pub(crate) fn upgrade(&self) -> UpgradeContext {
+        UpgradeContext {
+            cluster: self.cluster().clone(),
+            tasks: self.tasks().clone(),
+            artefacts: self.artefacts().clone(),
+            download_errors: self.download_errors().clone(),
+        }
+    }
+
+    pub(crate) fn volumes(&self) -> VolumeContext {
+        VolumeContext {
+            copies: Arc::clone(&self.parts.copies),
+            host: Arc::clone(&self.parts.host),
+            link: self.member_link(),
+            vault: Arc::clone(self.vault()),
+            data_guard: self.data_guard().clone(),
+            home: self.home().clone(),
+            cluster: self.cluster().clone(),
+            driver: self.driver().clone(),
+            api: self.api().clone(),
+            peers: self.peers().clone(),
+            tasks: self.tasks().clone(),
+            journal: self.journal().clone(),
+            images: self.images().clone(),
+            project_files: self.project_files().clone(),
+            caller: self.caller,
+        }
+    }
+
+    pub(crate) fn member_link(&self) -> Arc<dyn MemberLink> {
+        Arc::new(AgentLink {
+            cluster: self.cluster().clone(),
+            api: self.api().clone(),
+            peers: self.peers().clone(),
+            journal: self.journal().clone(),
+            tasks: self.tasks().clone(),
+            images: self.images().clone(),
+        })
+    }
+
+    /// Predicts what would happen without some members. Only the coordinator knows.
+    pub(crate) async fn forecast(&self, request: &PlanWithout) -> Result<Forecast, AgentError> {
+        let context = ForecastContext {
+            cluster: self.cluster().clone(),
+            scheduler: self.scheduler().clone(),
+            link: self.member_link(),
         };
-        (context, queue)
+        forecast(&context, self.fleet().await?.view, request).await
+    }
+
+    pub(crate) fn api(&self) -> &MemberApi {
+        &self.parts.api
+    }
+
+    pub(crate) fn scheduler(&self) -> &SchedulerHandle {
+        &self.parts.scheduler
+    }
+
+    pub(crate) fn features(&self) -> &FeatureHandles {
+        &self.parts.features
+    }
+
+    pub(crate) fn download_errors(&self) -> &DownloadErrors {
+        &self.parts.download_errors
+    }
+
+    pub(crate) fn presence(&self) -> &Mutex<Leases> {
+        &self.parts.presence
     }
 
     pub(crate) fn cluster(&self) -> &Cluster {
-        &self.cluster
+        &self.parts.cluster
     }
 
     pub(crate) fn driver(&self) -> &ControllerDriver {
-        &self.driver
+        &self.parts.driver
     }
 
     pub(crate) fn called_by(&self, caller: Caller) -> Self {
@@ -145,16 +237,11 @@ impl AgentContext {
     }
 
     pub(crate) fn host(&self) -> &dyn Host {
-        &*self.host
+        &*self.parts.host
     }
 
     pub(crate) fn peers(&self) -> &PeerClient {
-        &self.client
-    }
-
-    /// Returns what the document records about `node`, if it is a worker.
-    pub(crate) fn worker(&self, node: NodeId) -> Option<Arc<Worker>> {
-        self.client.table().worker(node)
+        &self.parts.client
     }
 
     pub(crate) fn caller(&self) -> Caller {
@@ -162,69 +249,58 @@ impl AgentContext {
     }
 
     pub fn artefacts(&self) -> &ArtefactStore {
-        &self.artefacts
+        &self.parts.artefacts
     }
 
     pub fn project_files(&self) -> &ArtefactStore {
-        &self.project_files
-    }
-
-    pub(crate) fn bans(&self) -> &Arc<Bans> {
-        &self.bans
+        &self.parts.project_files
     }
 
     pub fn images(&self) -> &Images {
-        &self.images
+        &self.parts.images
     }
 
     pub(crate) fn vault(&self) -> &Arc<Vault> {
-        &self.controller.vault
+        &self.parts.features.vault
+    }
+
+    /// Returns whether this agent is the elected coordinator and has made its first plan.
+    pub fn is_coordinator(&self) -> bool {
+        self.scheduler().reports.borrow().is_some()
     }
 
     pub fn me(&self) -> NodeId {
-        self.me
+        self.parts.me
     }
 
-    pub fn apps(&self) -> &AppsHandle {
-        &self.controller.apps
+    pub fn tasks(&self) -> &TasksHandle {
+        &self.parts.features.tasks
     }
 
     /// Signals changes of the document, the members and the routes.
     pub fn changes(&self) -> watch::Receiver<()> {
-        self.controller.watchers.subscribe()
-    }
-
-    pub(crate) fn controller(&self) -> &ControllerHandle {
-        &self.controller
-    }
-
-    pub(crate) fn ring(&self) -> &RingState {
-        &self.ring
+        self.parts.features.watchers.subscribe()
     }
 
     pub fn journal(&self) -> &JournalHandle {
-        &self.controller.journal
+        &self.parts.features.journal
     }
 
     pub(crate) fn home(&self) -> &Home {
-        &self.home
+        &self.parts.home
     }
 
     pub(crate) fn data_guard(&self) -> &DataGuard {
-        &self.data_guard
-    }
-
-    pub(crate) fn copies(&self) -> &Copies {
-        &self.copies
+        &self.parts.data_guard
     }
 
     pub async fn metrics(&self) -> Result<Vec<MetricFamily>, AgentError> {
-        let mut families = self.handle.ask(Command::Metrics).await?;
-        let computers = self.cluster.observe().await?.computers;
+        let mut families = self.parts.handle.ask(Command::Metrics).await?;
+        let computers = self.parts.cluster.observe().await?.computers;
         let protects = |standby| !computers.is_shared(standby, self.me());
-        families.extend(self.controller.apps.metrics(protects).await);
-        families.extend(certificates::metrics(&self.cluster.document(), self.vault()));
-        families.extend(self.ring.metrics());
+        families.extend(self.parts.features.tasks.metrics(protects).await);
+        families.extend(certificates::metrics(&self.parts.cluster.document(), self.vault()));
+        families.extend(self.parts.ring.metrics());
         families.extend(self.journal().metrics());
         Ok(families)
     }
@@ -237,51 +313,17 @@ impl AgentContext {
         request: &PlanRequest,
         seen: &FleetObservation,
     ) -> Result<Vec<Step>, AgentError> {
-        self.controller.apps.dry_run(&self.controller.vault, app, record, request, seen)
+        self.parts.scheduler.dry_run(&self.parts.features.vault, app, record, request, seen)
     }
 
     /// The certificates of all hosts that are published as `https`.
     pub fn certificates(&self) -> Vec<CertificateStatus> {
-        certificates::statuses(&self.cluster.document(), self.vault())
+        certificates::statuses(&self.parts.cluster.document(), self.vault())
     }
 
     /// Passes requests to this agent's API without a socket, with the rights of the machine's owner.
     pub fn transport(&self) -> Arc<dyn Transport> {
-        Arc::new(InProcess(self.called_by(Caller::Owner)))
-    }
-
-    /// A client for the agent of `node`: over the mesh, or within this process.
-    pub fn api_of(&self, node: NodeId) -> ApiClient {
-        if node == self.me { ApiClient::over(self.transport()) } else { self.client.api(node) }
-    }
-
-    /// Sends a request to the agent of `node`. The caller sets the time limit.
-    pub async fn call<R>(&self, node: NodeId, request: &R) -> Result<R::Answer, AgentError>
-    where
-        R: Request<Answer: DeserializeOwned>,
-    {
-        Ok(self.api_of(node).call(request).await?)
-    }
-
-    /// Like [`Self::call`], but an error names the member, and one that has failed is not tried.
-    pub(crate) async fn call_member<R>(
-        &self,
-        node: NodeId,
-        request: &R,
-    ) -> Result<R::Answer, AgentError>
-    where
-        R: Request<Answer: DeserializeOwned>,
-    {
-        let member = self.cluster.find_member(node.to_string()).await?;
-        if !matches!(member.status, Status::Alive | Status::Suspect) {
-            return Err(AgentError::Unavailable(format!("{} does not answer", member.name)));
-        }
-        self.call(node, request).await.map_err(|error| match error {
-            AgentError::Unavailable(why) => {
-                AgentError::Unavailable(format!("{}: {}", member.name, without_id(&member, &why)))
-            }
-            other => other,
-        })
+        Arc::new(InProcess(Arc::downgrade(&self.parts)))
     }
 
     /// What the members will do with the fleet, as this member plans it.
@@ -290,141 +332,33 @@ impl AgentContext {
     }
 
     pub(crate) async fn fleet(&self) -> Result<FleetSnapshot, AgentError> {
-        self.controller.snapshot().await.ok_or_else(AgentError::stopping)
+        self.parts.features.fleet.snapshot().await.ok_or_else(AgentError::stopping)
     }
 
     pub fn handle(&self) -> &AgentHandle {
-        &self.handle
-    }
-
-    /// Runs a program on the selected members. Dropping the receiver stops it.
-    pub async fn exec(
-        &self,
-        request: ExecRequest,
-    ) -> Result<mpsc::Receiver<ExecEvent>, AgentError> {
-        if request.argv.is_empty() {
-            return Err(AgentError::Invalid("no program was given".to_owned()));
-        }
-        let input = BASE64.decode(request.input.as_bytes());
-        let input = input.map_err(|error| AgentError::Invalid(format!("the input: {error}")))?;
-        let input = Bytes::from(input);
-        let mut members = self.cluster.members().await?;
-        if let Some(name) = request.on.unknown(&members) {
-            let why = member_overview::find(&members, name).err().map(|error| error.to_string());
-            let why = why.unwrap_or_else(|| format!("no member {name:?}"));
-            return Err(AgentError::NotFound(why));
-        }
-        members.retain(|member| request.on.matches(member));
-        if members.is_empty() {
-            let on = request.on.to_string();
-            return Err(AgentError::NotFound(format!("no member matches {on:?}")));
-        }
-        let (sender, receiver) = mpsc::channel(EXEC_QUEUE);
-        let agent = self.clone();
-        spawn(async move { agent.fan_out(members, request, input, sender).await });
-        Ok(receiver)
-    }
-
-    async fn fan_out(
-        &self,
-        members: Vec<Member>,
-        request: ExecRequest,
-        input: Bytes,
-        events: mpsc::Sender<ExecEvent>,
-    ) {
-        let nodes = members.iter().map(|member| member.name.clone()).collect();
-        let _ = events.send(ExecEvent::Targets { nodes }).await;
-        let permits = Arc::new(Semaphore::new(EXEC_CONCURRENT));
-        let (failed, is_failed) = watch::channel(BTreeSet::new());
-        spawn(watch_failures(self.cluster.clone(), failed));
-        for member in members {
-            // The semaphore is never closed.
-            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
-            let (agent, request, events) = (self.clone(), request.clone(), events.clone());
-            let (input, is_failed) = (input.clone(), is_failed.clone());
-            spawn(async move {
-                agent.exec_on(&member, request, input, &events, is_failed).await;
-                drop(permit);
-            });
-        }
-    }
-
-    async fn exec_on(
-        &self,
-        member: &Member,
-        request: ExecRequest,
-        input: Bytes,
-        events: &mpsc::Sender<ExecEvent>,
-        mut is_failed: watch::Receiver<BTreeSet<NodeId>>,
-    ) {
-        let (sender, mut process_events) = mpsc::channel(program::EVENT_QUEUE);
-        let limit = Duration::from_millis(request.timeout_ms);
-        let (me, client, node) = (self.me, self.client.clone(), member.id);
-        let home = self.home.clone();
-        let host = Arc::clone(&self.host);
-        let running = async move {
-            if node == me {
-                // A separate task, so that the program is stopped cleanly when the caller is gone.
-                let run = spawn(async move {
-                    host.run_program(&home, &request.argv, &input, limit, sender).await;
-                });
-                let _ = run.await;
-                return;
-            }
-            let late = sender.clone();
-            let run = client.exec(node, request.argv, request.timeout_ms, input, sender);
-            if tokio::time::timeout(limit + EXEC_SLACK, run).await.is_err() {
-                let reason = "it did not answer in time".to_owned();
-                let _ = late.send(ProcessEvent::Failed(reason)).await;
-            }
-        };
-        let is_started = AtomicBool::new(false);
-        let forwarding = async {
-            while let Some(event) = process_events.recv().await {
-                is_started.store(true, Ordering::Relaxed);
-                if events.send(exec_event(member, event)).await.is_err() {
-                    return;
-                }
-            }
-        };
-        let is_lost = async {
-            // A running program may survive a short interruption, so its connection decides.
-            let is_gone = |failed: &BTreeSet<NodeId>| {
-                failed.contains(&node) && !is_started.load(Ordering::Relaxed)
-            };
-            if is_failed.wait_for(is_gone).await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        };
-        tokio::select! {
-            ((), ()) = async { tokio::join!(running, forwarding) } => {}
-            () = events.closed() => {}
-            () = is_lost => {
-                let reason = "it has failed: no member can reach it".to_owned();
-                let _ = events.send(exec_event(member, ProcessEvent::Failed(reason))).await;
-            }
-        }
+        &self.parts.handle
     }
 
     /// The mesh as the member `word` sees it, or as this machine does without `word`.
     pub async fn mesh(&self, word: Option<String>) -> Result<MeshView, AgentError> {
         if let Some(word) = word {
-            let member = self.cluster.find_member(word).await?;
-            if member.id != self.me {
+            let member = self.parts.cluster.find_member(word).await?;
+            if member.id != self.parts.me {
                 return self
+                    .parts
                     .client
                     .mesh(member.id)
                     .await
                     .map_err(|error| AgentError::Unavailable(not_reached(&member, &error)));
             }
         }
-        self.handle.ask(Command::Mesh).await
+        self.parts.handle.ask(Command::Mesh).await
     }
 
     /// Pings a member and waits for the answer, up to the request's time limit.
     pub async fn echo(&self, request: EchoRequest) -> Result<EchoReport, AgentError> {
         let limit = Duration::from_millis(request.timeout_ms).min(ECHO_TIMEOUT_MAX);
-        let asking = self.handle.ask(|reply| Command::Echo(request, reply));
+        let asking = self.parts.handle.ask(|reply| Command::Echo(request, reply));
         let nothing = Ok(EchoReport { answer: None, error: None });
         tokio::time::timeout(limit, asking).await.unwrap_or(nothing)
     }
@@ -435,26 +369,26 @@ impl AgentContext {
         word: String,
         request: TerminalRequest,
     ) -> Result<Box<dyn Duplex>, AgentError> {
-        let member = self.cluster.find_member(word).await?;
-        if member.id != self.me {
-            return self.client.terminal(member.id, request).await;
+        let member = self.parts.cluster.find_member(word).await?;
+        if member.id != self.parts.me {
+            return self.parts.client.terminal(member.id, request).await;
         }
         let (near, far) = duplex(PIPE_SIZE);
-        spawn(terminal::serve(far, request, self.home.clone()));
+        spawn(terminal::serve(far, request, self.parts.home.clone()));
         Ok(Box::new(near))
     }
 
     /// Opens a TCP connection to a port of the member `word`.
     pub async fn connect(&self, word: String, port: u16) -> Result<Box<dyn Duplex>, AgentError> {
-        let member = self.cluster.find_member(word).await?;
-        let (answer, stream): (_, Option<Box<dyn Duplex>>) = if member.id == self.me {
-            match dial(self.me.address(), port).await {
+        let member = self.parts.cluster.find_member(word).await?;
+        let (answer, stream): (_, Option<Box<dyn Duplex>>) = if member.id == self.parts.me {
+            match dial(self.parts.me.address(), port).await {
                 Ok(socket) => (ConnectResult::Open, Some(Box::new(socket))),
                 Err(DialError::Refused { .. }) => (ConnectResult::Refused, None),
                 Err(error) => (ConnectResult::Failed { reason: chain(&error) }, None),
             }
         } else {
-            let answer = self.client.connect(member.id, port).await;
+            let answer = self.parts.client.connect(member.id, port).await;
             let (answer, stream) =
                 answer.map_err(|error| AgentError::Unavailable(not_reached(&member, &error)))?;
             (answer, Some(stream))
@@ -470,19 +404,7 @@ impl AgentContext {
     }
 
     pub async fn gateway(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
-        self.client.gateway(node).await
-    }
-}
-
-/// Reports failed members to `failed`, until nobody receives it. A connection alone takes half a minute to
-/// notice.
-async fn watch_failures(cluster: Cluster, failed: watch::Sender<BTreeSet<NodeId>>) {
-    while !failed.is_closed() {
-        tokio::time::sleep(FAILURE_INTERVAL).await;
-        let Ok(members) = cluster.members().await else { return };
-        let is_gone = |member: &&Member| matches!(member.status, Status::Failed | Status::Left);
-        let gone = members.iter().filter(is_gone);
-        failed.send_replace(gone.map(|member| member.id).collect());
+        self.parts.client.gateway(node).await
     }
 }
 
@@ -490,23 +412,13 @@ fn not_reached(member: &Member, error: &AgentError) -> String {
     format!("{} cannot be reached: {}", member.name, without_id(member, &error.to_string()))
 }
 
-fn without_id(member: &Member, reason: &str) -> String {
-    reason.replace(&format!("machine {}", member.id), "it")
-}
+/// Passes requests to the handlers without a connection. The reference is weak, because the agent owns its transport.
+struct InProcess(Weak<AgentParts>);
 
-fn exec_event(member: &Member, event: ProcessEvent) -> ExecEvent {
-    let node = member.name.clone();
-    match event {
-        ProcessEvent::Started => ExecEvent::Acknowledged { node },
-        ProcessEvent::Output(stream, bytes) => {
-            ExecEvent::Output { node, stream, data: BASE64.encode(&bytes) }
-        }
-        ProcessEvent::Exited(status) => {
-            ExecEvent::Finished { node, exit_status: Some(status), error: None }
-        }
-        ProcessEvent::Failed(reason) => {
-            let reason = without_id(member, &reason);
-            ExecEvent::Finished { node, exit_status: None, error: Some(reason) }
-        }
+#[async_trait]
+impl Transport for InProcess {
+    async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
+        let parts = self.0.upgrade().ok_or_else(AgentError::stopping)?;
+        dispatch(AgentContext { parts, caller: Caller::Owner }, request).await
     }
 }

@@ -15,7 +15,7 @@ use raptor_planner::services::evacuation::{Contact, Departure, EvacuationPlan, V
 use tokio::time::timeout;
 
 use crate::cluster::handle::Command;
-use crate::fleet::observer::FleetObservation;
+use crate::cluster::observations::FleetObservation;
 use crate::node::workers::worker_refusal;
 use crate::server::apps::plan_moves;
 use crate::server::context::AgentContext;
@@ -31,8 +31,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .json(plan)
         .json(evict).json(evict_self)
         .json(|agent, GetEngineId| async move { Ok(engine_id(agent.host()).await) })
-        .json(|agent, RefuseData { node }| async move { refuse_data(&agent, node).await })
-        .json(|agent, GetDataRefusal| async move { Ok(agent.apps().gates.end_of_refusal().is_some()) })
+        .json(|agent, RefuseData { node }| async move { refuse_data(&agent.volumes(), node).await })
+        .json(|agent, GetDataRefusal| async move { Ok(agent.tasks().gates.end_of_refusal().is_some()) })
         .json(|agent, GetComputers| async move {
             Ok(agent.cluster().observe().await?.computers)
         })
@@ -84,7 +84,7 @@ async fn evict_self(agent: AgentContext, request: EvictSelf) -> Result<(), Agent
         if !synced.is_ok_and(|result| result.ahead == 0) {
             continue;
         }
-        match agent.call_member(member.id, &eviction).await {
+        match agent.api().call_member(member.id, &eviction).await {
             Err(AgentError::Forbidden(_)) => {}
             result => return result.map(drop),
         }
@@ -105,11 +105,12 @@ async fn plan(agent: AgentContext, request: PlanEvacuation) -> Result<Evacuation
     let mut departure = Departure { leaving: leaving(&request, &seen), ..Departure::default() };
     let mut objection = None;
     if request.is_final {
-        let refusals = departure.leaving.keys().map(|node| refuse_data(&agent, *node));
+        let volumes = agent.volumes();
+        let refusals = departure.leaving.keys().map(|node| refuse_data(&volumes, *node));
         objection = join_all(refusals).await.into_iter().find_map(Result::err);
     }
 
-    let snapshots = list_all(&agent).await?;
+    let snapshots = list_all(&agent.volumes()).await?;
     let mut sources = BTreeSet::new();
     let mut targets = BTreeSet::new();
     let mut workers = BTreeSet::new();
@@ -214,7 +215,7 @@ async fn confirm_refusals(
 ) -> Result<(), AgentError> {
     let holders: BTreeSet<NodeId> = departure.stores.iter().map(|store| store.holder).collect();
     let requests = (&holders | sources).into_iter().map(|node| async move {
-        let response = timeout(LIST_TIMEOUT, agent.call(node, &GetDataRefusal)).await;
+        let response = timeout(LIST_TIMEOUT, agent.api().call(node, &GetDataRefusal)).await;
         (node, response.ok().and_then(Result::ok))
     });
 
@@ -262,7 +263,7 @@ async fn list_engines(
     workers: &BTreeSet<NodeId>,
 ) -> BTreeMap<NodeId, String> {
     let requests = workers.iter().map(|node| async move {
-        match timeout(LIST_TIMEOUT, agent.call(*node, &GetEngineId)).await {
+        match timeout(LIST_TIMEOUT, agent.api().call(*node, &GetEngineId)).await {
             Ok(Ok(Some(engine))) => Some((*node, engine)),
             _ => None,
         }
@@ -275,7 +276,7 @@ async fn list_volumes(
     nodes: &BTreeSet<NodeId>,
 ) -> BTreeMap<NodeId, VolumeListing> {
     let requests = nodes.iter().map(|node| async move {
-        match timeout(LIST_TIMEOUT, agent.call(*node, &ListOwnVolumes)).await {
+        match timeout(LIST_TIMEOUT, agent.api().call(*node, &ListOwnVolumes)).await {
             Ok(Ok(reports)) => (*node, VolumeReport::listing(&reports)),
             _ => (*node, VolumeListing { may_hide_unused: true, ..VolumeListing::default() }),
         }

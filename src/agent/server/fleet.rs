@@ -16,9 +16,9 @@ use raptor_model::{NodeId, Role, Status};
 use raptor_sys::retry::retry_until;
 use tokio::time::timeout;
 
-use crate::cluster::handle::Fact;
+use crate::cluster::facts::Fact;
 use crate::fleet::FleetSnapshot;
-use crate::server::access::REFUSES_COMMANDS;
+use crate::peers::caller::REFUSES_COMMANDS;
 use crate::server::context::AgentContext;
 use crate::server::routes::Routes;
 
@@ -49,7 +49,7 @@ fn executor(fleet: &FleetSnapshot) -> Result<&MachineExecutor, AgentError> {
 async fn change_key(agent: AgentContext, request: ChangePoolKey) -> Result<String, AgentError> {
     let failed = |error: &dyn std::error::Error| AgentError::Unavailable(chain(error));
     let cluster = agent.fleet().await?.cluster;
-    let document = agent.call(agent.me(), &GetDocument).await?;
+    let document = agent.api().call(agent.me(), &GetDocument).await?;
     if request == ChangePoolKey::Create
         && let Some(key) = public_key(&document)
     {
@@ -129,7 +129,7 @@ async fn visit_from(
     if node == agent.me() {
         return Some(visit_from_here(agent, request).await);
     }
-    timeout(VISIT_TIMEOUT, agent.call(node, request)).await.ok()?.ok()
+    timeout(VISIT_TIMEOUT, agent.api().call(node, request)).await.ok()?.ok()
 }
 
 /// Returns no reports if this member cannot use the pool.
@@ -196,7 +196,7 @@ async fn destroy(agent: AgentContext, request: DestroyMachine) -> Result<(), Age
         result = if node == view.me {
             destroy_here().await
         } else {
-            timeout(DESTROY_TIMEOUT, agent.call(node, &forwarded))
+            timeout(DESTROY_TIMEOUT, agent.api().call(node, &forwarded))
                 .await
                 .unwrap_or_else(|_| Err(unreachable()))
         };

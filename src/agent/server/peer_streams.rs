@@ -1,9 +1,9 @@
 //! Answers requests of other members, and connects their gateways with the tasks of this member.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::SeekFrom;
 use std::net::Ipv6Addr;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,11 +13,10 @@ use raptor_api::compression::compress_next;
 use raptor_api::error::chain;
 use raptor_gateway::client::GatewayClient;
 use raptor_machines::config::Home;
+use raptor_mesh::StreamEndpoint;
 use raptor_mesh::stream::endpoint::allow_service_streams;
 use raptor_mesh::stream::frame::{read_frame, write_frame};
-use raptor_mesh::{StreamEndpoint, TrustPolicy};
 use raptor_model::{NodeId, Role};
-use raptor_planner::workers::Worker;
 use raptor_store::document::Batch;
 use raptor_store::journal::EventError;
 use raptor_sys::sync::lock;
@@ -30,16 +29,17 @@ use crate::cluster::handle::{AgentHandle, Command};
 use crate::journal::JournalHandle;
 use crate::journal::replication::{MESSAGE_SIZE_MAX, PULL_TIMEOUT};
 use crate::net::tcp_forward::{DialError, carry, dial};
+use crate::peers::caller::{Caller, REFUSES_COMMANDS};
 use crate::peers::client::{read_batches, send_batches, unavailable, write};
+use crate::peers::table::PeerTable;
 use crate::peers::{
     ARTEFACT_FRAME_SIZE, BODY_SIZE_MAX, COMPRESSED, ConnectResult, HEADER_SIZE_MAX, PeerRequest,
     encode_event,
 };
 use crate::process::program::{self, ProcessEvent};
 use crate::process::terminal;
-use crate::server;
-use crate::server::access::{self, Caller, REFUSES_COMMANDS};
 use crate::server::context::AgentContext;
+use crate::server::{self, access};
 
 const REQUESTS_MAX: usize = 512;
 
@@ -170,7 +170,8 @@ impl PeerServer {
         let refusal = if is_stranger || (is_worker && request.needs_full_role()) {
             Some("only full members may do that")
         } else {
-            (request.is_command() && !self.agent.apps().accept.commands).then_some(REFUSES_COMMANDS)
+            (request.is_command() && !self.agent.tasks().accept.commands)
+                .then_some(REFUSES_COMMANDS)
         };
         if let Some(reason) = refusal {
             self.refuse(&request, reason, send, receive).await?;
@@ -276,7 +277,7 @@ impl PeerServer {
     ) -> Result<(), AgentError> {
         let caller = match worker {
             Some(node) => Caller::Worker(node),
-            None if self.agent.apps().accept.commands => Caller::Owner,
+            None if self.agent.tasks().accept.commands => Caller::Owner,
             None => Caller::FullMember,
         };
         let served =
@@ -503,72 +504,4 @@ async fn read(receive: &mut RecvStream, limit: usize) -> Result<Bytes, AgentErro
     read_optional(receive, limit)
         .await?
         .ok_or_else(|| AgentError::Unavailable("the stream ended early".to_owned()))
-}
-
-/// The members and their roles. The event loop writes it, handshakes read it.
-#[derive(Debug, Default)]
-pub struct PeerTable {
-    members: RwLock<PeerEntries>,
-    recorded: Mutex<RecordedMembers>,
-}
-
-/// How far the document lets this member trust data from each of the others.
-#[derive(Debug, Default)]
-pub(crate) struct RecordedMembers {
-    pub(crate) workers: BTreeMap<NodeId, Arc<Worker>>,
-    /// The present and former full members, except those that were stolen.
-    pub(crate) trusted_authors: BTreeSet<NodeId>,
-}
-
-#[derive(Debug, Default)]
-struct PeerEntries {
-    roles: BTreeMap<NodeId, Role>,
-    addresses: BTreeMap<Ipv6Addr, NodeId>,
-}
-
-impl PeerTable {
-    pub fn replace(&self, roles: BTreeMap<NodeId, Role>) {
-        let addresses = roles.keys().map(|node| (node.address(), *node)).collect();
-        let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
-        *members = PeerEntries { roles, addresses };
-    }
-
-    pub(crate) fn set_recorded(&self, recorded: RecordedMembers) {
-        *lock(&self.recorded) = recorded;
-    }
-
-    /// Returns `None` for a full member, and for a peer that the document does not list.
-    pub(crate) fn worker(&self, node: NodeId) -> Option<Arc<Worker>> {
-        lock(&self.recorded).workers.get(&node).cloned()
-    }
-
-    /// See [`RecordedMembers::trusted_authors`].
-    pub(crate) fn is_trusted_author(&self, node: NodeId) -> bool {
-        lock(&self.recorded).trusted_authors.contains(&node)
-    }
-
-    pub fn addresses(&self) -> Vec<Ipv6Addr> {
-        let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
-        members.addresses.keys().copied().collect()
-    }
-
-    pub fn is_worker_at(&self, address: Ipv6Addr) -> bool {
-        self.node_at(address).and_then(|node| self.role(node)).is_some_and(Role::is_worker)
-    }
-
-    pub fn role(&self, node: NodeId) -> Option<Role> {
-        let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
-        members.roles.get(&node).copied()
-    }
-}
-
-impl TrustPolicy for PeerTable {
-    fn is_trusted(&self, node: NodeId) -> bool {
-        self.role(node).is_some()
-    }
-
-    fn node_at(&self, address: Ipv6Addr) -> Option<NodeId> {
-        let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
-        members.addresses.get(&address).copied()
-    }
 }

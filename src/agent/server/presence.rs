@@ -116,7 +116,7 @@ impl Follower {
         let presence =
             me.map(|((operator, activity), member)| Presence { operator, activity, member });
         let request = RenewPresence { lease: self.lease.clone(), presence };
-        let answer = timeout(RENEW_TIMEOUT, self.agent.call(keeper, &request)).await;
+        let answer = timeout(RENEW_TIMEOUT, self.agent.api().call(keeper, &request)).await;
         let Ok(Ok(mut people)) = answer else {
             // A keeper that restarts has forgotten its list.
             self.complete_at = Instant::now() + LEASE;
@@ -139,8 +139,9 @@ impl Drop for Follower {
         {
             let request = RenewPresence { lease: self.lease.clone(), presence: None };
             let agent = self.agent.clone();
-            runtime
-                .spawn(async move { timeout(RENEW_TIMEOUT, agent.call(keeper, &request)).await });
+            runtime.spawn(async move {
+                timeout(RENEW_TIMEOUT, agent.api().call(keeper, &request)).await
+            });
         }
     }
 }

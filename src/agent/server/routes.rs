@@ -7,7 +7,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use axum::body::to_bytes;
 use axum::extract::{Query, RawPathParams, Request as HttpRequest};
 use axum::http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
@@ -30,7 +29,7 @@ use raptor_api::request::{
 use raptor_api::ring::OfferToken;
 use raptor_api::transport::{Body, RawRequest, RawResponse, escape};
 use raptor_api::{
-    AgentError, BODY_SIZE_MAX, ClientError, JsonLines, Request, Transport, UpgradedStream, metrics,
+    AgentError, BODY_SIZE_MAX, ClientError, JsonLines, Request, UpgradedStream, metrics,
 };
 use raptor_machines::config::Home;
 use raptor_sys::files::{SocketPath, give_to_owner};
@@ -46,7 +45,7 @@ use tokio::time::Instant;
 use crate::cluster::handle::{Command, ReplySender};
 use crate::net::tcp_forward::carry;
 use crate::net::udp_over_stream;
-use crate::ring;
+use crate::ring::{self, RingContext};
 use crate::server::context::AgentContext;
 use crate::server::{access, apps, bans, evacuation, files, fleet, snapshots, volumes, watch};
 
@@ -60,9 +59,7 @@ static ROUTER: LazyLock<Router> = LazyLock::new(|| {
         event_loop_routes,
         routes,
         apps::routes,
-        bans::routes,
-        volumes::routes,
-        snapshots::routes,
+        feature_routes,
         evacuation::routes,
         files::routes,
         fleet::routes,
@@ -110,17 +107,31 @@ pub(crate) async fn serve_peer(
     http1::Builder::new().serve_connection(TokioIo::new(stream), service).with_upgrades().await
 }
 
-/// Hands requests to the router without a connection, so it cannot upgrade one.
-pub(crate) struct InProcess(pub(crate) AgentContext);
+/// Handles a request from this process. There is no connection that could be upgraded.
+pub(crate) async fn dispatch(
+    agent: AgentContext,
+    request: RawRequest,
+) -> Result<RawResponse, ClientError> {
+    let mut request = request.into_http()?;
+    request.extensions_mut().insert(agent);
+    let Ok(response) = TowerToHyperService::new(ROUTER.clone()).call(request).await;
+    Ok(response.map(|body| Body::wrap_stream(body.into_data_stream())))
+}
 
-#[async_trait]
-impl Transport for InProcess {
-    async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
-        let mut request = request.into_http()?;
-        request.extensions_mut().insert(self.0.clone());
-        let Ok(response) = TowerToHyperService::new(ROUTER.clone()).call(request).await;
-        Ok(response.map(|body| Body::wrap_stream(body.into_data_stream())))
-    }
+fn feature_routes(routes: Routes) -> Routes {
+    routes
+        .feature(AgentContext::bans, bans::routes)
+        .feature(AgentContext::ring, ring_routes)
+        .feature(AgentContext::volumes, volumes::routes)
+        .feature(AgentContext::volumes, snapshots::routes)
+}
+
+fn ring_routes(routes: Routes<RingContext>) -> Routes<RingContext> {
+    routes
+        .lines(ring::watch)
+        .json(ring::next_lap)
+        .json(|agent, OfferToken| async move { Ok(agent.ring.challenge()) })
+        .json(ring::receive)
 }
 
 fn event_loop_routes(routes: Routes) -> Routes {
@@ -159,14 +170,10 @@ fn routes(routes: Routes) -> Routes {
         .json(|agent, echo| async move { agent.echo(echo).await })
         .json(|agent, GetMetrics| async move { agent.metrics().await })
         .json(|agent, ListControllers| async move { Ok(agent.driver().statuses()) })
-        .lines(ring::watch)
-        .json(ring::next_lap)
-        .json(|agent, OfferToken| async move { Ok(agent.ring().challenge()) })
-        .json(ring::receive)
         .json(|agent, events| async move { agent.journal().list(events).await })
         .json(|agent, event| async move { agent.journal().append(event).await })
         .json(|agent, renewal: RenewPresence| async move {
-            Ok(lock(&agent.presence).renew(renewal, Instant::now()))
+            Ok(lock(agent.presence()).renew(renewal, Instant::now()))
         })
         .plain("/metrics", get(prometheus))
         .lines(|agent, exec| async move { agent.exec(exec).await.map(stream_of) })
@@ -195,122 +202,6 @@ async fn prometheus(Extension(agent): Extension<AgentContext>) -> Response {
             ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::render(&families)).into_response()
         }
         Err(error) => error_response(error),
-    }
-}
-
-/// Builds a router. Its requests must carry the [`AgentContext`] as an extension.
-#[derive(Default)]
-pub(crate) struct Routes(Router);
-
-impl Routes {
-    pub(crate) fn into_router(self) -> Router {
-        // Builds each route once, instead of for every request.
-        self.0.with_state(())
-    }
-
-    /// A route that is not part of the typed API.
-    pub(crate) fn plain(self, path: &str, route: MethodRouter) -> Self {
-        Self(self.0.route(path, route))
-    }
-
-    /// A request that the event loop answers.
-    pub(crate) fn command<R>(self, command: fn(R, ReplySender<R::Answer>) -> Command) -> Self
-    where
-        R: Request<Answer: Serialize + Send>,
-    {
-        self.json(move |agent, request: R| async move {
-            agent.handle().ask(|reply| command(request, reply)).await
-        })
-    }
-
-    pub(crate) fn json<R, F>(
-        self,
-        handler: impl Fn(AgentContext, R) -> F + Copy + Send + Sync + 'static,
-    ) -> Self
-    where
-        R: Request<Answer: Serialize>,
-        F: Future<Output = Result<R::Answer, AgentError>> + Send + 'static,
-    {
-        self.raw(move |agent, request: R, _| async move {
-            let answer = handler(agent, request).await?;
-            response_from_json(serde_json::to_vec(&answer))
-        })
-    }
-
-    /// The answer is one line of JSON for each item of the handler's stream.
-    pub(crate) fn lines<R, T, S, F>(
-        self,
-        handler: impl Fn(AgentContext, R) -> F + Copy + Send + Sync + 'static,
-    ) -> Self
-    where
-        R: Request<Answer = JsonLines<T>>,
-        T: Serialize,
-        S: Stream<Item = T> + Send + 'static,
-        F: Future<Output = Result<S, AgentError>> + Send + 'static,
-    {
-        self.raw(move |agent, request: R, _| async move {
-            let lines = handler(agent, request).await?.map(|item| {
-                let mut line = serde_json::to_vec(&item).unwrap_or_default();
-                line.push(b'\n');
-                Ok::<_, Infallible>(line)
-            });
-            Ok(([(CONTENT_TYPE, "application/x-ndjson")], axum::body::Body::from_stream(lines))
-                .into_response())
-        })
-    }
-
-    /// The caller's connection is joined with the handler's stream.
-    pub(crate) fn upgrade<R, F>(
-        self,
-        handler: impl Fn(AgentContext, R) -> F + Copy + Send + Sync + 'static,
-    ) -> Self
-    where
-        R: Request<Answer = UpgradedStream>,
-        F: Future<Output = Result<UpgradedStream, AgentError>> + Send + 'static,
-    {
-        self.raw(move |agent, request: R, http| async move {
-            upgrade(http, R::PROTOCOL, handler(agent, request).await?)
-        })
-    }
-
-    /// The handler makes the response itself. It also gets the HTTP request, in which the body of a `PUT` is
-    /// still unread.
-    pub(crate) fn raw<R, F>(
-        self,
-        handler: impl Fn(AgentContext, R, HttpRequest) -> F + Copy + Send + Sync + 'static,
-    ) -> Self
-    where
-        R: Request,
-        F: Future<Output = Result<Response, AgentError>> + Send + 'static,
-    {
-        let handler: Handler = Arc::new(move |agent, fields, http| {
-            let request = parse_fields(fields)?;
-            Ok(Box::pin(handler(agent, request, http)))
-        });
-        self.add(R::METHOD, R::PATH, R::USES_QUERY, handler)
-    }
-
-    /// Registers a handler with axum. This function is not generic, so that axum's extractors and services
-    /// are compiled once instead of once per route.
-    fn add(self, method: Method, path: &'static str, uses_query: bool, handler: Handler) -> Self {
-        // The filter has every standard method.
-        let filter = MethodFilter::try_from(method.clone()).unwrap_or(MethodFilter::GET);
-
-        let route = move |Extension(agent): Extension<AgentContext>,
-                          in_path: RawPathParams,
-                          mut http: HttpRequest| async move {
-            let response = async move {
-                access::check(&agent, &method, path)?;
-                let fields = if uses_query {
-                    fields_as_query(&in_path, &http).into_bytes()
-                } else {
-                    fields_as_json(&in_path, &mut http).await?
-                };
-                handler(agent, &fields, http)?.await
-            };
-            response.await.unwrap_or_else(error_response)
-        };
-        self.plain(path, on(filter, route))
     }
 }
 
@@ -399,4 +290,138 @@ fn upgrade(
     });
     let headers = [(CONNECTION, "Upgrade"), (UPGRADE, protocol)];
     Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+}
+
+/// Builds a router whose handlers get a context of type `C`. Its requests must carry the [`AgentContext`] as an
+/// extension.
+pub(crate) struct Routes<C = AgentContext> {
+    router: Router,
+    context: fn(&AgentContext) -> C,
+}
+
+impl Default for Routes {
+    fn default() -> Self {
+        Self { router: Router::new(), context: AgentContext::clone }
+    }
+}
+
+impl Routes {
+    /// Adds the routes of a feature. Their handlers get only the feature's `context`.
+    fn feature<C>(self, context: fn(&AgentContext) -> C, add: fn(Routes<C>) -> Routes<C>) -> Self {
+        let added = add(Routes { router: self.router, context });
+        Self { router: added.router, context: self.context }
+    }
+
+    pub(crate) fn into_router(self) -> Router {
+        // Builds each route once, instead of for every request.
+        self.router.with_state(())
+    }
+
+    /// A request that the event loop answers.
+    pub(crate) fn command<R>(self, command: fn(R, ReplySender<R::Answer>) -> Command) -> Self
+    where
+        R: Request<Answer: Serialize + Send>,
+    {
+        self.json(move |agent, request: R| async move {
+            agent.handle().ask(|reply| command(request, reply)).await
+        })
+    }
+}
+
+impl<C: Send + 'static> Routes<C> {
+    /// A route that is not part of the typed API.
+    pub(crate) fn plain(self, path: &str, route: MethodRouter) -> Self {
+        Self { router: self.router.route(path, route), ..self }
+    }
+
+    pub(crate) fn json<R, F>(
+        self,
+        handler: impl Fn(C, R) -> F + Copy + Send + Sync + 'static,
+    ) -> Self
+    where
+        R: Request<Answer: Serialize>,
+        F: Future<Output = Result<R::Answer, AgentError>> + Send + 'static,
+    {
+        self.raw(move |agent, request: R, _| async move {
+            let answer = handler(agent, request).await?;
+            response_from_json(serde_json::to_vec(&answer))
+        })
+    }
+
+    /// The answer is one line of JSON for each item of the handler's stream.
+    pub(crate) fn lines<R, T, S, F>(
+        self,
+        handler: impl Fn(C, R) -> F + Copy + Send + Sync + 'static,
+    ) -> Self
+    where
+        R: Request<Answer = JsonLines<T>>,
+        T: Serialize,
+        S: Stream<Item = T> + Send + 'static,
+        F: Future<Output = Result<S, AgentError>> + Send + 'static,
+    {
+        self.raw(move |agent, request: R, _| async move {
+            let lines = handler(agent, request).await?.map(|item| {
+                let mut line = serde_json::to_vec(&item).unwrap_or_default();
+                line.push(b'\n');
+                Ok::<_, Infallible>(line)
+            });
+            Ok(([(CONTENT_TYPE, "application/x-ndjson")], axum::body::Body::from_stream(lines))
+                .into_response())
+        })
+    }
+
+    /// The caller's connection is joined with the handler's stream.
+    pub(crate) fn upgrade<R, F>(
+        self,
+        handler: impl Fn(C, R) -> F + Copy + Send + Sync + 'static,
+    ) -> Self
+    where
+        R: Request<Answer = UpgradedStream>,
+        F: Future<Output = Result<UpgradedStream, AgentError>> + Send + 'static,
+    {
+        self.raw(move |agent, request: R, http| async move {
+            upgrade(http, R::PROTOCOL, handler(agent, request).await?)
+        })
+    }
+
+    /// The handler makes the response itself. It also gets the HTTP request, in which the body of a `PUT` is
+    /// still unread.
+    pub(crate) fn raw<R, F>(
+        self,
+        handler: impl Fn(C, R, HttpRequest) -> F + Copy + Send + Sync + 'static,
+    ) -> Self
+    where
+        R: Request,
+        F: Future<Output = Result<Response, AgentError>> + Send + 'static,
+    {
+        let context = self.context;
+        let handler: Handler = Arc::new(move |agent, fields, http| {
+            let request = parse_fields(fields)?;
+            Ok(Box::pin(handler(context(&agent), request, http)))
+        });
+        self.add(R::METHOD, R::PATH, R::USES_QUERY, handler)
+    }
+
+    /// Registers a handler with axum. This function is not generic, so that axum's extractors and services
+    /// are compiled once instead of once per route.
+    fn add(self, method: Method, path: &'static str, uses_query: bool, handler: Handler) -> Self {
+        // The filter has every standard method.
+        let filter = MethodFilter::try_from(method.clone()).unwrap_or(MethodFilter::GET);
+
+        let route = move |Extension(agent): Extension<AgentContext>,
+                          in_path: RawPathParams,
+                          mut http: HttpRequest| async move {
+            let response = async move {
+                access::check(&agent, &method, path)?;
+                let fields = if uses_query {
+                    fields_as_query(&in_path, &http).into_bytes()
+                } else {
+                    fields_as_json(&in_path, &mut http).await?
+                };
+                handler(agent, &fields, http)?.await
+            };
+            response.await.unwrap_or_else(error_response)
+        };
+        self.plain(path, on(filter, route))
+    }
 }

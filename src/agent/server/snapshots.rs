@@ -17,82 +17,83 @@ use raptor_api::{AgentError, WriteRequest};
 use raptor_snapshots::{FileKind, StoreFiles as _, StoreFolder};
 use tokio::sync::OwnedMutexGuard;
 
-use crate::server::context::AgentContext;
 use crate::server::files::detached;
 use crate::server::routes::Routes;
-use crate::volumes::blocking;
 use crate::volumes::failover::holder::suspend_for_removal;
 use crate::volumes::moves::move_data;
 use crate::volumes::offsite::{self, download};
 use crate::volumes::owner::take_now;
 use crate::volumes::recovery::{list_all, recover};
 use crate::volumes::restore::restore;
+use crate::volumes::{VolumeContext, blocking};
 
 /// The size of the pieces in which a worker receives a file, in bytes.
 const PIECE_SIZE: usize = 64 * 1024;
 
 /// What changes data goes on when its caller hangs up: half a restore helps nobody.
-pub(crate) fn routes(routes: Routes) -> Routes {
+pub(crate) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     lease_routes(backup_routes(store_routes(routes)))
         .json(|agent, ListSnapshots| async move { list_all(&agent).await })
-        .json(|agent, ListOwnSnapshots| async move { agent.copies().stores.list(agent.me()).await })
+        .json(|agent, ListOwnSnapshots| async move {
+            agent.copies.stores.list(agent.cluster.me()).await
+        })
         .json(|agent, request: RecoverVolume| {
             detached(async move { recover(&agent, &request).await })
         })
         .json(|agent, request: TakeSnapshot| async move {
-            if request.node != agent.me() {
-                return agent.call_member(request.node, &request).await;
+            if request.node != agent.cluster.me() {
+                return agent.api.call_member(request.node, &request).await;
             }
             take_now(&agent, &request).await
         })
         .json(|agent, request: RestoreSnapshots| async move {
-            if request.node != agent.me() {
-                return agent.call_member(request.node, &request).await;
+            if request.node != agent.cluster.me() {
+                return agent.api.call_member(request.node, &request).await;
             }
             detached(async move { restore(&agent, &request).await }).await
         })
         .json(|agent, request: RestoreVolumes| detached(restore_and_record(agent, request)))
         .json(|agent, request: MoveData| async move {
-            if request.0.source != agent.me() {
-                return agent.call_member(request.0.source, &request).await;
+            if request.0.source != agent.cluster.me() {
+                return agent.api.call_member(request.0.source, &request).await;
             }
             move_data(agent, request.0).await
         })
         .json(|agent, request: DrainMember| detached(drain(agent, request)))
         .json(|agent, request: ForgetSnapshot| async move {
-            if request.node != agent.me() {
-                return agent.call_member(request.node, &request).await;
+            if request.node != agent.cluster.me() {
+                return agent.api.call_member(request.node, &request).await;
             }
-            agent.copies().stores.forget(&agent, &request.store, &request.id).await
+            agent.copies.stores.forget(&agent, &request.store, &request.id).await
         })
         .json(|agent, request: CheckStore| async move {
-            if request.node != agent.me() {
-                return agent.call_member(request.node, &request).await;
+            if request.node != agent.cluster.me() {
+                return agent.api.call_member(request.node, &request).await;
             }
             let CheckStore { store, only_locates, .. } = request;
             detached(
-                async move { agent.copies().stores.check_now(&agent, &store, only_locates).await },
+                async move { agent.copies.stores.check_now(&agent, &store, only_locates).await },
             )
             .await
         })
 }
 
 async fn drain(
-    agent: AgentContext,
+    agent: VolumeContext,
     request: DrainMember,
 ) -> Result<Vec<Result<Moved, AgentError>>, AgentError> {
     let DrainMember { mark, moves } = request;
-    agent.cluster().write(mark).await?;
+    agent.cluster.write(mark).await?;
 
     let mut results = Vec::new();
     for planned in moves {
-        let drained = agent.cluster().document().drained.clone();
+        let drained = agent.cluster.document().drained.clone();
         let result = if !drained.contains(&planned.source) {
             Err(AgentError::Conflict(format!("the drain of {} was undone", planned.source_name)))
         } else if drained.contains(&planned.target) {
             Err(AgentError::Conflict(format!("{} is drained too", planned.target_name)))
         } else {
-            agent.call_member(planned.source, &MoveData(planned)).await
+            agent.api.call_member(planned.source, &MoveData(planned)).await
         };
         results.push(result);
     }
@@ -100,51 +101,51 @@ async fn drain(
 }
 
 async fn restore_and_record(
-    agent: AgentContext,
+    agent: VolumeContext,
     request: RestoreVolumes,
 ) -> Result<Restored, AgentError> {
     let node = request.restore.node;
-    let restored = if node == agent.me() {
+    let restored = if node == agent.cluster.me() {
         restore(&agent, &request.restore).await?
     } else {
-        agent.call_member(node, &request.restore).await?
+        agent.api.call_member(node, &request.restore).await?
     };
 
-    let apps = agent.cluster().apps_with_removed();
-    let machines = agent.cluster().document().machines.clone();
+    let apps = agent.cluster.apps_with_removed();
+    let machines = agent.cluster.document().machines.clone();
     let changes = restore_changes(&apps, &machines, &request);
     if !changes.is_empty() {
         let write = WriteRequest {
             note: format!("record the restored volumes of {}", request.restore.app),
             changes,
         };
-        agent.cluster().write(write).await?;
+        agent.cluster.write(write).await?;
     }
     Ok(restored)
 }
 
 /// A change that has reached the disk must reach the memory, too.
-fn lease_routes(routes: Routes) -> Routes {
+fn lease_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     routes
         .json(|agent, request| {
-            detached(async move { agent.copies().granted.answer(&agent, request).await })
+            detached(async move { agent.copies.granted.answer(&agent, request).await })
         })
         .json(|agent, request| {
-            detached(async move { agent.copies().granted.revoke(&agent, request).await })
+            detached(async move { agent.copies.granted.revoke(&agent, request).await })
         })
         .json(|agent, request: SuspendFailover| async move {
-            if request.node != agent.me() {
-                return agent.call_member(request.node, &request).await;
+            if request.node != agent.cluster.me() {
+                return agent.api.call_member(request.node, &request).await;
             }
-            if request.store.owner == agent.me() {
+            if request.store.owner == agent.cluster.me() {
                 return suspend_for_removal(&agent, &request.store.app).await;
             }
-            detached(async move { agent.copies().granted.release(&agent, &request.store).await })
+            detached(async move { agent.copies.granted.release(&agent, &request.store).await })
                 .await
         })
 }
 
-fn backup_routes(routes: Routes) -> Routes {
+fn backup_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     routes
         .json(|agent, request: BackUpVolumes| {
             detached(async move { offsite::back_up_now(&agent, &request).await })
@@ -157,15 +158,15 @@ fn backup_routes(routes: Routes) -> Routes {
         })
 }
 
-fn store_routes(routes: Routes) -> Routes {
+fn store_routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     routes
-        .json(|agent, request| async move { agent.copies().stores.open(&agent, request).await })
+        .json(|agent, request| async move { agent.copies.stores.open(&agent, request).await })
         .json(|agent, CloseStore { session, outcome }| {
-            detached(async move { agent.copies().stores.close(&agent, &session, outcome).await })
+            detached(async move { agent.copies.stores.close(&agent, &session, outcome).await })
         })
         .raw(|agent, ListStoreFiles { session, kind }, _| async move {
             let kind = parse(kind)?;
-            let stores = &agent.copies().stores;
+            let stores = &agent.copies.stores;
             let turn = stores.transfer_turn(&agent, &session).await?;
             let files = stores.files(&agent, &session)?;
 
@@ -177,7 +178,7 @@ fn store_routes(routes: Routes) -> Routes {
         })
         .raw(|agent, GetStoreFile { session, kind, id }, _| async move {
             let kind = parse(kind)?;
-            let stores = &agent.copies().stores;
+            let stores = &agent.copies.stores;
             let turn = stores.transfer_turn(&agent, &session).await?;
             let files = stores.files(&agent, &session)?;
 
@@ -186,7 +187,7 @@ fn store_routes(routes: Routes) -> Routes {
         })
         .raw(|agent, PutStoreFile(GetStoreFile { session, kind, id }), http| async move {
             let kind = parse(kind)?;
-            let stores = &agent.copies().stores;
+            let stores = &agent.copies.stores;
             let turn = stores.transfer_turn(&agent, &session).await?;
             if matches!(kind, FileKind::Config | FileKind::Key) {
                 return Err(AgentError::Forbidden("a store keeps its key".to_owned()));

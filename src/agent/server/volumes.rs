@@ -16,31 +16,41 @@ use raptor_planner::services::volumes::app_volumes;
 use raptor_sys::task::spawn;
 use tokio::time::timeout;
 
-use crate::fleet::observer::FleetObservation;
-use crate::server::context::AgentContext;
+use crate::cluster::observations::FleetObservation;
 use crate::server::routes::Routes;
 use crate::volumes::local::OwnVolumes;
+use crate::volumes::{VolumeContext, survey};
 
 /// Time limit for another member's volumes. The caller of [`ListVolumes`] must wait longer.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) fn routes(routes: Routes) -> Routes {
-    routes.json(list_own).json(list).json(create).json(remove).json(remove_own)
+pub(crate) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
+    routes
+        .json(survey::ask_all)
+        .json(survey::answer)
+        .json(list_own)
+        .json(list)
+        .json(create)
+        .json(remove)
+        .json(remove_own)
 }
 
-async fn list_own(agent: AgentContext, _: ListOwnVolumes) -> Result<Vec<VolumeReport>, AgentError> {
-    let cluster = agent.cluster().id();
+async fn list_own(
+    agent: VolumeContext,
+    _: ListOwnVolumes,
+) -> Result<Vec<VolumeReport>, AgentError> {
+    let cluster = agent.cluster.id();
     Ok(OwnVolumes::of(&agent).list(cluster).await)
 }
 
 /// The volumes of all members. Those of a member that does not answer are known from the apps.
-async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, AgentError> {
-    let members = agent.cluster().members().await?;
+async fn list(agent: VolumeContext, _: ListVolumes) -> Result<Vec<VolumeReport>, AgentError> {
+    let members = agent.cluster.members().await?;
     let is_alive = |member: &&Member| matches!(member.status, Status::Alive | Status::Suspect);
     let asked = members.iter().filter(is_alive).map(|member| {
         let agent = &agent;
         async move {
-            let reports = timeout(LIST_TIMEOUT, agent.call(member.id, &ListOwnVolumes)).await;
+            let reports = timeout(LIST_TIMEOUT, agent.api.call(member.id, &ListOwnVolumes)).await;
             reports.ok().and_then(Result::ok).map(|reports| (member.id, reports))
         }
     });
@@ -50,7 +60,7 @@ async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, 
         let member = members.iter().find(|member| member.id == node);
         member.map(|member| member.name.clone())
     };
-    let apps = agent.cluster().apps_with_removed();
+    let apps = agent.cluster.apps_with_removed();
     let silent = |node: NodeId, volume: VolumeReport| {
         let error =
             if name(node).is_some() { "its member does not answer" } else { "its member is gone" };
@@ -68,7 +78,7 @@ async fn list(agent: AgentContext, _: ListVolumes) -> Result<Vec<VolumeReport>, 
             all.push(silent(node, VolumeReport { apps: vec![volume.app], ..named }));
         }
     }
-    let grants = Arc::clone(&agent.cluster().document().grants);
+    let grants = Arc::clone(&agent.cluster.document().grants);
     let placed = app_volumes(&apps);
     for (node, mut reports) in found {
         if grants.contains_key(&node) {
@@ -106,24 +116,24 @@ fn distinct(
     all
 }
 
-async fn create(agent: AgentContext, request: CreateVolume) -> Result<(), AgentError> {
+async fn create(agent: VolumeContext, request: CreateVolume) -> Result<(), AgentError> {
     let CreateVolume(volume) = &request;
     match other_member(&agent, volume).await? {
-        Some(node) => agent.call(node, &request).await,
+        Some(node) => agent.api.call(node, &request).await,
         None => OwnVolumes::of(&agent).create(volume.driver, &volume.name).await,
     }
 }
 
-async fn remove(agent: AgentContext, request: RemoveVolume) -> Result<(), AgentError> {
+async fn remove(agent: VolumeContext, request: RemoveVolume) -> Result<(), AgentError> {
     // The record must follow the deletion, even if the client disconnects.
     let removal = spawn(async move {
         let RemoveVolume(volume) = request;
-        let node = other_member(&agent, &volume).await?.unwrap_or(agent.me());
+        let node = other_member(&agent, &volume).await?.unwrap_or(agent.cluster.me());
         let name = volume.name.clone();
         if volume.driver == VolumeDriver::Docker {
             check_unused_on_engine(&agent, &name, node).await?;
         }
-        agent.call(node, &RemoveOwnVolume(volume)).await?;
+        agent.api.call(node, &RemoveOwnVolume(volume)).await?;
         record_removal(&agent, &name, node).await
     });
     removal.await.map_err(|error| AgentError::Bug(error.to_string()))?
@@ -131,11 +141,11 @@ async fn remove(agent: AgentContext, request: RemoveVolume) -> Result<(), AgentE
 
 /// Fails if an app uses the Docker volume `name` on another member that shares the engine of `node`.
 async fn check_unused_on_engine(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     name: &str,
     node: NodeId,
 ) -> Result<(), AgentError> {
-    let fleet = agent.cluster().observe().await?;
+    let fleet = agent.cluster.observe().await?;
     // A container or a virtual machine shares its computer, but has an engine of its own.
     let has_own_engine = |member: NodeId| {
         fleet.machines.values().any(|machine| {
@@ -144,7 +154,7 @@ async fn check_unused_on_engine(
         })
     };
 
-    let apps = agent.cluster().apps();
+    let apps = agent.cluster.apps();
     for volume in app_volumes(&apps) {
         let Some(owner) = volume.node.filter(|owner| *owner != node) else { continue };
         let shares_engine = fleet.computers.is_shared(owner, node)
@@ -162,23 +172,23 @@ async fn check_unused_on_engine(
     Ok(())
 }
 
-async fn remove_own(agent: AgentContext, request: RemoveOwnVolume) -> Result<(), AgentError> {
+async fn remove_own(agent: VolumeContext, request: RemoveOwnVolume) -> Result<(), AgentError> {
     let RemoveOwnVolume(volume) = request;
     OwnVolumes::of(&agent).remove(volume.driver, &volume.name).await
 }
 
-async fn record_removal(agent: &AgentContext, name: &str, node: NodeId) -> Result<(), AgentError> {
-    let fleet = agent.cluster().observe().await?;
+async fn record_removal(agent: &VolumeContext, name: &str, node: NodeId) -> Result<(), AgentError> {
+    let fleet = agent.cluster.observe().await?;
     let member = member_name(&fleet, node);
     let summary = format!("deleted the volume {name} on {member}");
-    agent.journal().record(EventKind::Volume, name, summary.clone(), None);
+    agent.journal.record(EventKind::Volume, name, summary.clone(), None);
 
-    let apps = agent.cluster().apps_with_removed();
+    let apps = agent.cluster.apps_with_removed();
     let changes = DeletedVolume { name, node, had_files: true }.changes(&apps, &fleet.machines);
     if changes.is_empty() {
         return Ok(());
     }
-    agent.cluster().write(WriteRequest { note: summary, changes }).await
+    agent.cluster.write(WriteRequest { note: summary, changes }).await
 }
 
 fn member_name(fleet: &FleetObservation, node: NodeId) -> String {
@@ -187,12 +197,12 @@ fn member_name(fleet: &FleetObservation, node: NodeId) -> String {
 
 /// The member that the request names, unless it is this one.
 async fn other_member(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     volume: &VolumeRequest,
 ) -> Result<Option<NodeId>, AgentError> {
     let Some(name) = &volume.node else { return Ok(None) };
-    let member = agent.cluster().find_member(name.to_string()).await?;
-    Ok((member.id != agent.me()).then_some(member.id))
+    let member = agent.cluster.find_member(name.to_string()).await?;
+    Ok((member.id != agent.cluster.me()).then_some(member.id))
 }
 
 #[cfg(test)]

@@ -16,9 +16,10 @@ use raptor_runtime::BOOT_MARKER;
 use raptor_sys::memory_folder::is_tmpfs;
 use raptor_sys::pinned_mounts::PINS_DIRECTORY;
 use rustix::process::geteuid;
+use serde::{Deserialize, Serialize};
 
+use crate::process::file_job::FileJob;
 use crate::process::program::is_systemd_unit;
-use crate::tasks::file_work::FileWork;
 
 /// The option of `docker create` that makes a container wait at a boot. None if it needs not wait, or if
 /// the file cannot be made.
@@ -41,7 +42,7 @@ pub(crate) async fn ensure() -> Option<PathBuf> {
     if !is_systemd_unit() || path_in(Path::new("/run")).exists() {
         return create();
     }
-    FileWork::CreateBootMarker.run().await.unwrap_or_else(|error| {
+    CreateBootMarker.run().await.unwrap_or_else(|error| {
         tracing::warn!(%error, "a container may not wait for its dependencies at a boot");
         None
     })
@@ -60,4 +61,17 @@ pub(crate) fn create() -> Option<PathBuf> {
         let _ = OpenOptions::new().write(true).create_new(true).open(path);
         fs::symlink_metadata(path).is_ok_and(|file| file.is_file() && file.uid() == user)
     })
+}
+
+/// Creates the boot marker, and returns its path.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct CreateBootMarker;
+
+impl FileJob for CreateBootMarker {
+    const NAME: &'static str = "create-boot-marker";
+    type Output = Option<PathBuf>;
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(create())
+    }
 }

@@ -26,9 +26,11 @@ use raptor_runtime::TaskRuntime;
 use raptor_sys::async_fs;
 use raptor_sys::files::{FileError, create_folder, sync_folder, write_atomic};
 use raptor_sys::task::spawn_blocking;
+use serde::{Deserialize, Serialize};
 
-use crate::tasks::file_work::FileWork;
+use crate::process::file_job::FileJob;
 use crate::tasks::runtime_watch::explain;
+use crate::tasks::task_directories::TaskDirectories;
 
 /// The file that [`DataGuard::note_engine_use`] creates.
 const ENGINE_MARKER: &str = "has-docker-volumes";
@@ -144,7 +146,7 @@ impl DataGuard {
         if !is_new || mount.options.iter().any(|option| option == "nocreate") {
             return Err(format!("{path} does not exist on its member: mount or create it there"));
         }
-        FileWork::CreatePath { home: self.home.clone(), path: path.into() }.run::<()>().await?;
+        CreatePath { home: self.home.clone(), path: path.into() }.run().await?;
         self.note(path, (spec.id.app(), record), String::new()).await
     }
 
@@ -329,7 +331,7 @@ async fn missing_paths(spec: &TaskSpec) -> Result<BTreeSet<String>, String> {
             unseen.insert(path.clone());
         }
     }
-    if unseen.is_empty() { Ok(unseen) } else { FileWork::FindMissing(unseen).run().await }
+    if unseen.is_empty() { Ok(unseen) } else { FindMissing(unseen).run().await }
 }
 
 /// What this user may not look at counts as there: the engine may have more rights.
@@ -361,6 +363,36 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, String> {
     let done = spawn_blocking(work).await.map_err(|error| error.to_string())?;
     done.map_err(|error| chain(&error))
+}
+
+/// Returns those of the paths that do not exist.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct FindMissing(BTreeSet<String>);
+
+impl FileJob for FindMissing {
+    const NAME: &'static str = "find-missing";
+    type Output = BTreeSet<String>;
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(missing(self.0))
+    }
+}
+
+/// Creates the source of a bind mount, as Docker would.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct CreatePath {
+    home: PathBuf,
+    path: PathBuf,
+}
+
+impl FileJob for CreatePath {
+    const NAME: &'static str = "create-path";
+    type Output = ();
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        TaskDirectories::load(&self.home)?.reject_planted_link(&self.path)?;
+        Ok(create_as_docker(&self.path)?)
+    }
 }
 
 #[cfg(test)]

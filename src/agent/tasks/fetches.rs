@@ -3,31 +3,22 @@
 //! A fetch is the first part of a task's start, performed by a [`TaskRunner`] that goes no further. It is reported
 //! apart from the tasks, and is not persisted: after a restart of the agent, the order is simply repeated.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use raptor_api::request::PerformActions;
-use raptor_api::{AgentError, FetchOrder, FetchReport, TaskAction};
-use raptor_model::{AppSpec, NodeId, TaskId};
+use raptor_api::{FetchOrder, FetchReport};
+use raptor_model::{AppSpec, TaskId};
 use raptor_planner::services::plan::FetchState;
 use tokio::sync::watch;
 use tokio::task::{self, JoinSet};
-use tokio::time::{Instant, sleep};
 
-use crate::scheduler::member_link::MemberLink;
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::runner::TaskRunner;
 
 /// The serial in the id of a fetch. Those of real tasks begin at 1.
 pub(crate) const FETCH_SERIAL: u64 = 0;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// How long a member may ignore an order because the revision or a secret has not reached it.
-const ACCEPT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The fetches of this member, at most one for each slot.
 #[derive(Default)]
@@ -98,38 +89,5 @@ impl Fetch {
             state,
             has_unnamed_volumes: task.has_unnamed_volumes,
         })
-    }
-}
-
-/// Orders a fetch on `node` and waits for it. This is for a move of data, which stops tasks without the planner.
-///
-/// # Errors
-///
-/// Fails if the fetch fails, or if the member is unreachable or does not accept the order.
-pub(crate) async fn fetch_on(
-    link: &dyn MemberLink,
-    node: NodeId,
-    order: FetchOrder,
-) -> Result<(), AgentError> {
-    let mut last_progress = Instant::now();
-    loop {
-        let actions = vec![TaskAction::Fetch(order.clone())];
-        let report = link.order(node, PerformActions { actions, stamps: BTreeSet::new() }).await?;
-        // An earlier revision may have ordered the same fetch.
-        let fetch = report.fetches.into_iter().find(|fetch| {
-            FetchOrder { revision: order.revision.clone(), ..fetch.order.clone() } == order
-        });
-
-        match fetch.map(|fetch| fetch.state) {
-            Some(FetchState::Done) => return Ok(()),
-            Some(FetchState::Failed { reason }) => return Err(AgentError::Unavailable(reason)),
-            Some(FetchState::Running { .. }) => last_progress = Instant::now(),
-            None if last_progress.elapsed() >= ACCEPT_TIMEOUT => {
-                let reason = "it has another revision of the service, or lacks one of its secrets";
-                return Err(AgentError::Unavailable(reason.to_owned()));
-            }
-            None => {}
-        }
-        sleep(POLL_INTERVAL).await;
     }
 }

@@ -2,9 +2,11 @@
 //! that is being removed.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use raptor_model::NodeId;
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock};
@@ -57,6 +59,12 @@ impl Gates {
     pub(crate) async fn close(&self, app: &str) -> OwnedRwLockWriteGuard<()> {
         self.of(app).write_owned().await
     }
+}
+
+/// The file of [`lease_file`]. `services` is that folder of the home. The fence knows containers by its name,
+/// so no other member of this computer has the same.
+pub(crate) fn lease_path(services: &Path, me: NodeId, app: &str) -> PathBuf {
+    services.join("memory").join(format!("lease.{me}.{app}"))
 }
 
 #[cfg(test)]

@@ -1,39 +1,28 @@
-//! What the rest of the agent knows of apps and tasks, and may ask about them.
+//! What the rest of the agent knows about the tasks of this member, and can order them to do.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raptor_api::metrics::count;
 use raptor_api::request::PerformActions;
 use raptor_api::{
-    AgentError, AppReport, CommandRequest, MemberReport, MetricFamily, MetricKind, PlanRequest,
-    ReportedState, TaskAction,
+    AgentError, CommandRequest, MemberReport, MetricFamily, MetricKind, ReportedState, TaskAction,
 };
 use raptor_machines::config::AcceptConfig;
 use raptor_model::gateway::GatewayStatus;
 use raptor_model::snapshot::CopyReport;
-use raptor_model::{
-    AppRecord, AppRecords, Attempt, ClusterId, JobTrigger, LogQuery, Moment, NodeId, Stamp,
-    TaskPhase,
-};
-use raptor_planner::services::plan::{MemberViews, with_load};
-use raptor_planner::services::{AppView, Step, TaskState, Traffic, dry_run};
+use raptor_model::{AppRecords, ClusterId, LogQuery, Moment, NodeId, Stamp, TaskPhase};
+use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::Runtimes;
 use raptor_sys::clock::{Clock, wall_clock};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::cluster::view::ViewReader;
-use crate::fleet::observer::FleetObservation;
-use crate::ingress::gateway::Gateway;
+use crate::host::gateway::Gateway;
 use crate::ingress::published_ports::PublishedPorts;
-use crate::scheduler::deploy_arrivals::DeployArrivals;
-use crate::scheduler::member_link::Membership;
-use crate::secrets::Vault;
 use crate::tasks::gate::Gates;
-use crate::tasks::known_app::KnownApp;
 use crate::tasks::known_task::OwnTasks;
 use crate::tasks::logs::{AccessLogs, PreviousLogs};
 use crate::tasks::one_off::{OneOff, exec_with_options};
@@ -45,27 +34,17 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(25);
 const LAST_LINES_MAX: usize = 20;
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the apps do, by name. `None` if another member is the coordinator, or before this one has planned.
-pub type AppReports = Option<Arc<BTreeMap<String, AppReport>>>;
-
-/// The apps and members as the planner saw them last.
-type AppViews = Arc<(BTreeMap<String, AppView>, MemberViews)>;
-
-/// Connects the coordinator and the task manager with the event loop and the API.
+/// Connects the task manager with the event loop and the API.
 #[derive(Clone)]
-pub struct AppsHandle {
+pub struct TasksHandle {
     pub(crate) view: ViewReader,
     /// The protocol numbers and ports that containers may reach on members.
     pub published_ports: Arc<watch::Sender<PublishedPorts>>,
     /// From this machine's own file.
     pub accept: AcceptConfig,
-    pub reports: Arc<watch::Sender<AppReports>>,
     /// Of this member.
     pub(crate) copies: Arc<watch::Sender<CopyReport>>,
     pub(crate) gates: Gates,
-    pub(crate) deploy_arrivals: DeployArrivals,
-    pub(crate) has_had_apps: Arc<AtomicBool>,
-    pub(crate) views: Arc<watch::Sender<AppViews>>,
     pub(crate) own: Arc<watch::Sender<OwnTasks>>,
     /// When a coordinator asked for `own` last.
     pub(crate) asked_at: Arc<watch::Sender<Moment>>,
@@ -91,18 +70,14 @@ pub(crate) struct Orders {
     pub(crate) done: oneshot::Sender<()>,
 }
 
-impl AppsHandle {
+impl TasksHandle {
     pub(crate) fn new(view: ViewReader, accept: AcceptConfig) -> Self {
         Self {
             view,
             accept,
             published_ports: Arc::default(),
-            reports: Arc::default(),
             copies: Arc::default(),
             gates: Gates::default(),
-            deploy_arrivals: DeployArrivals::default(),
-            has_had_apps: Arc::default(),
-            views: Arc::default(),
             own: Arc::default(),
             asked_at: Arc::default(),
             local: Arc::default(),
@@ -114,51 +89,6 @@ impl AppsHandle {
     pub fn records(&self) -> Option<Arc<AppRecords>> {
         let view = self.view.current();
         view.has_document.then(|| Arc::clone(&view.document.apps))
-    }
-
-    /// True if the document has had an app since this agent started. Until then its coordinator sleeps.
-    pub fn has_had_apps(&self) -> bool {
-        self.has_had_apps.load(Ordering::Relaxed)
-    }
-
-    /// The steps that would follow if the revision of `request` were deployed now. Only the coordinator knows
-    /// all tasks. `seen` are the members if it has not planned yet.
-    pub fn dry_run(
-        &self,
-        vault: &Vault,
-        app: &str,
-        record: Option<&AppRecord>,
-        request: &PlanRequest,
-        seen: &FleetObservation,
-    ) -> Result<Vec<Step>, AgentError> {
-        let mut record = record.cloned().unwrap_or_default();
-        record.desired = Attempt::new(&request.revision, 1);
-        record.failed.remove(&record.desired);
-        record.revisions.insert(request.revision.clone(), request.json.as_str().into());
-        record.node = request.node.or(record.node);
-        request.data.add_to(&mut record);
-        for job in &request.jobs {
-            let revision = request.revision.clone();
-            record.job_triggers.insert(
-                job.clone(),
-                JobTrigger { at: wall_clock(), revision, is_scheduled: false },
-            );
-            record.stopped.remove(job);
-        }
-        let known = KnownApp::read(&Arc::new(record), vault, None);
-        if !known.specs.contains_key(&request.revision) {
-            return Err(AgentError::Invalid("this member cannot read the revision".to_owned()));
-        }
-        let views = self.views.borrow().clone();
-        let (views, members) = views.as_ref();
-        let mut view = known.view(app, &BTreeMap::new(), false);
-        view.tasks = views.get(app).map(|view| view.tasks.clone()).unwrap_or_default();
-        let possible = if members.is_empty() {
-            Membership::of(seen).possible_members()
-        } else {
-            with_load(members, views.values().filter(|other| other.name != app))
-        };
-        Ok(dry_run(view, &possible))
     }
 
     /// What this member runs. Waits for a while if that is version `after`. Version 0 says nothing yet.

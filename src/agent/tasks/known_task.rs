@@ -23,6 +23,7 @@ use raptor_planner::services::{TaskState, Traffic};
 use raptor_runtime::RuntimeKind;
 use raptor_sys::os::total_memory;
 
+use crate::ingress::publish::RoutedTask;
 use crate::tasks::restarts::Restarts;
 
 /// A task that has been ready for so long has recovered.
@@ -207,6 +208,21 @@ impl KnownTask {
             RestartCondition::Never => true,
             RestartCondition::OnFailure => self.is_job && exit.code == Some(0),
             RestartCondition::Unset | RestartCondition::Always => self.is_job,
+        }
+    }
+
+    pub(crate) fn routed(&self, now: Moment) -> RoutedTask {
+        RoutedTask {
+            id: self.id.clone(),
+            traffic: self.traffic,
+            is_running: self.phase() == Some(&TaskPhase::Running),
+            is_ready: matches!(self.state(now), TaskState::Ready { .. }),
+            ports: self.service().map(|service| service.ports.clone()).unwrap_or_default(),
+            addresses: self
+                .status
+                .as_ref()
+                .map(|status| status.addresses.clone())
+                .unwrap_or_default(),
         }
     }
 

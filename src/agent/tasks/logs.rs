@@ -20,7 +20,7 @@ use raptor_sys::task::{spawn, spawn_blocking};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::tasks::handle::{AppsHandle, LocalTasks};
+use crate::tasks::handle::{LocalTasks, TasksHandle};
 
 /// Lines that wait for a slow reader.
 const QUEUE: usize = 256;
@@ -76,7 +76,7 @@ impl<'a> MergedLogs<'a> {
     }
 }
 
-impl AppsHandle {
+impl TasksHandle {
     /// The lines of an app's tasks on this member, and [`LogEvent::Past`] after those that were there. With
     /// `follow` it goes on with the tasks that replace them, until the receiver is dropped.
     pub fn logs(&self, app: &str, request: &LogsRequest) -> mpsc::Receiver<LogEvent> {

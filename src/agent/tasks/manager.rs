@@ -32,27 +32,27 @@ use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::Instant;
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
-use crate::cluster::view::ClusterView;
+use crate::cluster::view::{ClusterView, send_if_changed};
+use crate::host::gateway::GatewayTable;
 use crate::ingress::cloud_metadata::MetadataGuard;
 use crate::ingress::firewall::Firewall;
-use crate::ingress::gateway::{GatewayLink, GatewayTable};
+use crate::ingress::gateway::GatewayLink;
 use crate::ingress::hosts_file::Hosts;
+use crate::ingress::publish::{
+    Publisher, RoutedTask, add_logins, listeners, merge_listeners, release_task_ports,
+};
 use crate::ingress::published_ports::PublishedPorts;
 use crate::ingress::service_names::ServiceNames;
-use crate::node::send_if_changed;
 use crate::secrets::Vault;
 use crate::tasks::data_guard::DataGuard;
 use crate::tasks::fetches::{FETCH_SERIAL, Fetches};
-use crate::tasks::handle::{AppsHandle, LocalTasks, Orders};
+use crate::tasks::handle::{LocalTasks, Orders, TasksHandle};
 use crate::tasks::held_tasks;
 use crate::tasks::hooks::AppHooks;
 use crate::tasks::known_app::{KnownApp, KnownApps};
 use crate::tasks::known_task::{KnownTask, OwnTasks, Serials};
 use crate::tasks::nested_mounts::claims::MountClaims;
 use crate::tasks::one_off::OneOff;
-use crate::tasks::publish::{
-    Publisher, add_logins, listeners, merge_listeners, release_task_ports,
-};
 use crate::tasks::runner::{RunnerContext, TaskRunner};
 use crate::tasks::runtime_watch::{
     IDLE_POLL_INTERVAL, Listing, RuntimeWatch, listing_file, watch_plugins,
@@ -74,7 +74,7 @@ pub(crate) struct ManagerParts {
     pub(crate) me: NodeId,
     /// The socket of the agent's API. The gateway reaches other members through it.
     pub(crate) socket: PathBuf,
-    pub(crate) apps: AppsHandle,
+    pub(crate) apps: TasksHandle,
     pub(crate) hooks: AppHooks,
     pub(crate) preparer: TaskPreparer,
     pub(crate) guard: DataGuard,
@@ -99,7 +99,7 @@ pub(crate) struct ManagerInput {
 pub(crate) struct TaskManager {
     me: NodeId,
     socket: PathBuf,
-    apps: AppsHandle,
+    apps: TasksHandle,
     hooks: AppHooks,
     names: ServiceNames,
     context: Arc<RunnerContext>,
@@ -682,10 +682,10 @@ impl TaskManager {
     /// Hands the table to the gateway's future, and returns its number.
     fn publish(&mut self) -> u64 {
         let now = self.apps.clock.now();
-        let mut by_app: BTreeMap<&str, Vec<KnownTask>> = BTreeMap::new();
+        let mut by_app: BTreeMap<&str, Vec<RoutedTask>> = BTreeMap::new();
         // A one-off task finds the services and takes no requests.
         for (id, task) in self.tasks.iter().filter(|(id, _)| !id.is_one_off()) {
-            by_app.entry(id.app()).or_default().push(task.known.borrow().clone());
+            by_app.entry(id.app()).or_default().push(task.known.borrow().routed(now));
         }
         let mut table = Vec::new();
         let network = &self.input.network;
@@ -696,7 +696,7 @@ impl TaskManager {
             let Some(app) = known.target_spec() else { continue };
             let tasks = by_app.get(name.as_str()).map_or(&[][..], Vec::as_slice);
             let (record, me, socket) = (&known.record, self.me, &self.socket);
-            let publisher = Publisher { app, tasks, now, record, me, network, socket };
+            let publisher = Publisher { app, tasks, record, me, network, socket };
             let mut listeners_of = |publisher: &Publisher<'_>| {
                 let mut found = listeners(publisher);
                 found.extend(self.names.listeners(publisher, has_tasks(&self.tasks, name)));

@@ -16,8 +16,9 @@ use std::path::{Path, PathBuf};
 use raptor_machines::config::Home;
 use raptor_model::TaskId;
 use raptor_sys::pinned_mounts::MountPins;
+use serde::{Deserialize, Serialize};
 
-use crate::tasks::file_work::FileWork;
+use crate::process::file_job::FileJob;
 use crate::tasks::nested_mounts::claims::MountClaims;
 use crate::tasks::task_directories::TaskDirectories;
 
@@ -31,8 +32,8 @@ pub(crate) async fn pin(home: &Home, task: &TaskId) -> Result<BTreeMap<String, P
 
     let pins = MountPins::of_task(home.root(), &task.to_string());
     let sources = pinned.values().cloned().collect();
-    let work = FileWork::PinMounts { home: home.root().to_owned(), pins: pins.clone(), sources };
-    work.run::<()>()
+    let work = PinMounts { home: home.root().to_owned(), pins: pins.clone(), sources };
+    work.run()
         .await
         .map_err(|error| format!("cannot mount a path that a service can replace: {error}"))?;
 
@@ -57,9 +58,39 @@ pub(crate) async fn release(home: &Home, task: &TaskId) {
 
 pub(crate) async fn unpin(pins: MountPins) {
     if pins.exist()
-        && let Err(error) = FileWork::UnpinMounts(pins.clone()).run::<()>().await
+        && let Err(error) = UnpinMounts(pins.clone()).run().await
     {
         let directory = pins.directory().display();
         tracing::warn!(%error, %directory, "cannot unmount the paths of a removed task; the next boot does that");
+    }
+}
+
+/// Mounts each source at a path that no task can replace.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PinMounts {
+    home: PathBuf,
+    pins: MountPins,
+    sources: Vec<PathBuf>,
+}
+
+impl FileJob for PinMounts {
+    const NAME: &'static str = "pin-mounts";
+    type Output = ();
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(create_pins(&self.home, &self.pins, &self.sources)?)
+    }
+}
+
+/// Undoes [`PinMounts`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct UnpinMounts(MountPins);
+
+impl FileJob for UnpinMounts {
+    const NAME: &'static str = "unpin-mounts";
+    type Output = ();
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(self.0.remove()?)
     }
 }

@@ -3,18 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::one_off::{CommandOptions, PlaceRun, RunPlace, RunProgress, RunRequest, StartRun};
+use raptor_api::one_off::{CommandOptions, RunPlace, RunProgress, RunRequest, StartRun};
 use raptor_api::{AgentError, CommandRequest};
 use raptor_model::service::{HealthTest, Healthcheck, RestartCondition, RestartPolicy};
 use raptor_model::{AppRecords, AppSpec, Revision, ServiceSpec};
-use raptor_planner::services::plan::place_one_off;
-use raptor_planner::services::{AppView, desired};
+use raptor_planner::services::desired;
 use raptor_runtime::RuntimeKind;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
-use crate::server::access::REFUSES_TASKS;
-use crate::tasks::handle::{AppsHandle, Orders};
+use crate::peers::caller::REFUSES_TASKS;
+use crate::tasks::handle::{Orders, TasksHandle};
 
 /// How long the coordinator's change of the document may take to this member.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,35 +28,7 @@ pub(crate) struct OneOff {
     pub(crate) updates: watch::Sender<RunProgress>,
 }
 
-impl AppsHandle {
-    /// Only the coordinator knows. The caller records [`RunPlace::volumes`].
-    pub fn place_run(&self, PlaceRun { app, service }: &PlaceRun) -> Result<RunPlace, AgentError> {
-        let refusal =
-            |why: &str| AgentError::Conflict(format!("{app}/{service} cannot run: {why}"));
-        let records = self.view.apps();
-        let views = self.views.borrow().clone();
-        let (views, members) = views.as_ref();
-        let record = records.get(app);
-        // A deploy ends as soon as the document says so, and the round that wrote it a moment later.
-        let view =
-            views.get(app).filter(|view| record.is_some_and(|it| it.desired == view.desired));
-        let (Some(view), Some(record)) = (view, record) else {
-            return Err(AgentError::Unavailable(format!("no member plans the app {app}")));
-        };
-        if record.is_takeover_failed() {
-            return Err(refusal(
-                "Compose's containers have its data; `raptor deploy` takes it over",
-            ));
-        }
-        // The view is older than what its own round has written.
-        let view = AppView { volumes: record.volumes.clone(), ..view.clone() };
-        let (node, volumes) =
-            place_one_off(&view, members, service).map_err(|why| refusal(&why))?;
-        let name = members.get(&node).ok_or_else(|| refusal("its member has left"))?.name.clone();
-        let (revision, volumes) = (view.target().clone(), volumes.into_keys().collect());
-        Ok(RunPlace { node, name, revision, volumes })
-    }
-
+impl TasksHandle {
     /// The task is stopped and removed when the receiver is dropped.
     pub async fn start_run(
         &self,

@@ -34,9 +34,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
+use crate::process::file_job::{FileJob, LONG_TIMEOUT};
 use crate::secrets::Vault;
-use crate::tasks::file_work::FileWork;
-use crate::tasks::handle::AppsHandle;
+use crate::tasks::handle::TasksHandle;
 use crate::tasks::known_task::OwnTasks;
 use crate::tasks::project_merge::{Changes, Merge, changes, set_attributes};
 
@@ -174,7 +174,7 @@ impl ProjectFolders {
                 .filter_map(|mount| copy_name(&mount.source))
                 .any(|name| !self.copies.join(&app).join(name).exists());
         let (home, record) = (self.home.clone(), Box::new(record));
-        FileWork::Apply { home, app, mounts, manifest, record }.run_with_rights(writes).await
+        ApplyProject { home, app, mounts, manifest, record }.run_with_rights(writes).await
     }
 
     /// Blocks. Each folder is locked, because the process of an earlier agent may not have ended yet.
@@ -319,7 +319,7 @@ impl ProjectFolders {
     async fn remove_unused(
         &self,
         directory: &fs::DirEntry,
-        apps: &AppsHandle,
+        apps: &TasksHandle,
     ) -> Result<(), String> {
         let app = directory.file_name().to_string_lossy().into_owned();
         let _guard = self.lock(&app).await;
@@ -331,7 +331,7 @@ impl ProjectFolders {
         let folder = directory.path();
         let mut found = fs::read_dir(&folder).into_iter().flatten().flatten();
         let has_unused = found.any(|copy| !is_kept(&copy, &kept));
-        FileWork::RemoveCopies { folder, kept }.run_with_rights(has_unused).await
+        RemoveCopies { folder, kept }.run_with_rights(has_unused).await
     }
 }
 
@@ -447,7 +447,7 @@ fn copy_name(source: &MountSource) -> Option<String> {
 /// Deletes the copies of project files that are no longer needed.
 pub(crate) struct ProjectCleaner {
     projects: ProjectFolders,
-    apps: AppsHandle,
+    apps: TasksHandle,
     tasks: watch::Receiver<OwnTasks>,
     /// The copies that were needed at the last cleanup.
     cleaned_for: Option<NeededCopies>,
@@ -455,7 +455,7 @@ pub(crate) struct ProjectCleaner {
 }
 
 impl ProjectCleaner {
-    pub(crate) fn new(projects: ProjectFolders, apps: AppsHandle) -> Self {
+    pub(crate) fn new(projects: ProjectFolders, apps: TasksHandle) -> Self {
         Self { projects, tasks: apps.own.subscribe(), apps, cleaned_for: None, failure: None }
     }
 }
@@ -504,7 +504,7 @@ impl Controller for ProjectCleaner {
 type NeededCopies = BTreeMap<String, Option<BTreeSet<String>>>;
 
 /// Returns `None` until the tasks of this member are known.
-fn needed_copies(apps: &AppsHandle) -> Option<NeededCopies> {
+fn needed_copies(apps: &TasksHandle) -> Option<NeededCopies> {
     let records = apps.view.apps();
     let own = apps.own.borrow();
     let kept = records.iter().flat_map(|(app, record)| {
@@ -543,6 +543,46 @@ pub(crate) fn remove_copies(folder: &Path, kept: &BTreeSet<String>) -> io::Resul
         }
     }
     if kept.is_empty() { fs::remove_dir(folder) } else { Ok(()) }
+}
+
+/// Prepares the project files that a task mounts.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ApplyProject {
+    home: PathBuf,
+    app: String,
+    mounts: Vec<Mount>,
+    manifest: Manifest,
+    record: Box<AppRecord>,
+}
+
+impl FileJob for ApplyProject {
+    const NAME: &'static str = "apply-project";
+    const TIMEOUT: Duration = LONG_TIMEOUT;
+    type Output = TaskFiles;
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        let projects = ProjectFolders::new(&Home::new(self.home));
+        projects
+            .apply(&self.app, &self.mounts, &self.manifest, &self.record)
+            .map_err(anyhow::Error::msg)
+    }
+}
+
+/// Removes the copies of project files that are not in `kept`.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RemoveCopies {
+    folder: PathBuf,
+    kept: BTreeSet<String>,
+}
+
+impl FileJob for RemoveCopies {
+    const NAME: &'static str = "remove-copies";
+    const TIMEOUT: Duration = LONG_TIMEOUT;
+    type Output = ();
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(remove_copies(&self.folder, &self.kept)?)
+    }
 }
 
 #[cfg(test)]

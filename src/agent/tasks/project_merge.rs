@@ -47,7 +47,7 @@ pub(crate) struct Merge<'m> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
+pub(crate) enum Step {
     /// The content needs no change; its owner or mode may.
     Keep,
     Replace,

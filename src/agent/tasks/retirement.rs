@@ -16,7 +16,7 @@ use raptor_sys::pinned_mounts::MountPins;
 use tokio::time::{sleep, timeout};
 
 use crate::host::Host;
-use crate::ingress::gateway::GatewayTable;
+use crate::host::gateway::GatewayTable;
 use crate::tasks::nested_mounts::claims::MountClaims;
 use crate::tasks::runtime_watch::{had_tasks, listing_file};
 use crate::tasks::{docker_settings, nested_mounts};

@@ -34,7 +34,7 @@ use crate::ingress::cloud_metadata::MetadataGuard;
 use crate::ingress::gateway::{GatewayLink, OpenTraffic};
 use crate::process::program;
 use crate::tasks::data_guard::{DataGuard, volumes};
-use crate::tasks::gate::Gates;
+use crate::tasks::gate::{Gates, lease_path};
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::logs::PreviousLogs;
 use crate::tasks::project_folder::TaskFiles;
@@ -42,7 +42,6 @@ use crate::tasks::runtime_watch::{RuntimeWatch, explain};
 use crate::tasks::takeover::Takeovers;
 use crate::tasks::task_spec::{TaskPreparer, protect_secrets};
 use crate::tasks::{boot_marker, nested_mounts};
-use crate::volumes::failover::holder::lease_path;
 
 /// A task that could not be started shows its error for this long. Then it makes room for another try.
 const START_RETRY_DELAY: Duration = Duration::from_secs(10);

@@ -28,11 +28,10 @@ use tokio::sync::Mutex;
 
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
-use crate::cluster::handle::Fact;
+use crate::cluster::facts::{Fact, Subsystem};
 use crate::cluster::view::ClusterView;
-use crate::node::problems::Subsystem;
 use crate::tasks::foreign_containers::{self, ForeignContainer};
-use crate::tasks::handle::AppsHandle;
+use crate::tasks::handle::TasksHandle;
 
 const NOTES_FILE: &str = "takeovers.json";
 const NOTES_SIZE_MAX: u64 = 4 * 1024 * 1024;
@@ -79,7 +78,7 @@ pub(crate) struct Takeovers {
     cluster: ClusterId,
     /// `services` in the agent's home.
     folder: PathBuf,
-    apps: AppsHandle,
+    apps: TasksHandle,
     docker: DockerClient,
     /// Held while the notes or Compose's containers are changed.
     lock: Mutex<()>,
@@ -129,7 +128,7 @@ impl Takeovers {
         me: NodeId,
         cluster: ClusterId,
         folder: PathBuf,
-        apps: AppsHandle,
+        apps: TasksHandle,
         docker: DockerClient,
     ) -> Arc<Self> {
         Arc::new(Self { me, cluster, folder, apps, docker, lock: Mutex::default() })

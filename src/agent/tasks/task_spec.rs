@@ -15,10 +15,12 @@ use raptor_runtime::process::TaskFolder;
 use raptor_sys::files::{FileError, create_folder, write_atomic};
 use raptor_sys::memory_folder;
 use raptor_sys::sync::lock;
+use serde::{Deserialize, Serialize};
 
 use crate::blobs::images::RegistryLogin;
+use crate::process::file_job::FileJob;
 use crate::secrets::Vault;
-use crate::tasks::file_work::FileWork;
+use crate::tasks::data_directories::RemoveDirectory;
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::project_folder::ProjectFolders;
 use crate::tasks::{hidden_home, nested_mounts};
@@ -79,7 +81,7 @@ impl TaskPreparer {
         self.note_stopping(id, false);
         let remains = TaskFolder::of(&self.home.services_folder().join("tasks"), id).remains();
         if remains.exists()
-            && let Err(error) = FileWork::RemoveFolder(remains).run::<bool>().await
+            && let Err(error) = RemoveDirectory(remains).run().await
         {
             tracing::warn!(task = %id, %error, "files of a removed task stay");
         }
@@ -287,7 +289,7 @@ async fn protect_folder(folder: PathBuf, service: &ServiceSpec) -> Result<(), St
         mount.mode > 0o777 || owners.into_iter().flatten().any(|id| id != 0)
     });
     let service = Box::new(service.clone());
-    FileWork::GiveSecrets { folder, service }.run_with_rights(needs_rights).await
+    GiveSecrets { folder, service }.run_with_rights(needs_rights).await
 }
 
 pub(crate) fn give_secrets(folder: &Path, service: &ServiceSpec) -> Result<(), FileError> {
@@ -328,4 +330,20 @@ fn is_plain(path: &Path) -> io::Result<()> {
 
 fn other(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
     io::Error::other(error)
+}
+
+/// Gives a task's secret files the owners that its service names.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct GiveSecrets {
+    folder: PathBuf,
+    service: Box<ServiceSpec>,
+}
+
+impl FileJob for GiveSecrets {
+    const NAME: &'static str = "give-secrets";
+    type Output = ();
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(give_secrets(&self.folder, &self.service)?)
+    }
 }

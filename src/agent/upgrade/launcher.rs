@@ -12,20 +12,17 @@ use std::time::Duration;
 use raptor_machines::config::Home;
 use raptor_sys::files::OWN_PROGRAM;
 use raptor_sys::task::spawn;
-use rustix::process::getppid;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{ChildStderr, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
-use crate::daemon::Ending;
-use crate::process::supervisor::{self, EXIT_RESTART, SUPERVISOR};
-use crate::tasks::file_work::FileWork;
-use crate::upgrade::library::{Library, own_program};
+use crate::process::file_job::FileJob;
+use crate::process::supervisor::{
+    self, EXIT_RESTART, Ending, SUPERVISOR, TRIAL, is_child_of, is_trial,
+};
+use crate::upgrade::library::{Library, SelectRelease, own_program};
 use crate::upgrade::state::{Trial, UpgradeState};
-
-/// The variable with which the old program names its process to the new one.
-const TRIAL: &str = "RAPTOR_UPGRADE_TRIAL";
 
 /// How an agent on trial says that it was told to stop. A broken program could end with status 0. One that
 /// has passed ends with [`EXIT_RESTART`].
@@ -37,17 +34,6 @@ const STARTS_MAX: u32 = 3;
 /// How long to wait for the last output of a program that has ended, and how many bytes of it to keep.
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(200);
 const OUTPUT_KEPT: usize = 4096;
-
-/// The variable is inherited, so it counts only if it names the parent.
-fn is_child_of(variable: &str) -> bool {
-    let parent = getppid().map(|parent| parent.as_raw_nonzero().to_string());
-    parent.is_some() && std::env::var(variable).ok() == parent
-}
-
-/// Whether this process is a new program on trial.
-pub(crate) fn is_trial() -> bool {
-    is_child_of(TRIAL)
-}
 
 /// Replaces this process with the program of the home's last upgrade, if that is another one.
 pub fn use_upgraded_program(home: &Home) {
@@ -111,9 +97,7 @@ pub async fn try_new_program(home: &Home) -> Option<Ending> {
     tracing::info!(release = trial.release, "trying the new program");
     let failure = match run_trial(home, &program, &trial).await {
         Ok(Ending::Stop) => return Some(Ending::Stop),
-        Ok(Ending::Restart) => {
-            FileWork::SelectRelease { library, release: trial.release }.run::<()>().await.err()
-        }
+        Ok(Ending::Restart) => SelectRelease { library, release: trial.release }.run().await.err(),
         Err(failure) => Some(failure),
     };
     if let Some(failure) = failure {

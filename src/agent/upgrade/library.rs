@@ -4,6 +4,7 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use raptor_machines::config::Home;
 use raptor_machines::ssh::InstallPaths;
@@ -11,6 +12,8 @@ use raptor_sys::files::{
     FileError, OWN_PROGRAM, give_to_owner, installed_program, sha256_of_copy, sync_folder,
 };
 use serde::{Deserialize, Serialize};
+
+use crate::process::file_job::{FileJob, LONG_TIMEOUT};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Library {
@@ -93,6 +96,41 @@ impl Library {
 /// The real path of this program; empty if it is unknown.
 pub(crate) fn own_program() -> PathBuf {
     installed_program(Path::new(OWN_PROGRAM)).unwrap_or_default()
+}
+
+/// Copies a binary into the library.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct AddRelease {
+    pub(crate) library: Library,
+    pub(crate) release: String,
+    pub(crate) file: PathBuf,
+    pub(crate) sha256: String,
+}
+
+impl FileJob for AddRelease {
+    const NAME: &'static str = "add-release";
+    const TIMEOUT: Duration = LONG_TIMEOUT;
+    type Output = ();
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(self.library.add(&self.release, &self.file, &self.sha256)?)
+    }
+}
+
+/// Makes a release the current one.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SelectRelease {
+    pub(crate) library: Library,
+    pub(crate) release: String,
+}
+
+impl FileJob for SelectRelease {
+    const NAME: &'static str = "select-release";
+    type Output = ();
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(self.library.select(&self.release)?)
+    }
 }
 
 #[cfg(test)]

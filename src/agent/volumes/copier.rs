@@ -7,107 +7,30 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, Read as _, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use raptor_api::AgentError;
 use raptor_snapshots::{
-    FileKind, Pause, Privileges, SnapshotError, SnapshotRequest, Store, StoreFiles, StoreFolder,
-    Writers, take,
+    FileKind, Pause, Privileges, SnapshotError, Store, StoreFiles, StoreFolder, Writers, take,
 };
 use raptor_sys::file_lock::wait_for_folder;
 use raptor_sys::process::{last_bytes, last_lines};
 use raptor_sys::sync::lock;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
 use crate::host::Host;
+use crate::host::copier::{CopierHandler, CopierJob, CopierRequest};
+use crate::process::file_job::end_with_agent;
 use crate::process::program::RunningProgram;
-use crate::tasks::file_work::end_with_agent;
 use crate::volumes::guard::{PauseGuard, WriterList};
 use crate::volumes::memory_limit;
-
-/// `perform` shows the answer to each. It has no `Debug`, so that no log gets a password.
-#[derive(Serialize, Deserialize)]
-#[allow(clippy::unsafe_derive_deserialize)] // It sees the inside of `join!`.
-pub enum CopierJob {
-    Take {
-        password: String,
-        request: SnapshotRequest,
-        pause_max: Duration,
-    },
-    Unpack {
-        password: String,
-        scratch: PathBuf,
-        /// The snapshot that the folder has now.
-        base: Option<String>,
-        snapshot: String,
-        volume: String,
-        folder: PathBuf,
-        privileges: Privileges,
-    },
-    /// Lets go on what a killed guard has left paused.
-    Resume {
-        scratch: PathBuf,
-    },
-    Create {
-        password: String,
-        folder: PathBuf,
-    },
-    Rekey {
-        password: String,
-        folder: PathBuf,
-        kept: BTreeSet<String>,
-        new_password: String,
-        new_folder: PathBuf,
-    },
-    Prune {
-        password: String,
-        folder: PathBuf,
-        kept: BTreeSet<String>,
-        has_room: bool,
-    },
-    Check {
-        password: String,
-        folder: PathBuf,
-        kept: BTreeSet<String>,
-    },
-    /// A job on a store that a worker may have forged. Its memory is limited.
-    Untrusted(Box<CopierJob>),
-}
-
-#[derive(Serialize, Deserialize)]
-pub enum CopierRequest {
-    List(FileKind),
-    Read(FileKind, String),
-    Write(FileKind, String),
-    /// The answer is a `WriterList`. No new writer starts until the next call.
-    FindWriters,
-    Resumed,
-    Done(Result<Value, SnapshotError>),
-}
-
-pub type Answer = Result<(Value, Bytes), AgentError>;
-
-/// What the agent does for a copier.
-#[async_trait]
-pub trait CopierHandler: Send {
-    async fn answer(&mut self, call: CopierRequest, content: Bytes) -> Answer;
-}
-
-/// For the jobs that need nothing but the files of this machine.
-#[async_trait]
-impl CopierHandler for () {
-    async fn answer(&mut self, _: CopierRequest, _: Bytes) -> Answer {
-        Err(AgentError::Bug("this job has no session".to_owned()))
-    }
-}
 
 fn header(message: &impl Serialize, content: &[u8]) -> io::Result<Vec<u8>> {
     Ok((serde_json::to_string(&(message, content.len()))? + "\n").into_bytes())

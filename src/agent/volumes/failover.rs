@@ -6,11 +6,11 @@ pub mod fence;
 pub mod grantor;
 pub mod holder;
 
-use crate::server::context::AgentContext;
+use crate::volumes::VolumeContext;
 
 /// Runs as long as the agent.
-pub(crate) async fn run(agent: &AgentContext) {
-    let driver = agent.driver();
+pub(crate) async fn run(agent: &VolumeContext) {
+    let driver = &agent.driver;
     tokio::join!(
         driver.run(holder::LeaseKeepers::new(agent)),
         driver.run(grantor::OwnerWatchers::new(agent))

@@ -15,12 +15,11 @@ use raptor_sys::clock::wall_clock;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use crate::scheduler::member_link::{ClusterMember, MemberLink as _};
-use crate::server::context::AgentContext;
+use crate::scheduler::membership::ClusterMember;
 use crate::volumes::guard::check_unwritten;
 use crate::volumes::owner::SnapshotPlan;
 use crate::volumes::restore::tasks_with;
-use crate::volumes::write_json;
+use crate::volumes::{VolumeContext, write_json};
 
 /// How long one attempt waits for the coordinator to stop the old tasks.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -78,20 +77,20 @@ struct SavedFork {
 /// Compares this member's leftovers with the current data, and saves a fork if they differ. Returns the
 /// checks for the coordinator. They are also kept on disk, so that a restart saves no second fork.
 pub(crate) async fn check_leftovers(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     app: &str,
     record: &AppRecord,
 ) -> Result<BTreeMap<String, ForkCheck>, AgentError> {
     // If the file is missing or damaged, the leftovers are merely checked again.
-    let path = agent.copies().scratch(app).join("fork-checks.json");
+    let path = agent.copies.scratch(app).join("fork-checks.json");
     let json = async_fs::read(&path).await.unwrap_or_default();
     let on_disk: BTreeMap<String, StoredCheck> = serde_json::from_slice(&json).unwrap_or_default();
     let mut checks = on_disk.clone();
 
-    let members = agent.membership().await?.members;
+    let members = agent.link.membership().await?.members;
     let is_reachable = |node: NodeId| members.get(&node).is_some_and(ClusterMember::answers);
     let mut unchecked = Vec::new();
-    for leftover in own_leftovers(app, record, agent.me()) {
+    for leftover in own_leftovers(app, record, agent.cluster.me()) {
         if let Some(stored) = checks.get_mut(leftover.key)
             && let Some(check) =
                 stored.reuse(&leftover.generation.id(), &leftover.current.id(), is_reachable)
@@ -130,7 +129,7 @@ pub(crate) fn fork_name(member: &Name) -> String {
 
 /// Takes one snapshot of `leftovers`. The files stay, so a fork has two copies.
 async fn save_fork(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     app: &str,
     record: &AppRecord,
     leftovers: &[Leftover<'_>],
@@ -144,7 +143,7 @@ async fn save_fork(
         }
     }
 
-    let me = agent.cluster().own_name();
+    let me = agent.cluster.own_name();
     let name = fork_name(&me);
     let plan = SnapshotPlan {
         kind: SnapshotKind::Fork,
@@ -164,13 +163,13 @@ async fn save_fork(
     }
 
     // The new owner usually has most of the data in its store.
-    let _alone = agent.copies().work.lock(app).await;
+    let _alone = agent.copies.work.lock(app).await;
     let owners: BTreeSet<NodeId> = volumes.iter().filter_map(|volume| volume.node).collect();
     check_complete(&plan.sources(agent).await?.1)?;
     let (holder, round) = plan.take_anywhere(agent, owners).await?;
     if round.is_added {
         let text = format!("kept the newer writes of {app} on {me} as {name}");
-        agent.journal().record(EventKind::Volume, app, text, None);
+        agent.journal.record(EventKind::Volume, app, text, None);
     }
 
     check_complete(&round.left_out)?;

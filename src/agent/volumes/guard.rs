@@ -19,9 +19,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::server::context::AgentContext;
 use crate::tasks::data_guard;
-use crate::volumes::unavailable;
+use crate::volumes::{VolumeContext, unavailable};
 
 const HALT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -40,7 +39,7 @@ pub(crate) struct WriterList {
 
 /// All that runs and can write one of `sources`, also containers that are no tasks.
 pub(crate) async fn find_writers(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     sources: &[SourceVolume],
 ) -> Result<WriterList, AgentError> {
     #[derive(Deserialize)]
@@ -59,10 +58,10 @@ pub(crate) async fn find_writers(
         #[serde(rename = "RW")]
         is_written: bool,
     }
-    let mut processes = agent.host().running_processes(agent.home()).await?;
+    let mut processes = agent.host.running_processes(&agent.home).await?;
     let is_source = |name: &str| sources.iter().any(|source| source.name == name);
     processes.retain(|(spec, _)| data_guard::volumes(spec).iter().any(|it| is_source(&it.2)));
-    let client = DockerClient::new(agent.host().docker_binary());
+    let client = DockerClient::new(agent.host.docker_binary());
     let listed = async { client.engine().await?.get::<Vec<Container>>("/containers/json").await };
     let mut containers = match listed.await {
         Err(DockerError::System(SystemError::ProgramMissing { .. })) => Vec::new(),
@@ -82,7 +81,7 @@ pub(crate) async fn find_writers(
 }
 
 pub(crate) async fn check_unwritten(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     sources: &[SourceVolume],
 ) -> Result<(), AgentError> {
     let writers = find_writers(agent, sources).await?;

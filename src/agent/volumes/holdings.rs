@@ -15,22 +15,21 @@ use raptor_planner::computers::GUESTS;
 use raptor_store::document::MACHINES;
 use serde_json::json;
 
-use crate::server::context::AgentContext;
-use crate::volumes::blocking;
+use crate::volumes::{VolumeContext, blocking};
 
 /// Call this after the stores were published. After a failure, the next upkeep tries again.
-pub(crate) async fn record(agent: &AgentContext) {
+pub(crate) async fn record(agent: &VolumeContext) {
     if let Err(error) = write_changes(agent).await {
         tracing::debug!(%error, "cannot record what this member holds");
     }
 }
 
-async fn write_changes(agent: &AgentContext) -> Result<(), AgentError> {
-    let me = agent.me();
+async fn write_changes(agent: &VolumeContext) -> Result<(), AgentError> {
+    let me = agent.cluster.me();
     // A machine is in the document before its note is written, so the notes must be read first.
     let mut noted = read_notes(agent).await?;
     noted.retain(|note| matches!(note, DataNote::Guest(_)));
-    let fleet = agent.cluster().observe().await?;
+    let fleet = agent.cluster.observe().await?;
 
     let nested = fleet.computers.nested_in(me);
     let mut guests = BTreeSet::new();
@@ -46,8 +45,8 @@ async fn write_changes(agent: &AgentContext) -> Result<(), AgentError> {
         return Ok(());
     }
 
-    let apps = agent.cluster().apps_with_removed();
-    let mut changes = changed_snapshots(me, &apps, &agent.apps().copies.borrow().stores);
+    let apps = agent.cluster.apps_with_removed();
+    let mut changes = changed_snapshots(me, &apps, &agent.tasks.copies.borrow().stores);
     if let Some((machine, guests)) = fleet.computers.unrecorded_guests(me, &fleet.machines) {
         let path = FieldPath::root().join(MACHINES).join(machine.to_string()).join(GUESTS);
         changes.push(DocumentChange::Set { path: path.to_string(), value: json!(guests) });
@@ -57,16 +56,16 @@ async fn write_changes(agent: &AgentContext) -> Result<(), AgentError> {
     }
 
     let note = "record what this member holds".to_owned();
-    agent.cluster().write(WriteRequest { note, changes }).await
+    agent.cluster.write(WriteRequest { note, changes }).await
 }
 
 /// Updates the data notes for this member's `stores`.
 pub(crate) async fn note_snapshots(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     stores: &[StoreReport],
 ) -> Result<(), AgentError> {
-    let apps = agent.cluster().apps();
-    let dead = agent.cluster().view().current().dead_members.clone();
+    let apps = agent.cluster.apps();
+    let dead = agent.cluster.view().current().dead_members.clone();
 
     let mut wanted = BTreeSet::new();
     for StoreReport { id, snapshots, notice, .. } in stores {
@@ -93,17 +92,17 @@ fn is_of_former_owner(store: &StoreId, apps: &AppRecords) -> bool {
         && histories().all(|history| history.owner() != Some(store.owner))
 }
 
-async fn read_notes(agent: &AgentContext) -> Result<BTreeSet<DataNote>, AgentError> {
-    let home = agent.home().clone();
+async fn read_notes(agent: &VolumeContext) -> Result<BTreeSet<DataNote>, AgentError> {
+    let home = agent.home.clone();
     blocking(move || data_notes::list(&home).map_err(io::Error::other)).await
 }
 
 async fn replace_notes(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     old: BTreeSet<DataNote>,
     new: BTreeSet<DataNote>,
 ) -> Result<(), AgentError> {
-    let home = agent.home().clone();
+    let home = agent.home.clone();
     blocking(move || data_notes::replace(&home, &old, &new).map_err(io::Error::other)).await
 }
 

@@ -1,7 +1,7 @@
 //! The volumes of this member: folders for processes, and those of the Docker engine.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -17,25 +17,23 @@ use raptor_planner::services::volumes::{
     AppVolume, app_volumes, is_working_volume, restore_marker,
 };
 use raptor_snapshots::data_bytes;
-use raptor_sys::disk::{Flush, flush};
 use raptor_sys::docker::{DockerClient, DockerError};
 use raptor_sys::error::SystemError;
-use raptor_sys::files::{FileError, create_folder, sync_folder};
-use raptor_sys::mount_table::MountTable;
+use raptor_sys::files::create_folder;
 use raptor_sys::process::boot_id;
-use raptor_sys::untrusted_files::remove_tree;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
-use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::host::Host;
+use crate::process::file_job::{FileJob, LONG_TIMEOUT};
 use crate::secrets::Vault;
-use crate::server::context::AgentContext;
+use crate::tasks::data_directories::{
+    ExchangeDirectories, FindObstructingMount, RemoveDirectory, ReplaceDirectory,
+};
 use crate::tasks::data_guard::{DataGuard, directory_identity, identity_of};
-use crate::tasks::file_work::FileWork;
 use crate::tasks::project_folder::has_lost_path;
 use crate::tasks::project_folder::parts::PathSelection;
+use crate::volumes::VolumeContext;
 
 const NAME_LENGTH_MAX: usize = 128;
 
@@ -74,14 +72,14 @@ struct EngineVolume {
 }
 
 impl OwnVolumes {
-    pub(crate) fn of(agent: &AgentContext) -> Self {
+    pub(crate) fn of(agent: &VolumeContext) -> Self {
         Self {
-            docker_binary: agent.host().docker_binary(),
-            folder: agent.home().volumes_folder(),
-            guard: agent.data_guard().clone(),
-            me: agent.me(),
-            apps: agent.cluster().apps(),
-            vault: Arc::clone(agent.vault()),
+            docker_binary: agent.host.docker_binary(),
+            folder: agent.home.volumes_folder(),
+            guard: agent.data_guard.clone(),
+            me: agent.cluster.me(),
+            apps: agent.cluster.apps(),
+            vault: Arc::clone(&agent.vault),
         }
     }
 
@@ -253,13 +251,11 @@ impl OwnVolumes {
             return Err(AgentError::Conflict(format!("the volume {name} is used by {apps}")));
         }
         match driver {
-            VolumeDriver::Folder => {
-                match FileWork::RemoveFolder(self.folder.join(name)).run().await {
-                    Ok(true) => Ok(()),
-                    Ok(false) => Err(AgentError::NotFound(format!("there is no volume {name}"))),
-                    Err(why) => Err(AgentError::Unavailable(why)),
-                }
-            }
+            VolumeDriver::Folder => match RemoveDirectory(self.folder.join(name)).run().await {
+                Ok(true) => Ok(()),
+                Ok(false) => Err(AgentError::NotFound(format!("there is no volume {name}"))),
+                Err(why) => Err(AgentError::Unavailable(why)),
+            },
             VolumeDriver::Docker => {
                 let removed = self.docker(&["volume", "rm", "--", name]).await;
                 if removed.is_err() && matches!(self.find(driver, name).await, Ok(None)) {
@@ -281,7 +277,7 @@ impl OwnVolumes {
         let Ok(old) = self.folder_of(driver, name).await else { return false };
         let above = if driver == VolumeDriver::Docker { 2 } else { 1 };
         let new = old.ancestors().nth(above).unwrap_or(&old).to_owned();
-        let mount = FileWork::FindObstructingMount { old, new }.run::<Option<PathBuf>>().await;
+        let mount = FindObstructingMount { old, new }.run().await;
         mount == Ok(None) && self.remove(driver, name).await.is_ok()
     }
 
@@ -307,10 +303,7 @@ impl OwnVolumes {
         let folders = (self.find(driver, name).await?, self.find(driver, with).await?);
         let is_swapped = match folders {
             (Some(Content::Folder(old, _)), Some(Content::Folder(new, _))) => {
-                FileWork::Exchange { old, new }
-                    .run::<bool>()
-                    .await
-                    .map_err(AgentError::Unavailable)?
+                ExchangeDirectories { old, new }.run().await.map_err(AgentError::Unavailable)?
             }
             (_, None) => return Err(AgentError::NotFound(format!("there is no volume {with}"))),
             _ => false,
@@ -351,11 +344,11 @@ impl OwnVolumes {
         }
         let (old, new) = (self.folder_of(driver, name).await?, self.folder_of(driver, with).await?);
         let Some(selection) = selection else {
-            FileWork::Replace { old, new }.run::<()>().await.map_err(AgentError::Unavailable)?;
+            ReplaceDirectory { old, new }.run().await.map_err(AgentError::Unavailable)?;
             self.accept(driver, name).await?;
             return self.remove(driver, &restore_marker(name)).await;
         };
-        FileWork::ExchangePaths { old, new, selection }.run().await.map_err(AgentError::Unavailable)
+        ExchangePaths { old, new, selection }.run().await.map_err(AgentError::Unavailable)
     }
 
     pub(crate) async fn folder_of(
@@ -429,7 +422,7 @@ pub(crate) enum Content {
 async fn measured(mut reports: Vec<VolumeReport>) -> Vec<VolumeReport> {
     let folders: Vec<String> = reports.iter().map(|report| report.path.clone()).collect();
     let has_folders = folders.iter().any(|folder| !folder.is_empty());
-    match FileWork::Sizes(folders).run_with_rights::<Vec<Measurement>>(has_folders).await {
+    match MeasureDirectories(folders).run_with_rights(has_folders).await {
         Ok(sizes) => {
             for (report, measurement) in reports.iter_mut().zip(sizes) {
                 report.size_bytes = measurement.size_bytes;
@@ -439,61 +432,6 @@ async fn measured(mut reports: Vec<VolumeReport>) -> Vec<VolumeReport> {
         Err(error) => tracing::warn!(%error, "the sizes of the volumes are unknown"),
     }
     reports
-}
-
-/// False if there is none.
-pub(crate) fn remove_folder(folder: &Path) -> Result<bool, FileError> {
-    match remove_tree(folder) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        removed => removed.map(|()| true).map_err(FileError::new("remove", folder)),
-    }
-}
-
-/// Puts `new` on the disk, and exchanges the folders in one step. False if the agent cannot reach them, or
-/// their file system cannot do that.
-pub(crate) fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
-    refuse_mounts_in(old)?;
-    let Ok(folder) = File::open(new) else { return Ok(false) };
-    flush(&folder, Flush::FileSystem).map_err(FileError::new("write", new))?;
-    match renameat_with(CWD, old, CWD, new, RenameFlags::EXCHANGE) {
-        Ok(()) => sync_folder(old.parent().unwrap_or(old)).map(|()| true),
-        Err(Errno::ACCESS | Errno::PERM | Errno::XDEV | Errno::INVAL | Errno::BUSY) => Ok(false),
-        Err(errno) => Err(FileError::new("replace", old)(errno.into())),
-    }
-}
-
-/// A file system that is mounted inside a folder would move with it, and be emptied with the old data.
-pub(crate) fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
-    let Ok(folder) = folder.canonicalize() else { return Ok(()) };
-    let inside = MountTable::read()
-        .mount_points()
-        .find(|point| point.starts_with(&folder) && *point != folder);
-    inside.map_or(Ok(()), |point| {
-        Err(FileError::new("replace", &point)(std::io::Error::other("unmount it first")))
-    })
-}
-
-/// The mount point that keeps `new` from taking the place of `old`.
-pub(crate) fn obstructing_mount(old: &Path, new: &Path) -> Option<PathBuf> {
-    let (old, new) = (old.canonicalize().ok()?, new.canonicalize().ok()?);
-    MountTable::read().mount_points().find(|point| obstructs(point, &old, &new))
-}
-
-fn obstructs(mount_point: &Path, old: &Path, new: &Path) -> bool {
-    mount_point.starts_with(old) || (old.starts_with(mount_point) && !new.starts_with(mount_point))
-}
-
-/// Like [`exchange`] in three steps, for a file system that has no other way.
-pub(crate) fn replace(old: &Path, new: &Path) -> Result<(), FileError> {
-    refuse_mounts_in(old)?;
-    let aside = new.with_added_extension("old");
-    let rename =
-        |from: &Path, to: &Path| fs::rename(from, to).map_err(FileError::new("move", from));
-    let is_there = old.symlink_metadata().is_ok();
-    is_there.then(|| rename(old, &aside)).transpose()?;
-    rename(new, old)?;
-    is_there.then(|| rename(&aside, new)).transpose()?;
-    sync_folder(old.parent().unwrap_or(old))
 }
 
 /// The engine's own id, which the records of the machines that run in it have as their scope.
@@ -564,9 +502,44 @@ fn unavailable(error: &DockerError) -> AgentError {
     })
 }
 
+/// Exchanges the selected paths of two project directories.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ExchangePaths {
+    old: PathBuf,
+    new: PathBuf,
+    selection: PathSelection,
+}
+
+impl FileJob for ExchangePaths {
+    const NAME: &'static str = "exchange-paths";
+    const TIMEOUT: Duration = LONG_TIMEOUT;
+    type Output = ();
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(self.selection.exchange(&self.old, &self.new)?)
+    }
+}
+
+/// Returns one measurement for each directory.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct MeasureDirectories(Vec<String>);
+
+impl FileJob for MeasureDirectories {
+    const NAME: &'static str = "measure-directories";
+    type Output = Vec<Measurement>;
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(self.0.iter().map(|directory| measure(Path::new(directory))).collect())
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+
     use super::*;
+    use crate::tasks::data_directories::obstructing_mount;
+    use crate::tasks::data_directories::obstructs;
 
     #[tokio::test]
     async fn swap_exchanges_the_content_and_creates_a_missing_volume() {

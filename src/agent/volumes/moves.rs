@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::snapshots::{Moved, PlanMoves, RestoreMode, RestoreSnapshots, VolumeRestore};
+use raptor_api::snapshots::{Moved, RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{AgentError, TaskAction, VolumeDriver, WriteRequest};
 use raptor_model::manifest::{is_within, location};
@@ -17,24 +17,23 @@ use raptor_model::snapshot::{LeftOut, Snapshot, StoreId};
 use raptor_model::time::millis;
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{AppRecord, AppRecords, EventKind, TaskPhase};
+use raptor_planner::services::Traffic;
 use raptor_planner::services::copies::volume_groups;
-use raptor_planner::services::plan::{DataMove, MovePlan, MovePlanner, forecast_drain, with_load};
+use raptor_planner::services::plan::DataMove;
 use raptor_planner::services::volumes::{AppVolume, data_name, project_volume};
-use raptor_planner::services::{AppView, Traffic};
 use raptor_snapshots::{Consistency, SnapshotRequest, SourceVolume, TakenSnapshot};
 use raptor_sys::task::spawn;
 use tokio::sync::{OwnedMutexGuard, OwnedRwLockWriteGuard, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::scheduler::member_link::{ClusterMember, MemberLink as _};
-use crate::server::context::AgentContext;
-use crate::tasks::fetches::fetch_on;
-use crate::tasks::handle::AppsHandle;
+use crate::host::copier::CopierJob;
+use crate::scheduler::member_link::fetch_on;
+use crate::scheduler::membership::ClusterMember;
 use crate::tasks::known_app::KnownApp;
 use crate::tasks::known_task::{KnownTask, OwnTasks};
 use crate::tasks::project_folder::written_paths;
 use crate::tasks::runner::STOP_FIRST_REQUEST_TIMEOUT;
-use crate::volumes::copier::CopierJob;
+use crate::volumes::VolumeContext;
 use crate::volumes::failover::holder::suspend;
 use crate::volumes::guard::check_unwritten;
 use crate::volumes::local::OwnVolumes;
@@ -53,82 +52,11 @@ const MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl AppsHandle {
-    /// Only the coordinator knows.
-    pub(crate) fn plan_moves(
-        &self,
-        apps: &AppRecords,
-        request: &PlanMoves,
-    ) -> Result<MovePlan, AgentError> {
-        let (views, mut plan) = (self.views.borrow().clone(), MovePlan::default());
-        let (views, members) = views.as_ref();
-        for (name, record) in apps {
-            let is_concerned = match request {
-                PlanMoves::Service { app, .. } => app == name,
-                PlanMoves::Drain { sources, .. } => {
-                    record.volumes.values().any(|owner| sources.contains(owner))
-                }
-                PlanMoves::Evacuate { source, .. } => {
-                    record.volumes.values().any(|owner| owner == source)
-                }
-            };
-            let view = match views.get(name).filter(|view| view.desired == record.desired) {
-                _ if !is_concerned => continue,
-                Some(view) => view.clone(),
-                None => return Err(AgentError::Unavailable(format!("no member plans {name}"))),
-            };
-            // The view is older than what its own round has written.
-            let (volumes, last_good) = (record.volumes.clone(), record.last_good.clone());
-            let failed = record.failed.keys().cloned().collect();
-            let mut members =
-                with_load(members, views.values().filter(|other| other.name != *name));
-            match request {
-                PlanMoves::Service { target, .. } => {
-                    members.entry(*target).and_modify(|member| member.is_drained = false);
-                }
-                PlanMoves::Drain { sources, .. } => {
-                    for (node, member) in &mut members {
-                        member.is_drained |= sources.contains(node);
-                    }
-                }
-                PlanMoves::Evacuate { source, targets } => {
-                    members.retain(|node, _| node == source || targets.contains(node));
-                }
-            }
-            let members = &members;
-            let planner = MovePlanner {
-                apps,
-                view: &AppView { volumes, last_good, failed, ..view },
-                members,
-            };
-            match request {
-                PlanMoves::Service { service, target, .. } => {
-                    planner.move_service(service, *target, &mut plan);
-                }
-                PlanMoves::Drain { sources, .. } => {
-                    for source in sources {
-                        planner.drain(*source, &mut plan);
-                    }
-                }
-                PlanMoves::Evacuate { source, .. } => {
-                    planner.drain(*source, &mut plan);
-                }
-            }
-        }
-
-        if let PlanMoves::Drain { sources, leaves_data } = request {
-            let moves = if *leaves_data { &[] } else { plan.moves.as_slice() };
-            plan.drain = forecast_drain(views.clone(), members.clone(), sources, moves);
-        }
-        Ok(plan)
-    }
-}
-
 /// Dropping the future ends the move, unless the tasks have begun to stop.
-pub(crate) async fn move_data(agent: AgentContext, plan: DataMove) -> Result<Moved, AgentError> {
+pub(crate) async fn move_data(agent: VolumeContext, plan: DataMove) -> Result<Moved, AgentError> {
     let (_caller, hang_up) = oneshot::channel::<()>();
     let moving = spawn(async move {
-        let _one_move = agent.copies().work.lock(&format!("{}/move", plan.app)).await;
+        let _one_move = agent.copies.work.lock(&format!("{}/move", plan.app)).await;
         let moved = run(&agent, &plan, hang_up).await;
         let names = if plan.volumes.is_empty() { &plan.services } else { &plan.volumes };
         let volumes = names.iter().map(String::as_str).collect::<Vec<_>>();
@@ -136,22 +64,22 @@ pub(crate) async fn move_data(agent: AgentContext, plan: DataMove) -> Result<Mov
         let verb = if moved.is_ok() { "moved" } else { "could not move" };
         let text = format!("{verb} {} from {source_name} to {target_name}", volumes.join(", "));
         let error = moved.as_ref().err().map(ToString::to_string);
-        agent.journal().record(EventKind::Volume, app, text, error);
+        agent.journal.record(EventKind::Volume, app, text, error);
         moved
     });
     moving.await.map_err(|error| AgentError::Bug(error.to_string()))?
 }
 
 async fn run(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     plan: &DataMove,
     hang_up: oneshot::Receiver<()>,
 ) -> Result<Moved, AgentError> {
     let (record, volumes) = current(agent, plan).await?;
     // A worker keeps no store. It reads the drafts from its own store on this member, which has no other data.
-    let is_to_worker = agent.worker(plan.target).is_some();
-    let holder = if is_to_worker { agent.me() } else { plan.target };
-    let owner = if is_to_worker { plan.target } else { agent.me() };
+    let is_to_worker = agent.peers.table().worker(plan.target).is_some();
+    let holder = if is_to_worker { agent.cluster.me() } else { plan.target };
+    let owner = if is_to_worker { plan.target } else { agent.cluster.me() };
     let store = StoreId { app: plan.app.clone(), owner };
     // As long as it is open, no prune removes the drafts.
     let session = Session::open(agent, (holder, &store), true).await?;
@@ -176,16 +104,18 @@ async fn run(
     if moved.is_err() {
         let (agent, request) = (agent.clone(), transfer.request(RestoreMode::Stage, Vec::new()));
         // Otherwise the target does it after an hour.
-        spawn(async move { timeout(DISCARD_TIMEOUT, agent.call(request.node, &request)).await });
+        spawn(
+            async move { timeout(DISCARD_TIMEOUT, agent.api.call(request.node, &request)).await },
+        );
     }
     moved.map(|()| transfer.moved)
 }
 
 async fn current(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     plan: &DataMove,
 ) -> Result<(Arc<AppRecord>, Vec<AppVolume>), AgentError> {
-    let apps = agent.cluster().staged_apps().await?;
+    let apps = agent.cluster.staged_apps().await?;
     let found = apps.get(&plan.app).and_then(|it| Some((it.clone(), plan.current_volumes(it)?)));
     found.ok_or_else(|| {
         AgentError::Conflict(format!(
@@ -196,7 +126,7 @@ async fn current(
 }
 
 struct Transfer<'a> {
-    agent: &'a AgentContext,
+    agent: &'a VolumeContext,
     plan: &'a DataMove,
     /// As before the move.
     record: Arc<AppRecord>,
@@ -212,12 +142,12 @@ impl Transfer<'_> {
     /// Waits until the target has the images and the files of all services that move.
     async fn fetch_services(&mut self) -> Result<(), AgentError> {
         let DataMove { app, services, target, target_name, .. } = self.plan;
-        let known = KnownApp::read(&self.record, self.agent.vault(), None);
+        let known = KnownApp::read(&self.record, &self.agent.vault, None);
         let Some(revision) = known.target_revision() else { return Ok(()) };
 
         for service in services {
             let order = known.fetch_order(app, revision, service, 1);
-            let fetched = self.session.during(fetch_on(self.agent, *target, order)).await;
+            let fetched = self.session.during(fetch_on(&*self.agent.link, *target, order)).await;
             fetched.map_err(|error| {
                 AgentError::Unavailable(format!(
                     "{target_name} cannot prepare the new task of {service}: {error}"
@@ -233,7 +163,7 @@ impl Transfer<'_> {
         let mut last = Duration::MAX;
         for _ in 0..ROUNDS_MAX {
             let (started, alone) =
-                (Instant::now(), self.agent.copies().lock_app(&self.plan.app).await);
+                (Instant::now(), self.agent.copies.lock_app(&self.plan.app).await);
             let volumes = self.send(Consistency::Draft).await?;
             drop(alone);
             self.unpack(RestoreMode::Stage, volumes).await?;
@@ -274,7 +204,7 @@ impl Transfer<'_> {
         let request = SnapshotRequest {
             sources: sources.clone(),
             consistency,
-            scratch: self.agent.copies().scratch(&self.plan.app),
+            scratch: self.agent.copies.scratch(&self.plan.app),
             parent: self.parent.take().map(|snapshot| snapshot.id),
             unless_listing: None,
             space: self.session.store.space,
@@ -329,7 +259,8 @@ impl Transfer<'_> {
         volumes: Vec<VolumeRestore>,
     ) -> Result<(), AgentError> {
         let request = self.request(mode, volumes);
-        let mut new = self.session.during(self.agent.call_member(request.node, &request)).await?;
+        let mut new =
+            self.session.during(self.agent.api.call_member(request.node, &request)).await?;
         new.warnings.retain(|warning| !self.moved.restored.warnings.contains(warning));
         new.warnings.append(&mut self.moved.restored.warnings);
         new.saved_as.append(&mut self.moved.restored.saved_as);
@@ -369,7 +300,7 @@ impl Transfer<'_> {
     async fn give_away(&self) -> Result<(), AgentError> {
         let (agent, plan @ DataMove { app, target, .. }) = (self.agent, self.plan);
         // Another command may have removed the target since it received the data.
-        if !agent.cluster().members().await?.iter().any(|member| member.id == *target) {
+        if !agent.cluster.members().await?.iter().any(|member| member.id == *target) {
             return Err(AgentError::Conflict(format!("{} has left the cluster", plan.target_name)));
         }
 
@@ -390,13 +321,13 @@ impl Transfer<'_> {
         });
         let note = format!("move data of {app} to {}", plan.target_name);
         let request = WriteRequest { note, changes: changes.collect() };
-        let written = agent.cluster().write(request).await;
+        let written = agent.cluster.write(request).await;
         let is_given = |apps: &AppRecords| {
             let is_kept = |it: &AppRecord, key| it.volumes.get(key) == Some(&plan.source);
             !apps.get(app).is_some_and(|it| plan.keys.iter().all(|key| is_kept(it, key)))
         };
         // The view decides, not the result: another write may have changed the owner as well.
-        if !is_given(&agent.cluster().apps()) {
+        if !is_given(&agent.cluster.apps()) {
             return Err(written
                 .err()
                 .unwrap_or(AgentError::Conflict("the write was undone".into())));
@@ -453,32 +384,31 @@ impl Transfer<'_> {
 /// Takes the app's lock and closes its gate, at a moment when no job works on the volumes: a run is never
 /// cut short.
 async fn close_gate(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     plan: &DataMove,
     volumes: &[AppVolume],
 ) -> Result<(OwnedMutexGuard<()>, OwnedRwLockWriteGuard<()>), AgentError> {
     let running_job = || {
-        let (users, own) = (tasks_with(agent, volumes), agent.apps().own.borrow());
+        let (users, own) = (tasks_with(agent, volumes), agent.tasks.own.borrow());
         let has_ended = |task: &KnownTask| matches!(task.phase(), Some(TaskPhase::Exited { .. }));
         users.into_iter().find(|id| {
             own.tasks.get(id).is_some_and(|it| (it.is_job || id.is_one_off()) && !has_ended(it))
         })
     };
-    let mut changes = agent.apps().own.subscribe();
+    let mut changes = agent.tasks.own.subscribe();
     let wait = async { while running_job().is_some() && changes.changed().await.is_ok() {} };
     let _ = timeout(JOB_TIMEOUT, wait).await;
-    let closed =
-        (agent.copies().lock_app(&plan.app).await, agent.apps().gates.close(&plan.app).await);
+    let closed = (agent.copies.lock_app(&plan.app).await, agent.tasks.gates.close(&plan.app).await);
     running_job().map_or(Ok(closed), |task| {
         Err(AgentError::Conflict(format!("{task} works on the data; try again when it has ended")))
     })
 }
 
 /// Ends when the target fails. A call to it would wait for longer, and the services are down.
-async fn failure_of_target(agent: &AgentContext, plan: &DataMove) -> AgentError {
+async fn failure_of_target(agent: &VolumeContext, plan: &DataMove) -> AgentError {
     loop {
         sleep(MEMBER_POLL_INTERVAL).await;
-        let members = agent.membership().await.unwrap_or_default().members;
+        let members = agent.link.membership().await.unwrap_or_default().members;
         if !members.get(&plan.target).is_some_and(ClusterMember::answers) {
             return AgentError::Unavailable(format!("{} does not answer", plan.target_name));
         }
@@ -487,20 +417,17 @@ async fn failure_of_target(agent: &AgentContext, plan: &DataMove) -> AgentError 
 
 /// Lets open requests end first. The gateways hold the new ones.
 pub(crate) async fn drain_and_stop(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     volumes: &[AppVolume],
 ) -> Result<(), AgentError> {
-    let (mut own, mut tasks) = (agent.apps().own.subscribe(), tasks_with(agent, volumes));
+    let (mut own, mut tasks) = (agent.tasks.own.subscribe(), tasks_with(agent, volumes));
     if tasks.is_empty() {
         return Ok(());
     }
 
-    let ready = agent.apps().task_readiness().unwrap_or_default();
+    let ready = agent.tasks.task_readiness().unwrap_or_default();
     tasks.retain(|id| ready.get(&id.to_string()) == Some(&true));
-    agent
-        .apps()
-        .act(tasks.iter().cloned().map(|task| TaskAction::Drain { task }).collect())
-        .await?;
+    agent.tasks.act(tasks.iter().cloned().map(|task| TaskAction::Drain { task }).collect()).await?;
     let are_drained = |own: &OwnTasks| {
         tasks.iter().all(|id| own.tasks.get(id).is_none_or(|it| it.traffic == Traffic::Drained))
     };

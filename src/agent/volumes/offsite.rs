@@ -19,9 +19,9 @@ use tokio::time::{Instant, sleep};
 use crate::backups::scheduler::backup_member;
 use crate::cluster::backups::{BackupState, LastBackup, volumes_record};
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
+use crate::cluster::observations::INITIAL_SYNC_MAX;
 use crate::cluster::view::ClusterView;
-use crate::fleet::observer::INITIAL_SYNC_MAX;
-use crate::server::context::AgentContext;
+use crate::volumes::VolumeContext;
 
 /// While volumes are due: another member may have to take over. Also the shortest time between two attempts.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -30,7 +30,7 @@ const ERRORS_MAX: usize = 3;
 
 /// Backs up the volumes when they are due.
 pub(crate) struct VolumeBackups {
-    pub(crate) agent: AgentContext,
+    pub(crate) agent: VolumeContext,
 }
 
 impl Controller for VolumeBackups {
@@ -59,44 +59,44 @@ impl Controller for VolumeBackups {
     }
 
     fn lasting_failure(&self) -> Option<String> {
-        let state = &self.agent.cluster().document().backups;
+        let state = &self.agent.cluster.document().backups;
         state
             .volume_targets()
             .find_map(|target| Some(format!("{target}: {}", state.volumes(target).error?)))
     }
 }
 
-async fn check_responsible(agent: &AgentContext) -> Result<(), AgentError> {
-    let fleet = agent.cluster().observe().await?;
+async fn check_responsible(agent: &VolumeContext) -> Result<(), AgentError> {
+    let fleet = agent.cluster.observe().await?;
     let replaced = || AgentError::Unavailable("another member writes the backups now".to_owned());
     (backup_member(&fleet) == Some(fleet.me)).then_some(()).ok_or_else(replaced)
 }
 
 pub(crate) async fn back_up_now(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     request: &BackUpVolumes,
 ) -> Result<VolumesBackedUp, AgentError> {
     // A member that has just started does not know its cluster yet.
     let deadline = Instant::now() + INITIAL_SYNC_MAX;
     let member = loop {
-        match backup_member(&agent.cluster().observe().await?) {
+        match backup_member(&agent.cluster.observe().await?) {
             None if Instant::now() < deadline => sleep(POLL_INTERVAL / 20).await,
             member => break member,
         }
     };
     match member {
-        Some(node) if node == agent.me() => back_up(agent, &request.target).await,
-        Some(node) => agent.call_member(node, request).await,
+        Some(node) if node == agent.cluster.me() => back_up(agent, &request.target).await,
+        Some(node) => agent.api.call_member(node, request).await,
         None => Err(AgentError::Unavailable("no member can write backups now".to_owned())),
     }
 }
 
 /// Also records the result.
-async fn back_up(agent: &AgentContext, target: &str) -> Result<VolumesBackedUp, AgentError> {
+async fn back_up(agent: &VolumeContext, target: &str) -> Result<VolumesBackedUp, AgentError> {
     let name = volumes_record(target);
-    let _alone = agent.copies().work.lock(&name).await;
+    let _alone = agent.copies.work.lock(&name).await;
     let started = wall_clock();
-    let state = Arc::clone(&agent.cluster().document().backups);
+    let state = Arc::clone(&agent.cluster.document().backups);
     if state.volume_targets().all(|it| it != target) {
         return Err(AgentError::Invalid(format!("the backup target {target} takes no volumes")));
     }
@@ -108,7 +108,7 @@ async fn back_up(agent: &AgentContext, target: &str) -> Result<VolumesBackedUp, 
     let tried_at = Some(started).max(state.record(target).at);
     let mut record = LastBackup {
         tried_at,
-        by: Some(agent.me()),
+        by: Some(agent.cluster.me()),
         name: state.volumes_place(target),
         ..before.clone()
     };
@@ -122,9 +122,9 @@ async fn back_up(agent: &AgentContext, target: &str) -> Result<VolumesBackedUp, 
     }
     let request = WriteRequest {
         note: "backup".to_owned(),
-        changes: record.changes(&name, &agent.cluster().document().backups.record(&name)),
+        changes: record.changes(&name, &agent.cluster.document().backups.record(&name)),
     };
-    if let Err(error) = agent.cluster().write(request).await {
+    if let Err(error) = agent.cluster.write(request).await {
         tracing::warn!(%error, "the result of a backup could not be recorded");
     }
     result

@@ -29,15 +29,14 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
-use crate::server::context::AgentContext;
+use crate::host::copier::CopierJob;
 use crate::tasks::project_folder::has_lost_path;
-use crate::volumes::copier::CopierJob;
 use crate::volumes::guard::check_unwritten;
 use crate::volumes::local::{Content, OwnVolumes};
 use crate::volumes::omissions::Omissions;
 use crate::volumes::restore::clean_up;
 use crate::volumes::session::{Session, resume_writers};
-use crate::volumes::{blocking, forks};
+use crate::volumes::{VolumeContext, blocking, forks};
 
 /// The first snapshot after a deploy, a restore or the agent's start waits so long, for the tasks to settle.
 const FIRST_DELAY: Duration = Duration::from_secs(3);
@@ -113,7 +112,7 @@ impl<'a> SnapshotPlan<'a> {
     /// The volumes that can be copied, and why the others cannot.
     pub(crate) async fn sources(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
     ) -> Result<(Vec<SourceVolume>, BTreeMap<String, LeftOut>), AgentError> {
         let own = OwnVolumes::of(agent);
         let (mut sources, mut left_out) = (Vec::new(), BTreeMap::new());
@@ -179,14 +178,14 @@ impl<'a> SnapshotPlan<'a> {
 
     /// A pause needs space for a shadow. Volumes without writers need no pause, so an operator or a restore
     /// can save a volume that has filled its disk.
-    async fn consistency(&self, agent: &AgentContext, sources: &[SourceVolume]) -> Consistency {
+    async fn consistency(&self, agent: &VolumeContext, sources: &[SourceVolume]) -> Consistency {
         if self.stopped_at.is_some() || self.kind == SnapshotKind::BeforeRestore {
             return Consistency::Stopped;
         }
 
         // A task that starts meanwhile fails such a snapshot, so a pause is better while there is space.
         if self.required.is_some()
-            && is_short_of_room(&agent.copies().scratch(self.app))
+            && is_short_of_room(&agent.copies.scratch(self.app))
             && check_unwritten(agent, sources).await.is_ok()
         {
             return Consistency::Stopped;
@@ -197,7 +196,7 @@ impl<'a> SnapshotPlan<'a> {
     /// Takes the snapshot into the store on `holder`. Needs the app's lock.
     pub(crate) async fn take(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         holder: NodeId,
     ) -> Result<Round, AgentError> {
         let (sources, mut left_out) = self.sources(agent).await?;
@@ -207,7 +206,7 @@ impl<'a> SnapshotPlan<'a> {
         if !self.kind.is_of_live_data() {
             check_unwritten(agent, &sources).await?;
         }
-        let store = StoreId { app: self.app.to_owned(), owner: agent.me() };
+        let store = StoreId { app: self.app.to_owned(), owner: agent.cluster.me() };
         let mut session = Session::open(agent, (holder, &store), true).await?;
         let consistency = self.consistency(agent, &sources).await;
         let latest = session.store.latest.clone();
@@ -218,7 +217,7 @@ impl<'a> SnapshotPlan<'a> {
         // A fork reads every file. It often follows a power cut, which can lose the timestamps of the last writes.
         let parent = if self.kind == SnapshotKind::Fork { None } else { latest.as_ref() };
         let may_leave_out_slowest = agent
-            .apps()
+            .tasks
             .copies
             .borrow()
             .owned
@@ -227,13 +226,13 @@ impl<'a> SnapshotPlan<'a> {
         let request = SnapshotRequest {
             sources: sources.clone(),
             consistency,
-            scratch: agent.copies().scratch(self.app),
+            scratch: agent.copies.scratch(self.app),
             parent: parent.map(|snapshot| snapshot.id.clone()),
             unless_listing: latest.as_ref().filter(is_same).and_then(|it| it.listing.clone()),
             space: session.store.space,
             may_leave_out: self.kind.is_of_live_data() && self.stopped_at.is_none(),
             may_leave_out_slowest,
-            host: agent.cluster().own_name().to_string(),
+            host: agent.cluster.own_name().to_string(),
             tag: if self.name.is_empty() { "scheduled" } else { self.name }.to_owned(),
         };
         let (password, count) = (session.store.password.clone(), sources.len());
@@ -281,9 +280,10 @@ impl<'a> SnapshotPlan<'a> {
     }
 
     /// Adds what the document says about the volumes.
-    fn describe(&self, agent: &AgentContext, mut snapshot: Snapshot) -> Snapshot {
+    fn describe(&self, agent: &VolumeContext, mut snapshot: Snapshot) -> Snapshot {
         // The standby would remove a remote worker's host, and its snapshots would never seem unchanged.
-        let may_share_host = agent.worker(agent.me()).is_none_or(|worker| worker.is_local);
+        let may_share_host =
+            agent.peers.table().worker(agent.cluster.me()).is_none_or(|worker| worker.is_local);
         snapshot.computer = if may_share_host { computer() } else { None };
         if self.kind == SnapshotKind::Manual {
             snapshot.requested_at = Some(self.requested_at);
@@ -301,12 +301,12 @@ impl<'a> SnapshotPlan<'a> {
     /// no store, so it falls back to the app's other full members instead.
     pub(crate) async fn take_anywhere(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         holders: impl IntoIterator<Item = NodeId>,
     ) -> Result<(NodeId, Round), AgentError> {
-        let is_full = |node: &NodeId| agent.worker(*node).is_none();
+        let is_full = |node: &NodeId| agent.peers.table().worker(*node).is_none();
         let mut holders: Vec<NodeId> = holders.into_iter().filter(is_full).collect();
-        let mut fallback = agent.me();
+        let mut fallback = agent.cluster.me();
         if !is_full(&fallback) {
             holders.extend(holders_for_workers(self.record).into_iter().filter(is_full));
             fallback = holders.pop().unwrap_or(fallback);
@@ -338,19 +338,20 @@ fn is_unreadable(folder: &std::path::Path) -> bool {
     !rustix::process::geteuid().is_root() && File::open(folder).is_err()
 }
 
-pub(crate) fn standbys(agent: &AgentContext, record: &AppRecord) -> Vec<NodeId> {
-    record.standbys.get(&agent.me()).into_iter().flatten().copied().collect()
+pub(crate) fn standbys(agent: &VolumeContext, record: &AppRecord) -> Vec<NodeId> {
+    record.standbys.get(&agent.cluster.me()).into_iter().flatten().copied().collect()
 }
 
 /// Takes a snapshot that a person or a deploy asks for, on each standby or on the requested holder.
 pub(crate) async fn take_now(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     TakeSnapshot { app, kind, name, required, holder, .. }: &TakeSnapshot,
 ) -> Result<SnapshotReceipt, AgentError> {
-    let _alone = agent.copies().work.lock(app).await;
-    let apps = agent.cluster().apps();
-    let found =
-        apps.get(app).and_then(|record| Some((record, volume_group(app, record, agent.me())?)));
+    let _alone = agent.copies.work.lock(app).await;
+    let apps = agent.cluster.apps();
+    let found = apps
+        .get(app)
+        .and_then(|record| Some((record, volume_group(app, record, agent.cluster.me())?)));
     let (record, group) = found.filter(|_| kind.is_of_live_data()).ok_or_else(|| {
         AgentError::Conflict(format!("this member has no volume of {app} that is copied"))
     })?;
@@ -377,7 +378,7 @@ pub(crate) async fn take_now(
         }
     }
     if rounds.is_empty() {
-        let fallback = holder.unwrap_or(agent.me());
+        let fallback = holder.unwrap_or(agent.cluster.me());
         rounds.insert(fallback, plan.take(agent, fallback).await?);
     }
 
@@ -400,9 +401,9 @@ pub(crate) async fn take_now(
 }
 
 /// Cleans up after the previous agent, and then takes snapshots for as long as the agent runs.
-pub(crate) async fn run(agent: &AgentContext) {
+pub(crate) async fn run(agent: &VolumeContext) {
     join_all(apps_with_scratch(agent).iter().map(|app| resume_writers(agent, app))).await;
-    agent.cluster().view().wait_for(|view| view.has_document).await;
+    agent.cluster.view().wait_for(|view| view.has_document).await;
 
     let cleanups =
         apps_with_scratch(agent).into_iter().map(|app| clean_up(agent.clone(), app).boxed());
@@ -411,18 +412,18 @@ pub(crate) async fn run(agent: &AgentContext) {
         schedules: BTreeMap::new(),
         tasks: cleanups.collect(),
     };
-    agent.driver().run(scheduler).await;
+    agent.driver.run(scheduler).await;
 }
 
 /// Returns the apps that have a scratch directory on this member.
-fn apps_with_scratch(agent: &AgentContext) -> Vec<String> {
-    let entries = fs::read_dir(agent.copies().scratch("")).into_iter().flatten().flatten();
+fn apps_with_scratch(agent: &VolumeContext) -> Vec<String> {
+    let entries = fs::read_dir(agent.copies.scratch("")).into_iter().flatten().flatten();
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
 /// Runs a [`Schedule`] for each app that has or has had data here.
 struct SnapshotScheduler {
-    agent: AgentContext,
+    agent: VolumeContext,
     /// The task of each app's schedule.
     schedules: BTreeMap<String, AbortHandle>,
     tasks: JoinSet<()>,
@@ -438,7 +439,7 @@ impl Controller for SnapshotScheduler {
 
     async fn reconcile(&mut self, apps: &Self::Input) -> ReconcileResult {
         let agent = &self.agent;
-        let me = agent.me();
+        let me = agent.cluster.me();
         let is_concerned = |app: &String| {
             apps.get(app).is_some_and(|record| {
                 record.volumes.values().any(|node| *node == me)
@@ -448,7 +449,7 @@ impl Controller for SnapshotScheduler {
         while self.tasks.try_join_next().is_some() {}
         for (app, schedule) in self.schedules.extract_if(.., |app, _| !is_concerned(app)) {
             schedule.abort();
-            agent.apps().copies.send_modify(|report| drop(report.owned.remove(&app)));
+            agent.tasks.copies.send_modify(|report| drop(report.owned.remove(&app)));
         }
         for app in apps.keys().filter(|app| is_concerned(app)) {
             let start = || self.tasks.spawn(Schedule::new(agent, app).run().boxed());
@@ -456,7 +457,7 @@ impl Controller for SnapshotScheduler {
         }
 
         for app in apps_with_scratch(agent).into_iter().filter(|app| !apps.contains_key(app)) {
-            let scratch = agent.copies().scratch(&app);
+            let scratch = agent.copies.scratch(&app);
             resume_writers(agent, &app).await;
             // What stays is removed the next time.
             let _ = blocking(move || fs::remove_dir_all(scratch)).await;
@@ -469,7 +470,7 @@ impl Controller for SnapshotScheduler {
 type Basis = (Vec<(String, u64)>, Duration, bool);
 
 struct Schedule {
-    agent: AgentContext,
+    agent: VolumeContext,
     app: String,
     report: OwnerReport,
     omissions: Omissions,
@@ -482,7 +483,7 @@ struct Schedule {
 }
 
 impl Schedule {
-    fn new(agent: &AgentContext, app: &str) -> Self {
+    fn new(agent: &VolumeContext, app: &str) -> Self {
         Self {
             agent: agent.clone(),
             app: app.to_owned(),
@@ -496,12 +497,12 @@ impl Schedule {
 
     async fn run(mut self) {
         let agent = self.agent.clone();
-        let view = agent.cluster().view();
-        let mut restored = agent.copies().restored.subscribe();
+        let view = agent.cluster.view();
+        let mut restored = agent.copies.restored.subscribe();
         loop {
             let apps = view.apps();
             let record = apps.get(&self.app).cloned().unwrap_or_default();
-            let group = volume_group(&self.app, &record, agent.me());
+            let group = volume_group(&self.app, &record, agent.cluster.me());
             self.plan(&record, group.as_ref());
             let has_fork = self.save_forks(&record).await;
             self.publish();
@@ -556,13 +557,13 @@ impl Schedule {
     }
 
     fn publish(&self) {
-        self.agent.apps().copies.send_if_modified(|all| {
+        self.agent.tasks.copies.send_if_modified(|all| {
             all.owned.insert(self.app.clone(), self.report.clone()).as_ref() != Some(&self.report)
         });
     }
 
     async fn copy(&mut self, record: &AppRecord, group: &VolumeGroup, standby: NodeId) {
-        let copies = self.agent.copies();
+        let copies = &self.agent.copies;
         let _turn = (copies.copiers.acquire().await, copies.work.lock(&self.app).await);
         let plan = SnapshotPlan {
             pause_max: group.pause_max(),
@@ -609,7 +610,8 @@ impl Schedule {
 
     /// Returns true if one is still to be saved.
     async fn save_forks(&mut self, record: &AppRecord) -> bool {
-        let has_leftovers = !forks::own_leftovers(&self.app, record, self.agent.me()).is_empty();
+        let has_leftovers =
+            !forks::own_leftovers(&self.app, record, self.agent.cluster.me()).is_empty();
         if !has_leftovers {
             self.report.fork_error = None;
         }

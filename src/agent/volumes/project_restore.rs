@@ -1,6 +1,8 @@
 //! Limits a restore, recovery or move of a project directory to the paths that its request names.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use raptor_api::snapshots::{RestoreMode, RestoreSnapshots, VolumeRestore};
 use raptor_api::{AgentError, VolumeDriver};
@@ -9,8 +11,9 @@ use raptor_model::manifest::{is_within, location};
 use raptor_model::shell::hint_argument;
 use raptor_planner::services::copies::paths_on;
 use raptor_planner::services::volumes::restore_marker;
+use serde::{Deserialize, Serialize};
 
-use crate::tasks::file_work::FileWork;
+use crate::process::file_job::{FileJob, LONG_TIMEOUT};
 use crate::tasks::project_folder::parts::{PathSelection, Pruned};
 use crate::volumes::local::OwnVolumes;
 use crate::volumes::restore::staged;
@@ -72,7 +75,7 @@ async fn prune(
     selection: PathSelection,
 ) -> Result<Pruned, AgentError> {
     let root = own.folder_of(VolumeDriver::Folder, name).await?;
-    FileWork::PruneProject { root, selection }.run().await.map_err(AgentError::Unavailable)
+    PruneProject { root, selection }.run().await.map_err(AgentError::Unavailable)
 }
 
 /// Deletes the paths that `volume` must not provide from its unpacked snapshot. Returns
@@ -176,4 +179,21 @@ fn requested_paths(
 fn list(paths: &BTreeSet<String>) -> String {
     let quoted = paths.iter().map(|path| hint_argument(printable_prefix(path, PATH_LENGTH_MAX)));
     abridged_list(quoted, PATHS_SHOWN_MAX)
+}
+
+/// Deletes everything but the selected paths from an unpacked snapshot.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PruneProject {
+    root: PathBuf,
+    selection: PathSelection,
+}
+
+impl FileJob for PruneProject {
+    const NAME: &'static str = "prune-project";
+    const TIMEOUT: Duration = LONG_TIMEOUT;
+    type Output = Pruned;
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(self.selection.prune(&self.root)?)
+    }
 }

@@ -23,19 +23,18 @@ use raptor_planner::services::copies::{
 use raptor_planner::services::volumes::{AppVolume, app_volumes};
 use tokio::time::timeout;
 
-use crate::fleet::observer::FleetObservation;
-use crate::scheduler::member_link::MemberLink as _;
-use crate::server::context::AgentContext;
+use crate::cluster::observations::FleetObservation;
+use crate::volumes::VolumeContext;
 use crate::volumes::offsite::download;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lists the stores of all full members. Workers keep none.
-pub(crate) async fn list_all(agent: &AgentContext) -> Result<SnapshotList, AgentError> {
-    let mut members = agent.cluster().members().await?;
+pub(crate) async fn list_all(agent: &VolumeContext) -> Result<SnapshotList, AgentError> {
+    let mut members = agent.cluster.members().await?;
     members.retain(|member| !member.role.is_worker());
     let answers = members.iter().map(|member| async {
-        let asking = timeout(LIST_TIMEOUT, agent.call(member.id, &ListOwnSnapshots));
+        let asking = timeout(LIST_TIMEOUT, agent.api.call(member.id, &ListOwnSnapshots));
         let answers = matches!(member.status, Status::Alive | Status::Suspect);
         if answers { asking.await.ok()?.ok() } else { None }
     });
@@ -50,7 +49,7 @@ pub(crate) async fn list_all(agent: &AgentContext) -> Result<SnapshotList, Agent
 }
 
 pub(crate) async fn recover(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     request: &RecoverVolume,
 ) -> Result<Recovery, AgentError> {
     let prepared = prepare(agent, request).await?;
@@ -70,17 +69,17 @@ pub(crate) struct PreparedRecovery {
 }
 
 pub(crate) async fn prepare(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     request: &RecoverVolume,
 ) -> Result<PreparedRecovery, AgentError> {
     let mut list = list_all(agent).await?;
-    let seen = agent.cluster().observe().await?;
-    if seen.members.get(&agent.me()).is_some_and(|me| me.role.is_worker()) {
+    let seen = agent.cluster.observe().await?;
+    if seen.members.get(&agent.cluster.me()).is_some_and(|me| me.role.is_worker()) {
         return Err(AgentError::Forbidden(
             "this is a worker; run `raptor volume recover` on a full member".to_owned(),
         ));
     }
-    let apps = agent.cluster().apps_with_removed();
+    let apps = agent.cluster.apps_with_removed();
     if let Some(target) = &request.from {
         list.stores = download::list(agent, target).await?.stores;
         accept_later_owners(&apps, &mut list.stores);
@@ -103,7 +102,7 @@ pub(crate) async fn prepare(
 
 /// Writes the new generations. Until then, nothing of a recovery counts.
 pub(crate) async fn commit(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     PreparedRecovery { plan, tenure, seen }: PreparedRecovery,
     restored: Restored,
 ) -> Result<Recovery, AgentError> {
@@ -118,18 +117,18 @@ pub(crate) async fn commit(
     let excluded = if plan.fits_placement { "" } else { ", which the app's placement excludes" };
     let note = format!("recovered {} on {owner}{excluded}{age}", names.join(", "));
     let changes =
-        generations((&plan, tenure, &restored), &*agent.cluster().staged_apps().await?, &seen)?;
+        generations((&plan, tenure, &restored), &*agent.cluster.staged_apps().await?, &seen)?;
     if !changes.is_empty() {
         let request = WriteRequest { note: note.clone(), changes };
-        agent.cluster().write(request).await?;
+        agent.cluster.write(request).await?;
     }
-    agent.journal().record(EventKind::Volume, app, note, None);
+    agent.journal.record(EventKind::Volume, app, note, None);
     Ok(Recovery { plan, restored })
 }
 
 /// `members` are those that answer. An owner among them may have lost the volume, or its lease.
 async fn plan(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     RecoverVolume { volume: name, target, from, .. }: &RecoverVolume,
     (apps, members): (&AppRecords, &[MemberAttributes]),
     stores: &[StoreReport],
@@ -138,11 +137,13 @@ async fn plan(
     let mut resumption = None;
     for AppVolume { app, node, .. } in app_volumes(apps).iter().filter(|it| it.name == *name) {
         let Some(owner) = members.iter().find(|member| Some(member.id) == *node) else { continue };
-        let own = timeout(LIST_TIMEOUT, agent.call(owner.id, &ListOwnVolumes)).await;
+        let own = timeout(LIST_TIMEOUT, agent.api.call(owner.id, &ListOwnVolumes)).await;
         *is_missing_by_app.entry(app.clone()).or_default() |=
             own.into_iter().flatten().flatten().any(|it| it.name == *name && it.is_missing);
-        let report =
-            timeout(LIST_TIMEOUT, agent.next_report(owner.id, 0)).await.ok().and_then(Result::ok);
+        let report = timeout(LIST_TIMEOUT, agent.link.next_report(owner.id, 0))
+            .await
+            .ok()
+            .and_then(Result::ok);
         if report.is_some_and(|it| it.copies.leases.get(app).is_some_and(|lease| lease.is_expired))
             && from.is_none()
             && target.is_none_or(|node| node == owner.id)
@@ -187,7 +188,7 @@ async fn plan(
 
 /// A runtime plug-in that the services of `plan` need, and that their new member does not report.
 async fn missing_plugin(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     apps: &AppRecords,
     plan: &RecoveryPlan,
 ) -> Option<Name> {
@@ -199,7 +200,7 @@ async fn missing_plugin(
     }
 
     if !needed.is_empty()
-        && let Ok(Ok(report)) = timeout(LIST_TIMEOUT, agent.next_report(plan.owner, 0)).await
+        && let Ok(Ok(report)) = timeout(LIST_TIMEOUT, agent.link.next_report(plan.owner, 0)).await
     {
         needed.retain(|plugin| !report.plugins.contains(plugin));
     }
@@ -207,7 +208,7 @@ async fn missing_plugin(
 }
 
 pub(crate) async fn unpack(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     plan: &RecoveryPlan,
     from: Option<String>,
 ) -> Result<Restored, AgentError> {
@@ -220,6 +221,7 @@ pub(crate) async fn unpack(
         let Some((store, holder, snapshot)) = volume.copy.clone() else {
             let driver = if is_container { VolumeDriver::Docker } else { VolumeDriver::Folder };
             agent
+                .api
                 .call_member(plan.owner, &CreateVolume(VolumeRequest { name, driver, node: None }))
                 .await?;
             continue;
@@ -241,7 +243,7 @@ pub(crate) async fn unpack(
     let is_in_place = plan.owner == plan.previous_owner;
     let mode = if is_in_place { RestoreMode::Replace } else { RestoreMode::TakeOver };
     let request = RestoreSnapshots { node: plan.owner, app: plan.app.clone(), volumes, mode, from };
-    agent.call_member(plan.owner, &request).await
+    agent.api.call_member(plan.owner, &request).await
 }
 
 /// The changes that make the new owner count.

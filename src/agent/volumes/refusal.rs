@@ -11,7 +11,7 @@ use raptor_model::{NodeId, ServiceSpec, Status, TaskId, TaskPhase};
 use raptor_planner::services::volumes::app_data;
 use tokio::time::timeout;
 
-use crate::server::context::AgentContext;
+use crate::volumes::VolumeContext;
 
 /// How long a member refuses data. The refusal expires, so that a killed command leaves nothing behind.
 pub(crate) const REFUSAL_TIME: Duration = Duration::from_secs(60);
@@ -22,15 +22,15 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Returns a conflict if services have data on `node`. Also fails if `node` is alive, but does not confirm.
-pub(crate) async fn refuse_data(agent: &AgentContext, node: NodeId) -> Result<(), AgentError> {
+pub(crate) async fn refuse_data(agent: &VolumeContext, node: NodeId) -> Result<(), AgentError> {
     // This comes first, because the tasks of an owner must still be able to restart.
     check_has_no_data(agent, node).await?;
 
-    if node == agent.me() {
-        agent.apps().gates.refuse_data_for(REFUSAL_TIME);
+    if node == agent.cluster.me() {
+        agent.tasks.gates.refuse_data_for(REFUSAL_TIME);
     } else {
         let request = RefuseData { node };
-        let response = timeout(RESPONSE_TIMEOUT, agent.call_member(node, &request)).await;
+        let response = timeout(RESPONSE_TIMEOUT, agent.api.call_member(node, &request)).await;
         match response {
             Ok(Ok(())) => {}
             Ok(Err(objection @ AgentError::Conflict(_))) => return Err(objection),
@@ -45,11 +45,11 @@ pub(crate) async fn refuse_data(agent: &AgentContext, node: NodeId) -> Result<()
 
 /// A failed request is no consent. Only an unreachable member is left to the removal plan.
 async fn check_is_unreachable(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     node: NodeId,
     cause: &str,
 ) -> Result<(), AgentError> {
-    let members = agent.cluster().members().await?;
+    let members = agent.cluster.members().await?;
     match members.iter().find(|member| member.id == node && member.status == Status::Alive) {
         Some(member) => Err(AgentError::Unavailable(format!(
             "{} has not confirmed that it has no data: {cause}",
@@ -60,8 +60,8 @@ async fn check_is_unreachable(
 }
 
 /// Fails while this member refuses data.
-pub(crate) fn check_accepts_data(agent: &AgentContext) -> Result<(), AgentError> {
-    if agent.apps().gates.end_of_refusal().is_some() {
+pub(crate) fn check_accepts_data(agent: &VolumeContext) -> Result<(), AgentError> {
+    if agent.tasks.gates.end_of_refusal().is_some() {
         let why =
             "the target is being removed from the cluster; if it stays, try again in a minute";
         return Err(AgentError::Conflict(why.to_owned()));
@@ -69,26 +69,26 @@ pub(crate) fn check_accepts_data(agent: &AgentContext) -> Result<(), AgentError>
     Ok(())
 }
 
-async fn check_has_no_data(agent: &AgentContext, node: NodeId) -> Result<(), AgentError> {
-    let apps = agent.cluster().apps_with_removed();
+async fn check_has_no_data(agent: &VolumeContext, node: NodeId) -> Result<(), AgentError> {
+    let apps = agent.cluster.apps_with_removed();
     let mut data = apps
         .iter()
         .flat_map(|(app, record)| app_data(app, record))
         .find(|(owner, _)| *owner == node)
         .map(|(_, name)| name);
-    if data.is_none() && node == agent.me() {
+    if data.is_none() && node == agent.cluster.me() {
         data = running_writer(agent).map(|task| format!("the data of {task}"));
     }
     let Some(data) = data else { return Ok(()) };
 
-    let member = agent.cluster().find_member(node.to_string()).await;
+    let member = agent.cluster.find_member(node.to_string()).await;
     let name = member.map_or_else(|_| node.short(), |member| member.name.to_string());
     Err(AgentError::Conflict(format!("{data} has arrived on {name} meanwhile")))
 }
 
 /// Finds a task that writes to a volume. The order to start it can arrive before the record of its owner.
-fn running_writer(agent: &AgentContext) -> Option<TaskId> {
-    let own = agent.apps().own.borrow();
+fn running_writer(agent: &VolumeContext) -> Option<TaskId> {
+    let own = agent.tasks.own.borrow();
     let (id, _) = own.tasks.iter().find(|(id, task)| {
         !id.is_one_off()
             && matches!(task.phase(), Some(TaskPhase::Starting | TaskPhase::Running))

@@ -27,11 +27,12 @@ use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::scheduler::member_link::{ClusterMember, MemberLink as _};
-use crate::server::context::AgentContext;
-use crate::tasks::file_work::FileWork;
+use crate::host::copier::CopierJob;
+use crate::host::disk_space::MeasureSpace;
+use crate::process::file_job::FileJob;
+use crate::scheduler::membership::ClusterMember;
+use crate::tasks::data_directories::FindObstructingMount;
 use crate::tasks::known_task::OwnTasks;
-use crate::volumes::copier::CopierJob;
 use crate::volumes::forks::{check_complete, fork_name};
 use crate::volumes::guard::check_unwritten;
 use crate::volumes::local::{Content, OwnVolumes, check_name};
@@ -41,7 +42,7 @@ use crate::volumes::owner::{SnapshotPlan, computer, standbys};
 use crate::volumes::project_restore::{join_parts, select_paths, with_distinct_names};
 use crate::volumes::refusal::check_accepts_data;
 use crate::volumes::session::Session;
-use crate::volumes::{unavailable, write_json};
+use crate::volumes::{VolumeContext, unavailable, write_json};
 
 /// Longer than any usual `stop_grace_period`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -79,11 +80,11 @@ pub(crate) fn staged(volume: &VolumeRestore) -> String {
 }
 
 /// Lists the staged volumes of an app, so that the next agent finds them if this one is killed.
-fn staged_list(agent: &AgentContext, app: &str) -> PathBuf {
-    agent.copies().scratch(app).join("staged.json")
+fn staged_list(agent: &VolumeContext, app: &str) -> PathBuf {
+    agent.copies.scratch(app).join("staged.json")
 }
 
-async fn note_staged(agent: &AgentContext, request: &RestoreSnapshots) -> Result<(), AgentError> {
+async fn note_staged(agent: &VolumeContext, request: &RestoreSnapshots) -> Result<(), AgentError> {
     let volumes: Vec<_> = request.volumes.iter().map(|it| (driver(it), staged(it))).collect();
     write_json(staged_list(agent, &request.app), volumes).await
 }
@@ -101,11 +102,11 @@ async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
 }
 
 /// Removes what a restore has left when the last agent was killed, or a move when its source was.
-pub(crate) async fn clean_up(agent: AgentContext, app: String) {
+pub(crate) async fn clean_up(agent: VolumeContext, app: String) {
     let list = staged_list(&agent, &app);
     for _ in (0..CLEAN_UP_TRIES).take_while(|_| list.exists()) {
-        let alone = agent.copies().work.lock(&app).await;
-        if lock(&agent.copies().staged).contains_key(&app) {
+        let alone = agent.copies.work.lock(&app).await;
+        if lock(&agent.copies.staged).contains_key(&app) {
             return;
         }
         let own = OwnVolumes::of(&agent);
@@ -118,10 +119,10 @@ pub(crate) async fn clean_up(agent: AgentContext, app: String) {
 }
 
 pub(crate) async fn restore(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     request: &RestoreSnapshots,
 ) -> Result<Restored, AgentError> {
-    let (copies, app) = (agent.copies(), &request.app);
+    let (copies, app) = (&agent.copies, &request.app);
     TaskId::new(app, "a", 1, 1).map_err(|_| AgentError::Invalid(format!("{app:?} is no app")))?;
     let ends_move = request.mode == RestoreMode::TakeOver && lock(&copies.staged).contains_key(app);
     let limit = if ends_move { HANDOVER_LOCK_TIMEOUT } else { Duration::MAX };
@@ -139,7 +140,7 @@ pub(crate) async fn restore(
 }
 
 async fn restore_with(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
     earlier: Option<Staged>,
@@ -167,7 +168,7 @@ async fn restore_with(
         check_accepts_data(agent)?;
     } else if !request.volumes.is_empty() {
         let staged = Staged { volumes: request.volumes.clone(), at: Instant::now() };
-        lock(&agent.copies().staged).insert(app.clone(), staged);
+        lock(&agent.copies.staged).insert(app.clone(), staged);
         spawn(expire(agent.clone(), app.clone()));
     }
     Ok(restored)
@@ -175,7 +176,7 @@ async fn restore_with(
 
 /// Unpacks each snapshot beside its volume. No task stops, and no volume that is in use changes.
 async fn stage(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
     earlier: Option<&Staged>,
@@ -213,7 +214,7 @@ async fn explain_full_disk(
 
     for volume in &request.volumes {
         let Ok(directory) = own.folder_of(driver(volume), &volume.name).await else { continue };
-        let space = FileWork::Space(directory.clone()).run::<Option<(u64, u64)>>().await;
+        let space = MeasureSpace(directory.clone()).run().await;
         if let Ok(Some((free_bytes, disk_bytes))) = space
             && is_exhausted(free_bytes, disk_bytes)
         {
@@ -232,9 +233,9 @@ async fn explain_full_disk(
 }
 
 /// The source of a move may die.
-async fn expire(agent: AgentContext, app: String) {
+async fn expire(agent: VolumeContext, app: String) {
     sleep(STAGE_TIMEOUT).await;
-    lock(&agent.copies().staged).retain(|_, staged| staged.at.elapsed() < STAGE_TIMEOUT);
+    lock(&agent.copies.staged).retain(|_, staged| staged.at.elapsed() < STAGE_TIMEOUT);
     clean_up(agent, app).await;
 }
 
@@ -253,7 +254,7 @@ pub(crate) fn is_needed_here(
 /// Saves and removes the volumes that a move would replace and no app uses, so that this does not happen
 /// while the services are stopped. One that is as an earlier owner has handed it over needs no snapshot.
 async fn remove_unused(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
     restored: &mut Restored,
@@ -278,11 +279,11 @@ async fn remove_unused(
 }
 
 async fn check(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
 ) -> Result<(), AgentError> {
-    let all_apps = agent.cluster().apps_with_removed();
+    let all_apps = agent.cluster.apps_with_removed();
     for volume in &request.volumes {
         let name = &volume.name;
         check_name(&staged(volume))?;
@@ -316,7 +317,7 @@ async fn check(
 
 /// Members on one computer use one engine. Its volume is newer than any copy.
 async fn shared_volumes(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
 ) -> Result<BTreeSet<String>, AgentError> {
@@ -340,7 +341,7 @@ async fn shared_volumes(
 
 /// `base` is the snapshot that the staged volume has. Returns warnings.
 async fn unpack(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     own: &OwnVolumes,
     (request, volume): (&RestoreSnapshots, &VolumeRestore),
     mut base: Option<String>,
@@ -359,10 +360,10 @@ async fn unpack(
     let folder = own.folder_of(driver, &staged).await?;
     check_replaceable(own, volume, &folder).await?;
     let author = volume.store.owner;
-    let is_trusted = author == agent.me() || agent.peers().table().is_trusted_author(author);
+    let is_trusted = author == agent.cluster.me() || agent.peers.table().is_trusted_author(author);
     let job = |password: &str, new_ids: &BTreeMap<String, String>| CopierJob::Unpack {
         password: password.to_owned(),
-        scratch: agent.copies().scratch(&request.app),
+        scratch: agent.copies.scratch(&request.app),
         base: base.map(|id| new_ids.get(&id).cloned().unwrap_or(id)),
         snapshot: new_ids.get(&volume.snapshot).unwrap_or(&volume.snapshot).clone(),
         volume: volume.source.clone(),
@@ -372,7 +373,7 @@ async fn unpack(
     if let Some(target) = &request.from {
         let mut store = BackedUpStore::open(agent, target, volume).await?;
         let job = job(store.password(), &BTreeMap::new());
-        return job.run(agent.host(), &mut store).await.map_err(|error| unavailable(&error));
+        return job.run(&*agent.host, &mut store).await.map_err(|error| unavailable(&error));
     }
     let mut session = Session::open(agent, (volume.holder, &volume.store), false).await?;
     let warnings = session.run(job(&session.store.password, &session.store.new_ids)).await?;
@@ -391,8 +392,7 @@ async fn check_replaceable(
     if own.find(driver, name).await?.is_none() {
         return Ok(());
     }
-    let work =
-        FileWork::FindObstructingMount { old: own.folder_of(driver, name).await?, new: new.into() };
+    let work = FindObstructingMount { old: own.folder_of(driver, name).await?, new: new.into() };
     let found: Option<PathBuf> = work.run().await.map_err(AgentError::Unavailable)?;
     found.map_or(Ok(()), |point| {
         Err(AgentError::Conflict(format!(
@@ -405,7 +405,7 @@ async fn check_replaceable(
 
 /// Exchanges the volumes for the staged ones, and notes in `restored` where their previous data is.
 async fn replace(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     request: &RestoreSnapshots,
     restored: &mut Restored,
 ) -> Result<(), AgentError> {
@@ -426,7 +426,7 @@ async fn replace(
 
     let mut closed = Vec::new();
     for app in uses.iter().map(|it| &it.app).collect::<BTreeSet<_>>() {
-        closed.push(agent.apps().gates.close(app).await);
+        closed.push(agent.tasks.gates.close(app).await);
     }
     drain_and_stop(agent, &uses).await?;
     let unsaved = save(agent, &own, request, &request.volumes, &BTreeSet::new(), restored).await?;
@@ -447,7 +447,7 @@ async fn replace(
                      snapshot: {why}",
                     volume.name
                 );
-                agent.journal().record(EventKind::Volume, &request.app, text.clone(), None);
+                agent.journal.record(EventKind::Volume, &request.app, text.clone(), None);
                 restored.warnings.push(text);
             }
             own.replace((driver(volume), &volume.name), &new, selection).await?;
@@ -457,12 +457,16 @@ async fn replace(
 }
 
 /// Keeps scaling rules from removing this member while it has the unused volume `name`.
-async fn record_kept_volume(agent: &AgentContext, app: &str, name: &str) -> Result<(), AgentError> {
-    let machines = agent.cluster().document().machines.clone();
-    let Some(change) = leave_data(&machines, agent.me(), name, app) else { return Ok(()) };
+async fn record_kept_volume(
+    agent: &VolumeContext,
+    app: &str,
+    name: &str,
+) -> Result<(), AgentError> {
+    let machines = agent.cluster.document().machines.clone();
+    let Some(change) = leave_data(&machines, agent.cluster.me(), name, app) else { return Ok(()) };
 
     let request = WriteRequest { note: format!("keep the volume {name}"), changes: vec![change] };
-    agent.cluster().write(request).await
+    agent.cluster.write(request).await
 }
 
 /// Moves the unpacked files into a volume that is never cleaned up, and returns its name. The exchange then
@@ -480,23 +484,26 @@ async fn restage_permanently(
 }
 
 /// This member's tasks of the services that use these volumes.
-pub(crate) fn tasks_with(agent: &AgentContext, uses: &[AppVolume]) -> Vec<TaskId> {
+pub(crate) fn tasks_with(agent: &VolumeContext, uses: &[AppVolume]) -> Vec<TaskId> {
     let is_user = |id: &&TaskId| {
         let service = owning_service(id.service());
         uses.iter().any(|it| it.app == id.app() && it.services.iter().any(|name| name == service))
     };
-    agent.apps().own.borrow().tasks.keys().filter(is_user).cloned().collect()
+    agent.tasks.own.borrow().tasks.keys().filter(is_user).cloned().collect()
 }
 
 /// The coordinator orders new ones at once, which wait at the gate.
-pub(crate) async fn stop_tasks(agent: &AgentContext, uses: &[AppVolume]) -> Result<(), AgentError> {
-    let (mut own, tasks) = (agent.apps().own.subscribe(), tasks_with(agent, uses));
+pub(crate) async fn stop_tasks(
+    agent: &VolumeContext,
+    uses: &[AppVolume],
+) -> Result<(), AgentError> {
+    let (mut own, tasks) = (agent.tasks.own.subscribe(), tasks_with(agent, uses));
     if tasks.is_empty() {
         return Ok(());
     }
     let stop = async {
         agent
-            .apps()
+            .tasks
             .act(tasks.iter().cloned().map(|task| TaskAction::Stop { task }).collect())
             .await?;
         let are_gone = |own: &OwnTasks| tasks.iter().all(|id| !own.tasks.contains_key(id));
@@ -520,7 +527,7 @@ struct Saved {
 /// Volumes that may have writes from before a recovery become a fork, because `status` reports such writes only
 /// as a fork. They get a snapshot of their own, because full members reject a worker's fork of any other volume.
 async fn save(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
     volumes: &[VolumeRestore],
@@ -531,7 +538,7 @@ async fn save(
     let is_move = request.mode == RestoreMode::Stage;
     let needing_fork = match own.apps.get(app) {
         Some(record) if request.mode != RestoreMode::Replace => {
-            let members = agent.membership().await?.members;
+            let members = agent.link.membership().await?.members;
             let is_reachable = |node| members.get(&node).is_some_and(ClusterMember::answers);
             volumes_needing_fork(app, record, own.me, is_reachable)
         }
@@ -558,7 +565,7 @@ async fn save(
         if let Some(name) = saved.name {
             if is_move {
                 let text = format!("saved old files of {app} as the snapshot {name} before a move");
-                agent.journal().record(EventKind::Volume, app, text, None);
+                agent.journal.record(EventKind::Volume, app, text, None);
             }
             restored.saved_as.push(name);
         }
@@ -570,7 +577,7 @@ async fn save(
 /// Takes one snapshot for [`save`]. Except for a fork, the size or content of the volumes never makes this fail,
 /// because a broken or hacked app could then block its own restore.
 async fn take_snapshot(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     own: &OwnVolumes,
     request: &RestoreSnapshots,
     kind: SnapshotKind,
@@ -578,13 +585,13 @@ async fn take_snapshot(
     known_contents: &BTreeSet<String>,
 ) -> Result<Saved, AgentError> {
     let app = request.app.as_str();
-    let me = agent.cluster().own_name();
+    let me = agent.cluster.own_name();
 
     // `--at before-restore` must still undo the last restore after a move.
     let prefix = if request.mode == RestoreMode::Replace { BEFORE_RESTORE } else { REPLACED };
     let name = if kind == SnapshotKind::Fork {
         fork_name(&me)
-    } else if agent.worker(agent.me()).is_some() {
+    } else if agent.peers.table().worker(agent.cluster.me()).is_some() {
         // Full members accept this snapshot from a worker only under the worker's own name.
         format!("{prefix}-{me}-{}", wall_clock().compact())
     } else {

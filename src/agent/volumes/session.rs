@@ -21,10 +21,9 @@ use tokio::runtime::Handle;
 use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::server::context::AgentContext;
-use crate::volumes::copier::{Answer, CopierHandler, CopierJob, CopierRequest};
+use crate::host::copier::{Answer, CopierHandler, CopierJob, CopierRequest};
 use crate::volumes::guard::{find_writers, note_in};
-use crate::volumes::unavailable;
+use crate::volumes::{VolumeContext, unavailable};
 
 /// Well within the time after which the store ends a silent session.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
@@ -38,7 +37,7 @@ const WORK_TIMEOUT: Duration = Duration::from_secs(3600);
 const PACE_SIZE: usize = 32 * 1024;
 
 pub(crate) struct Session<'a> {
-    agent: &'a AgentContext,
+    agent: &'a VolumeContext,
     pub(crate) holder: NodeId,
     holder_name: String,
     app: String,
@@ -56,7 +55,7 @@ pub(crate) struct Session<'a> {
 /// A session that stays open keeps checks and prunes from its store for minutes.
 impl Drop for Session<'_> {
     fn drop(&mut self) {
-        let (api, session) = (self.agent.api_of(self.holder), self.store.id.clone());
+        let (api, session) = (self.agent.api.client(self.holder), self.store.id.clone());
         if let Some(runtime) = Handle::try_current().ok().filter(|_| !self.is_closed) {
             let request = CloseStore { session, outcome: SessionOutcome::Nothing };
             runtime.spawn(async move { drop(timeout(ANSWER_TIMEOUT, api.call(&request)).await) });
@@ -83,17 +82,18 @@ async fn ask<T>(
 
 impl<'a> Session<'a> {
     pub(crate) async fn open(
-        agent: &'a AgentContext,
+        agent: &'a VolumeContext,
         (holder, store): (NodeId, &StoreId),
         may_create: bool,
     ) -> Result<Self, AgentError> {
-        let seen = agent.cluster().observe().await?;
+        let seen = agent.cluster.observe().await?;
         let member = seen.members.get(&holder);
         let holder_name = member.map_or_else(|| holder.short(), |it| it.name.to_string());
         if !member.is_some_and(|it| matches!(it.status, Status::Alive | Status::Suspect)) {
             return Err(AgentError::Unavailable(format!("{holder_name} does not answer")));
         }
-        let (api, request) = (agent.api_of(holder), OpenStore { store: store.clone(), may_create });
+        let (api, request) =
+            (agent.api.client(holder), OpenStore { store: store.clone(), may_create });
         let max_rate = of_document(&seen.config, &["volumes"]).volumes.max_rate;
         Ok(Self {
             store: ask((&holder_name, WORK_TIMEOUT), api.call(&request)).await?,
@@ -101,7 +101,7 @@ impl<'a> Session<'a> {
             holder,
             holder_name,
             app: store.app.clone(),
-            max_rate: if holder == agent.me() { 0 } else { max_rate },
+            max_rate: if holder == agent.cluster.me() { 0 } else { max_rate },
             sources: Vec::new(),
             closes_gate: true,
             closed_gate: None,
@@ -127,7 +127,7 @@ impl<'a> Session<'a> {
     }
 
     fn keep_open(&self) -> impl Future<Output = AgentError> + use<> {
-        let (api, name) = (self.agent.api_of(self.holder), self.holder_name.clone());
+        let (api, name) = (self.agent.api.client(self.holder), self.holder_name.clone());
         let request = ListStoreFiles { session: self.store.id.clone(), kind: word(FileKind::Key) };
         async move {
             loop {
@@ -146,7 +146,7 @@ impl<'a> Session<'a> {
     ) -> Result<T, AgentError> {
         let renewal = self.keep_open();
         let result = tokio::select! {
-            result = job.run(self.agent.host(), self) => result,
+            result = job.run(&*self.agent.host, self) => result,
             error = renewal => Err(SnapshotError::Unavailable(error.to_string())),
         };
         self.closed_gate = None;
@@ -166,17 +166,18 @@ impl<'a> Session<'a> {
         outcome: SessionOutcome,
     ) -> Result<Option<u64>, AgentError> {
         self.is_closed = true;
-        let (api, session) = (self.agent.api_of(self.holder), self.store.id.clone());
+        let (api, session) = (self.agent.api.client(self.holder), self.store.id.clone());
         ask((&self.holder_name, ANSWER_TIMEOUT), api.call(&CloseStore { session, outcome })).await
     }
 
     pub(crate) async fn list(&self, kind: FileKind) -> Result<Vec<(String, u32)>, AgentError> {
         let request = ListStoreFiles { session: self.store.id.clone(), kind: word(kind) };
-        ask((&self.holder_name, WORK_TIMEOUT), self.agent.api_of(self.holder).call(&request)).await
+        ask((&self.holder_name, WORK_TIMEOUT), self.agent.api.client(self.holder).call(&request))
+            .await
     }
 
     pub(crate) async fn read(&self, kind: FileKind, id: String) -> Result<Vec<u8>, AgentError> {
-        let (api, request) = (self.agent.api_of(self.holder), self.file(kind, id));
+        let (api, request) = (self.agent.api.client(self.holder), self.file(kind, id));
         ask((&self.holder_name, WORK_TIMEOUT), api.download(&request)).await
     }
 
@@ -193,7 +194,7 @@ impl<'a> Session<'a> {
         let starts = futures_util::stream::iter((0..content.len()).step_by(PACE_SIZE));
         Body::wrap_stream(starts.then(move |start| {
             let piece = content.slice(start..content.len().min(start + PACE_SIZE));
-            let turn = agent.copies().turn_to_send(piece.len(), rate);
+            let turn = agent.copies.turn_to_send(piece.len(), rate);
             async move {
                 sleep_until(turn).await;
                 Ok::<_, Infallible>(piece)
@@ -210,7 +211,8 @@ fn word(kind: FileKind) -> String {
 impl CopierHandler for Session<'_> {
     async fn answer(&mut self, call: CopierRequest, content: Bytes) -> Answer {
         self.closed_gate = None;
-        let (api, holder) = (self.agent.api_of(self.holder), (&*self.holder_name, WORK_TIMEOUT));
+        let (api, holder) =
+            (self.agent.api.client(self.holder), (&*self.holder_name, WORK_TIMEOUT));
         let value = match call {
             CopierRequest::List(kind) => json!(self.list(kind).await?),
             CopierRequest::Read(kind, id) => {
@@ -224,7 +226,7 @@ impl CopierHandler for Session<'_> {
                 // A slow engine must not keep the gate closed for long.
                 find_writers(self.agent, &self.sources).await?;
                 if self.closes_gate {
-                    self.closed_gate = Some(self.agent.apps().gates.close(&self.app).await);
+                    self.closed_gate = Some(self.agent.tasks.gates.close(&self.app).await);
                 }
                 json!(find_writers(self.agent, &self.sources).await?)
             }
@@ -235,11 +237,11 @@ impl CopierHandler for Session<'_> {
 }
 
 /// Lets the tasks of an app go on, if a guard was killed while they were paused.
-pub(crate) async fn resume_writers(agent: &AgentContext, app: &str) {
-    let scratch = agent.copies().scratch(app);
+pub(crate) async fn resume_writers(agent: &VolumeContext, app: &str) {
+    let scratch = agent.copies.scratch(app);
     if note_in(&scratch).exists()
         && let Err(error) =
-            (CopierJob::Resume { scratch }).run::<Value>(agent.host(), &mut ()).await
+            (CopierJob::Resume { scratch }).run::<Value>(&*agent.host, &mut ()).await
     {
         tracing::warn!(app, %error, "tasks may still be paused");
     }

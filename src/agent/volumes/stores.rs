@@ -39,17 +39,15 @@ use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
-use crate::cluster::handle::Fact;
+use crate::cluster::facts::{Fact, Subsystem};
 use crate::cluster::view::ClusterView;
-use crate::node::problems::Subsystem;
-use crate::server::access::Caller;
-use crate::server::context::AgentContext;
-use crate::volumes::copier::CopierJob;
+use crate::host::copier::CopierJob;
+use crate::peers::caller::Caller;
 use crate::volumes::forks::fork_of_removed_app;
 use crate::volumes::recovery::list_all;
 use crate::volumes::stores::isolation::{WorkerUpkeep, author_role};
 use crate::volumes::stores::shares::Shares;
-use crate::volumes::{blocking, holdings, unavailable, worker_access};
+use crate::volumes::{VolumeContext, blocking, holdings, unavailable, worker_access};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -209,23 +207,23 @@ impl Stores {
         Ok(reports)
     }
 
-    async fn publish(&self, agent: &AgentContext) {
+    async fn publish(&self, agent: &VolumeContext) {
         if let Err(error) = self.try_publish(agent).await {
             tracing::warn!(%error, "cannot record which snapshots would be lost with this member");
         }
     }
 
     /// Updates the report of the stores and their data notes. Only the notes can fail.
-    async fn try_publish(&self, agent: &AgentContext) -> Result<(), AgentError> {
+    async fn try_publish(&self, agent: &VolumeContext) -> Result<(), AgentError> {
         let _in_order = self.catalog_locks.lock("").await;
-        let listed = self.list(agent.me()).await;
+        let listed = self.list(agent.cluster.me()).await;
         let is_complete = listed.is_ok();
         let failure =
             listed.as_ref().err().map(|error| format!("{error}; mount or repair that disk"));
         let mut stores = listed.unwrap_or_default();
-        let fork = fork_of_removed_app(&stores, &agent.cluster().apps());
-        agent.cluster().announce(Fact::Problem(Subsystem::Stores, failure)).await;
-        agent.cluster().announce(Fact::Problem(Subsystem::Forks, fork)).await;
+        let fork = fork_of_removed_app(&stores, &agent.cluster.apps());
+        agent.cluster.announce(Fact::Problem(Subsystem::Stores, failure)).await;
+        agent.cluster.announce(Fact::Problem(Subsystem::Forks, fork)).await;
 
         let noted =
             if is_complete { holdings::note_snapshots(agent, &stores).await } else { Ok(()) };
@@ -247,7 +245,7 @@ impl Stores {
             *snapshots = told;
         }
         let is_short = is_short_of_room(&self.folder);
-        agent.apps().copies.send_if_modified(|report| {
+        agent.tasks.copies.send_if_modified(|report| {
             let was_complete = replace(&mut report.is_complete, is_complete);
             let is_new = was_complete != is_complete
                 || report.stores != stores
@@ -260,7 +258,7 @@ impl Stores {
 
     pub(crate) async fn open(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         OpenStore { store, may_create }: OpenStore,
     ) -> Result<StoreSession, AgentError> {
         worker_access::check_open(agent, &store, may_create)?;
@@ -280,10 +278,10 @@ impl Stores {
         } else {
             None
         };
-        if !self.has_free_session(&store, agent.caller()) {
+        if !self.has_free_session(&store, agent.caller) {
             return Err(AgentError::Unavailable("too many sessions use the store".to_owned()));
         }
-        let (id, caller) = (random_text()?, agent.caller());
+        let (id, caller) = (random_text()?, agent.caller);
         let is_read_only = matches!(caller, Caller::Worker(_)) && !may_create;
         let now = Instant::now();
         let session = OpenSession {
@@ -322,7 +320,7 @@ impl Stores {
 
     async fn create(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         store: &StoreId,
         password: String,
         notice: Option<String>,
@@ -343,7 +341,7 @@ impl Stores {
                 .map_err(io::Error::other)
         })
         .await?;
-        job.run::<()>(agent.host(), &mut ()).await.map_err(|error| unavailable(&error))?;
+        job.run::<()>(&*agent.host, &mut ()).await.map_err(|error| unavailable(&error))?;
         blocking(move || {
             fs::rename(&new, place)?;
             new.ancestors().skip(1).take(2).try_for_each(sync_folder).map_err(io::Error::other)
@@ -364,9 +362,9 @@ impl Stores {
         self.users_of(store).into_iter().filter(|user| *user == caller).count() < SESSIONS_MAX
     }
 
-    fn renew(&self, agent: &AgentContext, session: &str) -> Result<OpenSession, AgentError> {
+    fn renew(&self, agent: &VolumeContext, session: &str) -> Result<OpenSession, AgentError> {
         let mut sessions = lock(&self.sessions);
-        let open = sessions.get_mut(session).filter(|open| open.caller == agent.caller());
+        let open = sessions.get_mut(session).filter(|open| open.caller == agent.caller);
         let open = open.ok_or_else(|| AgentError::Conflict("its session has ended".to_owned()))?;
         open.used_at = Instant::now();
         Ok(open.clone())
@@ -375,7 +373,7 @@ impl Stores {
     /// Returns the repository of a session, for reading.
     pub(crate) fn files(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         session: &str,
     ) -> Result<StoreFolder, AgentError> {
         let open = self.renew(agent, session)?;
@@ -385,7 +383,7 @@ impl Stores {
     /// Returns the repository of a session, if the session may add a file of this many bytes.
     pub(crate) async fn admit_file(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         session: &str,
         bytes: u64,
     ) -> Result<StoreFolder, AgentError> {
@@ -403,7 +401,7 @@ impl Stores {
     /// lasts until the guard is dropped. Other callers do not wait, and get no guard.
     pub(crate) async fn transfer_turn(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         session: &str,
     ) -> Result<Option<OwnedMutexGuard<()>>, AgentError> {
         let open = self.renew(agent, session)?;
@@ -422,7 +420,7 @@ impl Stores {
     /// Returns the bytes that the store gets in a day.
     pub(crate) async fn close(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         session: &str,
         mut outcome: SessionOutcome,
     ) -> Result<Option<u64>, AgentError> {
@@ -451,7 +449,7 @@ impl Stores {
 
     pub(crate) async fn forget(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         store: &StoreId,
         id: &str,
     ) -> Result<(), AgentError> {
@@ -489,7 +487,7 @@ impl Stores {
 
     pub(crate) async fn check_now(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         store: &StoreId,
         only_locates: bool,
     ) -> Result<StoreCheck, AgentError> {
@@ -515,7 +513,7 @@ impl Stores {
         })
     }
 
-    async fn check(&self, agent: &AgentContext, store: &StoreId) -> Result<(), AgentError> {
+    async fn check(&self, agent: &VolumeContext, store: &StoreId) -> Result<(), AgentError> {
         let begin = |catalog: &mut Catalog| {
             (catalog.checked_at, catalog.is_check_wanted) = (wall_clock(), true);
             Ok(catalog.ids())
@@ -526,7 +524,7 @@ impl Stores {
             self.run_job(agent, store, job).await.map_err(|error| unavailable(&error))?;
         let notice = format!("a check has found {} damaged snapshots", damaged.len());
         if !damaged.is_empty() {
-            agent.journal().record(EventKind::Volume, &store.app, notice.clone(), None);
+            agent.journal.record(EventKind::Volume, &store.app, notice.clone(), None);
         }
         self.change(store, |catalog| {
             catalog.snapshots.retain_mut(|snapshot| {
@@ -546,11 +544,11 @@ impl Stores {
     /// Both follow from one reading of the document, so that no fork expires before it is recognised.
     async fn review(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         store: &StoreId,
     ) -> Result<BTreeSet<String>, AgentError> {
-        let members = agent.cluster().members().await?;
-        let apps = agent.cluster().apps_with_removed();
+        let members = agent.cluster.members().await?;
+        let apps = agent.cluster.apps_with_removed();
         let Some(record) = apps.get(&store.app) else { return Ok(BTreeSet::new()) };
 
         let alive = members.iter().filter(|member| member.status == Status::Alive);
@@ -567,7 +565,10 @@ impl Stores {
         let stranded = record.volumes.iter().filter(|(_, owner)| !reachable.contains(owner));
         needed.extend(stranded.map(|(key, _)| data_name(&store.app, key)));
 
-        if record.standbys.get(&store.owner).is_some_and(|standbys| standbys.contains(&agent.me()))
+        if record
+            .standbys
+            .get(&store.owner)
+            .is_some_and(|standbys| standbys.contains(&agent.cluster.me()))
             && let Some(group) = volume_group(&store.app, record, store.owner)
         {
             needed.extend(group.volumes.into_iter().map(|volume| volume.name));
@@ -575,7 +576,8 @@ impl Stores {
 
         // A volume may not fit on its present standby. The other members are asked only once that matters.
         let snapshots = self.catalog(store).await?.snapshots;
-        let own = StoreReport { id: store.clone(), holder: agent.me(), snapshots, notice: None };
+        let own =
+            StoreReport { id: store.clone(), holder: agent.cluster.me(), snapshots, notice: None };
         let mut unreplaced = unreplaced_copies(record, &own, &[]);
         let may_expire = own
             .snapshots
@@ -590,7 +592,7 @@ impl Stores {
     }
 
     /// Lets snapshots expire, and prunes or checks the store if that is due.
-    async fn keep_up(&self, agent: &AgentContext, store: &StoreId) -> Result<(), AgentError> {
+    async fn keep_up(&self, agent: &VolumeContext, store: &StoreId) -> Result<(), AgentError> {
         let needed = self.review(agent, store).await?;
         let Some(_alone) = self.exclusive(store).await else {
             return self.check_not_held(store, BUSY_WARNING_AFTER);
@@ -742,8 +744,8 @@ fn random_text() -> Result<String, AgentError> {
 }
 
 /// Keeps up one store. A failure becomes the store's notice, and its entry in `failures`.
-async fn keep_up_or_note(agent: AgentContext, store: StoreId, failures: UpkeepFailures) {
-    let stores = &agent.copies().stores;
+async fn keep_up_or_note(agent: VolumeContext, store: StoreId, failures: UpkeepFailures) {
+    let stores = &agent.copies.stores;
     if let Err(error) = stores.keep_up(&agent, &store).await {
         tracing::warn!(%store, %error, "a store of snapshots cannot be kept up");
         lock(&failures).insert(store.clone(), error.to_string());
@@ -760,13 +762,13 @@ type UpkeepFailures = Arc<Mutex<BTreeMap<StoreId, String>>>;
 
 /// Checks and prunes all stores.
 pub(crate) struct StoreUpkeep {
-    agent: AgentContext,
+    agent: VolumeContext,
     worker_upkeep: WorkerUpkeep,
     failures: UpkeepFailures,
 }
 
 impl StoreUpkeep {
-    pub(crate) fn new(agent: &AgentContext) -> Self {
+    pub(crate) fn new(agent: &VolumeContext) -> Self {
         Self {
             agent: agent.clone(),
             worker_upkeep: WorkerUpkeep::default(),
@@ -786,13 +788,13 @@ impl Controller for StoreUpkeep {
 
     async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
         let agent = &self.agent;
-        let stores = &agent.copies().stores;
+        let stores = &agent.copies.stores;
         stores.publish(agent).await;
 
         let ids = stores.ids();
         for store in ids.iter().flatten() {
             // A record that this version cannot read may need any snapshot.
-            let apps = agent.cluster().apps();
+            let apps = agent.cluster.apps();
             if apps.get(&store.app).is_some_and(|app| app.current_specs().next().is_none()) {
                 continue;
             }
@@ -813,7 +815,7 @@ impl Controller for StoreUpkeep {
     }
 
     async fn next_event(&mut self) {
-        self.agent.copies().stores.changed.notified().await;
+        self.agent.copies.stores.changed.notified().await;
     }
 
     fn lasting_failure(&self) -> Option<String> {

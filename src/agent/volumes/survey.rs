@@ -24,12 +24,12 @@ use tokio::time::timeout;
 
 use crate::host::Host;
 use crate::process::program;
-use crate::server::context::AgentContext;
 use crate::tasks::data_guard::{DataGuard, directory_identity, identity_of};
 use crate::tasks::foreign_containers::{self, ForeignContainer, PROJECT_LABEL};
 use crate::tasks::known_task::architecture;
 use crate::tasks::project_folder::written_paths;
 use crate::tasks::takeover::read_notes;
+use crate::volumes::VolumeContext;
 
 /// How long a member may take if a decision depends on its answer, and if none does.
 const NEEDED_TIMEOUT: Duration = Duration::from_secs(15);
@@ -62,24 +62,24 @@ const FIREWALL_TIMEOUT: Duration = Duration::from_secs(4);
 const FIREWALL_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 pub(crate) async fn ask_all(
-    agent: AgentContext,
+    agent: VolumeContext,
     survey: Survey,
 ) -> Result<Vec<MemberInventory>, AgentError> {
-    let members = agent.cluster().members().await?;
+    let members = agent.cluster.members().await?;
     let limit = if survey.is_needed { NEEDED_TIMEOUT } else { OPTIONAL_TIMEOUT };
     let request = SurveyMember(survey);
     Ok(join_all(members.into_iter().map(|member| ask(&agent, member, &request, limit))).await)
 }
 
 async fn ask(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     member: Member,
     request: &SurveyMember,
     limit: Duration,
 ) -> MemberInventory {
     let mut inventory = None;
     if matches!(member.status, Status::Alive | Status::Suspect) {
-        match timeout(limit, agent.call(member.id, request)).await {
+        match timeout(limit, agent.api.call(member.id, request)).await {
             Ok(Ok(answer)) => inventory = Some(answer),
             Ok(Err(error)) => tracing::warn!(member = %member.name, %error, "its data is unknown"),
             Err(_) => {}
@@ -97,25 +97,25 @@ async fn ask(
 }
 
 pub(crate) async fn answer(
-    agent: AgentContext,
+    agent: VolumeContext,
     SurveyMember(survey): SurveyMember,
 ) -> Result<Inventory, AgentError> {
-    let note = read_notes(&agent.home().services_folder())
+    let note = read_notes(&agent.home.services_folder())
         .map_err(AgentError::Unavailable)?
         .remove(&survey.app);
     let mut inventory = Inventory {
-        computer: file_id(Path::new("/")).unwrap_or_else(|| agent.me().to_string()),
+        computer: file_id(Path::new("/")).unwrap_or_else(|| agent.cluster.me().to_string()),
         is_taking_over: note.as_ref().is_some_and(|note| !note.stopped.is_empty()),
-        found: find_paths(agent.host(), &agent.home().volumes_folder(), &survey).await?,
-        docker_architecture: program::is_installed(agent.host().docker_binary())
+        found: find_paths(&*agent.host, &agent.home.volumes_folder(), &survey).await?,
+        docker_architecture: program::is_installed(agent.host.docker_binary())
             .then(|| architecture().to_owned()),
         ..Inventory::default()
     };
 
-    let guard = agent.data_guard();
+    let guard = &agent.data_guard;
     for (name, kind) in &survey.data {
         if *kind == DataKind::FolderVolume && inventory.found.contains_key(name) {
-            let identity = directory_identity(&agent.home().volumes_folder().join(name));
+            let identity = directory_identity(&agent.home.volumes_folder().join(name));
             if guard.is_replaced(VolumeDriver::Folder, name, &identity) {
                 inventory.replaced_volumes.insert(name.clone());
             }
@@ -123,10 +123,10 @@ pub(crate) async fn answer(
     }
 
     if survey.asks_engines {
-        let cluster = agent.cluster().id();
+        let cluster = agent.cluster.id();
         let earlier = note.filter(|note| note.was_accepted).map(|note| note.takeover);
         let asking =
-            ask_engine(agent.host(), &survey, cluster, earlier.as_ref(), guard, &mut inventory);
+            ask_engine(&*agent.host, &survey, cluster, earlier.as_ref(), guard, &mut inventory);
         let answer = timeout(STEP_TIMEOUT, asking).await;
         inventory.engine = match answer {
             Ok(Ok(())) => EngineState::Answered,

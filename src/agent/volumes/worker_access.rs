@@ -7,16 +7,16 @@ use raptor_api::snapshots::SessionOutcome;
 use raptor_model::snapshot::{Snapshot, StoreId};
 use raptor_planner::services::copies::{UploadRefusal, WorkerUpload};
 
-use crate::server::access::Caller;
-use crate::server::context::AgentContext;
+use crate::peers::caller::Caller;
+use crate::volumes::VolumeContext;
 
 /// Checks that the caller may open `store`. Every session begins here, including this member's own sessions.
 pub(crate) fn check_open(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     store: &StoreId,
     writes: bool,
 ) -> Result<(), AgentError> {
-    if agent.worker(agent.me()).is_some() {
+    if agent.peers.table().worker(agent.cluster.me()).is_some() {
         let why = "a worker keeps no snapshots, so it needs a reachable full member as its standby";
         return Err(AgentError::Forbidden(why.to_owned()));
     }
@@ -26,7 +26,7 @@ pub(crate) fn check_open(
 
 /// Checks and corrects what a worker reports at the end of a session. `known` is the store's catalog.
 pub(crate) fn check_outcome(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     store: &StoreId,
     known: &[Snapshot],
     session_age: Duration,
@@ -62,21 +62,22 @@ fn limit_claims(outcome: &mut SessionOutcome, session_age: Duration, is_local: b
 
 /// If the caller is a worker, requires that `store` is its own and that `check` passes.
 fn check_worker(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     store: &StoreId,
     check: impl FnOnce(WorkerUpload<'_>) -> Result<(), UploadRefusal>,
 ) -> Result<(), AgentError> {
-    let Caller::Worker(node) = agent.caller() else { return Ok(()) };
+    let Caller::Worker(node) = agent.caller else { return Ok(()) };
     let foreign = || AgentError::Forbidden("a worker uses only its own stores".to_owned());
 
     if store.owner != node {
         return Err(foreign());
     }
-    let worker = agent.worker(node).ok_or_else(foreign)?;
-    let apps = agent.cluster().apps();
+    let worker = agent.peers.table().worker(node).ok_or_else(foreign)?;
+    let apps = agent.cluster.apps();
     let record = apps.get(&store.app).ok_or_else(foreign)?;
 
-    let upload = WorkerUpload { worker: &worker, holder: agent.me(), app: &store.app, record };
+    let upload =
+        WorkerUpload { worker: &worker, holder: agent.cluster.me(), app: &store.app, record };
     check(upload).map_err(|refusal| AgentError::Forbidden(refusal.to_string()))
 }
 

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use raptor_agent::bans::{self, logins};
-use raptor_agent::daemon::AgentFailure;
-use raptor_agent::net::interface;
-use raptor_agent::tasks::file_work::serve_file_work;
+use raptor_agent::daemon::file_jobs::serve_file_work;
+use raptor_agent::daemon::{AgentFailure, boot_firewall};
 use raptor_agent::volumes::copier::serve_copier;
 use raptor_agent::volumes::failover::fence::serve_fence;
 use raptor_agent::volumes::guard::serve_guard;
@@ -433,7 +432,7 @@ fn change(command: &AgentCommand) -> Option<&'static str> {
 pub fn release(globals: &GlobalOptions) -> Result<(), CliError> {
     let home = Home::new(&globals.home);
     bans::release(&home);
-    match interface::release_firewall(&home) {
+    match boot_firewall::release_firewall(&home) {
         Ok(0) | Err(AgentFailure::Home(_)) => Ok(()),
         Ok(open) => {
             globals.note(&format!(

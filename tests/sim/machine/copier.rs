@@ -7,7 +7,7 @@ use std::path::Path;
 
 use axum::body::Bytes;
 use rand::RngExt as _;
-use raptor_agent::volumes::copier::{CopierHandler, CopierJob, CopierRequest};
+use raptor_agent::host::copier::{CopierHandler, CopierJob, CopierRequest};
 use raptor_model::snapshot::{Snapshot, SnapshotVolume};
 use raptor_snapshots::{
     Consistency, FileKind, SnapshotError, SnapshotRequest, StoreFiles as _, StoreFolder,

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use raptor_agent::ingress::gateway::{Gateway, GatewayTable};
+use raptor_agent::host::gateway::{Gateway, GatewayTable};
 use raptor_gateway::client::GatewayClientError;
 use raptor_model::TaskId;
 use raptor_model::gateway::{BackendState, GatewayStatus, Listener, ListenerReport};

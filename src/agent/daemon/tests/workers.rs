@@ -128,18 +128,18 @@ async fn responses_of_a_worker_pass_the_filter_and_it_keeps_no_store() {
     }
 
     // The list also has an entry for Docker if that is installed here but stopped.
-    let volumes = agent.call(worker.node, &ListOwnVolumes).await.unwrap();
+    let volumes = agent.api().call(worker.node, &ListOwnVolumes).await.unwrap();
     let is_listed = |name: &str| volumes.iter().any(|volume| volume.name == name);
     assert!(is_listed("plain") && !is_listed("a; reboot"), "{volumes:?}");
 
-    let listed = agent.call(worker.node, &ListOwnSnapshots).await;
+    let listed = agent.api().call(worker.node, &ListOwnSnapshots).await;
     assert!(matches!(listed, Err(AgentError::Forbidden(_))), "{listed:?}");
-    assert!(agent.call(full.node, &ListSnapshots).await.unwrap().silent.is_empty());
+    assert!(agent.api().call(full.node, &ListSnapshots).await.unwrap().silent.is_empty());
 
     let own = worker.context.as_ref().unwrap();
     for holder in [worker.node, full.node] {
         let store = StoreId { app: "shop".to_owned(), owner: worker.node };
-        let opened = own.call(holder, &OpenStore { store, may_create: true }).await;
+        let opened = own.api().call(holder, &OpenStore { store, may_create: true }).await;
         assert!(matches!(opened, Err(AgentError::Forbidden(_))));
     }
 }

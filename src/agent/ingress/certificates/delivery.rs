@@ -17,11 +17,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
-use crate::cluster::view::ClusterView;
+use crate::cluster::view::{ClusterView, send_if_changed};
 use crate::ingress::certificates::acme::thumbprint;
 use crate::ingress::certificates::{BATCH_DELAY, CertificateInput, Sources, held, open_own};
 use crate::ingress::gateway::start_gateway;
-use crate::node::send_if_changed;
 use crate::secrets::Vault;
 
 /// How often to check whether the gateway still has the certificates: it forgets them when it crashes.

@@ -9,7 +9,7 @@ use crate::scheduler::testing::{Call, Cluster, pass};
 use crate::scheduler::tests::{NONE, db, running, web};
 
 fn report(cluster: &Cluster) -> AppReport {
-    let reports = cluster.members[0].apps().reports.borrow().clone().unwrap();
+    let reports = cluster.members[0].scheduler().reports.borrow().clone().unwrap();
     reports["shop"].clone()
 }
 
@@ -125,6 +125,6 @@ async fn age_of_a_deploy_counts_from_its_arrival() {
     pass(3).await;
 
     let age =
-        cluster.members[0].apps().deploy_arrivals.age("shop", &cluster.record("shop").desired);
+        cluster.members[0].scheduler().deploy_arrivals.age("shop", &cluster.record("shop").desired);
     assert_eq!(age.as_secs(), 3);
 }

@@ -25,7 +25,7 @@ pub(crate) async fn run(
     let node = place.node;
     let name = place.name.clone();
 
-    let lines = agent.api_of(node).lines(&StartRun { run, place }).await?;
+    let lines = agent.api().client(node).lines(&StartRun { run, place }).await?;
     let reports = unfold(lines, |mut lines| async move {
         let progress = lines.next().await.ok().flatten()?;
         Some((progress, lines))
@@ -36,9 +36,10 @@ pub(crate) async fn run(
 pub(crate) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunPlace, AgentError> {
     retry_while_unavailable(|| async {
         if let Some(node) = other_coordinator(&agent).await? {
-            return within(ANSWER_TIMEOUT, node, agent.call(node, &request)).await;
+            return within(ANSWER_TIMEOUT, node, agent.api().call(node, &request)).await;
         }
-        let (app, place) = (&request.app, agent.apps().place_run(&request)?);
+        let (app, place) =
+            (&request.app, agent.scheduler().place_run(&agent.cluster().apps(), &request)?);
         let apps = agent.cluster().apps();
         if !place.volumes.is_empty()
             && let Some(record) = apps.get(app)
@@ -61,7 +62,7 @@ pub(crate) async fn start(
     agent: AgentContext,
     request: StartRun,
 ) -> Result<impl Stream<Item = RunProgress>, AgentError> {
-    let updates = agent.apps().start_run(request).await?;
+    let updates = agent.tasks().start_run(request).await?;
     Ok(unfold(updates, |mut updates| async move {
         timeout(HEARTBEAT_INTERVAL, updates.changed()).await.unwrap_or(Ok(())).ok()?;
         let update = updates.borrow_and_update().clone();

@@ -19,7 +19,7 @@ use raptor_sys::untrusted_files::{ResolvedPath, resolve};
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 
-use crate::tasks::file_work::FileWork;
+use crate::process::file_job::FileJob;
 use crate::tasks::nested_mounts::claims::{
     MountClaim, MountClaims, MountConflict, PathDependency, PinObstacle,
 };
@@ -91,11 +91,11 @@ impl ClaimRequest {
     pub(crate) async fn submit(&self) -> Result<Option<MountConflict>, String> {
         let mut sources = self.mounts.iter().map(|mount| &mount.source).chain(&self.written_by_app);
         let leaves_home = sources.any(|source| is_host_path(source));
-        FileWork::ClaimMounts(self.clone()).run_with_rights(leaves_home).await
+        self.clone().run_with_rights(leaves_home).await
     }
 
     /// The blocking part of [`Self::submit`].
-    pub(crate) fn perform(&self, table: &MountTable) -> io::Result<Option<MountConflict>> {
+    pub(crate) fn register(&self, table: &MountTable) -> io::Result<Option<MountConflict>> {
         // A network file system can hang, so paths are not resolved under the lock.
         let known = TaskDirectories::load(&self.home)?;
         let mut access = self.write_access(&self.written, &known)?;
@@ -281,4 +281,13 @@ fn overlay_layers<'a>(app: &'a AppSpec, mount: &Mount) -> Vec<&'a str> {
 
 fn is_host_path(source: &str) -> bool {
     source.starts_with('/')
+}
+
+impl FileJob for ClaimRequest {
+    const NAME: &'static str = "claim-request";
+    type Output = Option<MountConflict>;
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(self.register(&MountTable::read())?)
+    }
 }

@@ -1,3 +1,4 @@
+use raptor_api::one_off::PlaceRun;
 use raptor_model::service::{Mount, MountSource, Replicas};
 
 use super::*;
@@ -27,7 +28,7 @@ fn request(argv: &[&str]) -> RunRequest {
 
 fn place(cluster: &Cluster) -> Result<RunPlace, AgentError> {
     let request = PlaceRun { app: "shop".to_owned(), service: "main".to_owned() };
-    cluster.members[0].apps().place_run(&request)
+    cluster.members[0].scheduler().place_run(&cluster.members[0].apps().view.apps(), &request)
 }
 
 async fn start(cluster: &Cluster) -> watch::Receiver<RunProgress> {

@@ -16,8 +16,8 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
+use crate::tasks::data_directories::{refuse_mounts_in, replace};
 use crate::tasks::project_folder::{Applied, STATE_FILE};
-use crate::volumes::local::{refuse_mounts_in, replace};
 
 /// Written paths, such as `./data`. If paths are nested, the innermost path decides about a file.
 #[derive(Debug, Clone, Serialize, Deserialize)]

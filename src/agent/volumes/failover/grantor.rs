@@ -27,12 +27,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
+use crate::cluster::observations::FleetObservation;
 use crate::cluster::view::ClusterView;
-use crate::fleet::observer::FleetObservation;
-use crate::server::access::Caller;
-use crate::server::context::AgentContext;
+use crate::peers::caller::Caller;
 use crate::volumes::recovery::{commit, prepare, unpack};
-use crate::volumes::write_json;
+use crate::volumes::{VolumeContext, write_json};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -114,12 +113,12 @@ impl GrantedLeases {
 
     pub(crate) async fn answer(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         RequestLease { store: id, lease, action }: RequestLease,
     ) -> Result<LeaseState, AgentError> {
-        if let Caller::Worker(node) = agent.caller() {
+        if let Caller::Worker(node) = agent.caller {
             let has_app = agent
-                .cluster()
+                .cluster
                 .document()
                 .grants
                 .get(&node)
@@ -130,7 +129,7 @@ impl GrantedLeases {
                 ));
             }
         }
-        let apps = agent.cluster().apps();
+        let apps = agent.cluster.apps();
         let app =
             apps.get(&id.app).ok_or_else(|| AgentError::NotFound(format!("no app {}", id.app)))?;
         let mut leases = self.leases.lock().await;
@@ -171,12 +170,12 @@ impl GrantedLeases {
     /// Agrees to a failover as the standby.
     pub(crate) async fn revoke(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         RevokeLease { store: id, lease, silence }: RevokeLease,
     ) -> Result<(), AgentError> {
         let refuse = |why: &str| Err(AgentError::Conflict(why.to_owned()));
-        let apps = agent.cluster().apps();
-        let stores = agent.copies().stores.list(agent.me()).await?;
+        let apps = agent.cluster.apps();
+        let stores = agent.copies.stores.list(agent.cluster.me()).await?;
         let found = apps
             .get(&id.app)
             .and_then(|record| Some((record, volume_group(&id.app, record, id.owner)?)));
@@ -202,10 +201,10 @@ impl GrantedLeases {
     /// Fails if this member has already agreed to a failover, or cannot store the release.
     pub(crate) async fn release(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         id: &StoreId,
     ) -> Result<(), AgentError> {
-        let current = agent.cluster().apps().get(&id.app).map(|record| tenure(record, id.owner));
+        let current = agent.cluster.apps().get(&id.app).map(|record| tenure(record, id.owner));
         let mut has_agreed = false;
         self.change(id, |record, _| {
             has_agreed =
@@ -228,8 +227,8 @@ impl GrantedLeases {
     }
 }
 
-fn note_error(agent: &AgentContext, id: &StoreId, error: Option<String>) {
-    agent.apps().copies.send_if_modified(|report| match error {
+fn note_error(agent: &VolumeContext, id: &StoreId, error: Option<String>) {
+    agent.tasks.copies.send_if_modified(|report| match error {
         Some(error) => report.failover_errors.insert(id.clone(), error.clone()) != Some(error),
         None => report.failover_errors.remove(id).is_some(),
     });
@@ -237,14 +236,14 @@ fn note_error(agent: &AgentContext, id: &StoreId, error: Option<String>) {
 
 /// Watches each owner about whose failover this member decides.
 pub(crate) struct OwnerWatchers {
-    agent: AgentContext,
+    agent: VolumeContext,
     /// The owners that have a task in `watchers`.
     running: BTreeSet<StoreId>,
     watchers: JoinSet<StoreId>,
 }
 
 impl OwnerWatchers {
-    pub(crate) fn new(agent: &AgentContext) -> Self {
+    pub(crate) fn new(agent: &VolumeContext) -> Self {
         Self { agent: agent.clone(), running: BTreeSet::new(), watchers: JoinSet::new() }
     }
 }
@@ -259,7 +258,7 @@ impl Controller for OwnerWatchers {
 
     async fn reconcile(&mut self, apps: &Self::Input) -> ReconcileResult {
         let agent = &self.agent;
-        let granted = &agent.copies().granted;
+        let granted = &agent.copies.granted;
         let leases = granted.all().await;
         for id in leases.keys().filter(|id| !apps.contains_key(&id.app)) {
             granted.forget(id).await;
@@ -271,7 +270,7 @@ impl Controller for OwnerWatchers {
         });
         for id in named.chain(leases.keys().cloned()) {
             let record = leases.get(&id).and_then(|lease| lease.record);
-            if apps.get(&id.app).is_some_and(|app| decides((&id, app), record, agent.me()))
+            if apps.get(&id.app).is_some_and(|app| decides((&id, app), record, agent.cluster.me()))
                 && self.running.insert(id.clone())
             {
                 self.watchers.spawn(watch_owner(agent.clone(), id).boxed());
@@ -282,7 +281,7 @@ impl Controller for OwnerWatchers {
 
     async fn next_event(&mut self) {
         tokio::select! {
-            () = self.agent.copies().granted.changed.notified() => {}
+            () = self.agent.copies.granted.changed.notified() => {}
             Some(Ok(id)) = self.watchers.join_next() => drop(self.running.remove(&id)),
         }
     }
@@ -302,13 +301,13 @@ fn decides((id, app): (&StoreId, &AppRecord), record: Option<GrantorRecord>, me:
 }
 
 /// Returns `id` when this member decides about it no more.
-async fn watch_owner(agent: AgentContext, id: StoreId) -> StoreId {
-    let (granted, me, mut failures) = (&agent.copies().granted, agent.me(), 0);
+async fn watch_owner(agent: VolumeContext, id: StoreId) -> StoreId {
+    let (granted, me, mut failures) = (&agent.copies.granted, agent.cluster.me(), 0);
     let (mut was_silent, mut retry_at) = (false, Instant::now());
     loop {
         sleep(POLL_INTERVAL).await;
-        let apps = agent.cluster().apps();
-        let Ok(seen) = agent.cluster().observe().await else { return id };
+        let apps = agent.cluster.apps();
+        let Ok(seen) = agent.cluster.observe().await else { return id };
         let known = granted.all().await.remove(&id);
         let record = known.and_then(|it| it.record);
         let Some(app) = apps.get(&id.app).filter(|app| decides((&id, app), record, me)) else {
@@ -361,10 +360,10 @@ fn is_silent(seen: &FleetObservation, node: NodeId) -> bool {
     seen.members.get(&node).is_some_and(|it| !matches!(it.status, Status::Alive | Status::Suspect))
 }
 
-async fn fail_over(agent: &AgentContext, id: &StoreId, lease: Lease) -> Result<(), AgentError> {
+async fn fail_over(agent: &VolumeContext, id: &StoreId, lease: Lease) -> Result<(), AgentError> {
     let refuse = |why: &str| AgentError::Conflict(why.to_owned());
-    let apps = agent.cluster().apps();
-    let granted = &agent.copies().granted;
+    let apps = agent.cluster.apps();
+    let granted = &agent.copies.granted;
     if let Some(why) = shared_volume(&apps, &id.app, id.owner) {
         return Err(refuse(&why));
     }
@@ -372,7 +371,7 @@ async fn fail_over(agent: &AgentContext, id: &StoreId, lease: Lease) -> Result<(
     let request = RevokeLease { store: id.clone(), lease, silence: wall_clock().since(heard_at) };
     let (standby, late) =
         (lease.terms.grantors.standby, |_| Err(refuse("its standby does not answer")));
-    timeout(ANSWER_TIMEOUT, agent.call_member(standby, &request)).await.unwrap_or_else(late)?;
+    timeout(ANSWER_TIMEOUT, agent.api.call_member(standby, &request)).await.unwrap_or_else(late)?;
     if !granted.change(id, |record, silence| record.revoked(lease, silence)).await? {
         return Err(refuse("its owner has renewed the lease"));
     }
@@ -396,15 +395,15 @@ async fn fail_over(agent: &AgentContext, id: &StoreId, lease: Lease) -> Result<(
         restored = unpack(agent, &prepared.plan, None) => restored?,
         () = return_of(agent, id.owner) => return Err(refuse("its owner is back")),
     };
-    let old = agent.cluster().find_member(id.owner.to_string()).await?.name;
+    let old = agent.cluster.find_member(id.owner.to_string()).await?.name;
     let new = commit(agent, prepared, restored).await?.plan.owner_name;
     let text = format!("did a failover of {} from {old} to {new}", id.app);
-    agent.journal().record(EventKind::Volume, &id.app, text, None);
+    agent.journal.record(EventKind::Volume, &id.app, text, None);
     Ok(())
 }
 
-async fn return_of(agent: &AgentContext, owner: NodeId) {
-    while agent.cluster().observe().await.is_ok_and(|seen| is_silent(&seen, owner)) {
+async fn return_of(agent: &VolumeContext, owner: NodeId) {
+    while agent.cluster.observe().await.is_ok_and(|seen| is_silent(&seen, owner)) {
         sleep(POLL_INTERVAL).await;
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, io};
@@ -29,12 +29,12 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
-use crate::scheduler::member_link::{ClusterMember, MemberLink as _, Membership};
-use crate::server::context::AgentContext;
+use crate::scheduler::membership::{ClusterMember, Membership};
+use crate::tasks::gate::lease_path;
 use crate::tasks::known_task::KnownTask;
 use crate::tasks::task_spec::in_memory_folder;
 use crate::volumes::restore::tasks_with;
-use crate::volumes::write_json;
+use crate::volumes::{VolumeContext, write_json};
 
 /// How often to look whether a lease can begin, and whether the fence runs.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,12 +47,6 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long `service rm` has to store the removal. If the command is killed, failover resumes afterwards.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The file of [`lease_file`]. `services` is that folder of the home. The fence knows containers by its name,
-/// so no other member of this computer has the same.
-pub(crate) fn lease_path(services: &Path, me: NodeId, app: &str) -> PathBuf {
-    services.join("memory").join(format!("lease.{me}.{app}"))
-}
 
 /// By app, what its [`Keeper`] shares with a move or a removal.
 #[derive(Default)]
@@ -74,11 +68,11 @@ impl SharedHolder {
     }
 }
 
-fn record_path(agent: &AgentContext, app: &str) -> PathBuf {
-    agent.copies().scratch(app).join("lease.json")
+fn record_path(agent: &VolumeContext, app: &str) -> PathBuf {
+    agent.copies.scratch(app).join("lease.json")
 }
 
-fn shared_holder(agent: &AgentContext, app: &str) -> Arc<SharedHolder> {
+fn shared_holder(agent: &VolumeContext, app: &str) -> Arc<SharedHolder> {
     let load = || {
         let read =
             fs::read(record_path(agent, app)).and_then(|it| Ok(serde_json::from_slice(&it)?));
@@ -87,14 +81,15 @@ fn shared_holder(agent: &AgentContext, app: &str) -> Arc<SharedHolder> {
             // It may have had a lease. No grantor renews this one, so a person must decide.
             read => read.unwrap_or_else(|_| {
                 let terms = agent
-                    .cluster()
+                    .cluster
                     .apps()
                     .get(app)
-                    .and_then(|it| lease_terms((app, it), agent.me()));
+                    .and_then(|it| lease_terms((app, it), agent.cluster.me()));
                 HolderRecord { serial: 0, terms }
             }),
         };
-        let file = lease_file::open(&lease_path(&agent.home().services_folder(), agent.me(), app));
+        let file =
+            lease_file::open(&lease_path(&agent.home.services_folder(), agent.cluster.me(), app));
         let holder = LeaseHolder::new(record, file.as_ref().map(lease_file::expiry));
         Arc::new(SharedHolder {
             holder: holder.into(),
@@ -103,7 +98,7 @@ fn shared_holder(agent: &AgentContext, app: &str) -> Arc<SharedHolder> {
             changed: Notify::new(),
         })
     };
-    let mut all = lock(&agent.copies().holders.0);
+    let mut all = lock(&agent.copies.holders.0);
     all.retain(|name, it| {
         name == app || Arc::strong_count(it) > 1 || Arc::strong_count(&it.suspensions) > 1
     });
@@ -113,7 +108,7 @@ fn shared_holder(agent: &AgentContext, app: &str) -> Arc<SharedHolder> {
 /// Nothing of the app fails over from this member until the result is dropped. Otherwise grantors that have
 /// not heard of a move could give the data to a third member.
 pub(crate) async fn suspend(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     app: &str,
 ) -> Result<impl Send + use<>, AgentError> {
     let shared = shared_holder(agent, app);
@@ -132,9 +127,12 @@ pub(crate) async fn suspend(
 /// # Errors
 ///
 /// Fails if no grantor releases the lease.
-pub(crate) async fn suspend_for_removal(agent: &AgentContext, app: &str) -> Result<(), AgentError> {
+pub(crate) async fn suspend_for_removal(
+    agent: &VolumeContext,
+    app: &str,
+) -> Result<(), AgentError> {
     // The name becomes part of a path.
-    if !agent.cluster().apps().contains_key(app) {
+    if !agent.cluster.apps().contains_key(app) {
         return Ok(());
     }
 
@@ -145,7 +143,7 @@ pub(crate) async fn suspend_for_removal(agent: &AgentContext, app: &str) -> Resu
 
 /// Runs a [`Keeper`] for each app that fails over, or has done so.
 pub(crate) struct LeaseKeepers {
-    agent: AgentContext,
+    agent: VolumeContext,
     has_started: bool,
     /// The apps that have a task in `keepers`.
     running: BTreeSet<String>,
@@ -153,7 +151,7 @@ pub(crate) struct LeaseKeepers {
 }
 
 impl LeaseKeepers {
-    pub(crate) fn new(agent: &AgentContext) -> Self {
+    pub(crate) fn new(agent: &VolumeContext) -> Self {
         Self {
             agent: agent.clone(),
             has_started: false,
@@ -164,7 +162,7 @@ impl LeaseKeepers {
 
     /// Returns the apps for which an earlier agent has left a lease on disk.
     fn inherited_leases(&self, apps: &AppRecords) -> BTreeSet<String> {
-        let path = lease_path(&self.agent.home().services_folder(), self.agent.me(), "");
+        let path = lease_path(&self.agent.home.services_folder(), self.agent.cluster.me(), "");
         let files = path.parent().into_iter().flat_map(fs::read_dir).flatten().flatten();
         let app_of = |file: fs::DirEntry| {
             Some(file.path().to_str()?.strip_prefix(path.to_str()?)?.to_owned())
@@ -210,7 +208,7 @@ impl Controller for LeaseKeepers {
 type Answer = (NodeId, Lease, Moment, Option<LeaseState>);
 
 struct Keeper {
-    agent: AgentContext,
+    agent: VolumeContext,
     app: String,
     path: PathBuf,
     shared: Arc<SharedHolder>,
@@ -226,10 +224,10 @@ struct Keeper {
 }
 
 impl Keeper {
-    fn new(agent: &AgentContext, app: String) -> Self {
+    fn new(agent: &VolumeContext, app: String) -> Self {
         Self {
             agent: agent.clone(),
-            path: lease_path(&agent.home().services_folder(), agent.me(), &app),
+            path: lease_path(&agent.home.services_folder(), agent.cluster.me(), &app),
             shared: shared_holder(agent, &app),
             app,
             stored: None,
@@ -245,12 +243,12 @@ impl Keeper {
     /// Returns the app when that fails over no more, and has neither a lease nor tasks that need one.
     async fn run(mut self) -> String {
         let (agent, shared) = (self.agent.clone(), Arc::clone(&self.shared));
-        let mut tasks = agent.apps().own.subscribe();
+        let mut tasks = agent.tasks.own.subscribe();
         loop {
-            let apps = agent.cluster().apps();
+            let apps = agent.cluster.apps();
             let record = apps.get(&self.app).cloned().unwrap_or_default();
             let report = self.reconcile(&mut *shared.holder.lock().await, &record).await;
-            agent.apps().copies.send_if_modified(|all| match &report {
+            agent.tasks.copies.send_if_modified(|all| match &report {
                 Some(report) => {
                     all.leases.insert(self.app.clone(), report.clone()).as_ref() != Some(report)
                 }
@@ -260,7 +258,7 @@ impl Keeper {
                 return self.app;
             }
             tokio::select! {
-                () = agent.cluster().view().apps_changed(&apps) => {}
+                () = agent.cluster.view().apps_changed(&apps) => {}
                 Ok(()) = tasks.changed() => {}
                 () = shared.changed.notified() => {}
                 () = sleep_until(self.next_request_at), if report.is_some() => {}
@@ -283,9 +281,10 @@ impl Keeper {
         holder: &mut LeaseHolder,
         record: &AppRecord,
     ) -> Option<LeaseReport> {
-        let (me, seen) = (self.agent.me(), self.agent.membership().await.unwrap_or_default());
+        let (me, seen) =
+            (self.agent.cluster.me(), self.agent.link.membership().await.unwrap_or_default());
         // The volume of a removed app can block the standby too.
-        let apps = self.agent.cluster().apps_with_removed();
+        let apps = self.agent.cluster.apps_with_removed();
         self.stored.get_or_insert(holder.record());
         let is_removed = |node| seen.members.contains_key(&me) && !seen.members.contains_key(&node);
         // The grantors may not know of a removal, so the fence stays armed until the tasks have stopped.
@@ -345,8 +344,8 @@ impl Keeper {
                     .then(|| "its agent is not root, and cannot kill containers".to_owned())
             }
         };
-        let shared = shared_volume(apps, &self.app, self.agent.me());
-        let own = self.agent.apps().own.borrow();
+        let shared = shared_volume(apps, &self.app, self.agent.cluster.me());
+        let own = self.agent.tasks.own.borrow();
         shared
             .or_else(|| own.tasks.values().filter(|it| it.id.app() == self.app).find_map(unfenced))
     }
@@ -375,10 +374,10 @@ impl Keeper {
     /// A new task knows of an unnamed volume before the document does. An agent that has just started does
     /// not know its tasks.
     fn is_needed(&self, record: &AppRecord) -> bool {
-        let own = self.agent.apps().own.borrow();
+        let own = self.agent.tasks.own.borrow();
         own.tasks.values().any(|task| task.id.app() == self.app && task.needs_lease)
             || (may_fail_over(record)
-                && record.volumes.values().any(|node| *node == self.agent.me()))
+                && record.volumes.values().any(|node| *node == self.agent.cluster.me()))
             || (own.version == 0 && self.path.exists())
     }
 
@@ -392,14 +391,14 @@ impl Keeper {
             return true;
         }
 
-        let lost = lost_volumes(&self.app, record, self.agent.me());
-        let are_unknown = self.agent.apps().own.borrow().version == 0;
+        let lost = lost_volumes(&self.app, record, self.agent.cluster.me());
+        let are_unknown = self.agent.tasks.own.borrow().version == 0;
         !lost.is_empty() && (are_unknown || !tasks_with(&self.agent, &lost).is_empty())
     }
 
     async fn tell_fence(&self, expiry: Moment) -> io::Result<()> {
         if uptime() < expiry {
-            in_memory_folder(&self.agent.home().services_folder(), || {
+            in_memory_folder(&self.agent.home.services_folder(), || {
                 lease_file::write(&self.path, expiry)
             })?;
         }
@@ -408,7 +407,7 @@ impl Keeper {
         if !lacks_fence() {
             return Ok(());
         }
-        self.agent.host().start_fence(self.agent.home(), &self.path)?;
+        self.agent.host.start_fence(&self.agent.home, &self.path)?;
         retry_until(FENCE_TIMEOUT, POLL_INTERVAL, || ready((!lacks_fence()).then_some(())))
             .await
             .ok_or_else(|| io::Error::other("its process does not start"))
@@ -419,13 +418,13 @@ impl Keeper {
         let interval = request.map_or(IDLE_INTERVAL, |(lease, _)| lease.terms.renewal_interval());
         (self.last_request, self.next_request_at) = (request, Instant::now() + interval);
         let Some((lease, action)) = request else { return };
-        let store = StoreId { app: self.app.clone(), owner: self.agent.me() };
+        let store = StoreId { app: self.app.clone(), owner: self.agent.cluster.me() };
         for grantor in lease.terms.grantors.all() {
             let (agent, request) =
                 (self.agent.clone(), RequestLease { store: store.clone(), lease, action });
             let asked_at = uptime();
             self.requests.spawn(async move {
-                let answer = timeout(10 * interval, agent.call(grantor, &request)).await;
+                let answer = timeout(10 * interval, agent.api.call(grantor, &request)).await;
                 (grantor, lease, asked_at, answer.ok().and_then(Result::ok))
             });
         }

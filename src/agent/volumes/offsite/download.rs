@@ -10,18 +10,17 @@ use serde_json::{Value, json};
 use crate::backups::ancestors;
 use crate::blobs::images::local_images;
 use crate::blobs::project_fetcher::{PackList, manifests};
-use crate::server::context::AgentContext;
-use crate::volumes::copier::{Answer, CopierHandler, CopierRequest};
+use crate::host::copier::{Answer, CopierHandler, CopierRequest};
 use crate::volumes::offsite::catalog::{Catalog, Mirror, file_name};
 use crate::volumes::offsite::folder::BackupFolder;
-use crate::volumes::{blocking, unavailable};
+use crate::volumes::{VolumeContext, blocking, unavailable};
 
 type Backup = (BackupFolder, Catalog);
 
 /// Those of this cluster and of the ones from which it was restored. There is at least one.
-async fn backups(agent: &AgentContext, target: &str) -> Result<Vec<Backup>, AgentError> {
-    let own = agent.cluster().id();
-    let earlier = ancestors(&agent.cluster().export_document().await?);
+async fn backups(agent: &VolumeContext, target: &str) -> Result<Vec<Backup>, AgentError> {
+    let own = agent.cluster.id();
+    let earlier = ancestors(&agent.cluster.export_document().await?);
     let mut found = Vec::new();
     for cluster in [own].into_iter().chain(earlier.into_keys()) {
         let folder = BackupFolder::open(agent, target, cluster)?;
@@ -36,7 +35,7 @@ async fn backups(agent: &AgentContext, target: &str) -> Result<Vec<Backup>, Agen
     Ok(found)
 }
 
-pub(crate) async fn list(agent: &AgentContext, target: &str) -> Result<SnapshotList, AgentError> {
+pub(crate) async fn list(agent: &VolumeContext, target: &str) -> Result<SnapshotList, AgentError> {
     let mirrors =
         backups(agent, target).await?.into_iter().flat_map(|it| it.1.stores.into_values());
     Ok(SnapshotList { stores: mirrors.map(|mirror| mirror.report).collect(), silent: Vec::new() })
@@ -51,7 +50,7 @@ pub(crate) struct BackedUpStore {
 
 impl BackedUpStore {
     pub(crate) async fn open(
-        agent: &AgentContext,
+        agent: &VolumeContext,
         target: &str,
         volume: &VolumeRestore,
     ) -> Result<Self, AgentError> {
@@ -98,12 +97,12 @@ impl CopierHandler for BackedUpStore {
 
 /// Returns warnings. The other members get the files from this one.
 pub(crate) async fn fetch_app_files(
-    agent: &AgentContext,
+    agent: &VolumeContext,
     target: &str,
 ) -> Result<Vec<String>, AgentError> {
     let backups = backups(agent, target).await?;
-    let apps = agent.cluster().apps();
-    let (store, mut warnings) = (agent.project_files(), Vec::new());
+    let apps = agent.cluster.apps();
+    let (store, mut warnings) = (&agent.project_files, Vec::new());
     for manifest in manifests(&apps) {
         let project = async {
             fetch(&backups, store, &manifest).await?;
@@ -117,7 +116,7 @@ pub(crate) async fn fetch_app_files(
             project.await.err().map(|error| format!("a project folder is missing: {error}")),
         );
     }
-    let (images, local) = (agent.images(), local_images(&apps));
+    let (images, local) = (&agent.images, local_images(&apps));
     let lost = images.list().await?.into_iter().filter(|it| it.nodes.is_empty());
     for image in lost.map(|it| it.image).filter(|image| local.contains(image)) {
         let load = async {

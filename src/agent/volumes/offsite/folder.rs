@@ -9,10 +9,9 @@ use raptor_sys::clock::random;
 use zeroize::Zeroizing;
 
 use crate::backups::scheduler::open_target;
-use crate::server::context::AgentContext;
 use crate::volumes::offsite::catalog::Catalog;
 use crate::volumes::stores::rekey::password_prefix;
-use crate::volumes::unavailable;
+use crate::volumes::{VolumeContext, unavailable};
 
 const CATALOG: &str = "catalog";
 
@@ -28,14 +27,14 @@ pub(crate) struct BackupFolder {
 impl BackupFolder {
     /// `target` is a name in `backup.targets`. A new recovery key begins a new folder.
     pub(crate) fn open(
-        agent: &AgentContext,
+        agent: &VolumeContext,
         target: &str,
         cluster: ClusterId,
     ) -> Result<Self, AgentError> {
-        let found = agent.cluster().document().backups.config.targets.get(target).cloned();
+        let found = agent.cluster.document().backups.config.targets.get(target).cloned();
         let unknown = || AgentError::Invalid(format!("`backup.targets` has no target {target:?}"));
-        let target = open_target(&found.ok_or_else(unknown)?, agent.vault(), &agent.copies().home);
-        let key = agent.vault().open(PROOF_SECRET).ok().and_then(|it| BackupMacKey::from_text(&it));
+        let target = open_target(&found.ok_or_else(unknown)?, &agent.vault, &agent.copies.home);
+        let key = agent.vault.open(PROOF_SECRET).ok().and_then(|it| BackupMacKey::from_text(&it));
         let key = key.ok_or_else(|| {
             AgentError::Unavailable(format!(
                 "this member lacks the secret {PROOF_SECRET}; `raptor secret recovery --new` creates it"

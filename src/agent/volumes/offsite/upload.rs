@@ -22,13 +22,12 @@ use zeroize::Zeroizing;
 
 use crate::blobs::images::local_images;
 use crate::blobs::project_fetcher::{PackList, manifests};
-use crate::server::context::AgentContext;
 use crate::volumes::offsite::catalog::{Catalog, Mirror, file_name, password_name};
 use crate::volumes::offsite::check_responsible;
 use crate::volumes::offsite::folder::{BackupFolder, PIECE_SIZE};
 use crate::volumes::recovery::list_all;
 use crate::volumes::session::Session;
-use crate::volumes::unavailable;
+use crate::volumes::{VolumeContext, unavailable};
 
 /// An upload that is cut off goes on from the last catalog.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -45,7 +44,7 @@ const KINDS: [FileKind; 5] =
     [FileKind::Snapshot, FileKind::Index, FileKind::Pack, FileKind::Key, FileKind::Config];
 
 struct Upload<'a> {
-    agent: &'a AgentContext,
+    agent: &'a VolumeContext,
     folder: BackupFolder,
     catalog: Catalog,
     now: Timestamp,
@@ -56,9 +55,12 @@ struct Upload<'a> {
 }
 
 /// What fails for one app does not keep the others from the target.
-pub(crate) async fn all(agent: &AgentContext, target: &str) -> Result<VolumesBackedUp, AgentError> {
-    let seen = agent.cluster().observe().await?;
-    let cluster = agent.cluster().id();
+pub(crate) async fn all(
+    agent: &VolumeContext,
+    target: &str,
+) -> Result<VolumesBackedUp, AgentError> {
+    let seen = agent.cluster.observe().await?;
+    let cluster = agent.cluster.id();
     let folder = BackupFolder::open(agent, target, cluster)?;
     let mut upload = Upload {
         agent,
@@ -69,7 +71,7 @@ pub(crate) async fn all(agent: &AgentContext, target: &str) -> Result<VolumesBac
         max_rate: of_document(&seen.config, &["volumes"]).volumes.max_rate,
         result: VolumesBackedUp::default(),
     };
-    let apps = agent.cluster().apps();
+    let apps = agent.cluster.apps();
     let mut list = list_all(agent).await?;
     list.stores.retain(|store| !store.snapshots.is_empty());
     let answers = |node| seen.members.get(&node).is_some_and(|it| !list.silent.contains(&it.name));
@@ -148,7 +150,7 @@ impl<'a> Upload<'a> {
         if self.saved_at.elapsed() > SAVE_INTERVAL {
             self.save().await?;
         }
-        sleep_until(self.agent.copies().turn_to_send(content.len(), self.max_rate)).await;
+        sleep_until(self.agent.copies.turn_to_send(content.len(), self.max_rate)).await;
         self.folder.put(name, content).await?;
         self.result.sent_bytes += content.len() as u64;
         Ok(())
@@ -167,7 +169,7 @@ impl<'a> Upload<'a> {
 
     async fn open_store(&self, store: &StoreReport) -> Result<Session<'a>, AgentError> {
         let opening = Session::open(self.agent, (store.holder, &store.id), false);
-        if self.agent.peers().table().is_trusted_author(store.id.owner) {
+        if self.agent.peers.table().is_trusted_author(store.id.owner) {
             return opening.await;
         }
 
@@ -198,7 +200,7 @@ impl<'a> Upload<'a> {
         // While it is open, the store deletes nothing.
         let session = self.open_with_current_key(store).await?;
         // The list may be hours old by now.
-        let stores = self.agent.call_member(store.holder, &ListOwnSnapshots).await?;
+        let stores = self.agent.api.call_member(store.holder, &ListOwnSnapshots).await?;
         let found = stores.into_iter().find(|it| it.id == store.id && !it.snapshots.is_empty());
         let Some(store) = found else { return Ok(()) };
         session.during(self.mirror_from(&session, store)).await
@@ -268,7 +270,7 @@ impl<'a> Upload<'a> {
     }
 
     async fn put_password(&mut self, folder: &str, password: &str) -> Result<(), AgentError> {
-        let document = self.agent.cluster().export_document().await?;
+        let document = self.agent.cluster.export_document().await?;
         let keys = recipients(&document).map_err(|error| unavailable(&error))?;
         let seed = Zeroizing::new(random().map_err(|error| unavailable(&error))?);
         let file =
@@ -330,7 +332,7 @@ impl<'a> Upload<'a> {
             }
         }
         let text = "a backup target has lost or changed files".to_owned();
-        self.agent.journal().record(EventKind::Volume, &mirror.report.id.app, text, None);
+        self.agent.journal.record(EventKind::Volume, &mirror.report.id.app, text, None);
         Ok(false)
     }
 
@@ -370,7 +372,7 @@ impl<'a> Upload<'a> {
     }
 
     async fn project(&mut self, manifest: &str) -> Result<(), AgentError> {
-        let store = self.agent.project_files();
+        let store = &self.agent.project_files;
         let list = PackList::read(store, manifest).await.map(|list| list.packs).unwrap_or_default();
         for digest in list.keys().map(String::as_str).chain([manifest]) {
             self.file(store, digest).await?;
@@ -379,7 +381,7 @@ impl<'a> Upload<'a> {
     }
 
     async fn image(&mut self, image: &str) -> Result<(), AgentError> {
-        let images = self.agent.images();
+        let images = &self.agent.images;
         let content = if let Some(content) = self.catalog.images.get(image) {
             content.clone()
         } else {

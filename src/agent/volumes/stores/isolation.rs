@@ -15,8 +15,8 @@ use serde::de::DeserializeOwned;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::server::context::AgentContext;
-use crate::volumes::copier::CopierJob;
+use crate::host::copier::CopierJob;
+use crate::volumes::VolumeContext;
 use crate::volumes::stores::Stores;
 
 /// How long the other stores wait for a store that is busy.
@@ -27,8 +27,8 @@ const JOB_TIMEOUT_MIN: Duration = Duration::from_secs(600);
 const BYTES_PER_SECOND_MIN: u64 = 1_000_000;
 
 /// Returns the role of the member that has written `store`. An unknown or stolen member counts as a worker.
-pub(crate) fn author_role(agent: &AgentContext, store: &StoreId) -> Role {
-    if store.owner == agent.me() || agent.peers().table().is_trusted_author(store.owner) {
+pub(crate) fn author_role(agent: &VolumeContext, store: &StoreId) -> Role {
+    if store.owner == agent.cluster.me() || agent.peers.table().is_trusted_author(store.owner) {
         Role::Full
     } else {
         Role::Worker
@@ -66,16 +66,16 @@ impl Stores {
     /// Runs a job that reads the content of `store`. The caller must have exclusive use of the store.
     pub(crate) async fn run_job<T: DeserializeOwned>(
         &self,
-        agent: &AgentContext,
+        agent: &VolumeContext,
         store: &StoreId,
         job: CopierJob,
     ) -> Result<T, SnapshotError> {
         let result = if author_role(agent, store).is_worker() {
             let size = self.size_of(store).await;
             let bytes = size.map_err(|error| SnapshotError::Unavailable(error.to_string()))?;
-            confine(bytes, CopierJob::Untrusted(Box::new(job)).run(agent.host(), &mut ())).await
+            confine(bytes, CopierJob::Untrusted(Box::new(job)).run(&*agent.host, &mut ())).await
         } else {
-            job.run(agent.host(), &mut ()).await
+            job.run(&*agent.host, &mut ()).await
         };
 
         lock(&self.shares).invalidate(store);

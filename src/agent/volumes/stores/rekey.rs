@@ -22,13 +22,12 @@ use tokio::time::{Instant, timeout};
 
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
-use crate::server::context::AgentContext;
-use crate::volumes::copier::CopierJob;
+use crate::host::copier::CopierJob;
 use crate::volumes::stores::isolation::{TURN_TIMEOUT, author_role};
 use crate::volumes::stores::{
     Catalog, SESSION_POLL_INTERVAL, Stores, UPKEEP_INTERVAL, random_text,
 };
-use crate::volumes::{blocking, unavailable};
+use crate::volumes::{VolumeContext, blocking, unavailable};
 
 /// The directory beside the stores in which a new store is built.
 const STAGING: &str = ".rekeyed";
@@ -46,24 +45,24 @@ pub(crate) fn password_prefix(key: &BackupMacKey) -> String {
 }
 
 /// Returns `None` if the cluster has no recovery key, or this member has not received the secret yet.
-fn current_prefix(agent: &AgentContext) -> Option<String> {
-    let secret = agent.vault().open(PROOF_SECRET).ok()?;
+fn current_prefix(agent: &VolumeContext) -> Option<String> {
+    let secret = agent.vault.open(PROOF_SECRET).ok()?;
     Some(password_prefix(&BackupMacKey::from_text(&secret)?))
 }
 
 /// Returns a random password. If the prefix is not known yet, [`run`] replaces the key later.
-pub(crate) fn new_password(agent: &AgentContext) -> Result<String, AgentError> {
+pub(crate) fn new_password(agent: &VolumeContext) -> Result<String, AgentError> {
     Ok(current_prefix(agent).unwrap_or_default() + &random_text()?)
 }
 
 /// Replaces outdated keys for as long as the agent runs.
-pub(crate) async fn run(agent: &AgentContext) {
-    agent.copies().stores.remove_leftovers().await;
-    agent.driver().run(KeyRotation { agent: agent.clone(), failed_at: BTreeMap::new() }).await;
+pub(crate) async fn run(agent: &VolumeContext) {
+    agent.copies.stores.remove_leftovers().await;
+    agent.driver.run(KeyRotation { agent: agent.clone(), failed_at: BTreeMap::new() }).await;
 }
 
 struct KeyRotation {
-    agent: AgentContext,
+    agent: VolumeContext,
     failed_at: BTreeMap<StoreId, Instant>,
 }
 
@@ -77,7 +76,7 @@ impl Controller for KeyRotation {
 
     async fn reconcile(&mut self, _: &Self::Input) -> ReconcileResult {
         let agent = &self.agent;
-        let stores = &agent.copies().stores;
+        let stores = &agent.copies.stores;
         let mut pause = UPKEEP_INTERVAL;
         self.failed_at.retain(|_, at| at.elapsed() < RETRY_INTERVAL);
 
@@ -119,13 +118,13 @@ enum RekeyError {
 }
 
 impl Stores {
-    async fn has_outdated_key(&self, agent: &AgentContext, store: &StoreId) -> bool {
+    async fn has_outdated_key(&self, agent: &VolumeContext, store: &StoreId) -> bool {
         let Some(prefix) = current_prefix(agent) else { return false };
         self.password(store).await.is_ok_and(|password| !password.starts_with(&prefix))
     }
 
     /// Replaces a store with a copy under a new key. The caller must have exclusive use of the store.
-    async fn rekey(&self, agent: &AgentContext, store: &StoreId) -> Result<(), RekeyError> {
+    async fn rekey(&self, agent: &VolumeContext, store: &StoreId) -> Result<(), RekeyError> {
         let staging = self.folder.join(STAGING);
         create_folder(&staging).map_err(|error| unavailable(&error))?;
         let password = new_password(agent)?;

@@ -13,15 +13,14 @@ use raptor_model::gateway::{
 };
 use raptor_model::route_options::{BasicAuth, RouteOptions};
 use raptor_model::service::{HttpRoute, NetworkMode, PortProtocol, PublishedPort, Replicas};
-use raptor_model::{AppRecord, AppSpec, Moment, NodeId, ServiceSpec, TaskPhase};
+use raptor_model::{AppRecord, AppSpec, NodeId, ServiceSpec, TaskId};
+use raptor_planner::services::Traffic;
 use raptor_planner::services::exposure::Site;
-use raptor_planner::services::{TaskState, Traffic};
 use raptor_planner::workers::task_protocol;
 use raptor_runtime::RuntimeKind;
 
 use crate::net::dns::answer::DOMAIN;
 use crate::secrets::Vault;
-use crate::tasks::known_task::KnownTask;
 
 /// Ports on which programs usually speak HTTP.
 const HTTP_TARGETS: [u16; 9] = [80, 3000, 4000, 5000, 8000, 8080, 8081, 8888, 9000];
@@ -78,12 +77,23 @@ impl fmt::Display for ListenerKey<'_> {
     }
 }
 
+/// A task of this member, as far as its routes depend on it.
+pub(crate) struct RoutedTask {
+    pub(crate) id: TaskId,
+    pub(crate) traffic: Traffic,
+    pub(crate) is_running: bool,
+    pub(crate) is_ready: bool,
+    /// The ports that the task's own revision publishes.
+    pub(crate) ports: Vec<PublishedPort>,
+    /// Where the gateway reaches each port of the task.
+    pub(crate) addresses: BTreeMap<u16, SocketAddr>,
+}
+
 /// Everything that decides where the ports of an app lead.
 pub(crate) struct Publisher<'a> {
     pub(crate) app: &'a AppSpec,
     /// Those of this member, in the order of their ids.
-    pub(crate) tasks: &'a [KnownTask],
-    pub(crate) now: Moment,
+    pub(crate) tasks: &'a [RoutedTask],
     /// Says which members have tasks of each service, and which ports those have open.
     pub(crate) record: &'a AppRecord,
     pub(crate) me: NodeId,
@@ -277,8 +287,8 @@ impl Publisher<'_> {
     fn own_route(&self, service: &str, port: u16, takes_running: bool) -> Route {
         let tasks = self.tasks.iter().filter(|task| task.id.service() == service);
         let ports = self.app.services.get(service).map_or(&[][..], |service| &service.ports);
-        let backends = tasks
-            .filter_map(|task| backend(self.now, task, own_port(task, ports, port), takes_running));
+        let backends =
+            tasks.filter_map(|task| backend(task, own_port(task, ports, port), takes_running));
         self.route_to(service, backends.collect())
     }
 
@@ -303,7 +313,7 @@ impl Publisher<'_> {
         for task in self.tasks.iter().filter(|task| task.id.service() == service) {
             let first = slots.entry(task.id.slot()).or_default();
             if first.is_none() {
-                *first = backend(self.now, task, own_port(task, ports, port), false)
+                *first = backend(task, own_port(task, ports, port), false)
                     .filter(|backend| backend.state == BackendState::Ready);
             }
         }
@@ -412,8 +422,8 @@ fn member(node: NodeId, port: &str, socket: &Path) -> Backend {
 
 /// A task's port for what `published` leads to `port`. While an update changes `80:8000` to `80:9000`, the
 /// old task answers on 8000.
-fn own_port(task: &KnownTask, published: &[PublishedPort], port: u16) -> u16 {
-    let own = task.service().map_or(&[][..], |service| &service.ports);
+fn own_port(task: &RoutedTask, published: &[PublishedPort], port: u16) -> u16 {
+    let own = &task.ports;
     if own.iter().any(|own| own.target == port) {
         return port;
     }
@@ -423,18 +433,15 @@ fn own_port(task: &KnownTask, published: &[PublishedPort], port: u16) -> u16 {
     changed.map_or(port, |own| own.target)
 }
 
-fn backend(now: Moment, task: &KnownTask, port: u16, takes_running: bool) -> Option<Backend> {
+fn backend(task: &RoutedTask, port: u16, takes_running: bool) -> Option<Backend> {
     let state = match task.traffic {
-        Traffic::Open if matches!(task.state(now), TaskState::Ready { .. }) => BackendState::Ready,
-        Traffic::Open if takes_running && task.phase() == Some(&TaskPhase::Running) => {
-            BackendState::Ready
-        }
+        Traffic::Open if task.is_ready => BackendState::Ready,
+        Traffic::Open if takes_running && task.is_running => BackendState::Ready,
         Traffic::Open => return None,
         Traffic::DrainPending | Traffic::Draining | Traffic::Drained => BackendState::Draining,
     };
-    let address = *task.status.as_ref()?.addresses.get(&port)?;
-    let mut ports = task.service().into_iter().flat_map(|service| &service.ports);
-    let address = if ports.any(|it| it.target == port && it.proxy_protocol) {
+    let address = *task.addresses.get(&port)?;
+    let address = if task.ports.iter().any(|own| own.target == port && own.proxy_protocol) {
         BackendAddress::Proxied { proxied: address }
     } else {
         BackendAddress::Task(address)
@@ -484,11 +491,14 @@ pub(crate) fn place(
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::Moment;
+    use raptor_model::TaskPhase;
     use raptor_model::identity::testing::key;
     use raptor_model::{Health, TaskStatus};
     use raptor_runtime::RuntimeKind;
 
     use super::*;
+    use crate::tasks::known_task::KnownTask;
 
     fn app(port: PublishedPort) -> AppSpec {
         let service = ServiceSpec { ports: vec![port], ..ServiceSpec::default() };
@@ -515,12 +525,12 @@ mod tests {
             unnamed_volumes: BTreeMap::new(),
             namespace: None,
         };
-        let tasks = [KnownTask::adopted(now, RuntimeKind::Process, status)];
+        let tasks = [KnownTask::adopted(now, RuntimeKind::Process, status).routed(now)];
         let nodes = BTreeMap::from([("web".to_owned(), nodes.iter().copied().collect())]);
         let record = &AppRecord { nodes, ..AppRecord::default() };
         let (app, socket) = (&app(port), Path::new("/agent.sock"));
         let network = &MemberNetwork::default();
-        let found = listeners(&Publisher { app, tasks: &tasks, now, record, me, network, socket });
+        let found = listeners(&Publisher { app, tasks: &tasks, record, me, network, socket });
         let backends = |listener: &Listener| {
             let backends = listener.routes[0].backends.iter();
             backends.map(|backend| backend.address.to_string()).collect()
@@ -595,7 +605,6 @@ mod tests {
         listeners(&Publisher {
             app,
             tasks: &[],
-            now: Moment::START,
             record,
             me: key(1).node_id(),
             network: &MemberNetwork::default(),

@@ -1,0 +1,154 @@
+//! Starts the scheduler, the task manager and the volume controllers once the cluster has an app.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::error::chain;
+use raptor_machines::config::Home;
+use raptor_model::{ClusterId, NodeId};
+use raptor_runtime::{Runtimes, TaskError};
+use raptor_sys::clock::wall_clock;
+use raptor_sys::docker::DockerClient;
+use tokio::sync::mpsc;
+
+use crate::ingress::service_names::ServiceNames;
+use crate::scheduler::coordinator::Coordinator;
+use crate::secrets::Vault;
+use crate::server::context::AgentContext;
+use crate::tasks::docker_settings;
+use crate::tasks::handle::{LocalTasks, TasksHandle};
+use crate::tasks::hooks::{AppHooks, run_hooks};
+use crate::tasks::logs::{AccessLogs, PreviousLogs};
+use crate::tasks::manager::{ManagerParts, TaskManager};
+use crate::tasks::project_folder::{ProjectCleaner, ProjectFolders};
+use crate::tasks::takeover::{TakeoverController, Takeovers};
+use crate::tasks::task_spec::TaskPreparer;
+use crate::volumes;
+
+/// Pause after the runtimes could not be opened.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+const ORDER_QUEUE: usize = 16;
+
+pub struct AppController {
+    home: Home,
+    cluster: ClusterId,
+    me: NodeId,
+    context: AgentContext,
+    vault: Arc<Vault>,
+    apps: TasksHandle,
+}
+
+impl AppController {
+    pub fn new(context: AgentContext) -> Self {
+        Self {
+            home: context.home().clone(),
+            cluster: context.cluster().id(),
+            me: context.me(),
+            vault: Arc::clone(context.vault()),
+            apps: context.tasks().clone(),
+            context,
+        }
+    }
+
+    pub async fn run(self) {
+        // Most members never have an app, or tasks of an earlier agent.
+        if !self.home.services_folder().exists() {
+            self.apps.view.wait_for_apps(|apps| !apps.is_empty()).await;
+        }
+
+        let (hooks, events) = AppHooks::new(self.me);
+        let coordinator = Coordinator {
+            me: self.me,
+            cluster: self.cluster,
+            link: self.context.member_link(),
+            scheduler: self.context.scheduler().clone(),
+            view: self.apps.view.clone(),
+            clock: self.apps.clock,
+            hooks: hooks.clone(),
+            vault: Arc::clone(&self.vault),
+            term: None,
+        };
+        let volumes = self.context.volumes();
+        tokio::join!(
+            self.context.driver().run(coordinator),
+            self.manage_tasks(hooks),
+            volumes::run(&volumes),
+            run_hooks(&self.home, self.context.cluster(), events)
+        );
+    }
+
+    async fn manage_tasks(&self, hooks: AppHooks) {
+        let Self { home, cluster, me, apps, .. } = self;
+        let runtimes = loop {
+            match self.open_runtimes() {
+                Ok(runtimes) => break runtimes,
+                Err(error) => {
+                    tracing::error!(error = %chain(&error), "services cannot run on this member");
+                }
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        };
+        let previous_logs = PreviousLogs::new(home.services_folder().join("previous-logs"));
+        if let Err(error) = previous_logs.clean(wall_clock()) {
+            tracing::warn!(%error, "old logs of removed tasks stay");
+        }
+        let (notes, engine) =
+            (home.services_folder(), DockerClient::new(self.context.host().docker_binary()));
+        let takeovers = Takeovers::new(*me, *cluster, notes, apps.clone(), engine);
+        let projects = ProjectFolders::new(home);
+        let parts = ManagerParts {
+            takeovers: Arc::clone(&takeovers),
+            me: *me,
+            socket: home.socket_file(),
+            apps: apps.clone(),
+            hooks,
+            preparer: TaskPreparer {
+                cluster: *cluster,
+                home: home.clone(),
+                projects: projects.clone(),
+                vault: Arc::clone(&self.vault),
+            },
+            guard: self.context.data_guard().clone(),
+            names: ServiceNames::new(
+                &home.gateway_folder(),
+                Arc::clone(&runtimes.docker),
+                *cluster,
+            ),
+        };
+        let gateway = self.context.host().gateway(home, *cluster, *me);
+        let (orders, queue) = mpsc::channel(ORDER_QUEUE);
+        let local = apps.local.get_or_init(|| LocalTasks {
+            cluster: *cluster,
+            orders,
+            runtimes,
+            gateway,
+            previous_logs,
+            access_logs: AccessLogs { gateway: home.gateway_folder(), owner: me.to_string() },
+        });
+
+        let driver = self.context.driver();
+        tokio::join!(
+            driver.run(TaskManager::new(parts, local, queue)),
+            async {
+                // A takeover stops the containers of the machine's owner.
+                if apps.accept.tasks {
+                    driver
+                        .run(TakeoverController {
+                            takeovers,
+                            cluster: self.context.cluster().clone(),
+                        })
+                        .await;
+                }
+            },
+            driver.run(ProjectCleaner::new(projects, apps.clone()))
+        );
+    }
+
+    fn open_runtimes(&self) -> Result<Runtimes, TaskError> {
+        let host = self.context.host();
+        let process = host.open_process_runtime(&self.home)?;
+        let docker = self.context.images().runtime(&docker_settings(host, &self.home, self.me));
+        Ok(Runtimes { process, docker: Arc::new(docker) })
+    }
+}

@@ -1,0 +1,68 @@
+//! Calls the API of the members.
+
+use std::sync::Arc;
+
+use raptor_api::transport::Transport;
+use raptor_api::{AgentError, ApiClient, Request};
+use raptor_model::{Member, NodeId, Status};
+use serde::de::DeserializeOwned;
+
+use crate::cluster::Cluster;
+use crate::peers::client::PeerClient;
+
+/// Sends typed requests to the API of any member, including this one. Clones are cheap.
+#[derive(Clone)]
+pub(crate) struct MemberApi {
+    cluster: Cluster,
+    peers: PeerClient,
+    /// Passes a request to this agent's own handlers, with the rights of the machine's owner.
+    local: Arc<dyn Transport>,
+}
+
+impl MemberApi {
+    pub(crate) fn new(cluster: Cluster, peers: PeerClient, local: Arc<dyn Transport>) -> Self {
+        Self { cluster, peers, local }
+    }
+
+    /// A client for the agent of `node`: over the mesh, or within this process.
+    pub fn client(&self, node: NodeId) -> ApiClient {
+        if node == self.cluster.me() {
+            ApiClient::over(Arc::clone(&self.local))
+        } else {
+            self.peers.api(node)
+        }
+    }
+
+    /// Sends a request to the agent of `node`. The caller sets the time limit.
+    pub async fn call<R>(&self, node: NodeId, request: &R) -> Result<R::Answer, AgentError>
+    where
+        R: Request<Answer: DeserializeOwned>,
+    {
+        Ok(self.client(node).call(request).await?)
+    }
+
+    /// Like [`Self::call`], but an error names the member, and one that has failed is not tried.
+    pub(crate) async fn call_member<R>(
+        &self,
+        node: NodeId,
+        request: &R,
+    ) -> Result<R::Answer, AgentError>
+    where
+        R: Request<Answer: DeserializeOwned>,
+    {
+        let member = self.cluster.find_member(node.to_string()).await?;
+        if !matches!(member.status, Status::Alive | Status::Suspect) {
+            return Err(AgentError::Unavailable(format!("{} does not answer", member.name)));
+        }
+        self.call(node, request).await.map_err(|error| match error {
+            AgentError::Unavailable(why) => {
+                AgentError::Unavailable(format!("{}: {}", member.name, without_id(&member, &why)))
+            }
+            other => other,
+        })
+    }
+}
+
+pub(crate) fn without_id(member: &Member, reason: &str) -> String {
+    reason.replace(&format!("machine {}", member.id), "it")
+}

@@ -1,0 +1,78 @@
+//! The members that may open streams to this member, and how far each of them is trusted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv6Addr;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+
+use raptor_mesh::TrustPolicy;
+use raptor_model::{NodeId, Role};
+use raptor_planner::workers::Worker;
+use raptor_sys::sync::lock;
+
+/// The members and their roles. The event loop writes it, handshakes read it.
+#[derive(Debug, Default)]
+pub struct PeerTable {
+    members: RwLock<PeerEntries>,
+    recorded: Mutex<RecordedMembers>,
+}
+
+/// How far the document lets this member trust data from each of the others.
+#[derive(Debug, Default)]
+pub(crate) struct RecordedMembers {
+    pub(crate) workers: BTreeMap<NodeId, Arc<Worker>>,
+    /// The present and former full members, except those that were stolen.
+    pub(crate) trusted_authors: BTreeSet<NodeId>,
+}
+
+#[derive(Debug, Default)]
+struct PeerEntries {
+    roles: BTreeMap<NodeId, Role>,
+    addresses: BTreeMap<Ipv6Addr, NodeId>,
+}
+
+impl PeerTable {
+    pub fn replace(&self, roles: BTreeMap<NodeId, Role>) {
+        let addresses = roles.keys().map(|node| (node.address(), *node)).collect();
+        let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
+        *members = PeerEntries { roles, addresses };
+    }
+
+    pub(crate) fn set_recorded(&self, recorded: RecordedMembers) {
+        *lock(&self.recorded) = recorded;
+    }
+
+    /// Returns `None` for a full member, and for a peer that the document does not list.
+    pub(crate) fn worker(&self, node: NodeId) -> Option<Arc<Worker>> {
+        lock(&self.recorded).workers.get(&node).cloned()
+    }
+
+    /// See [`RecordedMembers::trusted_authors`].
+    pub(crate) fn is_trusted_author(&self, node: NodeId) -> bool {
+        lock(&self.recorded).trusted_authors.contains(&node)
+    }
+
+    pub fn addresses(&self) -> Vec<Ipv6Addr> {
+        let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
+        members.addresses.keys().copied().collect()
+    }
+
+    pub fn is_worker_at(&self, address: Ipv6Addr) -> bool {
+        self.node_at(address).and_then(|node| self.role(node)).is_some_and(Role::is_worker)
+    }
+
+    pub fn role(&self, node: NodeId) -> Option<Role> {
+        let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
+        members.roles.get(&node).copied()
+    }
+}
+
+impl TrustPolicy for PeerTable {
+    fn is_trusted(&self, node: NodeId) -> bool {
+        self.role(node).is_some()
+    }
+
+    fn node_at(&self, address: Ipv6Addr) -> Option<NodeId> {
+        let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
+        members.addresses.get(&address).copied()
+    }
+}

@@ -1,0 +1,134 @@
+//! Removes and replaces directories of data, without touching file systems that are mounted inside them.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use raptor_sys::disk::{Flush, flush};
+use raptor_sys::files::{FileError, sync_folder};
+use raptor_sys::mount_table::MountTable;
+use raptor_sys::untrusted_files::remove_tree;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use crate::process::file_job::{FileJob, LONG_TIMEOUT};
+
+/// False if there is none.
+pub(crate) fn remove_folder(folder: &Path) -> Result<bool, FileError> {
+    match remove_tree(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        removed => removed.map(|()| true).map_err(FileError::new("remove", folder)),
+    }
+}
+
+/// Puts `new` on the disk, and exchanges the folders in one step. False if the agent cannot reach them, or
+/// their file system cannot do that.
+pub(crate) fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
+    refuse_mounts_in(old)?;
+    let Ok(folder) = File::open(new) else { return Ok(false) };
+    flush(&folder, Flush::FileSystem).map_err(FileError::new("write", new))?;
+    match renameat_with(CWD, old, CWD, new, RenameFlags::EXCHANGE) {
+        Ok(()) => sync_folder(old.parent().unwrap_or(old)).map(|()| true),
+        Err(Errno::ACCESS | Errno::PERM | Errno::XDEV | Errno::INVAL | Errno::BUSY) => Ok(false),
+        Err(errno) => Err(FileError::new("replace", old)(errno.into())),
+    }
+}
+
+/// A file system that is mounted inside a folder would move with it, and be emptied with the old data.
+pub(crate) fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
+    let Ok(folder) = folder.canonicalize() else { return Ok(()) };
+    let inside = MountTable::read()
+        .mount_points()
+        .find(|point| point.starts_with(&folder) && *point != folder);
+    inside.map_or(Ok(()), |point| {
+        Err(FileError::new("replace", &point)(std::io::Error::other("unmount it first")))
+    })
+}
+
+/// The mount point that keeps `new` from taking the place of `old`.
+pub(crate) fn obstructing_mount(old: &Path, new: &Path) -> Option<PathBuf> {
+    let (old, new) = (old.canonicalize().ok()?, new.canonicalize().ok()?);
+    MountTable::read().mount_points().find(|point| obstructs(point, &old, &new))
+}
+
+pub(crate) fn obstructs(mount_point: &Path, old: &Path, new: &Path) -> bool {
+    mount_point.starts_with(old) || (old.starts_with(mount_point) && !new.starts_with(mount_point))
+}
+
+/// Like [`exchange`] in three steps, for a file system that has no other way.
+pub(crate) fn replace(old: &Path, new: &Path) -> Result<(), FileError> {
+    refuse_mounts_in(old)?;
+    let aside = new.with_added_extension("old");
+    let rename =
+        |from: &Path, to: &Path| fs::rename(from, to).map_err(FileError::new("move", from));
+    let is_there = old.symlink_metadata().is_ok();
+    is_there.then(|| rename(old, &aside)).transpose()?;
+    rename(new, old)?;
+    is_there.then(|| rename(&aside, new)).transpose()?;
+    sync_folder(old.parent().unwrap_or(old))
+}
+
+/// Removes a directory. Returns whether it existed.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RemoveDirectory(pub(crate) PathBuf);
+
+impl FileJob for RemoveDirectory {
+    const NAME: &'static str = "remove-directory";
+    const TIMEOUT: Duration = LONG_TIMEOUT;
+    type Output = bool;
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(remove_folder(&self.0)?)
+    }
+}
+
+/// Finds a mount point that keeps `new` from replacing `old`.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct FindObstructingMount {
+    pub(crate) old: PathBuf,
+    pub(crate) new: PathBuf,
+}
+
+impl FileJob for FindObstructingMount {
+    const NAME: &'static str = "find-obstructing-mount";
+    type Output = Option<PathBuf>;
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(obstructing_mount(&self.old, &self.new))
+    }
+}
+
+/// Exchanges two directories atomically. Returns `false` if that is not possible.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ExchangeDirectories {
+    pub(crate) old: PathBuf,
+    pub(crate) new: PathBuf,
+}
+
+impl FileJob for ExchangeDirectories {
+    const NAME: &'static str = "exchange-directories";
+    const TIMEOUT: Duration = LONG_TIMEOUT;
+    type Output = bool;
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(exchange(&self.old, &self.new)?)
+    }
+}
+
+/// The fallback for [`ExchangeDirectories`], which is not atomic.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ReplaceDirectory {
+    pub(crate) old: PathBuf,
+    pub(crate) new: PathBuf,
+}
+
+impl FileJob for ReplaceDirectory {
+    const NAME: &'static str = "replace-directory";
+    type Output = ();
+
+    fn perform(self) -> anyhow::Result<Self::Output> {
+        Ok(replace(&self.old, &self.new)?)
+    }
+}
