@@ -6,7 +6,7 @@ set -euo pipefail
 LIBRARIES=(preact@11.3.0 @preact/signals@2.12.0 @preact/signals-core@1.15.0 htm@3.1.1)
 BUNDLER=esbuild@0.28.2
 
-vendor=$(cd "$(dirname "$0")/../src/cli/ui/page/vendor" && pwd)
+vendor=$(cd "$(dirname "$0")/../src/cli/web/page/vendor" && pwd)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"

@@ -8,38 +8,28 @@ use std::process::ExitCode;
 use clap::builder::{NonEmptyStringValueParser, OsStr, Resettable};
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _};
+use raptor_client::error::{CommandError, ExitStatus};
 use raptor_machines::ssh::shell::quote;
 
 use crate::cli::arguments::Arguments;
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::output::colour::Colour;
 
-pub(crate) mod agent_process;
 // The doc comments of arguments are help texts, and a terminal would show backticks as they are.
 #[allow(clippy::doc_markdown)]
 pub mod arguments;
-mod ci_job;
 mod clone3_fallback;
 #[allow(clippy::doc_markdown)]
 pub(crate) mod commands;
-pub(crate) mod configuration;
-pub(crate) mod connect;
 pub mod embedded;
-pub(crate) mod error;
-mod file_ownership;
 pub(crate) mod global_options;
 mod help;
-pub(crate) mod input_file;
-pub(crate) mod interrupt;
-mod line_editor;
-pub(crate) mod operations;
+pub mod internal;
 pub(crate) mod outcome;
 pub(crate) mod output;
 mod platform;
 pub(crate) mod terminal;
-pub(crate) mod trust;
 pub(crate) mod tunnel;
-pub(crate) mod ui;
+pub mod web;
 
 /// Parses the arguments, runs the command, and returns its exit code. Errors are printed only here.
 pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
@@ -117,13 +107,13 @@ fn wants_json(words: &[OsString]) -> bool {
 }
 
 /// What clap says about an invalid command line, without its formatting for people.
-fn usage_error(error: &clap::Error) -> CliError {
+fn usage_error(error: &clap::Error) -> CommandError {
     let text = error.render().to_string();
     let mut parts = text.trim_start_matches("error: ").split("\n\n").map(str::trim);
     let message = parts.next().unwrap_or_default();
     let message = message.lines().map(str::trim).collect::<Vec<_>>().join(" ");
     let hint = parts.find_map(|part| part.strip_prefix("tip: "));
-    CliError::usage(message).with_hint(hint.unwrap_or("`--help` shows what the command takes"))
+    CommandError::usage(message).with_hint(hint.unwrap_or("`--help` shows what the command takes"))
 }
 
 /// The help of the command that `words` start with.
@@ -150,7 +140,7 @@ fn repeated_options(matches: &clap::ArgMatches) -> String {
     options.collect()
 }
 
-fn report(error: &CliError, as_json: bool) -> ExitStatus {
+fn report(error: &CommandError, as_json: bool) -> ExitStatus {
     let text = Colour::of_stderr().labels(&output::clean(&error.render(as_json)));
     // If standard error is closed, nobody can read the error.
     let _ = std::io::stderr().write_all(text.as_bytes());
@@ -223,10 +213,10 @@ mod tests {
             let matches = command(|_| true).get_matches_from(words.split(' '));
             assert_eq!(repeated_options(&matches), expected, "{words}");
         }
-        let error = CliError::user("x").with_local_hint("`raptor agent start` starts it");
+        let error = CommandError::user("x").with_local_hint("`raptor agent start` starts it");
         let text = error.with_options("--home /a ").render(false);
         assert!(text.contains("`raptor --home /a agent start`"), "{text}");
-        let error = CliError::user("x").with_local_hint("`raptor -c lab spawn` creates it");
+        let error = CommandError::user("x").with_local_hint("`raptor -c lab spawn` creates it");
         let text = error.with_options("-c lab ").render(false);
         assert!(text.contains("`raptor -c lab spawn`"), "{text}");
     }

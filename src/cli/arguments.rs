@@ -1,15 +1,10 @@
 //! The command line as types. The doc comments are the help texts.
 
-use std::path::PathBuf;
-
-use clap::builder::FalseyValueParser;
-use clap::{ArgAction, Args, Parser, Subcommand};
-use raptor_model::Name;
+use clap::{Parser, Subcommand};
 
 use crate::cli::commands;
 use crate::cli::commands::agent::AgentCommand;
-use crate::cli::connect::Endpoint;
-use crate::cli::output::OutputFormat;
+use crate::cli::global_options::GlobalArguments;
 
 /// Join Linux machines into one cluster that repairs itself.
 ///
@@ -34,63 +29,6 @@ pub struct Arguments {
     pub global: GlobalArguments,
     #[command(subcommand)]
     pub command: Command,
-}
-
-/// Options that every command takes.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Global options")]
-#[allow(clippy::struct_excessive_bools)] // Each is a flag of the command line.
-pub struct GlobalArguments {
-    /// Cluster to use [default: the current context, or `default`]
-    #[arg(short, long, global = true, value_name = "NAME", env = "RAPTOR_CLUSTER")]
-    pub cluster: Option<Name>,
-
-    /// Folder for raptor's state [default: $XDG_STATE_HOME/raptor; for root /var/lib/raptor]
-    #[arg(long, global = true, value_name = "DIR", env = "RAPTOR_HOME")]
-    pub home: Option<PathBuf>,
-
-    /// Agent to connect to: unix:PATH, or [USER@]HOST[:PORT] over SSH
-    #[arg(long, global = true, value_name = "AGENT")]
-    pub connect: Option<Endpoint>,
-
-    /// Configuration file to read instead of mutable_config.json in the home folder
-    #[arg(long, global = true, value_name = "FILE")]
-    pub config: Option<PathBuf>,
-
-    /// Output format
-    #[arg(short, long, global = true, value_enum, value_name = "FORMAT", default_value_t)]
-    pub output: OutputFormat,
-
-    /// Same as `-o json`
-    #[arg(long, global = true)]
-    pub json: bool,
-
-    /// Print more details; repeat for even more
-    #[arg(short, long, global = true, action = ArgAction::Count)]
-    pub verbose: u8,
-
-    /// Print only results and errors
-    #[arg(short, long, global = true, conflicts_with = "verbose")]
-    pub quiet: bool,
-
-    /// Read one sudo password for all machines first, even without a terminal
-    #[arg(long, global = true)]
-    pub ask_sudo_pass: bool,
-
-    /// Answer yes to all questions
-    #[arg(short, long, global = true, env = "RAPTOR_YES", value_parser = FalseyValueParser::new())]
-    pub yes: bool,
-
-    /// Print what would be done, without doing it
-    #[arg(long, global = true)]
-    pub dry_run: bool,
-}
-
-impl GlobalArguments {
-    /// The output format; `--json` wins over `--output`.
-    pub fn format(&self) -> OutputFormat {
-        if self.json { OutputFormat::Json } else { self.output }
-    }
 }
 
 // No doc comments here: they would hide those of the arguments. `help.rs` has the order of `--help`.

@@ -4,6 +4,12 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
+use raptor_client::configuration;
+use raptor_client::connect::ci_job;
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::file_ownership::HomeOwner;
+use raptor_client::interrupt::{Interrupt, InterruptSender, interrupt};
+use raptor_client::machines::expiry;
 use raptor_machines::config::Home;
 use raptor_machines::ssh::keys;
 use tokio::signal::unix::{SignalKind, signal};
@@ -17,15 +23,12 @@ use crate::cli::commands::compute::ComputeCommand;
 use crate::cli::commands::config::pending::{Reminder, remind};
 use crate::cli::commands::module::ModuleCommand;
 use crate::cli::commands::net::NetCommand;
-use crate::cli::error::{CliError, ExitStatus};
-use crate::cli::file_ownership::HomeOwner;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::{Interrupt, InterruptSender, interrupt};
-use crate::cli::operations::{expiry, sudo};
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::progress::{announce_waits, silence_waits};
 use crate::cli::output::{CleanStderr, Style, print_message, print_report};
-use crate::cli::{ci_job, clone3_fallback, configuration, platform};
+use crate::cli::terminal::sudo;
+use crate::cli::{clone3_fallback, platform};
 
 pub mod about;
 pub mod agent;
@@ -231,7 +234,7 @@ struct Entry {
 
 enum Body {
     /// Reads and writes no state, so it needs neither home nor runtime.
-    Stateless(Box<dyn FnOnce(Style) -> Result<ExitStatus, CliError>>),
+    Stateless(Box<dyn FnOnce(Style) -> Result<ExitStatus, CommandError>>),
     Async(AsyncBody),
 }
 
@@ -274,7 +277,7 @@ impl Entry {
         })))
     }
 
-    fn stateless(run: impl FnOnce(Style) -> Result<ExitStatus, CliError> + 'static) -> Self {
+    fn stateless(run: impl FnOnce(Style) -> Result<ExitStatus, CommandError> + 'static) -> Self {
         Self::with_body(Body::Stateless(Box::new(run)))
     }
 
@@ -288,7 +291,7 @@ impl Entry {
     }
 }
 
-pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CliError> {
+pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CommandError> {
     platform::check(raptor_model::Platform::OWN, &command, global.connect.is_some())?;
     // The agent's controllers and API share one thread. Its event loop starts another one.
     let mut builder = match &command {
@@ -308,11 +311,11 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CliEr
         Body::Async(body) => body,
     };
     clone3_fallback::enable()
-        .map_err(|error| CliError::user(format!("cannot start threads: {error}")))?;
+        .map_err(|error| CommandError::user(format!("cannot start threads: {error}")))?;
     let asks_sudo_password = global.ask_sudo_pass && !global.dry_run;
     let mut globals = GlobalOptions::new(global)?;
     if globals.connect.is_some() && entry.is_local {
-        return Err(CliError::usage(
+        return Err(CommandError::usage(
             "--connect names another agent, but this command is about this computer",
         )
         .with_hint("run the command on that machine: `raptor ssh NODE` opens a shell there"));
@@ -323,15 +326,15 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CliEr
     let ownership = HomeOwner::of(&globals.home);
     start_logging(&globals, entry.is_daemon);
     if !entry.is_daemon {
-        announce_waits(&globals);
+        announce_waits(globals.style());
     }
     if entry.checks_configuration {
         configuration::load(&globals, None)?;
     }
     if asks_sudo_password {
-        globals.sudo = sudo::ask_for_all()?;
+        globals.session.sudo = sudo::ask_for_all()?;
     } else if !entry.is_daemon {
-        globals.sudo = sudo::ask_when_needed();
+        globals.session.sudo = sudo::ask_when_needed();
     }
     if std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
         keys::ask_at_terminal(|file| {
@@ -346,7 +349,7 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CliEr
         .worker_threads(2)
         .enable_all()
         .build()
-        .map_err(|error| CliError::bug(format!("cannot start the runtime: {error}")))?;
+        .map_err(|error| CommandError::bug(format!("cannot start the runtime: {error}")))?;
     let (sender, interrupt) = interrupt();
     let reports_interrupt = entry.handles_interrupt && is_about_cluster;
     let result = runtime.block_on(async {
@@ -366,20 +369,20 @@ pub fn run(Arguments { global, command }: Arguments) -> Result<ExitStatus, CliEr
         ownership.restore();
     }
     if sudo::was_interrupted() {
-        return Err(CliError::interrupted());
+        return Err(CommandError::interrupted());
     }
     result
 }
 
 /// Like [`run`], but uses the caller's runtime, and leaves signals, the terminal and logging alone.
 pub async fn run_embedded(
-    Arguments { global, command }: Arguments,
-) -> Result<ExitStatus, CliError> {
-    let globals = GlobalOptions::new(global)?;
+    globals: &GlobalOptions,
+    command: Command,
+) -> Result<ExitStatus, CommandError> {
     let (_sender, interrupt) = interrupt();
     match entry(command).body {
         Body::Stateless(run) => run(globals.style()),
-        Body::Async(body) => perform(body, &globals, Reminder::Silent, interrupt, false).await,
+        Body::Async(body) => perform(body, globals, Reminder::Silent, interrupt, false).await,
     }
 }
 
@@ -390,10 +393,10 @@ fn use_cluster_of_job(globals: &mut GlobalOptions) {
         && let Some(name) = ci_job::cluster(|name| std::env::var(name).ok())
         && !Home::new(&globals.home).machine_file().exists()
     {
-        globals.note_for_people(&format!(
+        globals.remark(&format!(
             "using {name}, the cluster of this CI job; RAPTOR_CLUSTER names another"
         ));
-        globals.cluster = Some(name);
+        globals.session.cluster = Some(name);
     }
 }
 
@@ -404,11 +407,11 @@ async fn perform(
     reminder: Reminder,
     mut interrupt: Interrupt,
     reports_interrupt: bool,
-) -> Result<ExitStatus, CliError> {
+) -> Result<ExitStatus, CommandError> {
     tokio::select! {
         biased;
         result = Box::pin(remind(globals, reminder)) => result?,
-        () = interrupt.raised() => return Err(CliError::interrupted()),
+        () = interrupt.raised() => return Err(CommandError::interrupted()),
     }
 
     let signals = reports_interrupt.then(|| signal(SignalKind::interrupt()).ok()).flatten();
@@ -422,7 +425,7 @@ async fn perform(
 }
 
 /// The first Ctrl-C goes to a command that cleans up itself; any other one ends the program.
-async fn watch_interrupt(sender: InterruptSender, cooperative: bool) -> CliError {
+async fn watch_interrupt(sender: InterruptSender, cooperative: bool) -> CommandError {
     for can_clean_up in [cooperative, false] {
         if let Err(error) = tokio::signal::ctrl_c().await {
             tracing::warn!(%error, "cannot listen for Ctrl-C");
@@ -433,7 +436,7 @@ async fn watch_interrupt(sender: InterruptSender, cooperative: bool) -> CliError
         }
         sender.raise();
     }
-    CliError::interrupted()
+    CommandError::interrupted()
 }
 
 /// Logs go to standard error. `RAPTOR_LOG` selects them in more detail than `-v`. A daemon logs one

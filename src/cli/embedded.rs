@@ -5,21 +5,16 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use clap::Parser as _;
-use raptor_api::ApiClient;
 use raptor_api::transport::Transport;
-use raptor_machines::infrastructure::{Infrastructure, RealInfrastructure};
+use raptor_client::error::ExitStatus;
+use raptor_machines::infrastructure::Infrastructure;
 
 use crate::cli::arguments::Arguments;
-use crate::cli::error::ExitStatus;
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::output::capture::{EMBEDDING, Embedding};
 use crate::cli::{commands, usage_error};
 
-/// What a command would have given to its parent process.
-#[derive(Debug, Clone, Default)]
-pub struct Output {
-    pub is_success: bool,
-    pub stdout: String,
-    pub stderr: String,
-}
+pub use crate::cli::output::capture::Output;
 
 /// What an embedded command gets instead of the real system.
 pub struct CommandHost {
@@ -28,15 +23,6 @@ pub struct CommandHost {
     pub infrastructure: Arc<dyn Infrastructure>,
     /// The response to any question for a secret.
     pub input: String,
-}
-
-struct Embedding {
-    host: CommandHost,
-    output: RefCell<Output>,
-}
-
-tokio::task_local! {
-    static EMBEDDING: Embedding;
 }
 
 /// Parses the command line `words`, which begins with the binary's name, and returns a future that runs it. Dropping
@@ -52,8 +38,12 @@ pub fn command(
     let arguments =
         Arguments::try_parse_from(words).map_err(|error| usage_error(&error).render(false))?;
 
-    let command = async {
-        let result = commands::run_embedded(arguments).await;
+    let mut globals = GlobalOptions::new(arguments.global).map_err(|error| error.render(false))?;
+    globals.session.local_transport = Some(host.agent);
+    globals.session.infrastructure = host.infrastructure;
+
+    let command = async move {
+        let result = commands::run_embedded(&globals, arguments.command).await;
 
         let mut output = EMBEDDING.with(|embedding| embedding.output.take());
         match result {
@@ -62,30 +52,5 @@ pub fn command(
         }
         output
     };
-    Ok(EMBEDDING.scope(Embedding { host, output: RefCell::default() }, command))
-}
-
-/// Returns the agent of an embedded command, and `None` in any other command.
-pub(crate) fn client() -> Option<ApiClient> {
-    EMBEDDING.try_with(|embedding| ApiClient::over(Arc::clone(&embedding.host.agent))).ok()
-}
-
-/// Returns the real infrastructure unless the command is embedded.
-pub(crate) fn infrastructure() -> Arc<dyn Infrastructure> {
-    EMBEDDING
-        .try_with(|embedding| Arc::clone(&embedding.host.infrastructure))
-        .unwrap_or_else(|_| Arc::new(RealInfrastructure))
-}
-
-pub(crate) fn input() -> Option<String> {
-    EMBEDDING.try_with(|embedding| embedding.host.input.clone()).ok()
-}
-
-pub(crate) fn is_active() -> bool {
-    EMBEDDING.try_with(|_| ()).is_ok()
-}
-
-/// Adds to the output of an embedded command. Returns `false` in any other command.
-pub(crate) fn capture(write: impl FnOnce(&mut Output)) -> bool {
-    EMBEDDING.try_with(|embedding| write(&mut embedding.output.borrow_mut())).is_ok()
+    Ok(EMBEDDING.scope(Embedding { input: host.input, output: RefCell::default() }, command))
 }

@@ -1,162 +1,135 @@
 //! The global options with their defaults applied. Every command gets them.
 
-use std::path::{Path, PathBuf};
+use std::ops::Deref;
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use raptor_machines::config::Home;
-use raptor_machines::ssh::SudoAuth;
-use raptor_machines::ssh::shell::quote;
+use clap::builder::FalseyValueParser;
+use clap::{ArgAction, Args};
+use raptor_client::connect::endpoint::Endpoint;
+use raptor_client::error::CommandError;
+use raptor_client::session::{Session, own_default_home};
 use raptor_model::Name;
-use serde_json::Value;
 
-use crate::cli::arguments::GlobalArguments;
-use crate::cli::connect::Endpoint;
-use crate::cli::error::CliError;
-use crate::cli::output::{OutputFormat, Style, print_message};
+use crate::cli::output::{OutputFormat, Style};
+use crate::cli::terminal::ui::TerminalUi;
 
+/// The session of a command, with the options that only concern its output.
 #[derive(Debug, Clone)]
 pub struct GlobalOptions {
-    pub home: PathBuf,
-    /// The cluster that the user named. If none, the contexts decide.
-    pub cluster: Option<Name>,
-    /// The agent that the user named.
-    pub connect: Option<Endpoint>,
-    /// Configuration file to read instead of the home's.
-    pub config_file: Option<PathBuf>,
+    pub session: Session,
     pub format: OutputFormat,
     pub verbosity: u8,
     pub quiet: bool,
-    pub yes: bool,
-    pub dry_run: bool,
-    pub sudo: SudoAuth,
-    /// The document of a cluster that is being restored.
-    pub assumed_document: Option<Arc<Value>>,
+}
+
+impl Deref for GlobalOptions {
+    type Target = Session;
+
+    fn deref(&self) -> &Session {
+        &self.session
+    }
 }
 
 impl GlobalOptions {
-    pub fn new(global: GlobalArguments) -> Result<Self, CliError> {
+    pub fn new(global: GlobalArguments) -> Result<Self, CommandError> {
         let format = global.format();
         let home = match global.home {
-            Some(home) => {
-                std::path::absolute(&home).map_err(|error| CliError::file("find", &home, &error))?
-            }
+            Some(home) => std::path::absolute(&home)
+                .map_err(|error| CommandError::file("find", &home, &error))?,
             None => own_default_home().ok_or_else(|| {
-                CliError::user("no home folder: neither XDG_STATE_HOME nor HOME is set")
+                CommandError::user("no home folder: neither XDG_STATE_HOME nor HOME is set")
                     .with_hint("choose one with --home DIR")
             })?,
         };
         let connect = global.connect.map(Endpoint::with_absolute_paths).transpose();
-        let connect = connect
-            .map_err(|error| CliError::usage(format!("--connect has an invalid path: {error}")))?;
-        Ok(Self {
-            home,
+        let connect = connect.map_err(|error| {
+            CommandError::usage(format!("--connect has an invalid path: {error}"))
+        })?;
+
+        let ui =
+            TerminalUi { style: Style { format, quiet: global.quiet }, verbosity: global.verbose };
+        let session = Session {
             cluster: global.cluster,
             connect,
             config_file: global.config,
-            format,
-            verbosity: global.verbose,
-            quiet: global.quiet,
             yes: global.yes,
             dry_run: global.dry_run,
-            sudo: SudoAuth::default(),
-            assumed_document: None,
-        })
+            ui: Arc::new(ui),
+            ..Session::new(home)
+        };
+        Ok(Self { session, format, verbosity: global.verbose, quiet: global.quiet })
     }
 
-    /// These options for a login that the command can do without.
-    #[must_use]
-    pub fn without_sudo_prompt(&self) -> Self {
-        Self { sudo: self.sudo.without_prompt(), ..self.clone() }
-    }
-
-    /// How a command line for the same cluster begins, in the environment of this one.
-    pub fn command(&self) -> String {
-        let usual = variable("RAPTOR_HOME").or_else(own_default_home);
-        let home = (usual.as_ref() != Some(&self.home)).then(|| self.home.display().to_string());
-        let options = [
-            ("--home", home),
-            ("--connect", self.connect.as_ref().map(ToString::to_string)),
-            ("-c", self.cluster.as_ref().map(ToString::to_string)),
-        ];
-        let words = options
-            .into_iter()
-            .filter_map(|(name, value)| Some(format!(" {name} {}", quote(&value?))));
-        format!("raptor{}", words.collect::<String>())
-    }
-
-    pub fn agent_socket(&self) -> PathBuf {
-        Home::new(&self.home).socket_file()
-    }
-
-    pub fn known_hosts(&self) -> PathBuf {
-        Home::new(&self.home).known_hosts_file()
-    }
-
-    pub fn mutable_config(&self) -> PathBuf {
-        self.config_file.clone().unwrap_or_else(|| Home::new(&self.home).config_file())
-    }
-
-    pub fn detail(&self, text: &str) {
-        if self.verbosity > 0 {
-            print_message(text);
+    /// Returns these options with another style, which also applies to the messages of operations.
+    pub fn with_style(&self, style: Style) -> Self {
+        let ui = Arc::new(TerminalUi { style, verbosity: self.verbosity });
+        Self {
+            session: Session { ui, ..self.session.clone() },
+            format: style.format,
+            verbosity: self.verbosity,
+            quiet: style.quiet,
         }
     }
 
     pub fn style(&self) -> Style {
         Style { format: self.format, quiet: self.quiet }
     }
-
-    /// Like [`Self::note`], for what programs learn from the JSON.
-    pub fn note_for_people(&self, text: &str) {
-        if !self.format.is_json() {
-            self.note(text);
-        }
-    }
-
-    /// Prints a message, unless `-q` was given.
-    pub fn note(&self, text: &str) {
-        if !self.quiet {
-            print_message(text);
-        }
-    }
 }
 
-fn variable(key: &str) -> Option<PathBuf> {
-    std::env::var_os(key).filter(|value| !value.is_empty()).map(PathBuf::from)
+/// Options that every command takes.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Global options")]
+#[allow(clippy::struct_excessive_bools)] // Each is a flag of the command line.
+pub struct GlobalArguments {
+    /// Cluster to use [default: the current context, or `default`]
+    #[arg(short, long, global = true, value_name = "NAME", env = "RAPTOR_CLUSTER")]
+    pub cluster: Option<Name>,
+
+    /// Folder for raptor's state [default: $XDG_STATE_HOME/raptor; for root /var/lib/raptor]
+    #[arg(long, global = true, value_name = "DIR", env = "RAPTOR_HOME")]
+    pub home: Option<PathBuf>,
+
+    /// Agent to connect to: unix:PATH, or [USER@]HOST[:PORT] over SSH
+    #[arg(long, global = true, value_name = "AGENT")]
+    pub connect: Option<Endpoint>,
+
+    /// Configuration file to read instead of mutable_config.json in the home folder
+    #[arg(long, global = true, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+
+    /// Output format
+    #[arg(short, long, global = true, value_enum, value_name = "FORMAT", default_value_t)]
+    pub output: OutputFormat,
+
+    /// Same as `-o json`
+    #[arg(long, global = true)]
+    pub json: bool,
+
+    /// Print more details; repeat for even more
+    #[arg(short, long, global = true, action = ArgAction::Count)]
+    pub verbose: u8,
+
+    /// Print only results and errors
+    #[arg(short, long, global = true, conflicts_with = "verbose")]
+    pub quiet: bool,
+
+    /// Read one sudo password for all machines first, even without a terminal
+    #[arg(long, global = true)]
+    pub ask_sudo_pass: bool,
+
+    /// Answer yes to all questions
+    #[arg(short, long, global = true, env = "RAPTOR_YES", value_parser = FalseyValueParser::new())]
+    pub yes: bool,
+
+    /// Print what would be done, without doing it
+    #[arg(long, global = true)]
+    pub dry_run: bool,
 }
 
-fn own_default_home() -> Option<PathBuf> {
-    default_home(rustix::process::geteuid().is_root(), variable)
-}
-
-/// Default folder for raptor's state: the state folder of the XDG base directory specification. For
-/// root, it is the folder of a machine's own agent.
-fn default_home(root: bool, variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
-    let absolute = |path: &PathBuf| path.is_absolute();
-    if let Some(state) = variable("XDG_STATE_HOME").filter(absolute) {
-        return Some(state.join("raptor"));
-    }
-    if root {
-        return Some(Path::new("/var/lib/raptor").to_owned());
-    }
-    variable("HOME").filter(absolute).map(|home| home.join(".local/state/raptor"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn default_home_depends_on_the_environment_and_on_root() {
-        let nothing = |_: &str| None;
-        let home = |key: &str| (key == "HOME").then(|| PathBuf::from("/home/ann"));
-        let state = |key: &str| (key == "XDG_STATE_HOME").then(|| PathBuf::from("/s"));
-        let relative = |_: &str| Some(PathBuf::from("here"));
-        let path = |text: &str| Some(PathBuf::from(text));
-        assert_eq!(default_home(false, home), path("/home/ann/.local/state/raptor"));
-        assert_eq!(default_home(true, home), path("/var/lib/raptor"));
-        assert_eq!(default_home(true, state), path("/s/raptor"));
-        assert_eq!(default_home(false, nothing), None);
-        assert_eq!(default_home(false, relative), None);
+impl GlobalArguments {
+    /// The output format; `--json` wins over `--output`.
+    pub fn format(&self) -> OutputFormat {
+        if self.json { OutputFormat::Json } else { self.output }
     }
 }

@@ -2,12 +2,13 @@
 //! chooses the exit status.
 
 use futures_util::future::LocalBoxFuture;
+use raptor_client::change::PlannedChange;
+use raptor_client::error::{CommandError, ExitStatus};
 
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::{AnyReport, Report, print_report};
 
-pub type CommandResult<'a> = Result<Outcome<'a>, CliError>;
+pub type CommandResult<'a> = Result<Outcome<'a>, CommandError>;
 
 pub enum Outcome<'a> {
     Done(Box<dyn AnyReport>),
@@ -24,6 +25,12 @@ pub enum Outcome<'a> {
 impl<R: Report + 'static> From<R> for Outcome<'_> {
     fn from(report: R) -> Self {
         Self::Done(Box::new(report))
+    }
+}
+
+impl<'a, P: Report + 'static, T: Report + 'static> From<PlannedChange<'a, P, T>> for Outcome<'a> {
+    fn from(change: PlannedChange<'a, P, T>) -> Self {
+        Self::change(change.plan, async { Ok(change.perform.await?.into()) })
     }
 }
 
@@ -47,7 +54,7 @@ impl<'a> Outcome<'a> {
     }
 
     /// Performs the change unless this is a dry run, and prints the result.
-    pub async fn finish(mut self, globals: &GlobalOptions) -> Result<ExitStatus, CliError> {
+    pub async fn finish(mut self, globals: &GlobalOptions) -> Result<ExitStatus, CommandError> {
         loop {
             self = match self {
                 Self::Done(report) => return print_report(report.as_ref(), globals.style()),

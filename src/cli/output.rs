@@ -1,13 +1,15 @@
 //! Prints results on standard output, and everything else on standard error; formats tables and durations.
 
+pub mod apps;
+pub mod capture;
 pub mod colour;
 pub mod events;
 pub mod exec;
 mod forecast;
+pub mod machines;
 pub mod members;
 pub mod progress;
 mod table;
-pub mod transfer;
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
@@ -15,10 +17,10 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use raptor_api::WriteRequest;
+use raptor_client::display::is_unsafe;
+use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
 use serde::Serialize;
 
-use crate::cli::embedded;
-use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::output::colour::Colour;
 
 pub use exec::{ExecPrinter, OutputText};
@@ -117,7 +119,7 @@ pub struct Text {
 enum Part {
     Stdout(String),
     StderrLine(String),
-    Failure(CliError),
+    Failure(CommandError),
 }
 
 impl Text {
@@ -155,7 +157,7 @@ impl Text {
     }
 
     /// Ends the text with an error, for a failure that programs read from the JSON.
-    pub fn fail(&mut self, error: CliError) {
+    pub fn fail(&mut self, error: CommandError) {
         self.parts.push(Part::Failure(error));
     }
 
@@ -174,7 +176,7 @@ impl Text {
         }
     }
 
-    fn print(self) -> Result<(), CliError> {
+    fn print(self) -> Result<(), CommandError> {
         for part in self.parts {
             match part {
                 Part::Stdout(text) => print(&text)?,
@@ -186,19 +188,19 @@ impl Text {
     }
 }
 
-fn no_json(error: &serde_json::Error) -> CliError {
-    CliError::bug(format!("the result cannot be written as JSON: {error}"))
+fn no_json(error: &serde_json::Error) -> CommandError {
+    CommandError::bug(format!("the result cannot be written as JSON: {error}"))
 }
 
 /// Prints the result of a command, and returns its exit status, which also holds if nobody reads the output.
-pub fn print_report(report: &dyn AnyReport, style: Style) -> Result<ExitStatus, CliError> {
+pub fn print_report(report: &dyn AnyReport, style: Style) -> Result<ExitStatus, CommandError> {
     let (text, status) = report.render(style);
     unless_closed(text.print())?;
     Ok(status)
 }
 
 /// Prints one item of a stream: its text, or its JSON in one line.
-pub fn print_line(item: &impl Report, style: Style) -> Result<(), CliError> {
+pub fn print_line(item: &impl Report, style: Style) -> Result<(), CommandError> {
     if style.format.is_json() {
         let json = serde_json::to_string(item).map_err(|error| no_json(&error))?;
         return print(&(json + "\n"));
@@ -206,40 +208,27 @@ pub fn print_line(item: &impl Report, style: Style) -> Result<(), CliError> {
     item.render(style).0.print()
 }
 
-/// A number of bytes in a readable unit.
-pub fn bytes(bytes: u64) -> String {
-    const UNITS: [(&str, u64); 4] =
-        [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-    match UNITS.iter().find(|(_, size)| bytes >= *size) {
-        None => format!("{bytes} B"),
-        Some((unit, size)) => {
-            let (whole, tenths) = (bytes / size, bytes % size * 10 / size);
-            format!("{whole}.{tenths} {unit}")
-        }
-    }
-}
-
 /// Writes a line to standard error. Ignores errors, because nobody could read them.
 pub fn print_message(text: &str) {
-    if embedded::capture(|output| output.stderr.extend([text, "\n"])) {
+    if capture::write(|output| output.stderr.extend([text, "\n"])) {
         return;
     }
     let _ = writeln!(io::stderr(), "{}", Colour::of_stderr().labels(&clean(text)));
 }
 
 /// Ignores that the reader is gone, where the exit status says more than the output.
-pub fn unless_closed(printed: Result<(), CliError>) -> Result<(), CliError> {
+pub fn unless_closed(printed: Result<(), CommandError>) -> Result<(), CommandError> {
     printed.or_else(|error| if error.kind() == ErrorKind::ClosedPipe { Ok(()) } else { Err(error) })
 }
 
 /// Writes to standard output, without other escape sequences than raptor's own colours.
-pub fn print(text: &str) -> Result<(), CliError> {
+pub fn print(text: &str) -> Result<(), CommandError> {
     print_raw(&escape(text, &Colour::of_stdout().sequences()))
 }
 
 /// Writes what must arrive as it is: raptor's own control of the terminal, or a secret for a program.
-pub fn print_raw(text: &str) -> Result<(), CliError> {
-    if embedded::capture(|output| output.stdout.push_str(text)) {
+pub fn print_raw(text: &str) -> Result<(), CommandError> {
+    if capture::write(|output| output.stdout.push_str(text)) {
         return Ok(());
     }
     let mut output = io::stdout().lock();
@@ -255,28 +244,6 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         Ok(duration) => Ok(duration),
         Err(error) => Err(format!("{error}; write it as 30s, 10m or 2h")),
     }
-}
-
-/// Prints the two largest units: `2d 3h`, `5m 7s`.
-pub fn format_duration(duration: Duration) -> String {
-    const UNITS: [(u64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
-    let seconds = duration.as_secs();
-    let first = UNITS.iter().position(|(size, _)| seconds >= *size).unwrap_or(UNITS.len() - 1);
-    let (size, unit) = UNITS[first];
-    let whole = format!("{}{unit}", seconds / size);
-    match UNITS.get(first + 1) {
-        Some((next, next_unit)) if seconds % size >= *next => {
-            format!("{whole} {}{next_unit}", seconds % size / next)
-        }
-        _ => whole,
-    }
-}
-
-/// Whether a character makes a terminal do something else than show it or go to the next line or column.
-fn is_unsafe(character: char) -> bool {
-    // Also separators of lines, and what changes the direction of the text (Unicode Standard Annex 9).
-    (character.is_control() && !matches!(character, '\n' | '\t'))
-        || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Shows unsafe characters as `\u001b`. All that raptor prints passes here, since any text may quote a
@@ -312,18 +279,11 @@ impl Write for CleanStderr {
     }
 }
 
-/// Text from another machine on one line, without control characters for the terminal.
-pub fn printable(text: &str) -> String {
-    let shown = |character: char| match character {
-        '\n' | '\t' => ' ',
-        character if is_unsafe(character) => '\u{fffd}',
-        character => character,
-    };
-    text.trim_end().replace('\r', "").chars().map(shown).collect()
-}
-
 #[cfg(test)]
 mod tests {
+    use raptor_client::display::format_duration;
+    use raptor_client::display::printable;
+
     use super::*;
 
     #[test]

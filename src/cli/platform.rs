@@ -1,13 +1,13 @@
 //! Refuses on a Mac what would make it a member.
 
+use raptor_client::error::CommandError;
 use raptor_model::Platform;
 
 use crate::cli::arguments::Command;
 use crate::cli::commands::agent::{AgentCommand, TaskCommand};
-use crate::cli::error::CliError;
 
 /// `has_connect`: the command is for the agent that `--connect` names.
-pub fn check(platform: Platform, command: &Command, has_connect: bool) -> Result<(), CliError> {
+pub fn check(platform: Platform, command: &Command, has_connect: bool) -> Result<(), CommandError> {
     let needs_own_agent = match command {
         Command::Agent(
             AgentCommand::Start(_)
@@ -26,7 +26,7 @@ pub fn check(platform: Platform, command: &Command, has_connect: bool) -> Result
     if platform == Platform::Linux || !needs_own_agent {
         return Ok(());
     }
-    Err(CliError::user("a Mac cannot be a member: the agent runs only on Linux").with_hint(
+    Err(CommandError::user("a Mac cannot be a member: the agent runs only on Linux").with_hint(
         "`raptor slave USER@HOST` adds a Linux machine, `raptor spawn` creates one in Docker, and \
          `raptor --connect USER@HOST members` uses a cluster that exists",
     ))

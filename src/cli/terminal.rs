@@ -1,27 +1,30 @@
 //! The user's terminal: raw mode, which is always reset, hidden input, and sessions on other machines,
 //! through their agents or the user's `ssh`.
 
+pub mod line_editor;
+pub mod sudo;
+pub mod ui;
+
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::process::Stdio;
 use std::time::Duration;
 
+use futures_util::{Stream, stream};
 use raptor_api::request::OpenTerminal;
-use raptor_api::{
-    ApiClient, ClientFrame, FrameDecoder, ServerFrame, TerminalFrame, TerminalRequest,
-};
+use raptor_api::{ApiClient, TerminalRequest};
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::remote_program::{WindowSize, converse};
 use raptor_machines::ssh::SecretFile;
 use raptor_machines::ssh::shell::quote;
 use raptor_model::text_decoding::{decode, without_marks};
 use rustix::process::{Pid, Signal};
 use rustix::termios::{LocalModes, OptionalActions, Termios};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use crate::cli::embedded;
-use crate::cli::error::{CliError, ExitStatus, OTHER_VERSION};
+use crate::cli::output::capture;
 
 /// Maximum length of a typed secret, in bytes.
 const TYPED_LENGTH_MAX: usize = 4096;
@@ -34,7 +37,7 @@ const CTRL_U: u8 = 0x15;
 const DELETE: u8 = 0x7f;
 
 /// Reads one line: hidden from the terminal, or from standard input if there is no terminal.
-pub fn ask(prompt: &str) -> Result<Zeroizing<String>, CliError> {
+pub fn ask(prompt: &str) -> Result<Zeroizing<String>, CommandError> {
     if !std::io::stdin().is_terminal() {
         return read(&mut std::io::stdin().lock());
     }
@@ -42,7 +45,7 @@ pub fn ask(prompt: &str) -> Result<Zeroizing<String>, CliError> {
 }
 
 /// Reads one line from the terminal without showing it. The line may be empty.
-pub fn ask_hidden(prompt: &str) -> Result<Zeroizing<String>, CliError> {
+pub fn ask_hidden(prompt: &str) -> Result<Zeroizing<String>, CommandError> {
     let mut stdin = std::io::stdin().lock();
     let mut stderr = std::io::stderr();
     // Hide the input before the prompt appears, because the user may type at once.
@@ -57,8 +60,8 @@ pub fn ask_hidden(prompt: &str) -> Result<Zeroizing<String>, CliError> {
 
 /// Reads a text of at most `size_max` bytes: one hidden line from the terminal, or all of standard input
 /// if there is no terminal. Removes the last line break.
-pub fn ask_text(prompt: &str, size_max: usize) -> Result<Zeroizing<String>, CliError> {
-    if let Some(input) = embedded::input() {
+pub fn ask_text(prompt: &str, size_max: usize) -> Result<Zeroizing<String>, CommandError> {
+    if let Some(input) = capture::input() {
         return read_text(&mut input.as_bytes(), size_max);
     }
     if std::io::stdin().is_terminal() {
@@ -67,16 +70,16 @@ pub fn ask_text(prompt: &str, size_max: usize) -> Result<Zeroizing<String>, CliE
     read_text(&mut std::io::stdin().lock(), size_max)
 }
 
-fn read_text(input: &mut impl Read, size_max: usize) -> Result<Zeroizing<String>, CliError> {
+fn read_text(input: &mut impl Read, size_max: usize) -> Result<Zeroizing<String>, CommandError> {
     // The buffer never grows, so no copy is left elsewhere in memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(size_max + 2));
     let limit = u64::try_from(size_max + 1).unwrap_or(u64::MAX);
     input.take(limit).read_to_end(&mut bytes)?;
     if bytes.len() > size_max {
-        return Err(CliError::user(format!("the input is longer than {size_max} bytes")));
+        return Err(CommandError::user(format!("the input is longer than {size_max} bytes")));
     }
     let text = decode(&bytes)
-        .map_err(|error| CliError::user(format!("the input is not valid text: {error}")))?;
+        .map_err(|error| CommandError::user(format!("the input is not valid text: {error}")))?;
     let text = Zeroizing::new(text.into_owned());
     let ended = text.strip_suffix('\n').unwrap_or(&text);
     let ended = ended.strip_suffix('\r').unwrap_or(ended);
@@ -87,37 +90,37 @@ fn read_text(input: &mut impl Read, size_max: usize) -> Result<Zeroizing<String>
 
 /// Reads keys up to the end of the line. Ctrl-C arrives as a key, so that the terminal is reset before
 /// the program ends.
-fn read_keys(input: &mut impl Read) -> Result<Zeroizing<String>, CliError> {
+fn read_keys(input: &mut impl Read) -> Result<Zeroizing<String>, CommandError> {
     // The buffer never grows, so no copy is left elsewhere in memory.
     let mut typed = Zeroizing::new(Vec::with_capacity(TYPED_LENGTH_MAX));
     let mut key = [0];
     while input.read(&mut key)? > 0 {
         match key[0] {
             b'\r' | b'\n' | CTRL_D => break,
-            CTRL_C => return Err(CliError::interrupted()),
+            CTRL_C => return Err(CommandError::interrupted()),
             CTRL_U => typed.clear(),
             BACKSPACE | DELETE => {
                 // Remove all bytes of the last character.
                 while typed.pop().is_some_and(|byte| byte & 0xc0 == 0x80) {}
             }
             byte if typed.len() < TYPED_LENGTH_MAX => typed.push(byte),
-            _ => return Err(CliError::user("the input is too long")),
+            _ => return Err(CommandError::user("the input is too long")),
         }
     }
-    let text =
-        std::str::from_utf8(&typed).map_err(|_| CliError::user("the input is not valid UTF-8"))?;
+    let text = std::str::from_utf8(&typed)
+        .map_err(|_| CommandError::user("the input is not valid UTF-8"))?;
     Ok(Zeroizing::new(text.to_owned()))
 }
 
-fn read(input: &mut impl BufRead) -> Result<Zeroizing<String>, CliError> {
+fn read(input: &mut impl BufRead) -> Result<Zeroizing<String>, CommandError> {
     let mut line = Zeroizing::new(String::new());
     input.read_line(&mut line)?;
     checked(Zeroizing::new(without_marks(&line).to_owned()))
 }
 
-fn checked(secret: Zeroizing<String>) -> Result<Zeroizing<String>, CliError> {
+fn checked(secret: Zeroizing<String>) -> Result<Zeroizing<String>, CommandError> {
     if secret.is_empty() {
-        return Err(CliError::user("nothing was entered"));
+        return Err(CommandError::user("nothing was entered"));
     }
     Ok(secret)
 }
@@ -156,8 +159,6 @@ impl Drop for TerminalModeGuard {
     }
 }
 
-const READ_LENGTH: usize = 16 * 1024;
-
 pub fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stdout().is_terminal()
 }
@@ -170,7 +171,7 @@ pub async fn run(
     node: &str,
     argv: Vec<String>,
     interactive: bool,
-) -> Result<ExitStatus, CliError> {
+) -> Result<ExitStatus, CommandError> {
     let (rows, columns) = if interactive { size() } else { (0, 0) };
     let term = if interactive { std::env::var("TERM").unwrap_or_default() } else { String::new() };
     let request = TerminalRequest { rows, columns, term, argv };
@@ -183,26 +184,12 @@ pub async fn run(
             tokio::io::stdin(),
             tokio::io::stdout(),
             tokio::io::stderr(),
-            interactive,
+            resizes(interactive),
         ) => result,
         signal = ended() => Err(signal),
     };
     drop(raw);
     result.map(ExitStatus::of_program)
-}
-
-/// Runs a program on `node` with this input, and collects what it writes. Returns its exit status.
-pub async fn run_with(
-    client: &ApiClient,
-    node: &str,
-    argv: Vec<String>,
-    input: impl AsyncRead + Unpin,
-    output: impl AsyncWrite + Unpin,
-    errors: &mut Vec<u8>,
-) -> Result<i32, CliError> {
-    let request = TerminalRequest { rows: 0, columns: 0, term: String::new(), argv };
-    let stream = client.upgrade(&OpenTerminal::new(node, request)).await?;
-    converse(node, stream, input, output, errors, false).await
 }
 
 /// The size of this terminal, or the usual size if it is unknown.
@@ -213,8 +200,18 @@ pub fn size() -> (u16, u16) {
     }
 }
 
+/// Yields the size of this terminal whenever it changes, if the session is `interactive`.
+fn resizes(interactive: bool) -> impl Stream<Item = WindowSize> {
+    let changes = if interactive { signal(SignalKind::window_change()).ok() } else { None };
+    stream::unfold(changes, |mut changes| async move {
+        changes.as_mut()?.recv().await?;
+        let (rows, columns) = size();
+        Some((WindowSize { rows, columns }, changes))
+    })
+}
+
 /// Waits for a signal to end this program, so that the terminal is reset first.
-pub async fn ended() -> CliError {
+pub async fn ended() -> CommandError {
     let kinds = [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()];
     let [Ok(mut terminate), Ok(mut hang_up), Ok(mut interrupt)] = kinds.map(signal) else {
         return std::future::pending().await;
@@ -224,107 +221,7 @@ pub async fn ended() -> CliError {
         _ = hang_up.recv() => {}
         _ = interrupt.recv() => {}
     }
-    CliError::interrupted()
-}
-
-/// Carries both directions until the remote program ends. Returns its exit status.
-pub async fn converse(
-    node: &str,
-    stream: impl AsyncRead + AsyncWrite,
-    input: impl AsyncRead + Unpin,
-    output: impl AsyncWrite + Unpin,
-    errors: impl AsyncWrite + Unpin,
-    resizes: bool,
-) -> Result<i32, CliError> {
-    let (reader, writer) = tokio::io::split(stream);
-    tokio::select! {
-        // Only the remote side ends a session: the input may end long before the output.
-        status = receive(node, reader, output, errors) => status,
-        error = send(writer, input, resizes) => Err(error),
-    }
-}
-
-async fn receive(
-    node: &str,
-    mut reader: impl AsyncRead + Unpin,
-    mut output: impl AsyncWrite + Unpin,
-    mut errors: impl AsyncWrite + Unpin,
-) -> Result<i32, CliError> {
-    let broken = |why: &str| {
-        CliError::remote(format!("{node}: the session was interrupted{why}")).with_hint(format!(
-            "check the member with `raptor members` or `raptor net ping {node}`"
-        ))
-    };
-    let mut decoder = FrameDecoder::default();
-    let mut buffer = vec![0; READ_LENGTH];
-    loop {
-        while let Some(frame) = decoder.next_frame::<ServerFrame>().map_err(|error| {
-            CliError::remote(format!("{node}: the agent sent invalid data: {error}"))
-                .with_hint(OTHER_VERSION)
-        })? {
-            match frame {
-                ServerFrame::Data(data) => output.write_all(&data).await?,
-                ServerFrame::Error(data) => {
-                    output.flush().await?;
-                    errors.write_all(&data).await?;
-                    errors.flush().await?;
-                }
-                ServerFrame::Exit(status) => {
-                    output.flush().await?;
-                    return Ok(status);
-                }
-            }
-        }
-        output.flush().await?;
-        match reader.read(&mut buffer).await {
-            Ok(length) if length > 0 => decoder.push(&buffer[..length]),
-            Ok(_) => return Err(broken("")),
-            Err(error) => return Err(broken(&format!(": {error}"))),
-        }
-    }
-}
-
-/// Sends the input. Returns only if the stream breaks, which `receive` usually notices first.
-async fn send(
-    mut writer: impl AsyncWrite + Unpin,
-    mut input: impl AsyncRead + Unpin,
-    resizes: bool,
-) -> CliError {
-    let mut window_changed = signal(SignalKind::window_change()).ok().filter(|_| resizes);
-    let mut input_open = true;
-    let mut buffer = vec![0; READ_LENGTH];
-    loop {
-        let frame = tokio::select! {
-            read = input.read(&mut buffer), if input_open => match read {
-                Ok(length) if length > 0 => ClientFrame::Data(buffer[..length].to_vec()),
-                _ => {
-                    input_open = false;
-                    ClientFrame::EndOfInput
-                }
-            },
-            () = changed(window_changed.as_mut()) => {
-                let (rows, columns) = size();
-                ClientFrame::Resize { rows, columns }
-            }
-        };
-        let mut bytes = Vec::new();
-        frame.encode(&mut bytes);
-        let written = writer.write_all(&bytes).await;
-        if written.is_err() || writer.flush().await.is_err() {
-            // Print the remaining output before the error: `receive` ends the session.
-            return std::future::pending().await;
-        }
-    }
-}
-
-async fn changed(signal: Option<&mut tokio::signal::unix::Signal>) {
-    let heard = match signal {
-        Some(signal) => signal.recv().await,
-        None => None,
-    };
-    if heard.is_none() {
-        std::future::pending::<()>().await;
-    }
+    CommandError::interrupted()
 }
 
 /// The exit status of `ssh` after an error of its own. A remote command can end with it, too.
@@ -416,7 +313,10 @@ pub async fn is_host_key_refused(words: &[String], options: &[String]) -> bool {
 mod tests {
 
     use super::*;
-    use crate::cli::error::ExitStatus;
+    use raptor_api::ClientFrame;
+    use raptor_api::FrameDecoder;
+    use raptor_api::ServerFrame;
+    use raptor_client::error::ExitStatus;
 
     #[test]
     fn password_is_one_line_without_its_newline() {
@@ -481,7 +381,8 @@ mod tests {
             far
         });
         let (mut output, mut errors) = (Vec::new(), Vec::new());
-        let session = converse("a", near, b"hello".as_slice(), &mut output, &mut errors, false);
+        let session =
+            converse("a", near, b"hello".as_slice(), &mut output, &mut errors, stream::empty());
         assert_eq!(session.await.unwrap(), 7);
         assert_eq!((output.as_slice(), errors.as_slice()), (&b"hello"[..], &b"wrong"[..]));
         drop(machine.await.unwrap());
@@ -491,9 +392,10 @@ mod tests {
     async fn session_without_an_exit_status_is_reported_as_interrupted() {
         let (near, far) = tokio::io::duplex(64);
         drop(far);
-        let error = converse("a", near, tokio::io::empty(), Vec::new(), Vec::new(), false)
-            .await
-            .unwrap_err();
+        let error =
+            converse("a", near, tokio::io::empty(), Vec::new(), Vec::new(), stream::empty())
+                .await
+                .unwrap_err();
         assert!(error.render(false).contains("was interrupted"));
     }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use raptor_agent::net::tcp_forward::carry;
 use raptor_api::ClientError;
+use raptor_client::error::{CommandError, with_causes};
 use raptor_sys::task::spawn;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -19,7 +20,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use zeroize::Zeroizing;
 
-use crate::cli::error::{CliError, with_causes};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::print_message;
 
@@ -38,7 +38,7 @@ pub struct LocalListener {
 
 impl LocalListener {
     /// Opens the port, and warns if other computers can reach it.
-    pub async fn open(globals: &GlobalOptions, wanted: SocketAddr) -> Result<Self, CliError> {
+    pub async fn open(globals: &GlobalOptions, wanted: SocketAddr) -> Result<Self, CommandError> {
         let listener = TcpListener::bind(wanted).await.map_err(|error| refusal(wanted, &error))?;
         let local = listener.local_addr().map_err(|error| refusal(wanted, &error))?;
         if !local.ip().is_loopback() {
@@ -74,18 +74,18 @@ impl LocalListener {
     }
 }
 
-fn refusal(wanted: SocketAddr, error: &io::Error) -> CliError {
+fn refusal(wanted: SocketAddr, error: &io::Error) -> CommandError {
     match error.kind() {
-        ErrorKind::AddrInUse => CliError::user(format!("port {wanted} is in use"))
+        ErrorKind::AddrInUse => CommandError::user(format!("port {wanted} is in use"))
             .with_hint("choose another port, or 0 for any free port"),
         ErrorKind::PermissionDenied => {
-            CliError::user(format!("this user may not listen on port {}", wanted.port()))
+            CommandError::user(format!("this user may not listen on port {}", wanted.port()))
                 .with_hint("choose one above 1023")
         }
         ErrorKind::AddrNotAvailable => {
-            CliError::user(format!("this computer has no address {}", wanted.ip()))
+            CommandError::user(format!("this computer has no address {}", wanted.ip()))
         }
-        _ => CliError::user(format!("cannot listen on {wanted}: {error}")),
+        _ => CommandError::user(format!("cannot listen on {wanted}: {error}")),
     }
 }
 

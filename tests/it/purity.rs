@@ -9,12 +9,12 @@ use crate::source;
 /// Crates and modules that make decisions and do no I/O.
 const PURE: [&str; 15] = [
     "src/api/problems",
-    "src/cli/operations/doctor/diagnosis",
-    "src/cli/operations/doctor/firewall",
-    "src/cli/ui/board",
-    "src/cli/ui/guard",
-    "src/cli/ui/login",
-    "src/cli/ui/overview",
+    "src/client/doctor/diagnosis",
+    "src/client/doctor/firewall",
+    "src/cli/web/board",
+    "src/cli/web/guard",
+    "src/cli/web/login",
+    "src/cli/web/overview",
     "src/model",
     "src/store/bans",
     "src/compose",

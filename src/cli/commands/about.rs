@@ -3,10 +3,10 @@
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 use raptor_api::API_VERSION;
+use raptor_client::error::{CommandError, ExitStatus};
 use serde::Serialize;
 
 use crate::cli::arguments::Arguments;
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::output::{Report, Text, print};
 
 /// Print the version
@@ -64,7 +64,7 @@ pub struct CompletionArguments {
 }
 
 /// Prints the script. Reads and writes no state.
-pub fn completion(arguments: &CompletionArguments) -> Result<ExitStatus, CliError> {
+pub fn completion(arguments: &CompletionArguments) -> Result<ExitStatus, CommandError> {
     let mut script = Vec::new();
     clap_complete::generate(arguments.shell, &mut Arguments::command(), "raptor", &mut script);
     print(&String::from_utf8_lossy(&script))?;

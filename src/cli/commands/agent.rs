@@ -15,8 +15,13 @@ use raptor_agent::volumes::failover::fence::serve_fence;
 use raptor_agent::volumes::guard::serve_guard;
 use raptor_api::request::{GetMetrics, ListControllers, StopAgent};
 use raptor_api::{AgentStatus, ApiClient, ClientError, ControllerStatus, MetricFamily, metrics};
+use raptor_client::configuration;
+use raptor_client::connect::agent;
+use raptor_client::display::{format_duration, printable};
+use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
+use raptor_client::machines::expiry;
 use raptor_machines::compute::{SupervisorRecord, local};
-use raptor_machines::config::Home;
+use raptor_machines::config::{Home, LayerName};
 use raptor_machines::initialise::{self, HomeError};
 use raptor_machines::machine_file::InitRequest;
 use raptor_model::Timestamp;
@@ -33,19 +38,16 @@ use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use walkdir::WalkDir;
 
+use crate::cli::clone3_fallback;
 use crate::cli::commands::agent_logs::AgentLogsArguments;
 use crate::cli::commands::ssh::join_stdio;
 use crate::cli::commands::start::StartArguments;
 use crate::cli::commands::status;
-use crate::cli::configuration::{self, ShownLayer};
-use crate::cli::connect::agent;
-use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::copy_archive::{LinkPolicy, ReceiveArguments, expand_home, pack};
-use crate::cli::operations::expiry;
+use crate::cli::internal::agent_process;
+use crate::cli::internal::copy_archive::{LinkPolicy, ReceiveArguments, expand_home, pack};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{AlwaysJson, Report, Table, Text, format_duration, print, printable};
-use crate::cli::{agent_process, clone3_fallback};
+use crate::cli::output::{AlwaysJson, Report, Table, Text, print};
 
 /// Longest JSON that `init` and `adopt` read, in bytes.
 const INPUT_LENGTH_MAX: u64 = 1024 * 1024;
@@ -243,7 +245,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
             let mut request: InitRequest = read_input()?;
             wait_for_evicted_agent(&home).await;
             // The machine's own file knows best which of its ports is free.
-            if configuration::layer(globals, ShownLayer::File, None)?
+            if configuration::layer(globals, LayerName::File, None)?
                 .pointer("/mesh/listen")
                 .is_some()
             {
@@ -290,7 +292,7 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         AgentCommand::Connect => {
             logins::record_client(&home);
             let path = globals.agent_socket();
-            let failed = |error| CliError::file("reach", &path, &error);
+            let failed = |error| CommandError::file("reach", &path, &error);
             let short = SocketPath::new(&path).map_err(failed)?;
             join_stdio(UnixStream::connect(short.as_path()).await.map_err(failed)?).await?;
             Ok(Outcome::ENDED)
@@ -298,14 +300,14 @@ async fn perform(globals: &GlobalOptions, command: AgentCommand) -> CommandResul
         AgentCommand::Gateway(GatewayArguments { replace }) => {
             let (folder, is_root) = (home.gateway_folder(), rustix::process::geteuid().is_root());
             let ended = Box::pin(raptor_gateway::run(&folder, replace, is_root)).await;
-            ended.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+            ended.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
             Ok(Outcome::ENDED)
         }
         AgentCommand::Expire { file } => {
             Box::pin(expiry::watch(globals, &file)).await.map(|()| Outcome::ENDED)
         }
         AgentCommand::Logs(_) | AgentCommand::Start(_) | AgentCommand::Task(_) => {
-            Err(CliError::bug("this command has its own entry in the table of commands"))
+            Err(CommandError::bug("this command has its own entry in the table of commands"))
         }
     }
 }
@@ -319,7 +321,11 @@ async fn wait_for_evicted_agent(home: &Home) {
 }
 
 /// Stops the agent of this home, and reports whether there was one.
-async fn stop_own(globals: &GlobalOptions, home: &Home, leave: bool) -> Result<Stopped, CliError> {
+async fn stop_own(
+    globals: &GlobalOptions,
+    home: &Home,
+    leave: bool,
+) -> Result<Stopped, CommandError> {
     let was_running = local::is_running(home.root())
         || !matches!(client(globals)?.status().await, Err(ClientError::Unreachable { .. }));
     stop(home, leave).await?;
@@ -328,12 +334,12 @@ async fn stop_own(globals: &GlobalOptions, home: &Home, leave: bool) -> Result<S
     }
 
     check_local_members(home)?;
-    globals.note_for_people("no agent was running");
+    globals.remark("no agent was running");
     Ok(Stopped { stopped: None })
 }
 
 /// Fails if the user probably meant the running `local` members, each of which has its own home.
-fn check_local_members(home: &Home) -> Result<(), CliError> {
+fn check_local_members(home: &Home) -> Result<(), CommandError> {
     if home.identity_file().exists() {
         return Ok(());
     }
@@ -348,7 +354,7 @@ fn check_local_members(home: &Home) -> Result<(), CliError> {
         "to stop a member, run for example `raptor --home {} agent stop`",
         hint_argument(member.root().display())
     );
-    Err(CliError::user("nothing was stopped, because each local member has its own home")
+    Err(CommandError::user("nothing was stopped, because each local member has its own home")
         .with_hint(hint))
 }
 
@@ -358,7 +364,7 @@ fn place(globals: &GlobalOptions) -> String {
     globals.connect.as_ref().map_or_else(home, ToString::to_string)
 }
 
-async fn status_of(globals: &GlobalOptions) -> Result<AgentReport, CliError> {
+async fn status_of(globals: &GlobalOptions) -> Result<AgentReport, CommandError> {
     if globals.connect.is_some() {
         let connection = agent::open(globals).await?;
         let controllers = connection.client.call(&ListControllers).await.ok();
@@ -367,7 +373,7 @@ async fn status_of(globals: &GlobalOptions) -> Result<AgentReport, CliError> {
 
     let client = client(globals)?;
     let agent = client.status().await.map_err(|error| {
-        CliError::from(error).with_local_hint(no_answer_hint(&Home::new(&globals.home)))
+        CommandError::from(error).with_local_hint(no_answer_hint(&Home::new(&globals.home)))
     })?;
     Ok(AgentReport { agent, controllers: client.call(&ListControllers).await.ok() })
 }
@@ -383,8 +389,8 @@ fn no_answer_hint(home: &Home) -> String {
 }
 
 /// Adds what helps; `raptor slave` prints it on the user's computer.
-fn refused(error: &HomeError) -> CliError {
-    let cli_error = CliError::caused(ErrorKind::User, error);
+fn refused(error: &HomeError) -> CommandError {
+    let cli_error = CommandError::caused(ErrorKind::User, error);
     match error {
         HomeError::OtherCluster { .. } => cli_error.with_hint(
             "`raptor slave --force` moves it to the new cluster; or run `raptor clean` on it",
@@ -429,7 +435,7 @@ fn change(command: &AgentCommand) -> Option<&'static str> {
 
 /// Removes the bans. Removes the block on the members' addresses, or says why it stays. A home without a
 /// machine has neither.
-pub fn release(globals: &GlobalOptions) -> Result<(), CliError> {
+pub fn release(globals: &GlobalOptions) -> Result<(), CommandError> {
     let home = Home::new(&globals.home);
     bans::release(&home);
     match boot_firewall::release_firewall(&home) {
@@ -441,26 +447,26 @@ pub fn release(globals: &GlobalOptions) -> Result<(), CliError> {
             ));
             Ok(())
         }
-        Err(error) => Err(CliError::caused(ErrorKind::User, &error)),
+        Err(error) => Err(CommandError::caused(ErrorKind::User, &error)),
     }
 }
 
-fn client(globals: &GlobalOptions) -> Result<ApiClient, CliError> {
+fn client(globals: &GlobalOptions) -> Result<ApiClient, CommandError> {
     Ok(ApiClient::new(&globals.agent_socket())?)
 }
 
-fn read_input<T: DeserializeOwned>() -> Result<T, CliError> {
+fn read_input<T: DeserializeOwned>() -> Result<T, CommandError> {
     let mut text = String::new();
     let mut input = std::io::stdin().lock().take(INPUT_LENGTH_MAX);
     input
         .read_to_string(&mut text)
-        .map_err(|error| CliError::usage(format!("cannot read standard input: {error}")))?;
+        .map_err(|error| CommandError::usage(format!("cannot read standard input: {error}")))?;
     serde_json::from_str(&text)
-        .map_err(|error| CliError::usage(format!("standard input is not valid: {error}")))
+        .map_err(|error| CommandError::usage(format!("standard input is not valid: {error}")))
 }
 
 /// Stops the agent that the user named with `--connect`, and waits until it does not answer.
-async fn stop_named(globals: &GlobalOptions, leave: bool) -> Result<(), CliError> {
+async fn stop_named(globals: &GlobalOptions, leave: bool) -> Result<(), CommandError> {
     let client = agent::open(globals).await?.client;
     match client.call(&StopAgent { leave }).await {
         Ok(()) | Err(ClientError::BrokenOff { .. }) => {}
@@ -477,21 +483,21 @@ async fn stop_named(globals: &GlobalOptions, leave: bool) -> Result<(), CliError
         .map_err(|_| still_runs())
 }
 
-fn still_runs() -> CliError {
-    CliError::remote(format!("the agent did not stop within {} s", STOP_TIMEOUT.as_secs()))
+fn still_runs() -> CommandError {
+    CommandError::remote(format!("the agent did not stop within {} s", STOP_TIMEOUT.as_secs()))
 }
 
 /// Stops the agent of a home, and waits until it and its supervisor have ended. This also works while
 /// the agent is starting, or its supervisor is about to restart it. If none runs, there is nothing to
 /// do.
-pub async fn stop(home: &Home, leave: bool) -> Result<(), CliError> {
+pub async fn stop(home: &Home, leave: bool) -> Result<(), CommandError> {
     let client = ApiClient::new(&home.socket_file())?;
     let supervisor = SupervisorRecord::read(home.root());
     match client.call(&StopAgent { leave }).await {
         Ok(()) | Err(ClientError::BrokenOff { .. }) => {}
         Err(ClientError::Unreachable { .. }) => {
             let stopped = local::stop(home.root(), STOP_TIMEOUT).await;
-            return stopped.map_err(|error| CliError::caused(ErrorKind::User, &error));
+            return stopped.map_err(|error| CommandError::caused(ErrorKind::User, &error));
         }
         Err(error) => return Err(error.into()),
     }
@@ -561,22 +567,22 @@ pub struct ExecArguments {
 }
 
 /// Runs one of the commands. They need neither home nor configuration.
-pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CliError> {
+pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CommandError> {
     match command {
         TaskCommand::Supervise(SuperviseArguments { folder }) => {
             clone3_fallback::enable()
                 .and_then(|()| process::supervise(folder))
-                .map_err(|error| CliError::file("supervise the task in", folder, &error))?;
+                .map_err(|error| CommandError::file("supervise the task in", folder, &error))?;
             Ok(ExitStatus::DONE)
         }
         TaskCommand::Exec(ExecArguments { folder, argv }) => {
             let error = process::exec(folder, argv);
-            Err(CliError::user(format!("cannot start {}: {error}", argv[0]))
+            Err(CommandError::user(format!("cannot start {}: {error}", argv[0]))
                 .with_exit_status(ExitStatus::of_program(CANNOT_START)))
         }
         TaskCommand::Files => {
             let answer = clone3_fallback::enable().and_then(|()| serve_file_work());
-            print(&answer.map_err(|error| CliError::caused(ErrorKind::User, &error))?)?;
+            print(&answer.map_err(|error| CommandError::caused(ErrorKind::User, &error))?)?;
             Ok(ExitStatus::DONE)
         }
         TaskCommand::Copy
@@ -589,14 +595,14 @@ pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CliError> {
                 TaskCommand::Fence { lease, tasks } => serve_fence(lease, tasks),
                 _ => raptor_gateway::serve_helper(),
             });
-            ended.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+            ended.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
             Ok(ExitStatus::DONE)
         }
         TaskCommand::Send { links, path } => {
             // Standard output itself would write at every line break.
             let output = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
             pack(&expand_home(path), links, &mut BufWriter::new(output))
-                .map_err(|error| CliError::user(error.to_string()))?;
+                .map_err(|error| CommandError::user(error.to_string()))?;
             Ok(ExitStatus::DONE)
         }
         TaskCommand::Receive(arguments) => {
@@ -605,7 +611,7 @@ pub fn run_task(command: &TaskCommand) -> Result<ExitStatus, CliError> {
             let _ = setrlimit(Resource::Data, limit);
             let copied = clone3_fallback::enable()
                 .and_then(|()| arguments.receive(std::io::stdin().lock()))
-                .map_err(|error| CliError::user(error.to_string()))?;
+                .map_err(|error| CommandError::user(error.to_string()))?;
             print(&serde_json::json!(copied).to_string())?;
             Ok(ExitStatus::DONE)
         }

@@ -2,15 +2,15 @@
 
 use clap::Args;
 use futures_util::{StreamExt as _, stream};
+use raptor_client::connect::endpoint::Endpoint;
+use raptor_client::doctor::{CONCURRENT, stored_name};
+use raptor_client::error::CommandError;
+use raptor_client::machines::machine_shell::{Shell, Target, Targets, choose};
 use raptor_machines::config::Home;
 use serde::Serialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 
-use crate::cli::connect::Endpoint;
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::doctor::{CONCURRENT, stored_name};
-use crate::cli::operations::machine_shell::{Shell, Target, Targets, choose};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text, print_line};
 
@@ -85,15 +85,15 @@ pub async fn run(globals: &GlobalOptions, arguments: AgentLogsArguments) -> Comm
             print_line(&LogLine { node: &name, text: text.trim_end() }, globals.style())?;
             line.clear();
         }
-        Ok::<(), CliError>(())
+        Ok::<(), CommandError>(())
     };
     let (read, ()) = tokio::try_join!(reading, printing)?;
     read.map_err(|cause| unreadable(globals, &name, &cause.on_one_line()))?;
     Ok(Outcome::ENDED)
 }
 
-fn unreadable(globals: &GlobalOptions, name: &str, why: &str) -> CliError {
-    CliError::remote(format!("cannot read the log of {name}: {why}"))
+fn unreadable(globals: &GlobalOptions, name: &str, why: &str) -> CommandError {
+    CommandError::remote(format!("cannot read the log of {name}: {why}"))
         .with_hint(format!("`{} doctor` looks for the cause", globals.command()))
 }
 
@@ -102,7 +102,7 @@ async fn open(
     globals: &GlobalOptions,
     node: Option<&str>,
     follows: bool,
-) -> Result<(String, Shell), CliError> {
+) -> Result<(String, Shell), CommandError> {
     let is_member = Home::new(&globals.home).machine_file().exists();
     let own = is_member.then(|| Endpoint::Unix(globals.agent_socket()));
     let (target, client) = match globals.connect.clone().or(own) {
@@ -138,7 +138,7 @@ async fn named(
     globals: &GlobalOptions,
     targets: &Targets,
     node: Option<&str>,
-) -> Result<Target, CliError> {
+) -> Result<Target, CommandError> {
     // Without an agent, only the machines know their names.
     let naming = targets.all.iter().cloned().map(|mut target| async {
         if target.member.is_none()
@@ -154,7 +154,7 @@ async fn named(
         None if all.len() == 1 => 0,
         None => {
             let names: Vec<&str> = all.iter().map(|target| target.name.as_str()).collect();
-            return Err(CliError::usage("name the member whose log you want")
+            return Err(CommandError::usage("name the member whose log you want")
                 .with_hint(format!("`raptor agent logs NODE`, with one of {}", names.join(", "))));
         }
     };

@@ -7,6 +7,12 @@ use clap::{Args, Subcommand};
 use raptor_api::WriteRequest;
 use raptor_api::request::{GetArtefact, PutArtefact};
 use raptor_api::transport::file_body;
+use raptor_client::connect::agent::Connection;
+use raptor_client::display::bytes as readable;
+use raptor_client::error::{CommandError, ErrorKind};
+use raptor_client::input_file::{InputFile, is_standard_input};
+use raptor_client::transfer::Transfer;
+use raptor_client::{configuration, journal, secrets};
 use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Artefact, ArtefactStore, Home};
 use raptor_machines::program::{self, Program};
@@ -19,15 +25,9 @@ use tokio_util::io::InspectReader;
 use zeroize::Zeroizing;
 
 use crate::cli::commands::config::{ConfigSource, write};
-use crate::cli::configuration;
-use crate::cli::connect::Connection;
-use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::input_file::{InputFile, is_standard_input};
-use crate::cli::operations::{journal, secrets};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::transfer::Transfer;
-use crate::cli::output::{Report, Table, Text, bytes as readable};
+use crate::cli::output::{Report, Table, Text};
 
 /// Store files on all members
 ///
@@ -171,21 +171,21 @@ fn path_of(name: &Name) -> FieldPath {
 fn artefacts(
     globals: &GlobalOptions,
     sources: &ConfigSource,
-) -> Result<BTreeMap<String, Artefact>, CliError> {
+) -> Result<BTreeMap<String, Artefact>, CommandError> {
     Ok(configuration::as_written(globals, sources.document.as_ref())?.config.artefacts)
 }
 
 fn known<'a>(
     artefacts: &'a BTreeMap<String, Artefact>,
     name: &Name,
-) -> Result<&'a Artefact, CliError> {
+) -> Result<&'a Artefact, CommandError> {
     artefacts.get(name.as_str()).ok_or_else(|| {
         let names: Vec<&str> = artefacts.keys().map(String::as_str).collect();
         let hint = match names.as_slice() {
             [] => "`raptor artefact add FILE` adds one".to_owned(),
             names => format!("existing artefacts: {}", names.join(", ")),
         };
-        CliError::user(format!("there is no artefact {:?}", name.as_str())).with_hint(hint)
+        CommandError::user(format!("there is no artefact {:?}", name.as_str())).with_hint(hint)
     })
 }
 
@@ -196,7 +196,7 @@ fn add(
 ) -> CommandResult<'_> {
     let ArtefactAddArguments { file, name, target, seal } = arguments;
     let bytes = files::read_bounded(InputFile::open(&file)?.path(), ARTEFACT_BYTES_MAX)
-        .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     let (bytes, target, version) =
         if target.is_some() || (seal.is_none() && program::is_raptor(&bytes)) {
             let Program { bytes, architecture, version } =
@@ -214,7 +214,7 @@ fn add(
         (Some(name), _) => name,
         (None, Some(target)) => program::artefact_name(target),
         (None, None) if is_standard_input(&file) => {
-            return Err(CliError::usage("standard input has no name: add --name NAME"));
+            return Err(CommandError::usage("standard input has no name: add --name NAME"));
         }
         (None, None) => {
             Name::from_hostname(&file.file_name().unwrap_or_default().to_string_lossy())
@@ -247,7 +247,7 @@ fn add(
             None => ArtefactStore::new(&Home::new(&globals.home))
                 .keep(&bytes)
                 .map(drop)
-                .map_err(|error| CliError::caused(ErrorKind::User, &error))?,
+                .map_err(|error| CommandError::caused(ErrorKind::User, &error))?,
         }
         let note = format!("add artefact {name}");
         let change = FieldChange::Set { path: path_of(&name), value: json!(artefact) };
@@ -255,9 +255,13 @@ fn add(
     }))
 }
 
-fn read_program(file: &Path, bytes: Vec<u8>, target: Option<&str>) -> Result<Program, CliError> {
+fn read_program(
+    file: &Path,
+    bytes: Vec<u8>,
+    target: Option<&str>,
+) -> Result<Program, CommandError> {
     Program::read(bytes, target).map_err(|why| {
-        CliError::user(format!("{}: {why}", file.display())).with_hint(
+        CommandError::user(format!("{}: {why}", file.display())).with_hint(
             "add raptor-ARCHITECTURE-linux.tar.gz of a release, or what `cargo build --release --target TARGET` \
              makes in raptor's source: that is static, unless RUSTFLAGS is set",
         )
@@ -270,10 +274,10 @@ async fn sealed(
     sources: &ConfigSource,
     name: &Name,
     bytes: &[u8],
-) -> Result<Vec<u8>, CliError> {
-    let failed = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
+) -> Result<Vec<u8>, CommandError> {
+    let failed = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
     let (Some(connection), Some(document)) = (&sources.connection, &sources.document) else {
-        return Err(CliError::user("there is no cluster to store a secret in"));
+        return Err(CommandError::user("there is no cluster to store a secret in"));
     };
     let draw = || clock::random::<32>().map(Zeroizing::new).map_err(|error| failed(&error));
     let identity = if secrets::records(document).contains_key(name) {
@@ -286,7 +290,7 @@ async fn sealed(
         let change = secrets::sealed(globals, connection, document, name, record, text).await?;
         let note = format!("set secret {name}");
         let request = WriteRequest { note, changes: vec![change] };
-        journal::write_document(&connection.client, &request, None).await?;
+        journal::write_document(globals, &connection.client, &request, None).await?;
         identity
     };
     age::seal(bytes, &[identity.recipient()], &*draw()?).map_err(|error| failed(&error))
@@ -298,11 +302,11 @@ async fn key(
     connection: &Connection,
     document: &serde_json::Value,
     name: &str,
-) -> Result<AgeIdentity, CliError> {
+) -> Result<AgeIdentity, CommandError> {
     let text = secrets::read(globals, connection, document, name).await?;
-    let text = text.map_err(|why| CliError::user(format!("the secret {name:?}: {why}")))?;
+    let text = text.map_err(|why| CommandError::user(format!("the secret {name:?}: {why}")))?;
     AgeIdentity::from_file(&text).map_err(|_| {
-        CliError::user(format!("the secret {name:?} is not a key for artefacts"))
+        CommandError::user(format!("the secret {name:?} is not a key for artefacts"))
             .with_hint("choose another name: raptor creates the secret")
     })
 }
@@ -313,18 +317,18 @@ async fn get(
     sources: &ConfigSource,
     name: &Name,
     file: &Path,
-) -> Result<usize, CliError> {
-    let failed = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
+) -> Result<usize, CommandError> {
+    let failed = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
     let all = artefacts(globals, sources)?;
     let artefact = known(&all, name)?;
     let (Some(connection), Some(document)) = (&sources.connection, &sources.document) else {
-        return Err(CliError::user("there is no cluster to get it from"));
+        return Err(CommandError::user("there is no cluster to get it from"));
     };
     let bytes = Zeroizing::new(
         connection.client.download(&GetArtefact { digest: artefact.sha256.clone() }).await?,
     );
     if digest_of(&bytes) != artefact.sha256 {
-        return Err(CliError::user(format!("the artefact {name} arrived damaged")));
+        return Err(CommandError::user(format!("the artefact {name} arrived damaged")));
     }
     let open = match &artefact.sealed_with {
         None => bytes,

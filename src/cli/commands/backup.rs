@@ -8,6 +8,12 @@ use futures_util::StreamExt;
 use raptor_agent::backups;
 use raptor_api::error::chain;
 use raptor_api::{AgentStatus, ApiClient, DocumentChange, WriteRequest};
+use raptor_client::configuration::trust;
+use raptor_client::connect::agent;
+use raptor_client::doctor::MANUAL_BACKUP;
+use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
+use raptor_client::machines::throwaway;
+use raptor_client::secrets;
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, identity_file};
@@ -21,14 +27,9 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cli::commands::volume::offsite::{VolumeBackup, back_up, groups, volume_targets};
-use crate::cli::connect::agent;
-use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::doctor::MANUAL_BACKUP;
-use crate::cli::operations::{secrets, throwaway};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
-use crate::cli::trust;
 
 const CONCURRENT: usize = 4;
 
@@ -105,7 +106,7 @@ pub async fn run(globals: &GlobalOptions, arguments: BackupArguments) -> Command
     let keep = arguments.keep.unwrap_or(config.backup.keep);
     Ok(Outcome::change(plan, async move {
         if let Some(name) = &arguments.secret {
-            secrets::record_read(&connection, name, None).await;
+            secrets::record_read(globals, &connection, name, None).await;
         }
         let cluster = connection.status.cluster_id;
         throwaway::keep_key(globals, &connection.client, &document, cluster).await?;
@@ -151,9 +152,9 @@ async fn write(
     secrets: &SecretLookup,
     targets: &[BackupLocation],
     keep: u32,
-) -> Result<Vec<BackupOutcome>, CliError> {
+) -> Result<Vec<BackupOutcome>, CommandError> {
     let home = Home::new(&globals.home);
-    let user = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
+    let user = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
     let recovery = recovery_key::load(&home.recovery_file(status.cluster_id));
     let proof = match recovery.map_err(|error| user(&error))? {
         Some(key) => Some(BackupMacKey::of(&key)),
@@ -167,7 +168,7 @@ async fn write(
     }
     let made = backups::create(document, status, &home, proof.as_ref());
     let (head, archive) = made.map_err(|error| {
-        CliError::caused(ErrorKind::User, &error)
+        CommandError::caused(ErrorKind::User, &error)
             .with_hint("`raptor secret recovery --new` creates one")
     })?;
     let writing = targets.iter().map(|target| async {
@@ -231,14 +232,14 @@ fn targets(
     arguments: &BackupArguments,
     config: &Config,
     secrets: &SecretLookup,
-) -> Result<Vec<BackupLocation>, CliError> {
+) -> Result<Vec<BackupLocation>, CommandError> {
     let given = arguments.targets.iter().map(|url| (url, arguments.secret.as_ref()));
     let configured =
         config.backup.targets.values().map(|target| (&target.url, target.secret.as_ref()));
     let wanted: Vec<_> =
         if arguments.targets.is_empty() { configured.collect() } else { given.collect() };
     if wanted.is_empty() {
-        return Err(CliError::usage("name a place for the backup")
+        return Err(CommandError::usage("name a place for the backup")
             .with_hint("for example `raptor backup /mnt/backups`, or set backup.targets"));
     }
     let from_file = credentials(arguments.credentials_file.as_ref())?;
@@ -247,7 +248,7 @@ fn targets(
         let credentials = match secret {
             Some(name) => {
                 let text = secrets(name).map_err(|why| {
-                    CliError::user(format!("the secret {name:?} cannot be used: {why}"))
+                    CommandError::user(format!("the secret {name:?} cannot be used: {why}"))
                         .with_hint("`raptor secret ls` lists the secrets")
                 })?;
                 Some(Credentials::new(&text))
@@ -256,7 +257,8 @@ fn targets(
         };
         let access = access(globals, config, credentials);
         targets.push(
-            store::open(url, access).map_err(|error| CliError::caused(ErrorKind::User, &error))?,
+            store::open(url, access)
+                .map_err(|error| CommandError::caused(ErrorKind::User, &error))?,
         );
     }
     Ok(targets)
@@ -276,12 +278,12 @@ pub(super) fn access(
 }
 
 /// Reads credentials from a file; refuses it if other users can read it.
-pub(super) fn credentials(file: Option<&PathBuf>) -> Result<Option<Credentials>, CliError> {
+pub(super) fn credentials(file: Option<&PathBuf>) -> Result<Option<Credentials>, CommandError> {
     let Some(path) = file else { return Ok(None) };
     let content = identity_file::read_private(path)
-        .map_err(|error| CliError::caused(ErrorKind::User, &error))?
-        .ok_or_else(|| CliError::user(format!("there is no file {}", path.display())))?;
+        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?
+        .ok_or_else(|| CommandError::user(format!("there is no file {}", path.display())))?;
     let text = std::str::from_utf8(&content)
-        .map_err(|_| CliError::user(format!("{} is not a text file", path.display())))?;
+        .map_err(|_| CommandError::user(format!("{} is not a text file", path.display())))?;
     Ok(Some(Credentials::new(text)))
 }

@@ -7,16 +7,17 @@ use clap::{Args, Subcommand};
 use raptor_agent::bans::logins;
 use raptor_api::ApiClient;
 use raptor_api::bans::{AddBans, BanChange, BanOverview, ListBans, RemoveBans};
+use raptor_client::connect::agent;
+use raptor_client::display::{format_duration, printable};
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::journal::{self, AuditEvent};
 use raptor_model::EventKind;
 use raptor_store::bans::{TEXT_SIZE_MAX, TTL_MAX};
 use serde::Serialize;
 
-use crate::cli::connect::agent;
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::journal::{self, AuditEvent};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text, format_duration, parse_duration, printable};
+use crate::cli::output::{Report, Table, Text, parse_duration};
 
 /// Shut addresses out of all members for a while
 ///
@@ -159,7 +160,7 @@ pub async fn run(globals: &GlobalOptions, command: BanCommand) -> CommandResult<
                     "cannot find out from which address you are logged in, and might ban it";
                 let hint =
                     "use `sudo --preserve-env=SSH_CONNECTION`, or raptor on your own computer";
-                return Err(CliError::user(error).with_hint(hint));
+                return Err(CommandError::user(error).with_hint(hint));
             }
             let request = AddBans {
                 addresses,
@@ -171,43 +172,70 @@ pub async fn run(globals: &GlobalOptions, command: BanCommand) -> CommandResult<
                 source,
                 dry_run: false,
             };
-            let plan = add(client.clone(), AddBans { dry_run: true, ..request.clone() });
-            Outcome::change_with(plan, add(client, request))
+            let plan = add(globals, client.clone(), AddBans { dry_run: true, ..request.clone() });
+            Outcome::change_with(plan, add(globals, client, request))
         }
         BanCommand::Rm(BanRmArguments { addresses, source }) => {
             let request = RemoveBans { addresses, source, dry_run: false };
-            let plan = remove(client.clone(), RemoveBans { dry_run: true, ..request.clone() });
-            Outcome::change_with(plan, remove(client, request))
+            let plan =
+                remove(globals, client.clone(), RemoveBans { dry_run: true, ..request.clone() });
+            Outcome::change_with(plan, remove(globals, client, request))
         }
     })
 }
 
-async fn add<'a>(client: ApiClient, request: AddBans) -> CommandResult<'a> {
+async fn add<'a>(
+    globals: &GlobalOptions,
+    client: ApiClient,
+    request: AddBans,
+) -> CommandResult<'a> {
     let change = client.call(&request).await?;
     let time = format!(" for {}", format_duration(Duration::from_millis(request.ttl_ms)));
     if !request.dry_run && request.source.is_none() {
         let why = if request.reason.is_empty() { "" } else { ": " };
-        record(&client, &change.changed, "banned", &format!("{time}{why}{}", request.reason)).await;
+        record(
+            globals,
+            &client,
+            &change.changed,
+            "banned",
+            &format!("{time}{why}{}", request.reason),
+        )
+        .await;
     }
     Ok(Changed { change, words: (if request.dry_run { "ban" } else { "banned" }, time) }.into())
 }
 
-async fn remove<'a>(client: ApiClient, request: RemoveBans) -> CommandResult<'a> {
+async fn remove<'a>(
+    globals: &GlobalOptions,
+    client: ApiClient,
+    request: RemoveBans,
+) -> CommandResult<'a> {
     let change = client.call(&request).await?;
     if !request.dry_run && request.source.is_none() {
-        record(&client, &change.changed, "unbanned", "").await;
+        record(globals, &client, &change.changed, "unbanned", "").await;
     }
     let verb = if request.dry_run { "unban" } else { "unbanned" };
     Ok(Changed { change, words: (verb, String::new()) }.into())
 }
 
 /// Writes one event, however many addresses there are.
-async fn record(client: &ApiClient, addresses: &[IpAddr], verb: &str, rest: &str) {
+async fn record(
+    globals: &GlobalOptions,
+    client: &ApiClient,
+    addresses: &[IpAddr],
+    verb: &str,
+    rest: &str,
+) {
     const NAMED_MAX: usize = 10;
     let Some(first) = addresses.first() else { return };
     let named: Vec<String> = addresses.iter().take(NAMED_MAX).map(ToString::to_string).collect();
     let others = addresses.len() - named.len();
     let more = if others == 0 { String::new() } else { format!(" and {others} more") };
     let text = format!("{verb} {}{more}{rest}", named.join(", "));
-    journal::record(client, vec![AuditEvent::new(EventKind::Ban, &first.to_string(), &text)]).await;
+    journal::record(
+        globals,
+        client,
+        vec![AuditEvent::new(EventKind::Ban, &first.to_string(), &text)],
+    )
+    .await;
 }

@@ -8,21 +8,22 @@ use std::time::Duration;
 use clap::Args;
 use raptor_api::request::ListEvents;
 use raptor_api::{ApiClient, ClientError, Presence, Update, WatchRequest};
+use raptor_client::connect::agent;
+use raptor_client::connect::cluster_watch::{ClusterWatch, WatchItem};
+use raptor_client::display::printable;
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::journal::notes::{ShownNotes, note_line};
+use raptor_client::journal::{TEXT_SIZE_MAX, new_note, operator};
 use raptor_model::{Event, EventKind, NewEvent};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::cli::commands::events;
-use crate::cli::connect::{ClusterWatch, WatchItem, agent};
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::line_editor::{CLEAR_ROW, Input, LineEditor};
-use crate::cli::operations::journal::{TEXT_SIZE_MAX, new_note, operator};
-use crate::cli::operations::notes::ShownNotes;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::events::note_line;
-use crate::cli::output::{print, print_line, print_message, print_raw, printable};
+use crate::cli::output::{print, print_line, print_message, print_raw};
+use crate::cli::terminal::line_editor::{CLEAR_ROW, Input, LineEditor};
 use crate::cli::terminal::{self, TerminalModeGuard};
 
 /// Number of notes that are shown at the start.
@@ -102,7 +103,11 @@ struct Chat<'a> {
 }
 
 impl Chat<'_> {
-    async fn run(&self, history: Vec<Event>, watch: ClusterWatch) -> Result<ExitStatus, CliError> {
+    async fn run(
+        &self,
+        history: Vec<Event>,
+        watch: ClusterWatch,
+    ) -> Result<ExitStatus, CommandError> {
         let mode = self.editor.is_some().then(TerminalModeGuard::hidden).transpose()?;
         self.show(history)?;
         if self.editor.is_some() {
@@ -127,7 +132,7 @@ impl Chat<'_> {
         Ok(ExitStatus::of_failures(refused, refused + self.written.get()))
     }
 
-    async fn receive(&self, mut watch: ClusterWatch) -> Result<(), CliError> {
+    async fn receive(&self, mut watch: ClusterWatch) -> Result<(), CommandError> {
         let (mut here, mut is_lost) = (None, false);
         loop {
             match watch.next().await {
@@ -158,7 +163,7 @@ impl Chat<'_> {
         &self,
         editor: &RefCell<LineEditor>,
         queue: mpsc::Sender<NewEvent>,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), CommandError> {
         let (mut input, mut keys) = (tokio::io::stdin(), vec![0; 4_096]);
         loop {
             self.above_input(|| Ok(()))?;
@@ -168,33 +173,36 @@ impl Chat<'_> {
                 match input {
                     Some(Input::Line(line)) => {
                         // It does not wait for room, so that Ctrl-C works while no member answers.
-                        let room =
-                            queue.try_reserve().map_err(|_| CliError::user("too many notes wait"));
+                        let room = queue
+                            .try_reserve()
+                            .map_err(|_| CommandError::user("too many notes wait"));
                         if self.submit(&line, room)? {
                             editor.borrow_mut().clear();
                         }
                     }
                     Some(Input::End) => return Ok(()),
-                    Some(Input::Interrupt) => return Err(CliError::interrupted()),
+                    Some(Input::Interrupt) => return Err(CommandError::interrupted()),
                     None => {}
                 }
             }
         }
     }
 
-    async fn read_lines(&self, queue: mpsc::Sender<NewEvent>) -> Result<(), CliError> {
+    async fn read_lines(&self, queue: mpsc::Sender<NewEvent>) -> Result<(), CommandError> {
         // More than a note with its line break, so that a line that is cut here is refused.
         const LINE_SIZE_MAX: u64 = TEXT_SIZE_MAX as u64 + 3;
         let (mut input, mut is_line_start) = (BufReader::new(tokio::io::stdin()), true);
         loop {
             let mut bytes = Vec::new();
             let read = (&mut input).take(LINE_SIZE_MAX).read_until(b'\n', &mut bytes).await;
-            if read.map_err(|error| CliError::user(format!("cannot read the input: {error}")))? == 0
+            if read
+                .map_err(|error| CommandError::user(format!("cannot read the input: {error}")))?
+                == 0
             {
                 return Ok(());
             }
             if std::mem::replace(&mut is_line_start, bytes.ends_with(b"\n")) {
-                let room = queue.reserve().await.map_err(|_| CliError::interrupted());
+                let room = queue.reserve().await.map_err(|_| CommandError::interrupted());
                 let text = String::from_utf8_lossy(&bytes);
                 self.submit(text.lines().next().unwrap_or_default(), room)?;
             }
@@ -205,8 +213,8 @@ impl Chat<'_> {
     fn submit(
         &self,
         line: &str,
-        room: Result<mpsc::Permit<'_, NewEvent>, CliError>,
-    ) -> Result<bool, CliError> {
+        room: Result<mpsc::Permit<'_, NewEvent>, CommandError>,
+    ) -> Result<bool, CommandError> {
         if line.len() <= TEXT_SIZE_MAX && line.trim().is_empty() {
             return Ok(true);
         }
@@ -223,7 +231,7 @@ impl Chat<'_> {
         Ok(true)
     }
 
-    fn refuse(&self, text: &str, why: &str) -> Result<(), CliError> {
+    fn refuse(&self, text: &str, why: &str) -> Result<(), CommandError> {
         self.refused.update(|count| count + 1);
         let start: String = text.chars().take(40).collect();
         self.above_input(|| {
@@ -233,7 +241,7 @@ impl Chat<'_> {
     }
 
     /// Sends one note after the other, so that they keep their order.
-    async fn send_all(&self, mut queued: mpsc::Receiver<NewEvent>) -> Result<(), CliError> {
+    async fn send_all(&self, mut queued: mpsc::Receiver<NewEvent>) -> Result<(), CommandError> {
         while let Some(note) = queued.recv().await {
             match self.send(&note).await {
                 Ok(event) => {
@@ -275,7 +283,7 @@ impl Chat<'_> {
         }
     }
 
-    fn show(&self, mut events: Vec<Event>) -> Result<(), CliError> {
+    fn show(&self, mut events: Vec<Event>) -> Result<(), CommandError> {
         let mut ids = self.ids.borrow_mut();
         events.retain(|it| it.content.kind == EventKind::Note && !ids.contains(&it.content.id));
         ids.extend(events.iter().map(|note| note.content.id.clone()));
@@ -298,7 +306,7 @@ impl Chat<'_> {
         Ok(())
     }
 
-    fn remark(&self, text: &str) -> Result<(), CliError> {
+    fn remark(&self, text: &str) -> Result<(), CommandError> {
         self.above_input(|| {
             self.globals.note(&format!("* {}", printable(text)));
             Ok(())
@@ -306,7 +314,10 @@ impl Chat<'_> {
     }
 
     /// Erases the input line while `write` prints.
-    fn above_input(&self, write: impl FnOnce() -> Result<(), CliError>) -> Result<(), CliError> {
+    fn above_input(
+        &self,
+        write: impl FnOnce() -> Result<(), CommandError>,
+    ) -> Result<(), CommandError> {
         let Some(editor) = &self.editor else { return write() };
         print_raw(CLEAR_ROW)?;
         write()?;

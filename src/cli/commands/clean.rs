@@ -7,6 +7,11 @@ use std::{fs, io};
 
 use clap::Args;
 use futures_util::future::join_all;
+use raptor_client::confirm::confirm;
+use raptor_client::connect::contexts::Contexts;
+use raptor_client::connect::endpoint::Endpoint;
+use raptor_client::error::{CommandError, ErrorKind};
+use raptor_client::volumes::with_lost_data;
 use raptor_machines::compute::docker::remove_service_containers;
 use raptor_machines::compute::local;
 use raptor_machines::config::Home;
@@ -19,11 +24,7 @@ use raptor_sys::memory_folder;
 use serde::Serialize;
 
 use crate::cli::commands::agent;
-use crate::cli::connect::{Contexts, Endpoint};
-use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::volumes::with_lost_data;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text, print_message};
 
@@ -126,11 +127,11 @@ fn run_below(
         let why = format!(
             "`clean` removes all clusters of this home: not only {named}, but also {other}"
         );
-        return Err(CliError::user(why).with_hint(format!(
+        return Err(CommandError::user(why).with_hint(format!(
             "`raptor -c {named} destroy --all` ends one; to remove all, leave out -c and RAPTOR_CLUSTER"
         )));
     }
-    let mut work = work(home, &layout).map_err(|error| CliError::file("read", home, &error))?;
+    let mut work = work(home, &layout).map_err(|error| CommandError::file("read", home, &error))?;
     let keys = Home::new(home).recovery_folder();
     match keys.read_dir().map(Iterator::count) {
         Ok(count) if count > 0 && !arguments.delete_recovery_keys => globals.note(&format!(
@@ -193,7 +194,7 @@ async fn perform(
     globals: &GlobalOptions,
     work: &CleanupPlan,
     layout: &InstallPaths,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let home = &globals.home;
     leave(&work.stop).await?;
     end_containers(home).await?;
@@ -201,11 +202,11 @@ async fn perform(
     let mut report =
         if work.installed.is_empty() { clean_user_home(home)? } else { uninstall(layout).await? };
     if !report.left.is_empty() {
-        return Err(CliError::user(format!("could not remove {}", report.left.join(", ")))
+        return Err(CommandError::user(format!("could not remove {}", report.left.join(", ")))
             .with_hint("try `sudo raptor clean`"));
     }
     for path in &work.remove {
-        remove(path).map_err(|error| CliError::file("remove", path, &error))?;
+        remove(path).map_err(|error| CommandError::file("remove", path, &error))?;
     }
     // All homes share this folder; only the default home cleans it.
     if home == Path::new(&InstallPaths::default().home()) {
@@ -240,16 +241,16 @@ fn clean_user_home(root: &Path) -> io::Result<UninstallReport> {
 
 /// Stops agents. All at once, or the last ones would replace the first. The other members are told that
 /// these leave, so that they do not wait for them.
-async fn leave(homes: &[Home]) -> Result<(), CliError> {
+async fn leave(homes: &[Home]) -> Result<(), CommandError> {
     let stopped = join_all(homes.iter().map(|home| agent::stop(home, true))).await;
     stopped.into_iter().collect()
 }
 
 /// Ends the service containers of all agents, also of those that do not run.
-async fn end_containers(home: &Path) -> Result<(), CliError> {
-    for home in homes(home).map_err(|error| CliError::file("read", home, &error))? {
+async fn end_containers(home: &Path) -> Result<(), CommandError> {
+    for home in homes(home).map_err(|error| CommandError::file("read", home, &error))? {
         let removed = remove_service_containers(&home).await;
-        removed.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+        removed.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     }
     Ok(())
 }
@@ -283,13 +284,13 @@ fn work(home: &Path, layout: &InstallPaths) -> io::Result<CleanupPlan> {
 }
 
 /// Uninstalls raptor from this machine. All stores stay, because only the cluster knows which are redundant.
-async fn uninstall(layout: &InstallPaths) -> Result<UninstallReport, CliError> {
+async fn uninstall(layout: &InstallPaths) -> Result<UninstallReport, CommandError> {
     let mut shell = tokio::process::Command::new("sh");
     shell.args(["-c", &install::uninstall_script(layout, &BTreeSet::new())]).stdin(Stdio::null());
     let output = shell.output().await?;
     UninstallReport::parse(&output.stdout).ok_or_else(|| {
         let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        CliError::user(format!("uninstalling raptor was interrupted: {why}"))
+        CommandError::user(format!("uninstalling raptor was interrupted: {why}"))
             .with_hint("run `raptor clean` again")
     })
 }
@@ -335,7 +336,7 @@ mod tests {
 
     const KEEP: CleanArguments = CleanArguments { delete_recovery_keys: false };
 
-    async fn run(globals: &GlobalOptions, arguments: CleanArguments) -> Result<(), CliError> {
+    async fn run(globals: &GlobalOptions, arguments: CleanArguments) -> Result<(), CommandError> {
         run_below(globals, arguments, &InstallPaths::default()).await
     }
 
@@ -343,7 +344,7 @@ mod tests {
         globals: &GlobalOptions,
         arguments: CleanArguments,
         layout: &InstallPaths,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), CommandError> {
         super::run_below(globals, arguments, layout.clone())?.finish(globals).await.map(drop)
     }
 

@@ -3,15 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
+use raptor_client::apps::current;
+use raptor_client::apps::deploy::Project;
+use raptor_client::error::CommandError;
+use raptor_client::input_file::InputFile;
 use raptor_compose::{Request, read, to_yaml};
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::cli::commands::deploy::{Refusal, warn};
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::input_file::InputFile;
-use crate::cli::operations::apps::{Project, current};
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Text};
 
@@ -95,28 +96,28 @@ fn as_service_name(file: &Path) -> Option<&str> {
 
 impl ComposeArguments {
     /// What to read, with the profiles of these `services`. It can be read as long as the files are kept.
-    pub fn open(&self, services: &[String]) -> Result<(Request, Vec<InputFile>), CliError> {
+    pub fn open(&self, services: &[String]) -> Result<(Request, Vec<InputFile>), CommandError> {
         let absolute = |path: &Path| {
-            let path =
-                std::path::absolute(path).map_err(|error| CliError::file("find", path, &error))?;
-            Ok::<_, CliError>(path.to_string_lossy().into_owned())
+            let path = std::path::absolute(path)
+                .map_err(|error| CommandError::file("find", path, &error))?;
+            Ok::<_, CommandError>(path.to_string_lossy().into_owned())
         };
         if let Some(word) = self.files.0.iter().find_map(|file| as_service_name(file)) {
-            let error = CliError::usage(format!("there is no Compose file named {word}"));
+            let error = CommandError::usage(format!("there is no Compose file named {word}"));
             return Err(
                 error.with_hint(format!("`raptor deploy --service {word}` deploys one service"))
             );
         }
 
         let inputs = self.files.0.iter().map(|file| InputFile::open(file));
-        let inputs = inputs.collect::<Result<Vec<_>, CliError>>()?;
+        let inputs = inputs.collect::<Result<Vec<_>, CommandError>>()?;
         // Relative paths in the file begin at its folder.
         let folder = match self.files.0.first().and_then(|file| file.parent()) {
             Some(folder) if !folder.as_os_str().is_empty() => folder,
             _ => Path::new("."),
         };
         let folder = std::fs::canonicalize(folder)
-            .map_err(|error| CliError::file("find", folder, &error))?;
+            .map_err(|error| CommandError::file("find", folder, &error))?;
         let mut variables = current::variables();
         variables.extend(self.variables.iter().cloned());
         let request = Request {

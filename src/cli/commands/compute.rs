@@ -6,6 +6,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
+use raptor_client::error::{CommandError, with_causes};
+use raptor_client::interrupt::Interrupt;
+use raptor_client::machines::compute_types::{self, ComputeTypeSummary, ImageBuild};
 use raptor_machines::compute::plugin::process::{self, FoundPlugin};
 use raptor_machines::compute::plugin::{PluginDriver, PluginSettings};
 use raptor_machines::compute::{Catalog, CatalogEntry, MachineSize};
@@ -14,12 +17,8 @@ use raptor_model::shell::hint_argument;
 use serde::Serialize;
 
 use crate::cli::commands::compute::conformance::ConformanceArguments;
-use crate::cli::error::{CliError, with_causes};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::compute_types::{self, ComputeTypeSummary, ImageBuild};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::progress::progress;
 use crate::cli::output::{Report, Table, Text};
 
 /// List, check and test what creates machines: compute types and their drivers
@@ -251,7 +250,7 @@ pub async fn create_image(
             && image.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:".contains(&byte))
     };
     if let Some(image) = arguments.image.as_ref().filter(|image| !is_valid(image)) {
-        return Err(CliError::usage(format!("{image:?} is not a valid image name")));
+        return Err(CommandError::usage(format!("{image:?} is not a valid image name")));
     }
     let ImageArguments { compute_type, server_type, image } = arguments;
     let build = ImageBuild::prepare(globals, compute_type, server_type, image).await?;
@@ -261,7 +260,7 @@ pub async fn create_image(
         is_created: false,
     };
     Ok(Outcome::change(plan.clone(), async move {
-        build.perform(globals, progress(globals), interrupt).await?;
+        build.perform(globals, globals.ui.progress(), interrupt).await?;
         Ok(MachineImage { is_created: true, ..plan }.into())
     }))
 }

@@ -7,10 +7,16 @@ pub(super) mod write;
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use raptor_agent::cluster::configuration_problems;
 use raptor_api::request::{GetDocumentEntry, GetDocumentLog};
 use raptor_api::{ApiClient, DocumentLogLine};
+use raptor_client::configuration::{self, DOCUMENT_KEY, pending_edits, trust};
+use raptor_client::connect::agent::{self, Connection};
+use raptor_client::error::{CommandError, ErrorKind};
+use raptor_client::input_file::InputFile;
+use raptor_client::session::Session;
+use raptor_machines::config::LayerName;
 use raptor_machines::config::durations::convert_durations;
 use raptor_machines::config::jsonc::inexact;
 use raptor_machines::config::trust::DIGEST_LENGTH;
@@ -20,15 +26,9 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::cli::configuration::{self, DOCUMENT_KEY, ShownLayer};
-use crate::cli::connect::{Connection, agent};
-use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::input_file::InputFile;
-use crate::cli::operations::pending_edits;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{AlwaysJson, Report, Table, Text};
-use crate::cli::trust;
 
 /// Read and change the cluster's configuration
 ///
@@ -191,7 +191,7 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
         ConfigCommand::Show(layer) => Ok(AlwaysJson(read(globals, &layer).await?).into()),
         ConfigCommand::Get { path, layer } => match path.find(&read(globals, &layer).await?) {
             Some(value) => Ok(AlwaysJson(value.clone()).into()),
-            None => Err(CliError::user(format!("nothing is set at {path}"))
+            None => Err(CommandError::user(format!("nothing is set at {path}"))
                 .with_hint("`raptor config show` prints all values")),
         },
         ConfigCommand::Set { path, value, note } => {
@@ -207,7 +207,7 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
                 return pending::apply(globals, force, note.note).await;
             };
             if force {
-                return Err(CliError::usage(
+                return Err(CommandError::usage(
                     "--force is only for pending edits; another file always overwrites",
                 ));
             }
@@ -244,16 +244,17 @@ fn is_own_file(globals: &GlobalOptions, file: &Path) -> bool {
 }
 
 /// Accepts `PATH VALUE` and `PATH=VALUE`.
-fn assignment(first: &str, second: Option<&str>) -> Result<FieldChange, CliError> {
+fn assignment(first: &str, second: Option<&str>) -> Result<FieldChange, CommandError> {
     let (path, value) = match second {
         Some(value) => (first, value),
         None => first.split_once('=').ok_or_else(|| {
-            CliError::usage(format!("the value for {first} is missing"))
+            CommandError::usage(format!("the value for {first} is missing"))
                 .with_hint("write `raptor config set PATH VALUE`")
         })?,
     };
-    let parsed =
-        path.parse().map_err(|error| CliError::usage(format!("invalid path {path:?}: {error}")))?;
+    let parsed = path
+        .parse()
+        .map_err(|error| CommandError::usage(format!("invalid path {path:?}: {error}")))?;
     set(parsed, value)
 }
 
@@ -286,7 +287,7 @@ impl Report for Checked {
     }
 }
 
-fn check(globals: &GlobalOptions, file: Option<PathBuf>) -> Result<Checked, CliError> {
+fn check(globals: &GlobalOptions, file: Option<PathBuf>) -> Result<Checked, CommandError> {
     let Some(file) = file else {
         return configuration::load(globals, None).map(|_| Checked { sound: true });
     };
@@ -307,7 +308,7 @@ pub(super) struct ConfigSource {
 }
 
 impl ConfigSource {
-    pub(super) async fn open(globals: &GlobalOptions) -> Result<Self, CliError> {
+    pub(super) async fn open(globals: &GlobalOptions) -> Result<Self, CommandError> {
         // A login needs the SSH settings, so a broken file looks like an unreachable cluster.
         let connection = agent::open_if_any(globals)
             .await
@@ -320,26 +321,26 @@ impl ConfigSource {
     }
 
     /// Opens the layers of the selected cluster; fails if there is none.
-    pub(super) async fn of_cluster(globals: &GlobalOptions) -> Result<Self, CliError> {
+    pub(super) async fn of_cluster(globals: &GlobalOptions) -> Result<Self, CommandError> {
         let connection = agent::open(globals).await?;
         let document = connection.client.document().await?;
         Ok(Self { connection: Some(connection), document: Some(document) })
     }
 
     /// Fails if there is no cluster.
-    pub(super) fn client(&self) -> Result<ApiClient, CliError> {
+    pub(super) fn client(&self) -> Result<ApiClient, CommandError> {
         let connection = self.connection.as_ref().ok_or(agent::ConnectError::NoCluster(None))?;
         Ok(connection.client.clone())
     }
 
     /// The layer that changes are written to.
-    fn own_layer(&self, globals: &GlobalOptions) -> Result<Value, CliError> {
+    fn own_layer(&self, globals: &GlobalOptions) -> Result<Value, CommandError> {
         let layer = if self.document.is_some() { ShownLayer::Document } else { ShownLayer::File };
-        configuration::layer(globals, layer, self.document.as_ref())
+        layer.read(globals, self.document.as_ref())
     }
 }
 
-async fn read(globals: &GlobalOptions, arguments: &LayerArguments) -> Result<Value, CliError> {
+async fn read(globals: &GlobalOptions, arguments: &LayerArguments) -> Result<Value, CommandError> {
     let layer = arguments.layer.filter(|_| !arguments.effective).unwrap_or(ShownLayer::Effective);
     let document = match layer {
         ShownLayer::Document | ShownLayer::Effective => ConfigSource::open(globals).await?.document,
@@ -349,12 +350,12 @@ async fn read(globals: &GlobalOptions, arguments: &LayerArguments) -> Result<Val
         Some(document) if layer == ShownLayer::Effective => {
             pending_edits::in_force(globals, document)
         }
-        _ => configuration::layer(globals, layer, document.as_ref()),
+        _ => layer.read(globals, document.as_ref()),
     }
 }
 
 /// The user's own settings without invalid values, so that `apply` accepts them.
-fn exported(globals: &GlobalOptions, sources: &ConfigSource) -> Result<Value, CliError> {
+fn exported(globals: &GlobalOptions, sources: &ConfigSource) -> Result<Value, CommandError> {
     let Some(document) = &sources.document else { return sources.own_layer(globals) };
     let (layer, problems) = configuration::sound_layer(globals, document)?;
     for problem in &problems {
@@ -367,7 +368,7 @@ fn exported(globals: &GlobalOptions, sources: &ConfigSource) -> Result<Value, Cl
 }
 
 /// The change that sets `path` to `text`. Long numbers keep their digits.
-fn set(path: FieldPath, text: &str) -> Result<FieldChange, CliError> {
+fn set(path: FieldPath, text: &str) -> Result<FieldChange, CommandError> {
     let value = value::parse(&path, text)?;
     if inexact(value.as_str()).is_some() {
         return Ok(FieldChange::SetExact { path, value });
@@ -379,10 +380,11 @@ fn set(path: FieldPath, text: &str) -> Result<FieldChange, CliError> {
 }
 
 /// Refuses a number that would be stored as another one.
-fn exact(text: &str) -> Result<(), CliError> {
+fn exact(text: &str) -> Result<(), CommandError> {
     let Some((_, number)) = inexact(text) else { return Ok(()) };
-    let error =
-        CliError::usage(format!("the number {number} has too many digits to be stored exactly"));
+    let error = CommandError::usage(format!(
+        "the number {number} has too many digits to be stored exactly"
+    ));
     Err(error.with_hint("`raptor config set` keeps all digits"))
 }
 
@@ -496,13 +498,16 @@ impl Report for Difference {
 }
 
 /// Without `id`, it is about the last change.
-async fn difference(globals: &GlobalOptions, id: Option<String>) -> Result<Difference, CliError> {
+async fn difference(
+    globals: &GlobalOptions,
+    id: Option<String>,
+) -> Result<Difference, CommandError> {
     let id = if let Some(id) = id {
         id
     } else {
         let latest =
             agent::open(globals).await?.client.call(&GetDocumentLog { limit: Some(1) }).await?;
-        latest.into_iter().next().ok_or_else(|| CliError::user("nothing was changed yet"))?.id
+        latest.into_iter().next().ok_or_else(|| CommandError::user("nothing was changed yet"))?.id
     };
     entry(globals, &id).await.map(Difference)
 }
@@ -514,7 +519,7 @@ async fn revert<'a>(
     note: Option<String>,
 ) -> CommandResult<'a> {
     let entry = entry(globals, id).await?;
-    let changes = entry.revert().map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+    let changes = entry.revert().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     let config = FieldPath::root().join(CONFIG);
     let inside = |change: FieldChange| {
         let path = change.path().relative_to(&config).filter(|path| !path.is_root())?;
@@ -522,17 +527,53 @@ async fn revert<'a>(
     };
     let changes: Option<Vec<FieldChange>> = changes.into_iter().map(inside).collect();
     let changes = changes.ok_or_else(|| {
-        CliError::user(format!("{id} does not only change the configuration"))
+        CommandError::user(format!("{id} does not only change the configuration"))
             .with_hint(format!("`raptor config diff {id}` shows what it changed"))
     })?;
     let note = note.unwrap_or_else(|| format!("revert {id}: {}", entry.note));
     write::revert(globals, changes, note).await
 }
 
-async fn entry(globals: &GlobalOptions, id: &str) -> Result<HistoryEntry, CliError> {
+async fn entry(globals: &GlobalOptions, id: &str) -> Result<HistoryEntry, CommandError> {
     let entry =
         agent::open(globals).await?.client.call(&GetDocumentEntry { id: id.to_owned() }).await;
-    entry.map_err(|error| CliError::from(error).with_hint("`raptor config log` lists the changes"))
+    entry.map_err(|error| {
+        CommandError::from(error).with_hint("`raptor config log` lists the changes")
+    })
+}
+
+/// One layer, or all of them merged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum ShownLayer {
+    /// Modules inside the program.
+    Bundled,
+    /// Installed modules.
+    Installed,
+    /// The file `mutable_config.json`.
+    File,
+    /// The replicated document.
+    Document,
+    /// All layers merged; later ones win.
+    Effective,
+}
+
+impl ShownLayer {
+    fn read(self, session: &Session, document: Option<&Value>) -> Result<Value, CommandError> {
+        match self.name() {
+            Some(name) => configuration::layer(session, name, document),
+            None => configuration::load(session, document),
+        }
+    }
+
+    fn name(self) -> Option<LayerName> {
+        match self {
+            Self::Bundled => Some(LayerName::Bundled),
+            Self::Installed => Some(LayerName::Installed),
+            Self::File => Some(LayerName::File),
+            Self::Document => Some(LayerName::Document),
+            Self::Effective => None,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! `raptor context`
 
 use clap::Subcommand;
+use raptor_client::connect::agent::read_contexts;
+use raptor_client::connect::contexts::{self, Contexts};
+use raptor_client::connect::endpoint::Endpoint;
+use raptor_client::error::CommandError;
 use raptor_model::display::abridged_list;
 use raptor_model::{ClusterId, Genesis, Name};
 use serde::Serialize;
 
-use crate::cli::connect::agent::read_contexts;
-use crate::cli::connect::{Contexts, Endpoint, contexts};
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
@@ -61,7 +62,7 @@ pub fn run(globals: &GlobalOptions, command: ContextCommand) -> CommandResult<'_
         ContextCommand::Ls => return Ok(contexts.into()),
         ContextCommand::Show { name } => {
             let Some(name) = name.or_else(|| globals.cluster.clone()).or(contexts.current) else {
-                return Err(CliError::user("there is no cluster yet")
+                return Err(CommandError::user("there is no cluster yet")
                     .with_hint("`raptor spawn` creates one"));
             };
             let context = contexts.contexts.remove(&name).ok_or_else(|| unknown(&name))?;
@@ -108,21 +109,21 @@ fn check_machines(
     globals: &GlobalOptions,
     contexts: &Contexts,
     name: &Name,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let genesis = contexts.contexts.get(name).and_then(|context| context.genesis.as_ref());
     let count = genesis.map_or(0, |genesis| contexts::count_local_machines(&globals.home, genesis));
     if count == 0 {
         return Ok(());
     }
     let machines = if count == 1 { "machine" } else { "machines" };
-    Err(CliError::user(format!(
+    Err(CommandError::user(format!(
         "cluster {name} has {count} {machines} on this computer, and no command would find them any more"
     ))
     .with_local_hint(format!("`raptor destroy --all -c {name}` removes the cluster")))
 }
 
-fn unknown(name: &Name) -> CliError {
-    CliError::user(format!("no cluster named {name} is known here"))
+fn unknown(name: &Name) -> CommandError {
+    CommandError::user(format!("no cluster named {name} is known here"))
         .with_hint("`raptor context ls` lists the known ones")
 }
 

@@ -5,9 +5,17 @@ use std::path::Path;
 use std::process::Stdio;
 
 use clap::Args;
+use futures_util::stream;
 use raptor_api::one_off::CommandOptions;
 use raptor_api::request::OpenTerminal;
 use raptor_api::{ApiClient, CommandRequest, ReportedState, TerminalRequest};
+use raptor_client::apps::{ServiceSelector, check_tasks_known};
+use raptor_client::connect::agent;
+use raptor_client::connect::login::{check_user, find_member, split_user};
+use raptor_client::display::{bytes, printable};
+use raptor_client::error::{CommandError, ErrorKind, ExitStatus, OTHER_VERSION};
+use raptor_client::journal::AuditedCommand;
+use raptor_client::remote_program;
 use raptor_model::{EventKind, Progress};
 use raptor_sys::files::{OWN_HOME, OWN_PROGRAM};
 use raptor_sys::pinned_mounts::PINS_DIRECTORY;
@@ -15,17 +23,10 @@ use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
 use tokio::process::Command;
 
-use crate::cli::connect::agent;
-use crate::cli::error::{CliError, ErrorKind, ExitStatus, OTHER_VERSION};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::apps::{ServiceSelector, check_tasks_known};
-use crate::cli::operations::copy_archive::Copied;
-use crate::cli::operations::journal::AuditedSession;
-use crate::cli::operations::login::{check_user, find_member, split_user};
+use crate::cli::internal::copy_archive::Copied;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::progress::progress;
-use crate::cli::output::{Report, Text, bytes, printable};
-use crate::cli::terminal;
+use crate::cli::output::{Report, Text};
 
 const BUFFER_SIZE: usize = 64 * 1024;
 
@@ -94,7 +95,7 @@ impl Side {
         globals: &GlobalOptions,
         client: &ApiClient,
         text: &str,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self, CommandError> {
         let Some((place, path)) = split_remote(text) else {
             let home = Some(globals.home.display().to_string());
             return Ok(Self { path: text.to_owned(), home, ..Self::default() });
@@ -125,10 +126,10 @@ impl Side {
         client: &ApiClient,
         place: &str,
         path: &str,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self, CommandError> {
         let apps = client.apps().await?;
         let find = |name: &str| {
-            name.parse::<ServiceSelector>().map_err(CliError::usage)?.find_service(&apps)
+            name.parse::<ServiceSelector>().map_err(CommandError::usage)?.find_service(&apps)
         };
         let numbered = place.rsplit_once('.').filter(|_| find(place).is_err());
         let numbered = numbered.and_then(|(name, slot)| Some((name, slot.parse::<u32>().ok()?)));
@@ -139,7 +140,7 @@ impl Side {
         tasks.retain(|task| numbered.is_none_or(|(_, slot)| task.id.slot() == slot));
         tasks.sort_by_key(|task| (task.state != ReportedState::Ready, task.id.slot()));
         let task = tasks.first().ok_or_else(|| {
-            CliError::user(format!("there is no task {place}"))
+            CommandError::user(format!("there is no task {place}"))
                 .with_hint(format!("`raptor service tasks {name}` lists them"))
         })?;
         let place = format!("{name}.{}", task.id.slot());
@@ -207,13 +208,13 @@ impl Side {
         argv: Vec<String>,
         input: impl AsyncRead + Unpin,
         output: impl AsyncWrite + Unpin,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), CommandError> {
         let mut said = vec![0_u8; BUFFER_SIZE];
         let errors = Cursor::new(said.as_mut_slice());
         let status = if let Some(node) = &self.node {
             let request = TerminalRequest { rows: 0, columns: 0, term: String::new(), argv };
             let stream = client.upgrade(&OpenTerminal::new(node, request)).await?;
-            terminal::converse(node, stream, input, output, errors, false).await?
+            remote_program::converse(node, stream, input, output, errors, stream::empty()).await?
         } else {
             run_here(&argv, input, output, errors).await?
         };
@@ -223,16 +224,14 @@ impl Side {
         let place = if self.place.is_empty() { "this computer" } else { &self.place };
         match status {
             0 => Ok(()),
-            2 => {
-                Err(CliError::remote(format!("{place} cannot copy: {why}"))
-                    .with_hint(OTHER_VERSION))
-            }
+            2 => Err(CommandError::remote(format!("{place} cannot copy: {why}"))
+                .with_hint(OTHER_VERSION)),
             // `docker cp` mounts the pins again, and reports a deleted file only in its message.
-            _ if self.container.is_some() && why.contains(PINS_DIRECTORY) => {
-                Err(CliError::user(format!("on {place}: a file that it mounts has been replaced"))
-                    .with_hint("`raptor service restart` gives the service the new file"))
-            }
-            _ => Err(CliError::user(format!("on {place}: {why}"))),
+            _ if self.container.is_some() && why.contains(PINS_DIRECTORY) => Err(
+                CommandError::user(format!("on {place}: a file that it mounts has been replaced"))
+                    .with_hint("`raptor service restart` gives the service the new file"),
+            ),
+            _ => Err(CommandError::user(format!("on {place}: {why}"))),
         }
     }
 }
@@ -284,7 +283,7 @@ async fn copy(
     (source, target): (&Side, &Side),
     arguments: &CpArguments,
     progress: &dyn Progress,
-) -> Result<Copied, CliError> {
+) -> Result<Copied, CommandError> {
     let (packed, from) = tokio::io::duplex(BUFFER_SIZE);
     let (to, arriving) = tokio::io::duplex(BUFFER_SIZE);
     let (label, mut answer) = (source.shown(), [0_u8; 100]);
@@ -303,7 +302,7 @@ async fn copy(
     let copied = serde_json::from_str::<Copied>(answer.trim_end_matches('\0')).ok();
     let Some(copied) = copied.filter(|_| is_whole) else {
         progress.failed(&label, "not copied");
-        let cause = cause.unwrap_or_else(|| CliError::remote("the target ended early"));
+        let cause = cause.unwrap_or_else(|| CommandError::remote("the target ended early"));
         let message = format!("cannot copy {label} to {}", target.shown());
         return Err(cause.with_context(&message));
     };
@@ -347,7 +346,7 @@ impl Report for Copies {
 
 pub async fn run(globals: &GlobalOptions, arguments: CpArguments) -> CommandResult<'_> {
     if arguments.sources.iter().chain([&arguments.target]).all(|it| split_remote(it).is_none()) {
-        return Err(CliError::usage("all these paths are on this computer")
+        return Err(CommandError::usage("all these paths are on this computer")
             .with_hint("a remote path has a colon: NODE:PATH or APP/SERVICE:PATH"));
     }
     let client = agent::open(globals).await?.client;
@@ -360,15 +359,15 @@ pub async fn run(globals: &GlobalOptions, arguments: CpArguments) -> CommandResu
         sources.iter().chain([&target]).map(|it| it.place.as_str()).collect();
     places.retain(|place| !place.is_empty());
     places.dedup();
-    let session =
-        AuditedSession { kind: EventKind::Exec, place: places.join(","), program: "cp".to_owned() };
+    let audit =
+        AuditedCommand { kind: EventKind::Exec, place: places.join(","), program: "cp".to_owned() };
     let rows = || {
         let row = |source| CopyRow { source, target: target.shown(), copied: None, error: None };
         Copies { copies: sources.iter().map(Side::shown).map(row).collect() }
     };
     let (plan, mut done) = (rows(), rows());
     Ok(Outcome::change(plan, async move {
-        let (progress, mut failure) = (progress(globals), None);
+        let (progress, mut failure) = (globals.ui.progress(), None);
         let work = async {
             for (source, row) in sources.iter().zip(&mut done.copies) {
                 match copy(&client, (source, &target), &arguments, progress.as_ref()).await {
@@ -378,7 +377,7 @@ pub async fn run(globals: &GlobalOptions, arguments: CpArguments) -> CommandResu
             }
             Ok(done.exit_status())
         };
-        session.run(&client, Box::pin(work)).await?;
+        audit.run(globals, &client, Box::pin(work)).await?;
         failure.filter(|_| sources.len() == 1).map_or_else(|| Ok(done.into()), Err)
     }))
 }

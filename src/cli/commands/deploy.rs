@@ -7,24 +7,23 @@ use std::rc::Rc;
 
 use clap::Args;
 use raptor_api::deploy::{DeployResult, records};
+use raptor_client::apps::current::with_dependencies;
+use raptor_client::apps::deploy::{DeployPlan, Deployed, Deployment, FailureKind, Project};
+use raptor_client::apps::images::{build_images, drop_needless_builds};
+use raptor_client::confirm::{confirm, confirm_unless_no};
+use raptor_client::connect::agent;
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::interrupt::Interrupt;
+use raptor_client::journal::notes;
+use raptor_client::network::port_check::firewall_caveat;
 use raptor_compose::{ProjectFiles, Reading, Request, read};
 use raptor_planner::services::{ChangeKind, ServiceChange, Step, desired};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::cli::commands::compose_files::{ComposeArguments, positional_files};
-use crate::cli::connect::agent;
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::current::with_dependencies;
-use crate::cli::operations::apps::deploy::{DeployPlan, Deployed, Deployment, FailureKind};
-use crate::cli::operations::apps::{Project, build_images, drop_needless_builds};
-use crate::cli::operations::confirm::{confirm, confirm_unless_no};
-use crate::cli::operations::notes;
-use crate::cli::operations::port_check::firewall_caveat;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::progress::progress;
 use crate::cli::output::{Report, Text};
 
 /// Run the services of a Compose file
@@ -106,7 +105,7 @@ pub(super) async fn run_reading<'a>(
     }
     let planned = Rc::clone(&deployment);
     Ok(Outcome::change_with(async move { Ok(planned.plan().await?.into()) }, async move {
-        globals.note_for_people(summary(&deployment.summary()).trim_end());
+        globals.remark(summary(&deployment.summary()).trim_end());
         let deletes = deployment
             .files
             .changes
@@ -122,7 +121,7 @@ pub(super) async fn run_reading<'a>(
         } else if std::io::stdin().is_terminal() {
             confirm_unless_no(globals, "deploy").await?;
         }
-        let progress = progress(globals);
+        let progress = globals.ui.progress();
         let deployed = deployment.perform(globals, detach, progress.as_ref(), &interrupt).await?;
         drop(progress);
         deployment.check_ports(globals, &deployed).await;
@@ -167,8 +166,8 @@ impl Refusal {
 
 impl Report for Refusal {
     fn text(&self, text: &mut Text) {
-        let error = CliError::usage(&self.error.message);
-        text.fail(self.error.details.iter().fold(error, CliError::with_detail));
+        let error = CommandError::usage(&self.error.message);
+        text.fail(self.error.details.iter().fold(error, CommandError::with_detail));
     }
 
     fn exit_status(&self) -> ExitStatus {
@@ -256,7 +255,7 @@ impl Report for Deployed {
             for line in &failure.log {
                 text.message(format!("  | {line}"));
             }
-            let mut error = CliError::user(format!("{app} {revision}: {}", failure.message));
+            let mut error = CommandError::user(format!("{app} {revision}: {}", failure.message));
             for (service, seconds) in &self.downtime_seconds {
                 error = error.with_detail(format!("{service} was down for {seconds:.0} s"));
             }
@@ -272,7 +271,7 @@ impl Report for Deployed {
                 ));
             }
             return text
-                .fail(remedy(self, failure.kind).into_iter().fold(error, CliError::with_hint));
+                .fail(remedy(self, failure.kind).into_iter().fold(error, CommandError::with_hint));
         }
         for service in &self.services {
             let note = Some(&service.note).filter(|note| !note.is_empty());
@@ -389,7 +388,7 @@ pub async fn run_image(
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
     let folder = std::env::current_dir();
-    let folder = folder.map_err(|error| CliError::file("find", ".".as_ref(), &error))?;
+    let folder = folder.map_err(|error| CommandError::file("find", ".".as_ref(), &error))?;
     let folder = folder.to_string_lossy().into_owned();
     let path = format!("{}/{FILE_NAME}", folder.trim_end_matches('/'));
     let files = Generated { path: path.clone(), text: compose_file(&arguments).to_string() };

@@ -5,6 +5,12 @@ use std::path::PathBuf;
 
 use clap::Args;
 use raptor_api::{DocumentChange, WriteRequest};
+use raptor_client::connect::endpoint::Endpoint;
+use raptor_client::display::printable;
+use raptor_client::doctor::diagnosis::{Diagnosis, Verdict, diagnose};
+use raptor_client::doctor::{bundle, examine, output};
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::machines::machine_shell::{Targets, choose};
 use raptor_machines::ssh::{KnownHosts, SshTarget};
 use raptor_model::FieldPath;
 use raptor_store::document::MACHINES;
@@ -13,14 +19,9 @@ use raptor_sys::wait::announced;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cli::connect::Endpoint;
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::doctor::diagnosis::{Diagnosis, Verdict, diagnose};
-use crate::cli::operations::doctor::{bundle, examine, output};
-use crate::cli::operations::machine_shell::{Targets, choose};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text, printable};
+use crate::cli::output::{Report, Table, Text};
 
 const HOST_KEYS_MAX: usize = 8;
 
@@ -106,7 +107,7 @@ pub async fn run(globals: &GlobalOptions, arguments: DoctorArguments) -> Command
     let named = || format!("raptor-doctor-{}.tar.gz", wall_clock().as_millis() / 1000).into();
     let path: Option<PathBuf> = bundle.map(|path| path.unwrap_or_else(named));
     if let Some(path) = path.as_ref().filter(|path| path.symlink_metadata().is_ok()) {
-        return Err(CliError::user(format!("{} exists already", path.display()))
+        return Err(CommandError::user(format!("{} exists already", path.display()))
             .with_hint("remove it, or name another file with --bundle=FILE"));
     }
     let targets = Targets::find(globals).await?;
@@ -138,7 +139,7 @@ async fn record<'a>(globals: &'a GlobalOptions, targets: Targets, node: &str) ->
     let target = targets.all[choose(&targets.all.iter().collect::<Vec<_>>(), node)?].clone();
     let name = &target.name;
     let failed = |why: &str| {
-        CliError::remote(format!("cannot record the host keys of {name}: {why}"))
+        CommandError::remote(format!("cannot record the host keys of {name}: {why}"))
             .with_hint(format!("`raptor doctor {name}` looks for the cause"))
     };
     let id = target.request_id.filter(|_| !target.host_keys.is_empty());
@@ -166,7 +167,7 @@ async fn record<'a>(globals: &'a GlobalOptions, targets: Targets, node: &str) ->
             _ => id.to_string(),
         };
         let stored = KnownHosts::new(&file).set(&stored_as, &keys);
-        stored.map_err(|error| CliError::file("write", &file, &error))?;
+        stored.map_err(|error| CommandError::file("write", &file, &error))?;
         Ok(request.into())
     }))
 }

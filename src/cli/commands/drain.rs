@@ -10,23 +10,25 @@ use raptor_api::{
     AgentError, ApiClient, AppStatus, ReportedState, ServiceKind, ServiceReport, TaskReport,
     WriteRequest,
 };
+use raptor_client::apps::check_tasks_known;
+use raptor_client::apps::deploy::{CHANGE_TIMEOUT, Waited, wait_until};
+use raptor_client::apps::moves::{DataMoves, SizedMove, list};
+use raptor_client::apps::readiness::keeps_crashing;
+use raptor_client::apps::unreachable::await_stop;
+use raptor_client::connect::agent;
+use raptor_client::display::printable;
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::interrupt::Interrupt;
+use raptor_client::machines::cordon::{begin_drain, end_drain};
 use raptor_model::{Name, NodeId, Status};
 use raptor_sys::wait::announced;
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::cli::connect::agent;
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::moves::{DataMoves, SizedMove, list};
-use crate::cli::operations::apps::readiness::keeps_crashing;
-use crate::cli::operations::apps::unreachable::await_stop;
-use crate::cli::operations::apps::{CHANGE_TIMEOUT, Waited, check_tasks_known, wait_until};
-use crate::cli::operations::cordon::{begin_drain, end_drain};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text, printable};
+use crate::cli::output::{Report, Text};
 
 /// How often a drain asks whether the remaining services can still move.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -212,7 +214,7 @@ pub async fn run(
     let node = client.call(&GetSshInfo { node: arguments.node.clone() }).await?.name;
     let members = client.members().await?;
     let Some(member) = members.iter().find(|member| member.name == node) else {
-        return Err(CliError::user(format!("{node} is not a member any more")));
+        return Err(CommandError::user(format!("{node} is not a member any more")));
     };
     let is_silent = member.status != Status::Alive;
     if is_silent && !arguments.undo {
@@ -295,7 +297,7 @@ impl Drained {
         client: &ApiClient,
         scope: &DrainScope,
         interrupt: &Interrupt,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), CommandError> {
         let node = &self.node;
         let remaining = watch::Sender::new(BTreeSet::new());
         let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
@@ -316,7 +318,7 @@ impl Drained {
             Waited::Done(()) => Ok(()),
             Waited::Interrupted => Err(interrupted(node)),
             Waited::TimedOut => {
-                Err(CliError::user(format!("{node} still runs {}", list(&remaining.borrow())))
+                Err(CommandError::user(format!("{node} still runs {}", list(&remaining.borrow())))
                     .with_hint("`raptor services` shows what each service waits for"))
             }
         }
@@ -328,7 +330,7 @@ impl Drained {
         globals: &GlobalOptions,
         client: &ApiClient,
         scope: &DrainScope,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), CommandError> {
         // Members do not report until the cluster has an app.
         if self.is_silent || client.apps().await?.is_empty() {
             return Ok(());
@@ -341,7 +343,7 @@ impl Drained {
         };
         for member in await_stop(client, must_stop).await? {
             if member.tasks.is_some() {
-                return Err(CliError::user(format!("{} still runs tasks", member.name))
+                return Err(CommandError::user(format!("{} still runs tasks", member.name))
                     .with_hint("the drain is stored; run the command again to wait for it"));
             }
             if is_drained(&member.name) {
@@ -359,7 +361,7 @@ impl Drained {
         client: &ApiClient,
         mark: WriteRequest,
         interrupt: &Interrupt,
-    ) -> Result<Vec<Result<Moved, AgentError>>, CliError> {
+    ) -> Result<Vec<Result<Moved, AgentError>>, CommandError> {
         let mut request = DrainMember { mark, moves: Vec::new() };
         for planned in &self.data.moves {
             globals.note(&planned.describe());
@@ -380,7 +382,7 @@ impl Drained {
         client: &ApiClient,
         results: Vec<Result<Moved, AgentError>>,
         interrupt: &Interrupt,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), CommandError> {
         let mut failure = None;
         for (one, result) in self.data.moves.iter_mut().zip(results) {
             match one.finish(globals, client, result.map_err(Into::into), interrupt).await {
@@ -422,16 +424,16 @@ fn warn_of_unreachable(globals: &GlobalOptions, node: &Name) {
     globals.note(&format!("warning: the agent of {node} does not answer, so raptor can neither see nor stop what runs there"));
 }
 
-fn stuck(node: &Name, reasons: &BTreeMap<String, String>) -> CliError {
+fn stuck(node: &Name, reasons: &BTreeMap<String, String>) -> CommandError {
     let services: Vec<String> =
         reasons.iter().map(|(service, why)| format!("{service} ({})", printable(why))).collect();
-    CliError::user(format!("{node} still runs {}", services.join(", "))).with_hint(format!(
+    CommandError::user(format!("{node} still runs {}", services.join(", "))).with_hint(format!(
         "each service moves as soon as another member can run it; `raptor drain {node} --undo` ends the drain"
     ))
 }
 
-fn interrupted(node: &Name) -> CliError {
-    CliError::interrupted().with_hint(format!(
+fn interrupted(node: &Name) -> CommandError {
+    CommandError::interrupted().with_hint(format!(
         "the services continue to move; `raptor drain {node} --undo` ends the drain after the current move"
     ))
 }
@@ -443,7 +445,7 @@ async fn wait_until_ready(
     node: &Name,
     ready_before: &BTreeMap<String, u32>,
     interrupt: &Interrupt,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let mut unready = BTreeSet::new();
     let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
         unready.clear();
@@ -464,7 +466,7 @@ async fn wait_until_ready(
     if unready.is_empty() {
         return Ok(());
     }
-    Err(CliError::user(format!(
+    Err(CommandError::user(format!(
         "these services have left {node}, but are not ready: {}",
         list(&unready)
     ))

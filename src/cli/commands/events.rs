@@ -7,18 +7,20 @@ use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use raptor_api::request::ListEvents;
 use raptor_api::{AgentStatus, AppStatus, Update, WatchRequest};
+use raptor_client::connect::agent::{self, Connection};
+use raptor_client::connect::cluster_watch::{ClusterWatch, WatchItem};
+use raptor_client::connect::reconnect_members::warn_if_cut_off;
+use raptor_client::display::printable;
+use raptor_client::error::CommandError;
+use raptor_client::journal;
 use raptor_model::{Event, EventKind, Member, Name, NewEvent, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cli::connect::reconnect_members::warn_if_cut_off;
-use crate::cli::connect::{ClusterWatch, Connection, WatchItem, agent};
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::journal;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text, print_line, printable};
+use crate::cli::output::{Report, Text, print_line};
 
 const KINDS: [&str; 11] = [
     "note", "user", "machine", "deploy", "rollback", "secret", "exec", "ssh", "ban", "upgrade",
@@ -112,7 +114,9 @@ pub async fn run(globals: &GlobalOptions, arguments: EventsArguments) -> Command
     let EventsArguments { command, follow: follows, kind, since } = arguments;
     if let Some(EventsCommand::Send { name, payload }) = command {
         if follows || kind.is_some() || since.is_some() {
-            return Err(CliError::usage("--follow, --kind and --since are not for `events send`"));
+            return Err(CommandError::usage(
+                "--follow, --kind and --since are not for `events send`",
+            ));
         }
         let payload = payload.unwrap_or_default();
         return send(globals, journal::new_event(EventKind::User, name.as_str(), &payload)?).await;
@@ -274,7 +278,7 @@ fn compare(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::connect::cluster_watch::tests::status;
+    use raptor_client::testing::status;
 
     #[test]
     fn only_an_incomplete_journal_is_worth_a_warning() {

@@ -7,17 +7,17 @@ use clap::Args;
 use data_encoding::BASE64;
 use raptor_api::deploy::records;
 use raptor_api::{ExecEvent, ExecRequest, JsonLines};
+use raptor_client::apps::current::is_deployed;
+use raptor_client::connect::agent::{self, Connection};
+use raptor_client::connect::login::{check_user, find_member, split_user};
+use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
+use raptor_client::journal::{AuditedCommand, program_name};
 use raptor_machines::config::error::nearest;
 use raptor_machines::ssh::shell::quote_all;
 use raptor_model::{EventKind, Selector};
 use serde::Serialize;
 
-use crate::cli::connect::{Connection, agent};
-use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::apps::current::is_deployed;
-use crate::cli::operations::journal::{AuditedSession, program_name};
-use crate::cli::operations::login::{check_user, find_member, split_user};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, ExecPrinter, OutputText, Report, Text, unless_closed};
 
@@ -70,7 +70,7 @@ fn starts_with_member(
     words: &[String],
     members: &[&str],
     is_service: impl Fn(&str) -> bool,
-) -> Result<bool, CliError> {
+) -> Result<bool, CommandError> {
     let Some((first, rest)) = words.split_first() else { return Ok(false) };
     let start = first.split_whitespace().next().unwrap_or_default().to_ascii_lowercase();
     let meant =
@@ -81,7 +81,7 @@ fn starts_with_member(
     let next = rest.first().map(String::as_str);
     let unclear = |what: &str, remedy: String| {
         let hint = format!("{remedy}; `raptor exec -- {first} ...` runs a program of this name");
-        Err(CliError::usage(format!("{first:?} {what}, so nothing was run")).with_hint(hint))
+        Err(CommandError::usage(format!("{first:?} {what}, so nothing was run")).with_hint(hint))
     };
     if first.starts_with('-') {
         let remedy = "`raptor service exec APP/SERVICE CMD` is `docker exec`, and `raptor ssh NODE` opens a terminal";
@@ -118,7 +118,7 @@ async fn resolve(
     connection: &Connection,
     on: Option<Selector>,
     words: Vec<String>,
-) -> Result<(Selector, Vec<String>), CliError> {
+) -> Result<(Selector, Vec<String>), CommandError> {
     let client = &connection.client;
     let (members, apps) = (client.members().await?, records(&client.document().await?));
     let mut names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
@@ -132,7 +132,7 @@ async fn resolve(
         return Ok((on.unwrap_or_default(), words));
     };
     if on.is_some() {
-        return Err(CliError::usage(format!("both --on and {first:?} name members"))
+        return Err(CommandError::usage(format!("both --on and {first:?} name members"))
             .with_hint("name them all in --on, and put `--` before the command"));
     }
     let mut chosen = Vec::new();
@@ -141,7 +141,8 @@ async fn resolve(
         check_user(client, name, user).await?;
         chosen.push(name);
     }
-    let on = chosen.join(",").parse::<Selector>().map_err(|it| CliError::usage(it.to_string()))?;
+    let on =
+        chosen.join(",").parse::<Selector>().map_err(|it| CommandError::usage(it.to_string()))?;
     Ok((on, rest[usize::from(rest.first().is_some_and(|word| word == "--"))..].to_vec()))
 }
 
@@ -156,10 +157,10 @@ fn in_shell(argv: Vec<String>) -> Vec<String> {
 }
 
 /// Refuses options of raptor after a shell line: the shell would get them as its arguments.
-fn check_order(argv: &[String]) -> Result<(), CliError> {
+fn check_order(argv: &[String]) -> Result<(), CommandError> {
     match argv {
         [line, word, ..] if line.contains([' ', '\t', '\n']) && !line.contains('/') => {
-            Err(CliError::usage(format!("{word:?} must come before the command {line:?}"))
+            Err(CommandError::usage(format!("{word:?} must come before the command {line:?}"))
                 .with_hint(
                     "options go before the command: `raptor exec -o json 'df -h | tail -1'`",
                 ))
@@ -169,12 +170,12 @@ fn check_order(argv: &[String]) -> Result<(), CliError> {
 }
 
 /// Reads standard input completely, as base64.
-fn read_input() -> Result<String, CliError> {
+fn read_input() -> Result<String, CommandError> {
     let mut input = Vec::new();
     let limit = u64::try_from(INPUT_LENGTH_MAX).unwrap_or(u64::MAX);
     std::io::stdin().lock().take(limit + 1).read_to_end(&mut input)?;
     if input.len() > INPUT_LENGTH_MAX {
-        return Err(CliError::user("standard input is longer than 2 MiB").with_hint(
+        return Err(CommandError::user("standard input is longer than 2 MiB").with_hint(
             "`raptor cp` copies files; `raptor ssh NODE CMD` takes input of any length",
         ));
     }
@@ -209,7 +210,7 @@ fn place(on: &Selector) -> String {
 
 pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandResult<'_> {
     let timeout_ms = u64::try_from(arguments.timeout.as_millis())
-        .map_err(|_| CliError::usage("--timeout is too long"))?;
+        .map_err(|_| CommandError::usage("--timeout is too long"))?;
     let connection = agent::open(globals).await?;
     let (on, argv) = if arguments.words.is_empty() {
         (arguments.on.unwrap_or_default(), arguments.argv)
@@ -218,7 +219,7 @@ pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandRe
     };
     check_order(&argv)?;
     let program = program_name(argv.first().map_or("", String::as_str));
-    let session = AuditedSession { kind: EventKind::Exec, place: place(&on), program };
+    let audit = AuditedCommand { kind: EventKind::Exec, place: place(&on), program };
     let argv = in_shell(argv);
     Ok(Outcome::change(ExecPlan { argv: argv.clone(), on: on.clone() }, async move {
         let input = if arguments.stdin { read_input()? } else { String::new() };
@@ -231,7 +232,7 @@ pub async fn run(globals: &GlobalOptions, arguments: ExecArguments) -> CommandRe
             let status = stream(&connection, request, &mut printer).await?;
             Ok((status, printer.failures()))
         };
-        session.run_with_outcome(&connection.client, work).await.map(Outcome::Ended)
+        audit.run_with_outcome(globals, &connection.client, work).await.map(Outcome::Ended)
     }))
 }
 
@@ -239,7 +240,7 @@ async fn stream(
     connection: &Connection,
     request: ExecRequest,
     printer: &mut ExecPrinter,
-) -> Result<ExitStatus, CliError> {
+) -> Result<ExitStatus, CommandError> {
     let on = request.on.clone();
     let mut events = connection.client.lines(&request).await?;
     match print_events(&mut events, printer).await {
@@ -249,7 +250,7 @@ async fn stream(
         other => other?,
     }
     if printer.is_empty() {
-        return Err(CliError::user(format!("no member matches {on:?}", on = on.to_string()))
+        return Err(CommandError::user(format!("no member matches {on:?}", on = on.to_string()))
             .with_hint("`raptor members` lists all members"));
     }
     unless_closed(write(&printer.end()))?;
@@ -260,7 +261,7 @@ async fn stream(
 async fn print_events(
     events: &mut JsonLines<ExecEvent>,
     printer: &mut ExecPrinter,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     loop {
         match events.next().await {
             Ok(Some(event)) => write(&printer.handle(event))?,
@@ -274,7 +275,7 @@ async fn print_events(
     }
 }
 
-fn write(printed: &OutputText) -> Result<(), CliError> {
+fn write(printed: &OutputText) -> Result<(), CommandError> {
     std::io::stderr().lock().write_all(&printed.stderr)?;
     if !printed.stdout.is_empty() {
         let mut stdout = std::io::stdout().lock();

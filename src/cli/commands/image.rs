@@ -3,16 +3,15 @@
 use clap::Subcommand;
 use raptor_api::AppImage;
 use raptor_api::request::ListImages;
+use raptor_client::apps::images::{LocalImage, push_image};
+use raptor_client::connect::agent;
+use raptor_client::error::CommandError;
 use raptor_model::{ImageReference, Name};
 use raptor_runtime::DockerImages;
 use serde::Serialize;
 
-use crate::cli::connect::agent;
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::apps::{LocalImage, push_image};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::progress::progress;
 use crate::cli::output::{Report, Table, Text};
 
 /// Manage the images of services
@@ -89,15 +88,16 @@ pub async fn run(globals: &GlobalOptions, command: ImageCommand) -> CommandResul
         ImageCommand::Push { image } => image,
     };
     let found = DockerImages::new("docker").inspect(&reference).await;
-    let found = found.map_err(|cause| CliError::user(cause.to_string()).with_hint(cause.hint()))?;
+    let found =
+        found.map_err(|cause| CommandError::user(cause.to_string()).with_hint(cause.hint()))?;
     let image = found.ok_or_else(|| {
-        CliError::user(format!("this computer has no image {reference}"))
+        CommandError::user(format!("this computer has no image {reference}"))
             .with_hint("`docker image ls` lists those that it has")
     })?;
     Ok(Outcome::change(PushPlan { image: reference.clone(), plan: "push image" }, async move {
         let local = LocalImage { reference, image };
         let sent_bytes =
-            push_image(globals, &connection, &local, progress(globals).as_ref()).await?;
+            push_image(globals, &connection, &local, globals.ui.progress().as_ref()).await?;
         Ok(Pushed { image: local.reference, sent_bytes }.into())
     }))
 }

@@ -2,17 +2,16 @@
 
 use clap::Args;
 use raptor_api::ApiClient;
+use raptor_client::error::CommandError;
+use raptor_client::interrupt::Interrupt;
+use raptor_client::journal::{self, AuditEvent};
+use raptor_client::machines::cluster_snapshot::ClusterSnapshot;
+use raptor_client::machines::join::{self, JoinOptions};
+use raptor_client::machines::{self, RunReport, first_remote};
 use raptor_model::EventKind;
 use zeroize::Zeroizing;
 
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
-use crate::cli::operations::first_remote;
-use crate::cli::operations::join::{self, JoinOptions};
-use crate::cli::operations::journal::{self, AuditEvent};
-use crate::cli::operations::machines::{self, RunReport};
 use crate::cli::outcome::CommandResult;
 use crate::cli::terminal;
 
@@ -58,22 +57,24 @@ pub async fn run(
         {
             let text = format!("took over {} with `raptor join`", joined.machine);
             journal::record(
+                globals,
                 &client,
                 vec![AuditEvent::new(EventKind::Machine, &joined.machine, &text)],
             )
             .await;
         }
-        Ok(report.with_members(globals, None).await.into())
-    }))
+        Ok(report.with_members(globals, None).await)
+    })
+    .into())
 }
 
-fn request(place: &str) -> Result<JoinOptions, CliError> {
+fn request(place: &str) -> Result<JoinOptions, CommandError> {
     if place == "-" {
         let ticket = cleaned(&terminal::ask_text("ticket: ", TICKET_LENGTH_MAX)?);
         return if ticket.starts_with(TICKET_PREFIX) {
             Ok(JoinOptions::Ticket(ticket))
         } else {
-            Err(CliError::usage("the input is not a ticket")
+            Err(CommandError::usage("the input is not a ticket")
                 .with_hint("run `raptor ticket create` on a member to get one"))
         };
     }
@@ -81,7 +82,7 @@ fn request(place: &str) -> Result<JoinOptions, CliError> {
     if ticket.starts_with(TICKET_PREFIX) {
         return Ok(JoinOptions::Ticket(ticket));
     }
-    place.parse().map(JoinOptions::Host).map_err(|error| CliError::usage(format!("{error}")))
+    place.parse().map(JoinOptions::Host).map_err(|error| CommandError::usage(format!("{error}")))
 }
 
 /// The ticket without quotes, line breaks and invisible characters that were copied with it. A ticket
@@ -94,7 +95,7 @@ fn cleaned(text: &str) -> Zeroizing<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::error::ExitStatus;
+    use raptor_client::error::ExitStatus;
 
     #[test]
     fn join_argument_is_recognised_as_a_ticket_or_a_host() {

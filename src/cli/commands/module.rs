@@ -6,6 +6,8 @@ use std::process::Command;
 
 use clap::{Args, Subcommand};
 use raptor_agent::process::hooks::{self, HookOutcome, HookRun};
+use raptor_client::configuration::{self, trust};
+use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
 use raptor_machines::config::error::nearest;
 use raptor_machines::config::module::found_in;
 use raptor_machines::config::{Home, InlineModule};
@@ -16,11 +18,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::cli::commands::config::{ConfigSource, write};
-use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
-use crate::cli::{configuration, trust};
 
 /// Install, list and remove modules, and run hooks
 #[derive(Debug, Subcommand)]
@@ -99,9 +99,9 @@ pub async fn run(globals: &GlobalOptions, command: StoreCommand) -> CommandResul
 
 async fn install<'a>(globals: &'a GlobalOptions, module: &str) -> CommandResult<'a> {
     let origin = origin(module, &Home::new(&globals.home))?;
-    let modules = spawn_blocking(move || fetch(&origin))
-        .await
-        .map_err(|error| CliError::bug(format!("reading modules was interrupted: {error}")))??;
+    let modules = spawn_blocking(move || fetch(&origin)).await.map_err(|error| {
+        CommandError::bug(format!("reading modules was interrupted: {error}"))
+    })??;
     let sources = ConfigSource::open(globals).await?;
     let plan = plan(&modules, &installed(globals, &sources)?);
     let (mut names, mut changes) = (Vec::new(), Vec::new());
@@ -125,7 +125,9 @@ async fn remove<'a>(globals: &'a GlobalOptions, module: &str) -> CommandResult<'
             [] => "no modules are installed; bundled modules cannot be removed".to_owned(),
             names => format!("installed modules: {}", names.join(", ")),
         };
-        return Err(CliError::user(format!("no module {module:?} is installed")).with_hint(hint));
+        return Err(
+            CommandError::user(format!("no module {module:?} is installed")).with_hint(hint)
+        );
     }
     let note = format!("remove module {module}");
     let change = FieldChange::Unset { path: path_of(module) };
@@ -161,7 +163,7 @@ fn path_of(name: &str) -> FieldPath {
 fn installed(
     globals: &GlobalOptions,
     sources: &ConfigSource,
-) -> Result<serde_json::Map<String, Value>, CliError> {
+) -> Result<serde_json::Map<String, Value>, CommandError> {
     let effective = configuration::load(globals, sources.document.as_ref())?;
     let modules = effective.get("modules").and_then(Value::as_object).cloned();
     let mut modules = modules.unwrap_or_default();
@@ -197,7 +199,7 @@ impl Report for Vec<ModuleRow> {
     }
 }
 
-async fn list(globals: &GlobalOptions) -> Result<Vec<ModuleRow>, CliError> {
+async fn list(globals: &GlobalOptions) -> Result<Vec<ModuleRow>, CommandError> {
     let mut rows = Vec::new();
     for (name, module) in installed(globals, &ConfigSource::open(globals).await?)? {
         let [kind, revision, sha256, source] = ["kind", "revision", "sha256", "source"]
@@ -208,7 +210,7 @@ async fn list(globals: &GlobalOptions) -> Result<Vec<ModuleRow>, CliError> {
 }
 
 /// Finds out what `module` is: an existing folder, a module in the home, or a git repository.
-fn origin(module: &str, home: &Home) -> Result<ModuleSource, CliError> {
+fn origin(module: &str, home: &Home) -> Result<ModuleSource, CommandError> {
     let is_address = module.contains("://") || module.starts_with("git@");
     let folder = Path::new(module);
     if !is_address && folder.is_dir() {
@@ -231,23 +233,22 @@ fn origin(module: &str, home: &Home) -> Result<ModuleSource, CliError> {
         || !is_valid(module)
         || revision.as_deref().is_some_and(|text| !is_valid(text))
     {
-        return Err(CliError::usage(format!("{module:?} is not a module name")));
+        return Err(CommandError::usage(format!("{module:?} is not a module name")));
     }
     if is_address {
         return Ok(ModuleSource::Git { url: format!("{place}/{name}"), revision });
     }
     if place.is_empty() || place.contains(['/', '.']) {
         let folder = home.modules_folder();
-        return Err(CliError::user(format!("there is no module {module:?}")).with_hint(format!(
-            "use a folder, a name in {}, OWNER/REPOSITORY, or a git URL",
-            folder.display()
-        )));
+        return Err(CommandError::user(format!("there is no module {module:?}")).with_hint(
+            format!("use a folder, a name in {}, OWNER/REPOSITORY, or a git URL", folder.display()),
+        ));
     }
     Ok(ModuleSource::Git { url: format!("https://github.com/{place}/{name}.git"), revision })
 }
 
 /// Fetches and packs the modules at `origin`.
-fn fetch(origin: &ModuleSource) -> Result<Vec<(String, InlineModule)>, CliError> {
+fn fetch(origin: &ModuleSource) -> Result<Vec<(String, InlineModule)>, CommandError> {
     let (folder, source, revision, _clone) = match origin {
         ModuleSource::Folder(folder) => (folder.clone(), folder.display().to_string(), None, None),
         ModuleSource::Git { url, revision } => {
@@ -255,16 +256,17 @@ fn fetch(origin: &ModuleSource) -> Result<Vec<(String, InlineModule)>, CliError>
             (clone.path().to_owned(), without_login(url), Some(commit), Some(clone))
         }
     };
-    let found = found_in(&folder).map_err(|error| CliError::caused(ErrorKind::Config, &error))?;
+    let found =
+        found_in(&folder).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
     if found.is_empty() {
-        return Err(CliError::user(format!("there is no module in {source}")).with_hint(
+        return Err(CommandError::user(format!("there is no module in {source}")).with_hint(
             "a module is a folder with module.toml; a repository may have several in \
              provisioning/ and compute_types/",
         ));
     }
     let pack = |(name, kind, files)| {
         let packed = InlineModule::pack(kind, &source, revision.clone(), &files);
-        let packed = packed.map_err(|error| CliError::user(format!("{name}: {error}")))?;
+        let packed = packed.map_err(|error| CommandError::user(format!("{name}: {error}")))?;
         Ok((name, packed))
     };
     found.into_iter().map(pack).collect()
@@ -283,9 +285,9 @@ fn without_login(url: &str) -> String {
 }
 
 /// Clones a repository. Returns the folder and the commit.
-fn cloned(url: &str, revision: Option<&str>) -> Result<(TempDir, String), CliError> {
+fn cloned(url: &str, revision: Option<&str>) -> Result<(TempDir, String), CommandError> {
     let folder = tempfile::tempdir()
-        .map_err(|error| CliError::file("create", Path::new("a temporary folder"), &error))?;
+        .map_err(|error| CommandError::file("create", Path::new("a temporary folder"), &error))?;
     let place = folder.path().display().to_string();
     // Run no hooks, neither the repository's nor the user's.
     let quiet = ["-c", "core.hooksPath=/dev/null", "-c", "protocol.ext.allow=never"];
@@ -298,15 +300,15 @@ fn cloned(url: &str, revision: Option<&str>) -> Result<(TempDir, String), CliErr
             git(&["-C", &place, "rev-parse", "--quiet", "--verify", "--end-of-options", &name], url)
                 .ok()
         })
-        .ok_or_else(|| CliError::user(format!("{} has no {wanted:?}", without_login(url))))?;
+        .ok_or_else(|| CommandError::user(format!("{} has no {wanted:?}", without_login(url))))?;
     let commit = commit.lines().last().unwrap_or_default().to_owned();
     git(&[&quiet[..], &["-C", &place, "checkout", "--quiet", "--detach", &commit]].concat(), url)?;
     Ok((folder, commit))
 }
 
 /// Runs git and returns its output.
-fn git(arguments: &[&str], url: &str) -> Result<String, CliError> {
-    let failed = |why: &str| CliError::user(format!("git, {}: {why}", without_login(url)));
+fn git(arguments: &[&str], url: &str) -> Result<String, CommandError> {
+    let failed = |why: &str| CommandError::user(format!("git, {}: {why}", without_login(url)));
     let mut command = Command::new("git");
     command.args(arguments).env("GIT_TERMINAL_PROMPT", "0");
     let output = command
@@ -381,7 +383,7 @@ pub async fn hook(globals: &GlobalOptions, arguments: HookArguments) -> CommandR
     let event = HookEvent::ALL.into_iter().find(|event| event.name() == name);
     if event.is_none() && !chosen.contains_key(name) {
         let names = chosen.keys().map(String::as_str).chain(HookEvent::ALL.map(HookEvent::name));
-        let error = CliError::user(format!("there is no hook and no event named {name}"));
+        let error = CommandError::user(format!("there is no hook and no event named {name}"));
         return Err(match nearest(name, names) {
             Some(nearest) => error.with_hint(format!("did you mean {nearest}?")),
             None => error,
@@ -410,21 +412,21 @@ fn exit_status(runs: &[HookRun]) -> ExitStatus {
 }
 
 /// The event from standard input; none if that is a terminal or empty.
-fn payload() -> Result<Option<Value>, CliError> {
+fn payload() -> Result<Option<Value>, CommandError> {
     let input = std::io::stdin();
     if input.is_terminal() {
         return Ok(None);
     }
     let mut text = String::new();
     let read = input.lock().take(PAYLOAD_SIZE_MAX).read_to_string(&mut text);
-    read.map_err(|error| CliError::user(format!("standard input cannot be read: {error}")))?;
+    read.map_err(|error| CommandError::user(format!("standard input cannot be read: {error}")))?;
     if text.trim().is_empty() {
         return Ok(None);
     }
     let value = serde_json::from_str(&text);
     value
         .map(Some)
-        .map_err(|error| CliError::user(format!("standard input is not valid JSON: {error}")))
+        .map_err(|error| CommandError::user(format!("standard input is not valid JSON: {error}")))
 }
 
 #[cfg(test)]

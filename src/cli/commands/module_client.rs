@@ -7,6 +7,13 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use raptor_agent::net::tcp_forward;
 use raptor_api::request::OpenPort;
 use raptor_api::{AgentStatus, ApiClient, EchoRequest};
+use raptor_client::configuration::trust;
+use raptor_client::connect::agent;
+use raptor_client::connect::login::find_member;
+use raptor_client::display::printable;
+use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
+use raptor_client::journal::{AuditedCommand, program_name};
+use raptor_client::remote_program;
 use raptor_machines::config::module::{ModuleClient, ModuleServer};
 use raptor_model::EventKind;
 use rustix::process::{Pid, Signal};
@@ -16,14 +23,9 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cli::connect::agent;
-use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::journal::{AuditedSession, program_name};
-use crate::cli::operations::login::find_member;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text, print_message, printable};
-use crate::cli::{terminal, trust};
+use crate::cli::output::{Report, Text, print_message};
 
 /// Longest first line of a request, in bytes.
 const LINE_MAX: u64 = 1024 * 1024;
@@ -80,7 +82,7 @@ pub async fn run(globals: &GlobalOptions, arguments: ConnectArguments) -> Comman
     let modules = loaded.await?.modules;
     let Some(client) = modules.provisioning(&module).and_then(|it| it.manifest.client.clone())
     else {
-        return Err(CliError::user(format!("there is no module {module:?} with a client"))
+        return Err(CommandError::user(format!("there is no module {module:?} with a client"))
             .with_hint("name swarm, nomad, or a module of your own with a section `client`"));
     };
     let node = match node {
@@ -98,9 +100,9 @@ pub async fn run(globals: &GlobalOptions, arguments: ConnectArguments) -> Comman
             globals.note(&format!("this shell is connected to {module} on {node}; `exit` ends it"));
         }
         let program = program_name(module);
-        let session = AuditedSession { kind: EventKind::Exec, place: node.clone(), program };
+        let audit = AuditedCommand { kind: EventKind::Exec, place: node.clone(), program };
         let work = run_program(&connection.client, &client, node, argv);
-        session.run(&connection.client, work).await.map(Outcome::Ended)
+        audit.run(globals, &connection.client, work).await.map(Outcome::Ended)
     }))
 }
 
@@ -110,7 +112,7 @@ async fn server_of(
     api: &ApiClient,
     status: &AgentStatus,
     module: &str,
-) -> Result<String, CliError> {
+) -> Result<String, CommandError> {
     let health = status.modules.iter().filter(|health| health.module == module);
     let servers: Vec<_> = health.flat_map(|health| &health.members).collect();
     if servers.contains(&&status.name) {
@@ -127,22 +129,30 @@ async fn server_of(
         }
     }
     servers.first().map(ToString::to_string).ok_or_else(|| {
-        CliError::user(format!("{module} works on no member")).with_hint(format!(
+        CommandError::user(format!("{module} works on no member")).with_hint(format!(
             "`raptor status` says why; `raptor slave --server-type {module} HOST` sets it up"
         ))
     })
 }
 
 /// The lines to add to each request; empty if the module has none.
-async fn read_headers(api: &ApiClient, node: &str, argv: &[String]) -> Result<String, CliError> {
+async fn read_headers(
+    api: &ApiClient,
+    node: &str,
+    argv: &[String],
+) -> Result<String, CommandError> {
     if argv.is_empty() {
         return Ok(String::new());
     }
     let (input, mut output, mut errors) = (tokio::io::empty(), Vec::new(), Vec::new());
-    if terminal::run_with(api, node, argv.to_vec(), input, &mut output, &mut errors).await? != 0 {
+    if remote_program::run_with(api, node, argv.to_vec(), input, &mut output, &mut errors).await?
+        != 0
+    {
         let why = printable(String::from_utf8_lossy(&errors).trim());
-        return Err(CliError::remote(format!("{node} has no credentials for the module: {why}"))
-            .with_hint("omit --node, or name a member that `raptor status` lists for it"));
+        return Err(CommandError::remote(format!(
+            "{node} has no credentials for the module: {why}"
+        ))
+        .with_hint("omit --node, or name a member that `raptor status` lists for it"));
     }
     // Only the first request of a connection gets them, so it must be the last.
     let output = String::from_utf8_lossy(&output);
@@ -166,21 +176,21 @@ async fn run_program(
     client: &ModuleClient,
     node: &str,
     argv: &[String],
-) -> Result<ExitStatus, CliError> {
+) -> Result<ExitStatus, CommandError> {
     let headers = read_headers(api, node, &client.headers).await?;
     // Not a port: every user of this computer could connect to that, and so be root on the members.
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
     let folder = tempfile::Builder::new().prefix("raptor-").permissions(private).tempdir()?;
     let path = folder.path().join("socket");
     let listener =
-        UnixListener::bind(&path).map_err(|error| CliError::file("open", &path, &error))?;
-    let variables = client.variables(&path.to_string_lossy()).map_err(CliError::config)?;
+        UnixListener::bind(&path).map_err(|error| CommandError::file("open", &path, &error))?;
+    let variables = client.variables(&path.to_string_lossy()).map_err(CommandError::config)?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hang_up = signal(SignalKind::hangup())?;
     let mut command = Command::new(&argv[0]);
     command.args(&argv[1..]).envs(variables);
     let mut child = command.spawn().map_err(|error| {
-        CliError::user(format!("cannot start {} on this computer: {error}", argv[0]))
+        CommandError::user(format!("cannot start {} on this computer: {error}", argv[0]))
     })?;
     let process = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
     let pass_on = |signal| {
@@ -209,7 +219,7 @@ async fn carry(
     (node, server): (&str, &ModuleServer),
     headers: &str,
     mut socket: UnixStream,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let (input, output) = socket.split();
     let input = with_headers(input, headers).await?;
     match server {
@@ -220,10 +230,12 @@ async fn carry(
         }
         ModuleServer::Command(argv) => {
             let mut errors = Vec::new();
-            match terminal::run_with(api, node, argv.clone(), input, output, &mut errors).await {
+            match remote_program::run_with(api, node, argv.clone(), input, output, &mut errors)
+                .await
+            {
                 Ok(status) if status != 0 => {
                     let why = printable(String::from_utf8_lossy(&errors).trim());
-                    return Err(CliError::remote(format!("on {node}: {why}")));
+                    return Err(CommandError::remote(format!("on {node}: {why}")));
                 }
                 Err(error) if error.kind() != ErrorKind::ClosedPipe => return Err(error),
                 _ => {}

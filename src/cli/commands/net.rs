@@ -8,6 +8,12 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use raptor_api::request::{GetMesh, OpenRelay};
 use raptor_api::{LinkView, MeshView, RouteView};
+use raptor_client::connect::agent;
+use raptor_client::connect::endpoint::{Endpoint, SshEndpoint};
+use raptor_client::display::{self, bytes, printable};
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::interrupt::Interrupt;
+use raptor_client::network::probe::{self, PingAnswer, PingSummary, TraceHop};
 use raptor_model::{JumpHosts, LinkMode, Name, SshDestination, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -17,13 +23,9 @@ use crate::cli::commands::module_client::ConnectArguments;
 use crate::cli::commands::ports::{ForwardArguments, ProxyArguments};
 use crate::cli::commands::ring::RingArguments;
 use crate::cli::commands::simulate::SimulateArguments;
-use crate::cli::connect::{Endpoint, SshEndpoint, agent};
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::probe::{self, PingAnswer, PingSummary, TraceHop, hop_table};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{self, Report, Table, Text, bytes, print_line, printable, unless_closed};
+use crate::cli::output::{self, Report, Table, Text, print_line, unless_closed};
 
 /// Inspect and use the members' network: links, ping, trace, ring, simulate, forward, proxy, connect, relay,
 /// ban
@@ -109,7 +111,7 @@ fn link_table(links: &[LinkView], wide: bool, now: Timestamp) -> String {
             link.loss.map(|loss| format!("{:.1} %", loss * 100.0)).unwrap_or_default(),
             bytes(link.bytes_sent),
             bytes(link.bytes_received),
-            output::format_duration(now.since(link.since)),
+            display::format_duration(now.since(link.since)),
         ];
         if wide {
             cells.push(format!("{}/{}", link.packets_sent, link.packets_received));
@@ -374,11 +376,11 @@ async fn link(
     globals: &GlobalOptions,
     ssh: &SshEndpoint,
     linked: impl FnOnce(&Name, &Name),
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let endpoint = Endpoint::Ssh(ssh.clone());
     let far = agent::reach(globals, &endpoint, None).await.map_err(|unreached| {
-        let error = CliError::remote(format!("{endpoint}: {unreached}"));
-        unreached.hint.into_iter().fold(error, CliError::with_hint)
+        let error = CommandError::remote(format!("{endpoint}: {unreached}"));
+        unreached.hint.into_iter().fold(error, CommandError::with_hint)
     })?;
     let far_status = &far.status;
     let itself = BTreeSet::from([far_status.node]);
@@ -386,7 +388,7 @@ async fn link(
     let near = near.filter(|near| near.status.cluster_id == far_status.cluster_id);
     let near = near.ok_or_else(|| {
         let error = format!("no other member of the cluster {} answers", far_status.cluster);
-        CliError::user(error).with_hint("`raptor join` adds this machine to a cluster")
+        CommandError::user(error).with_hint("`raptor join` adds this machine to a cluster")
     })?;
     let (mut one, mut other) = tokio::try_join!(
         async { near.client.upgrade(&OpenRelay { node: far_status.node }).await },
@@ -397,8 +399,25 @@ async fn link(
     Ok(())
 }
 
+pub fn hop_table(hops: &[TraceHop]) -> String {
+    let mut table = Table::new(["Hop", "Node", "Address", "RTT"]).shortening(&["Address"]);
+    for hop in hops {
+        let shown = |rtt: &Option<f64>| rtt.map_or("*".to_owned(), |rtt| format!("{rtt:.2} ms"));
+        let rtts: Vec<String> = hop.rtts_ms.iter().map(shown).collect();
+        table.push([
+            hop.distance.to_string(),
+            hop.node.clone().unwrap_or_else(|| "*".to_owned()),
+            hop.address.map(|address| address.to_string()).unwrap_or_default(),
+            hop.error.clone().unwrap_or_else(|| rtts.join("  ")),
+        ]);
+    }
+    table.render()
+}
+
 #[cfg(test)]
 mod tests {
+    use raptor_client::network::probe::silent_hop;
+
     use super::*;
 
     #[test]
@@ -412,5 +431,20 @@ mod tests {
         ] {
             assert_eq!(bytes(count), shown);
         }
+    }
+
+    #[test]
+    fn trace_shows_hops_with_and_without_an_answer() {
+        let answered = TraceHop {
+            node: Some("web-1".to_owned()),
+            address: Some("fc00::1".parse().unwrap()),
+            rtts_ms: vec![Some(0.5), None],
+            ..silent_hop(1)
+        };
+        let silent = TraceHop { rtts_ms: vec![None, None], ..silent_hop(2) };
+        assert_eq!(
+            hop_table(&[answered, silent]),
+            "Hop  Node   Address  RTT\n1    web-1  fc00::1  0.50 ms  *\n2    *      -        *  *\n"
+        );
     }
 }

@@ -6,16 +6,16 @@ use std::collections::BTreeSet;
 
 use clap::Subcommand;
 use raptor_api::fleet::{ChangePoolKey, SpareReports, VisitPurpose};
+use raptor_client::connect::agent;
+use raptor_client::error::CommandError;
+use raptor_client::machines::pool::{Pool, REMOVE_KEY_BY_HAND, host_path};
+use raptor_client::machines::{MachineResult, RunReport, TextPlan};
 use raptor_machines::ssh::resolved_destination;
 use raptor_model::pool::{MacAddress, SpareState, spare_host_name};
 use raptor_model::{Name, SshDestination};
 use serde::Serialize;
 
-use crate::cli::connect::agent;
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::machines::{MachineResult, RunReport, TextPlan};
-use crate::cli::operations::pool::{Pool, REMOVE_KEY_BY_HAND, host_path};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
 
@@ -151,7 +151,7 @@ async fn remove<'g>(
     for destination in hosts {
         let name = listed_name(globals, &pool, destination).await?;
         if let Some(machine) = pool.machine_on(&name) {
-            let error = CliError::user(format!("{name} is in use as {}", machine.name));
+            let error = CommandError::user(format!("{name} is in use as {}", machine.name));
             return Err(error.with_hint(format!(
                 "lower the rule that needs it; then `raptor destroy {}` returns it to the pool",
                 machine.name
@@ -187,7 +187,7 @@ async fn remove<'g>(
                 )
                 .await?;
                 "removed from the pool".clone_into(&mut result.step);
-                globals.note_for_people(&format!("{name}: {}", result.step));
+                globals.remark(&format!("{name}: {}", result.step));
                 result.details.extend(failure.map(|why| {
                     format!("it may still accept the pool's key ({why}); {REMOVE_KEY_BY_HAND}")
                 }));
@@ -203,13 +203,13 @@ async fn listed_name(
     globals: &GlobalOptions,
     pool: &Pool<'_>,
     destination: SshDestination,
-) -> Result<String, CliError> {
+) -> Result<String, CommandError> {
     let given = spare_host_name(&destination);
     let resolved =
         spare_host_name(&resolved_destination(&add::own_login(globals, destination)?).await);
     let listed = [&given, &resolved].into_iter().find(|name| pool.hosts.contains_key(*name));
     listed.cloned().ok_or_else(|| {
-        CliError::unknown(
+        CommandError::unknown(
             "spare host",
             &given,
             pool.hosts.keys().map(String::as_str),

@@ -8,6 +8,10 @@ use std::time::Duration;
 use clap::Args;
 use raptor_agent::net::dns::answer::DOMAIN;
 use raptor_api::{AgentError, ClientError, member_overview};
+use raptor_client::connect::agent::{self, Connection};
+use raptor_client::connect::reconnecting_client::ReconnectingClient;
+use raptor_client::display::printable;
+use raptor_client::error::CommandError;
 use raptor_model::Name;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -16,11 +20,9 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use crate::cli::connect::{Connection, ReconnectingClient, agent};
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text, print_line, print_message, printable};
+use crate::cli::output::{Report, Text, print_line, print_message};
 use crate::cli::tunnel::{
     self, ForwardSpec, ListenAddress, LocalListener, SocksHost, SocksLogin, SocksReply,
 };
@@ -50,7 +52,7 @@ pub async fn forward(globals: &GlobalOptions, arguments: ForwardArguments) -> Co
     let mut wanted = Vec::new();
     for mut forward in arguments.forwards {
         let member = member_overview::find(&members, &forward.node).map_err(|error| {
-            CliError::user(error.to_string()).with_hint("`raptor members` lists all members")
+            CommandError::user(error.to_string()).with_hint("`raptor members` lists all members")
         })?;
         forward.node = member.name.to_string();
         wanted.push((member.id.to_string(), forward));
@@ -88,7 +90,7 @@ async fn serve_forwards(
         );
     }
     serving.join_next().await;
-    Err(CliError::bug("a listener closed unexpectedly"))
+    Err(CommandError::bug("a listener closed unexpectedly"))
 }
 
 impl Report for ForwardSpec {
@@ -159,7 +161,7 @@ pub async fn proxy(globals: &GlobalOptions, arguments: ProxyArguments) -> Comman
     let ListenAddress(wanted) = arguments.local;
     let login = arguments.login_file.as_deref().map(read_login).transpose()?;
     if login.is_none() && !wanted.ip().is_loopback() {
-        return Err(CliError::usage(format!(
+        return Err(CommandError::usage(format!(
             "a proxy at {wanted} lets everybody who reaches this computer into the mesh"
         ))
         .with_hint("ask for a password with --login-file FILE, or omit the address"));
@@ -192,16 +194,18 @@ impl Report for ProxyAddress {
     }
 }
 
-fn read_login(path: &Path) -> Result<SocksLogin, CliError> {
+fn read_login(path: &Path) -> Result<SocksLogin, CommandError> {
     let text = std::fs::read_to_string(path).map(Zeroizing::new);
-    let text = text.map_err(|error| CliError::file("read", path, &error))?;
+    let text = text.map_err(|error| CommandError::file("read", path, &error))?;
     let (user, password) = text
         .trim_end_matches(['\r', '\n'])
         .split_once(':')
         .filter(|(user, password)| {
             [user, password].iter().all(|word| (1..=255).contains(&word.len()))
         })
-        .ok_or_else(|| CliError::user(format!("{} has no line NAME:PASSWORD", path.display())))?;
+        .ok_or_else(|| {
+            CommandError::user(format!("{} has no line NAME:PASSWORD", path.display()))
+        })?;
     Ok(SocksLogin { user: user.to_owned(), password: password.to_owned().into() })
 }
 

@@ -3,25 +3,25 @@
 use std::time::Duration;
 
 use clap::Args;
+use raptor_client::confirm::confirm;
+use raptor_client::connect::agent;
+use raptor_client::connect::reconnect_members::warn_if_cut_off;
+use raptor_client::error::{CommandError, ErrorKind};
+use raptor_client::interrupt::Interrupt;
+use raptor_client::machines;
+use raptor_client::machines::compute_types::destroy_leftovers;
+use raptor_client::machines::evacuation::{Evacuation, current_orphans};
+use raptor_client::machines::eviction::{Eviction, evicted_text};
+use raptor_client::machines::removal::{self, Removal};
+use raptor_client::recovery::theft::review::Finding;
+use raptor_client::recovery::theft::{LockedOut, Lockout};
+use raptor_client::volumes::with_lost_data;
 use raptor_model::Name;
 use raptor_planner::machines::remove::DestroyRequest;
 use serde::Serialize;
 
-use crate::cli::connect::agent;
-use crate::cli::connect::reconnect_members::warn_if_cut_off;
-use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::compute_types::destroy_leftovers;
-use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::evacuation::{Evacuation, current_orphans};
-use crate::cli::operations::eviction::{Eviction, evicted_text};
-use crate::cli::operations::machines;
-use crate::cli::operations::removal::{self, Removal};
-use crate::cli::operations::theft::{Finding, LockedOut, Lockout};
-use crate::cli::operations::volumes::with_lost_data;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::progress::progress;
 use crate::cli::output::{Report, Text, parse_duration, print_message};
 
 /// Remove a member from the cluster, but keep its machine
@@ -181,7 +181,7 @@ async fn lock_out<'g>(
     Ok(Outcome::change(plan, async move {
         warn_if_cut_off(globals, lockout.connection());
         for offer in &lines[1..] {
-            globals.note_for_people(offer);
+            globals.remark(offer);
         }
         if lockout.has_done_owners_work() && !acknowledge && lines.len() > 1 {
             globals.note(
@@ -293,7 +293,7 @@ pub async fn destroy(
 ) -> CommandResult<'_> {
     let (is_all, force) = (arguments.all, arguments.force);
     // An earlier `destroy --all` may have been interrupted: remove what it left.
-    let clear_remains = async move |error: CliError| {
+    let clear_remains = async move |error: CommandError| {
         if is_all && error.kind() == ErrorKind::Remote {
             return removal::uninstall_remains(globals, error, force).await;
         }
@@ -309,17 +309,15 @@ pub async fn destroy(
         Ok(planned) => planned,
         Err(_) if is_all && is_nothing_left().await? => {
             let name = globals.cluster.as_ref().map(|name| format!(" {name}")).unwrap_or_default();
-            globals.note_for_people(&format!(
-                "there is no cluster{name}, so there is nothing to destroy"
-            ));
+            globals.remark(&format!("there is no cluster{name}, so there is nothing to destroy"));
             return Ok(machines::RunReport::from(Vec::new()).into());
         }
-        Err(error) => return clear_remains(error).await,
+        Err(error) => return clear_remains(error).await.map(Outcome::from),
     };
     Ok(Outcome::change(removal.report(&plan), async move {
         match removal.perform(globals, &plan, interrupt).await {
             Ok(report) => Ok(report.into()),
-            Err(error) => clear_remains(error).await,
+            Err(error) => clear_remains(error).await.map(Outcome::from),
         }
     }))
 }
@@ -353,7 +351,7 @@ pub async fn prune(
     arguments: PruneArguments,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
-    let left = destroy_leftovers(globals, progress(globals), interrupt.clone()).await?;
+    let left = destroy_leftovers(globals, globals.ui.progress(), interrupt.clone()).await?;
     if left > 0 {
         let done = if globals.dry_run { "would destroy" } else { "destroyed" };
         globals.note(&format!("{done} {left} machines that interrupted image builds left behind"));

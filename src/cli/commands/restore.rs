@@ -11,6 +11,15 @@ use futures_util::StreamExt;
 use raptor_agent::backups::{self, UnfinishedRestore, install_modules};
 use raptor_api::deploy::records;
 use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_client::configuration::{self, trust};
+use raptor_client::confirm::confirm;
+use raptor_client::connect::agent::{self, Connection};
+use raptor_client::display;
+use raptor_client::error::{CommandError, ErrorKind, ExitStatus, with_causes};
+use raptor_client::interrupt::Interrupt;
+use raptor_client::machines::addition::{Addition, lock_folder};
+use raptor_client::machines::pool::{with_current_pool, with_quarantined_pool};
+use raptor_client::recovery::survivors;
 use raptor_machines::compute::Driver;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home};
@@ -30,18 +39,10 @@ use serde_json::{Value, json};
 
 use crate::cli::commands::backup::{access, credentials};
 use crate::cli::commands::volume::offsite::{Recoveries, groups, recover_all, volume_targets};
-use crate::cli::connect::{Connection, agent};
-use crate::cli::error::{CliError, ErrorKind, ExitStatus, with_causes};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::addition::{Addition, lock_folder};
-use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::pool::{with_current_pool, with_quarantined_pool};
-use crate::cli::operations::survivors;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
-use crate::cli::output::{self, Report, Text, print_message, print_report};
-use crate::cli::{configuration, trust};
+use crate::cli::output::{Report, Text, print_message, print_report};
 
 /// Create a cluster again from a backup and the recovery key
 ///
@@ -164,7 +165,8 @@ pub async fn run(
     let backup = read_backup(globals, &arguments).await?;
     let Archive { head, content } = &backup.archive;
     let cluster = if arguments.drill { drill_name(&head.cluster) } else { head.cluster.clone() };
-    let globals = GlobalOptions { cluster: Some(cluster.clone()), ..globals.clone() };
+    let mut globals = globals.clone();
+    globals.session.cluster = Some(cluster.clone());
     // A second restore in the same home must see the cluster of the first.
     let lock = if globals.dry_run { None } else { Some(RestoreLock::take(&globals).await?) };
     let place = find_destination(&globals, &backup, &arguments).await?;
@@ -202,7 +204,7 @@ async fn perform<'a>(
     if let Some(unfinished) = &place.unfinished {
         globals.note(&format!(
             "continuing the interrupted restore of {}",
-            output::printable(&unfinished.backup)
+            display::printable(&unfinished.backup)
         ));
         if arguments.destroy_old {
             globals.note(
@@ -213,7 +215,7 @@ async fn perform<'a>(
         globals.note(&format!("restoring {}", summary(&backup)));
     }
     install_modules(&backup.archive.content.modules, &Home::new(&globals.home))
-        .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     let is_founded = place.living.is_none() || place.unfinished.is_some();
     let connection = match place.living {
         Some(connection) => connection,
@@ -241,7 +243,7 @@ async fn perform<'a>(
         .into())
 }
 
-async fn mark_finished(client: &ApiClient) -> Result<(), CliError> {
+async fn mark_finished(client: &ApiClient) -> Result<(), CommandError> {
     if UnfinishedRestore::of(&client.document().await?).is_some() {
         let changes = vec![DocumentChange::Unset { path: RESTORING.to_owned() }];
         client.write(&WriteRequest { note: "finish the restore".to_owned(), changes }).await?;
@@ -253,7 +255,7 @@ async fn mark_finished(client: &ApiClient) -> Result<(), CliError> {
 async fn find_unfinished(
     connection: &Connection,
     backup: &Backup,
-) -> Result<Option<UnfinishedRestore>, CliError> {
+) -> Result<Option<UnfinishedRestore>, CommandError> {
     let document = connection.client.document().await?;
     let Some(unfinished) = UnfinishedRestore::of(&document) else { return Ok(None) };
     let is_same_backup = unfinished.backup == backup.name;
@@ -279,7 +281,7 @@ async fn recover_apps(
     (globals, client): (&GlobalOptions, &ApiClient),
     (document, arguments): (&Value, &RestoreArguments),
     interrupt: &Interrupt,
-) -> Result<Recoveries, CliError> {
+) -> Result<Recoveries, CommandError> {
     let targets = volume_targets(document).into_iter();
     let Some((target, _)) = targets.min_by_key(|(_, url)| !arguments.target.starts_with(url))
     else {
@@ -307,7 +309,7 @@ async fn confirm_backup(
     globals: &GlobalOptions,
     Archive { content, .. }: &Archive,
     adds_machine: bool,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     trust::confirmed(globals, Some(&content.document), |it| {
         adds_machine && trust::is_for_adding(it)
     })
@@ -329,7 +331,7 @@ struct RestoreLock {
 }
 
 impl RestoreLock {
-    async fn take(globals: &GlobalOptions) -> Result<Self, CliError> {
+    async fn take(globals: &GlobalOptions) -> Result<Self, CommandError> {
         let home = Home::new(&globals.home);
         let lock = lock_folder(home.recovery_folder()).await?;
         Ok(Self { _lock: lock, home })
@@ -350,9 +352,9 @@ async fn create_cluster(
     arguments: &RestoreArguments,
     backup: &Backup,
     interrupt: Interrupt,
-) -> Result<Result<Connection, ExitStatus>, CliError> {
+) -> Result<Result<Connection, ExitStatus>, CommandError> {
     let document = &backup.archive.content.document;
-    globals.assumed_document = Some(Arc::new(document.clone()));
+    globals.session.assumed_document = Some(Arc::new(document.clone()));
     // Check the configuration before anything is created: it may need what this computer lacks.
     configuration::loaded(globals, Some(document))?;
     let home = Home::new(&globals.home);
@@ -366,7 +368,7 @@ async fn create_cluster(
     founding.recovery = Some(backup.key.recipient().to_string());
     founding.save(&home)?;
     recovery_key::keep(&home, founding.cluster_id(), &name, &backup.key)
-        .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     let for_drill = arguments.drill.then(|| DRILL_COMPUTE_TYPE.to_owned());
     let mut addition = Addition::for_spawn(globals).await?;
     let unfinished = UnfinishedRestore { backup: backup.name.clone(), has_document: false };
@@ -393,7 +395,7 @@ async fn write(
     connection: &Connection,
     backup: &Backup,
     is_founded: bool,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let (head, now) = (&backup.archive.head, wall_clock());
     let writer = connection.status.node;
     let members = connection.client.members().await?;
@@ -406,12 +408,12 @@ async fn write(
     let place = backups::RestoreTarget { writer, members, ancestors };
     let saved = &backup.archive.content.document;
     let document = if is_founded {
-        with_quarantined_pool(saved)
+        with_quarantined_pool(globals, saved)
     } else {
         with_current_pool(saved, &connection.client.document().await?)
     };
     let mut restored = backups::restored(&document, &backup.key, &place, now)
-        .map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     if is_founded && let Some(last) = restored.batches.last_mut() {
         last.push(
             UnfinishedRestore { backup: backup.name.clone(), has_document: true }.to_change(),
@@ -441,7 +443,7 @@ fn drill_name(cluster: &Name) -> Name {
 
 /// Turns off in `document` everything that members do by themselves: pauses the rules, removes hooks
 /// and backup targets, and orders no certificates from others.
-fn disable_automation(globals: &GlobalOptions, document: &mut Value) -> Result<(), CliError> {
+fn disable_automation(globals: &GlobalOptions, document: &mut Value) -> Result<(), CommandError> {
     // Hooks in this home's own file would run, too.
     let own = configuration::loaded(globals, None)?.config.hooks;
     disable_in_document(document, own.keys());
@@ -518,7 +520,7 @@ impl RestoreDestination {
         globals: &GlobalOptions,
         cluster: &Name,
         destroys: bool,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), CommandError> {
         if destroys && !self.old.is_empty() {
             confirm(globals, &format!("destroy {} machines of the old cluster", self.old.len()))
                 .await?;
@@ -537,7 +539,7 @@ async fn find_destination(
     globals: &GlobalOptions,
     backup: &Backup,
     arguments: &RestoreArguments,
-) -> Result<RestoreDestination, CliError> {
+) -> Result<RestoreDestination, CommandError> {
     let head = &backup.archive.head;
     let known = agent::open_if_known(globals).await;
     if let Ok(Some(connection)) = &known
@@ -552,7 +554,7 @@ async fn find_destination(
     if arguments.drill {
         return match known {
             Ok(None) => Ok(RestoreDestination::default()),
-            _ => Err(CliError::user("there is a drill of this cluster already")
+            _ => Err(CommandError::user("there is a drill of this cluster already")
                 .with_hint(format!("`{}` removes it", drill_removal(globals)))),
         };
     }
@@ -576,11 +578,12 @@ async fn find_destination(
         }
         if !survivors.found.is_empty() {
             let count = survivors.found.len();
-            let error = CliError::user(format!("cluster {cluster} still exists: {count} found"));
+            let error =
+                CommandError::user(format!("cluster {cluster} still exists: {count} found"));
             let found = shortened(&survivors.found);
             let is_stopped = survivors.found.iter().any(|machine| machine.contains(" is stopped "));
             let start = if is_stopped { "`raptor agent start` may start it; " } else { "" };
-            return Err(found.into_iter().fold(error, CliError::with_detail).with_hint(format!(
+            return Err(found.into_iter().fold(error, CommandError::with_detail).with_hint(format!(
                 "{start}--drill tries the backup and leaves the cluster alone; --force creates a new \
                  cluster without these machines and without what they wrote after {made_at}"
             )));
@@ -631,7 +634,7 @@ async fn check_living(
     head: &ArchiveHeader,
     updates: u64,
     force: bool,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let status = &connection.status;
     let document = connection.client.document().await?;
     let is_related = status.cluster_id == head.cluster_id
@@ -639,7 +642,7 @@ async fn check_living(
         || head.ancestors.contains_key(&status.cluster_id)
         || backups::ancestors(&document).contains_key(&head.cluster_id);
     if !is_related {
-        return Err(CliError::user(format!(
+        return Err(CommandError::user(format!(
             "this home folder already has another cluster named {} (id {})",
             status.cluster, status.cluster_id
         ))
@@ -650,7 +653,7 @@ async fn check_living(
     }
     let members = connection.client.members().await?;
     let alive = members.iter().filter(|member| member.status == Status::Alive).count();
-    Err(CliError::user(format!(
+    Err(CommandError::user(format!(
         "cluster {} is running: {alive} of {} members answer; its document has {} updates, \
          the backup has {updates}",
         status.cluster,
@@ -691,11 +694,11 @@ struct Backup {
 async fn read_backup(
     globals: &GlobalOptions,
     arguments: &RestoreArguments,
-) -> Result<Backup, CliError> {
+) -> Result<Backup, CommandError> {
     let credentials = credentials(arguments.credentials_file.as_ref())?;
     let mut access = access(globals, &Config::default(), credentials);
     access.identity_file.clone_from(&arguments.identity);
-    let user = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
+    let user = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
     let target = store::open(&arguments.target, access).map_err(|error| user(&error))?;
     let found = catalog::read(&target, globals.cluster.as_ref()).await;
     let FoundArchive { name, bytes, older, passed_over } = found.map_err(|error| user(&error))?;
@@ -707,7 +710,7 @@ async fn read_backup(
         ));
     }
     let refuse = |error: &ArchiveError| {
-        let refused = CliError::user(format!("{name}: {}", with_causes(error)));
+        let refused = CommandError::user(format!("{name}: {}", with_causes(error)));
         match older.first() {
             Some(older) if *error != ArchiveError::WrongKey => {
                 let older = hint_argument(within(&arguments.target, older));
@@ -735,7 +738,7 @@ async fn read_backup(
              of the recovery key can write such a backup",
             archive.head.cluster
         );
-        return Err(CliError::user(error).with_hint("--allow-unverified restores it anyway"));
+        return Err(CommandError::user(error).with_hint("--allow-unverified restores it anyway"));
     }
     Ok(Backup { name, archive, key })
 }
@@ -754,8 +757,8 @@ fn keys(
     globals: &GlobalOptions,
     arguments: &RestoreArguments,
     head: &ArchiveHeader,
-) -> Result<Vec<AgeIdentity>, CliError> {
-    let user = |error: &dyn std::error::Error| CliError::caused(ErrorKind::User, error);
+) -> Result<Vec<AgeIdentity>, CommandError> {
+    let user = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
     let home = Home::new(&globals.home);
     let path = arguments.key.clone().unwrap_or_else(|| home.recovery_file(head.cluster_id));
     let mut keys: Vec<_> =
@@ -764,7 +767,7 @@ fn keys(
         keys.extend(recovery_key::kept(&home).into_iter().map(|kept| kept.key));
     }
     if keys.is_empty() {
-        return Err(CliError::user(format!("there is no recovery key at {}", path.display()))
+        return Err(CommandError::user(format!("there is no recovery key at {}", path.display()))
             .with_hint("name it with --key FILE; raptor created it together with the cluster"));
     }
     Ok(keys)
@@ -772,7 +775,7 @@ fn keys(
 
 fn summary(backup: &Backup) -> String {
     let Archive { head, content } = &backup.archive;
-    let age = output::format_duration(wall_clock().since(head.created_at));
+    let age = display::format_duration(wall_clock().since(head.created_at));
     let maker = content.document.pointer(&format!("/members/{}/name", content.written_by));
     let maker = maker.and_then(|name| name.as_str()?.parse::<Name>().ok());
     let maker = maker.map_or_else(|| content.written_by.short(), |name| name.to_string());

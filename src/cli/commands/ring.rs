@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use raptor_api::ring::EVERY_MS_RANGE;
 use raptor_api::{ApiClient, ClientError, Lap, WatchRing};
+use raptor_client::connect::agent::{self, Connection};
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::interrupt::Interrupt;
 use serde::Serialize;
 use tokio::time::sleep;
 
 use crate::cli::commands::net::millis;
-use crate::cli::connect::{Connection, agent};
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text, parse_duration, print_line};
 
@@ -125,7 +125,7 @@ async fn print_laps(
     globals: &GlobalOptions,
     client: &ApiClient,
     request: &mut WatchRing,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let unless_gone =
         |error: ClientError| if error.is_agent_gone() { Ok(()) } else { Err(error.into()) };
     let every = Duration::from_millis(request.every_ms.unwrap_or_default());
@@ -154,7 +154,7 @@ async fn print_laps(
     }
 }
 
-async fn replace(globals: &GlobalOptions, lost: &Connection) -> Result<Connection, CliError> {
+async fn replace(globals: &GlobalOptions, lost: &Connection) -> Result<Connection, CommandError> {
     let began = Instant::now();
     loop {
         sleep(RETRY_INTERVAL).await;

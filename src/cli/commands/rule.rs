@@ -3,6 +3,12 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use raptor_client::configuration::{self, DOCUMENT_KEY};
+use raptor_client::display;
+use raptor_client::error::CommandError;
+use raptor_client::machines::compute_types::check_available;
+use raptor_client::machines::needs::check_pair;
+use raptor_client::machines::replacements::{self, ask_for_privileges};
 use raptor_machines::compute::cloud::DRIVERS as CLOUDS;
 use raptor_machines::config::{Config, LoadedConfig};
 use raptor_machines::executor::machine_records::machines;
@@ -15,12 +21,7 @@ use raptor_sys::clock::wall_clock;
 use serde_json::json;
 
 use crate::cli::commands::config::{ConfigSource, write};
-use crate::cli::configuration::{self, DOCUMENT_KEY};
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::compute_types::check_available;
-use crate::cli::operations::needs::check_pair;
-use crate::cli::operations::replacements::{self, ask_for_privileges};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text};
 
@@ -149,7 +150,7 @@ pub async fn run(globals: &GlobalOptions, command: RuleCommand) -> CommandResult
             if !is_written && !rules.contains_key(name.as_str()) {
                 let known = rules.keys().map(String::as_str);
                 let hint = "`raptor rule ls` lists them";
-                return Err(CliError::unknown("rule", name.as_str(), known, hint));
+                return Err(CommandError::unknown("rule", name.as_str(), known, hint));
             }
             let change = FieldChange::Unset { path: path(&name) };
             write::with(globals, sources, vec![change], Some(format!("remove rule {name}")))
@@ -162,12 +163,12 @@ async fn check_sources(
     globals: &GlobalOptions,
     loaded: &LoadedConfig,
     rule: &ScalingRule,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let LoadedConfig { config, modules, .. } = loaded;
     let server_type = rule.server_type().unwrap_or(&config.default_server_type);
     for compute_type in rule.compute_types.iter().map(String::as_str).chain(rule.compute_type()) {
         if compute_type == POOL && rule.role.is_worker() {
-            return Err(CliError::usage(NO_WORKERS));
+            return Err(CommandError::usage(NO_WORKERS));
         }
         let checked = check_pair(globals, (config, modules), (compute_type, server_type)).await;
         checked.map_err(|error| {
@@ -231,7 +232,7 @@ fn without_nulls(value: serde_json::Value) -> serde_json::Value {
 fn table(rules: &ScalingRules) -> String {
     let mut table = Table::new(["Rule", "Select", "Min", "Max", "From", "TTL", "Note"]);
     for (name, rule) in rules {
-        let ttl = rule.ttl_ms.map(|ttl| output::format_duration(Duration::from_millis(ttl)));
+        let ttl = rule.ttl_ms.map(|ttl| display::format_duration(Duration::from_millis(ttl)));
         table.push([
             name.clone(),
             match rule.role {

@@ -8,6 +8,14 @@ use clap::{Args, Subcommand};
 use raptor_agent::secrets::unreadable;
 use raptor_api::request::GetAppSecrets;
 use raptor_api::{DocumentChange, WriteRequest};
+use raptor_client::confirm::confirm;
+use raptor_client::connect::agent::{self, Connection};
+use raptor_client::connect::reconnect_members::warn_if_cut_off;
+use raptor_client::doctor::RECOVERY_SAVED;
+use raptor_client::error::{CommandError, ErrorKind};
+use raptor_client::machines::pool::Pool;
+use raptor_client::secrets::{self, recipients, sealed, users_of};
+use raptor_client::{display, journal};
 use raptor_machines::cluster_key::{self, CLUSTER_KEY};
 use raptor_machines::config::Home;
 use raptor_machines::recovery_key;
@@ -24,15 +32,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::cli::commands::pool;
-use crate::cli::connect::reconnect_members::warn_if_cut_off;
-use crate::cli::connect::{Connection, agent};
-use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::doctor::RECOVERY_SAVED;
-use crate::cli::operations::journal;
-use crate::cli::operations::pool::Pool;
-use crate::cli::operations::secrets::{self, recipients, sealed, users_of};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text, print};
 use crate::cli::terminal;
@@ -208,14 +208,14 @@ pub async fn run(globals: &GlobalOptions, command: SecretCommand) -> CommandResu
             let SecretSetArguments { name, select, note } = arguments;
             check_settable(&name)?;
             if secrets::is_of_revision(&document, &name) {
-                let error = CliError::user(format!(
+                let error = CommandError::user(format!(
                     "{name} has the values or the key of an app's revision"
                 ));
                 return Err(error.with_hint("change the app's file, and run `raptor deploy`"));
             }
             let select = select.unwrap_or_default();
             if select.keys().any(|key| key == "status") {
-                return Err(CliError::usage(
+                return Err(CommandError::usage(
                     "--select cannot use the status, because it changes: select by name or label",
                 ));
             }
@@ -250,21 +250,21 @@ async fn rotate(
 ) -> CommandResult<'_> {
     if name.as_str() == CLUSTER_KEY {
         let change = cluster_key::generate(&document, wall_clock());
-        let change = change.map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+        let change = change.map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
         let request = WriteRequest { note: format!("rotate secret {name}"), changes: vec![change] };
-        return Ok(Outcome::change(request.clone(), write(connection, request, None)));
+        return Ok(Outcome::change(request.clone(), write(globals, connection, request, None)));
     }
     if name.as_str() == POOL_KEY {
         return Ok(pool::rotate_key(Pool::read(globals, &connection.client).await?));
     }
     if name.as_str() == PROOF_SECRET {
-        let error = CliError::user(format!("{name} is derived from the recovery key"));
+        let error = CommandError::user(format!("{name} is derived from the recovery key"));
         return Err(error.with_hint("`raptor secret recovery --new` replaces both"));
     }
     let records = secrets::records(&document);
     let known = records.get(&name).ok_or_else(|| unknown(&name, &records))?;
     if known.is_managed() {
-        let error = CliError::user(format!("the members create the secret {name}"));
+        let error = CommandError::user(format!("the members create the secret {name}"));
         return Err(error.with_hint(format!("after `raptor secret rm {name}` they make a new one")));
     }
     let record = SecretRecord {
@@ -291,14 +291,14 @@ async fn encrypt_again(
     let text = connection.client.call(&GetAppSecrets { app }).await?.values.remove(name.as_str());
     let text = || {
         text.map(Into::into)
-            .ok_or_else(|| CliError::user(format!("this member cannot read {name}")))
+            .ok_or_else(|| CommandError::user(format!("this member cannot read {name}")))
     };
     let changes = vec![sealed(globals, &connection, &document, &name, record, text).await?];
     let request = WriteRequest {
         note: format!("keep the values of {name}, and encrypt them again"),
         changes,
     };
-    Ok(Outcome::change(request.clone(), write(connection, request, None)))
+    Ok(Outcome::change(request.clone(), write(globals, connection, request, None)))
 }
 
 /// Removes a secret, after a confirmation if something needs it.
@@ -320,19 +320,19 @@ fn remove<'a>(
         if !users.is_empty() {
             confirm(globals, &request.note).await?;
         }
-        write(connection, request, None).await
+        write(globals, connection, request, None).await
     })
 }
 
 /// Refuses the secrets that raptor creates itself.
-fn check_settable(name: &Name) -> Result<(), CliError> {
+fn check_settable(name: &Name) -> Result<(), CommandError> {
     let hint = match name.as_str() {
         CLUSTER_KEY => "`raptor secret rotate cluster-ssh` replaces it",
         POOL_KEY => "`raptor secret rotate pool-ssh` replaces it",
         PROOF_SECRET => "`raptor secret recovery --new` replaces it",
         _ => return Ok(()),
     };
-    Err(CliError::user(format!("raptor itself creates the secret {name}")).with_hint(hint))
+    Err(CommandError::user(format!("raptor itself creates the secret {name}")).with_hint(hint))
 }
 
 /// Prints a value, if a key of this home can decrypt it.
@@ -341,10 +341,10 @@ async fn get(
     connection: &Connection,
     document: &Value,
     name: &Name,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let value =
         secrets::read(globals, connection, document, name.as_str()).await?.map_err(|why| {
-            CliError::user(format!("the secret {name} cannot be read here: {why}")).with_hint(
+            CommandError::user(format!("the secret {name} cannot be read here: {why}")).with_hint(
             "run it as root on a member that can read the secret: `raptor secret ls -o json` lists \
              these members",
         )
@@ -387,7 +387,7 @@ fn set<'a>(
             keep_exposures(globals, old, &mut record);
         }
         let changes = vec![secrets::change(&name, &record)];
-        write(connection, WriteRequest { note, changes }, Some(name)).await
+        write(globals, connection, WriteRequest { note, changes }, Some(name)).await
     })
 }
 
@@ -403,17 +403,18 @@ fn keep_exposures(globals: &GlobalOptions, old: &SecretRecord, new: &mut SecretR
 }
 
 async fn write<'a>(
+    globals: &GlobalOptions,
     connection: Connection,
     request: WriteRequest,
     set: Option<Name>,
 ) -> CommandResult<'a> {
-    journal::write_document(&connection.client, &request, None).await?;
+    journal::write_document(globals, &connection.client, &request, None).await?;
     Ok(SecretChanged { done: request.note, set }.into())
 }
 
-fn unknown(name: &Name, records: &SecretRecords) -> CliError {
+fn unknown(name: &Name, records: &SecretRecords) -> CommandError {
     let known = records.keys().map(Name::as_str);
-    CliError::unknown("secret", name.as_str(), known, "`raptor secret ls` lists them")
+    CommandError::unknown("secret", name.as_str(), known, "`raptor secret ls` lists them")
 }
 
 fn names(document: &Value) -> BTreeMap<NodeId, String> {
@@ -467,7 +468,7 @@ impl Report for Vec<SecretRow> {
                 count => count.to_string(),
             };
             let set =
-                row.set_at.map(|at| format!("{} ago", output::format_duration(now.since(at))));
+                row.set_at.map(|at| format!("{} ago", display::format_duration(now.since(at))));
             let former: Vec<&str> = row.rotate.iter().map(|holder| holder.node.as_str()).collect();
             let rotate = match former.as_slice() {
                 [] => String::new(),
@@ -504,13 +505,14 @@ impl Report for RecoveryKey {
         }
         match (&self.public, &self.path) {
             (None, _) => text.fail(
-                CliError::user("the cluster has no recovery key")
+                CommandError::user("the cluster has no recovery key")
                     .with_hint("`raptor secret recovery --new` creates one"),
             ),
             (Some(public), None) => text.fail(
-                CliError::user(format!("the recovery key {public} is not in this home")).with_hint(
-                    "look on the computer that created the cluster; `--new` makes a new key",
-                ),
+                CommandError::user(format!("the recovery key {public} is not in this home"))
+                    .with_hint(
+                        "look on the computer that created the cluster; `--new` makes a new key",
+                    ),
             ),
             (Some(_), Some(path)) => {
                 text.note("keep a private copy outside this computer");
@@ -551,7 +553,10 @@ impl Report for NewKeyPlan {
 }
 
 /// The recovery keys of this home, when no member answers (`error`).
-fn kept_recovery_keys(globals: &GlobalOptions, error: CliError) -> Result<KeptKeys, CliError> {
+fn kept_recovery_keys(
+    globals: &GlobalOptions,
+    error: CommandError,
+) -> Result<KeptKeys, CommandError> {
     let home = Home::new(&globals.home);
     let contexts = agent::read_contexts(globals)?;
     let name = globals.cluster.as_ref().or(contexts.current.as_ref());
@@ -577,10 +582,10 @@ fn find_recovery_key(
     globals: &GlobalOptions,
     connection: &Connection,
     document: &Value,
-) -> Result<RecoveryKey, CliError> {
+) -> Result<RecoveryKey, CommandError> {
     let path = Home::new(&globals.home).recovery_file(connection.status.cluster_id);
     let ours =
-        recovery_key::load(&path).map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+        recovery_key::load(&path).map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     let known = recipients(document)?;
     let own = ours.map(|key| key.recipient()).filter(|key| known.contains(key));
     let public = own.as_ref().or(known.first());
@@ -597,7 +602,7 @@ fn confirm_saved<'a>(
     document: &Value,
 ) -> CommandResult<'a> {
     let public = find_recovery_key(globals, &connection, document)?.public.ok_or_else(|| {
-        CliError::user("the cluster has no recovery key")
+        CommandError::user("the cluster has no recovery key")
             .with_hint("`raptor secret recovery --new` creates one")
     })?;
     let changes =
@@ -631,7 +636,7 @@ async fn refuse_loss(
     connection: &Connection,
     secrets: &SecretRecords,
     openers: &[Decryptor],
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let members = connection.client.members().await?;
     let running = members.iter().filter(|member| member.status == Status::Alive);
     let running = running.map(|member| member.id).collect();
@@ -644,7 +649,7 @@ async fn refuse_loss(
         "a new recovery key could not read {}: no running member can, and the old key is not here",
         lost.join(", ")
     );
-    Err(CliError::user(text).with_hint(
+    Err(CommandError::user(text).with_hint(
         "run this on the computer with the old key, or delete them first with `raptor secret rm`",
     ))
 }

@@ -14,6 +14,26 @@ use raptor_api::{
     ApiClient, AppState, AppStatus, CertificateStatus, DocumentChange, ServiceReport, TaskReport,
     VolumeReport, WriteRequest,
 };
+use raptor_client::apps::change::{
+    Rollback, RolledBack, ServiceChanged, ServiceWrite, checked_replicas, interrupted, name_of,
+    restart, scale, start, stop,
+};
+use raptor_client::apps::deploy::{CHANGE_TIMEOUT, Waited, wait_until};
+use raptor_client::apps::moves::DataMoves;
+use raptor_client::apps::unreachable::{Unconfirmed, suspend_failover};
+use raptor_client::apps::{CURRENT_APP, ServiceSelector, check_app, check_tasks_known};
+use raptor_client::confirm::confirm;
+use raptor_client::connect::agent;
+use raptor_client::display;
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::interrupt::Interrupt;
+use raptor_client::journal::{self, AuditEvent};
+use raptor_client::machines::protection::last_copy_warning;
+use raptor_client::secrets::only_of_app;
+use raptor_client::volumes::{
+    describe, kept_folders, leave_app_data, own_volumes, record_deletions, remove_volume,
+    undeleted_volumes,
+};
 use raptor_model::{AppRecords, EventKind, FieldPath, Name, Revision, SecretRecord, Timestamp};
 use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
 use raptor_store::document::{CERTIFICATES, DRAINED, SECRETS};
@@ -24,30 +44,10 @@ use serde_json::json;
 use crate::cli::commands::compose_files::{self, ConfigArguments};
 use crate::cli::commands::service::session::{OneOffArguments, SessionArguments};
 use crate::cli::commands::services::{self, LogsArguments, ServicesArguments};
-use crate::cli::connect::agent;
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::change::{
-    Rollback, RolledBack, ServiceChanged, ServiceWrite, checked_replicas, interrupted, name_of,
-    restart, scale, start, stop,
-};
-use crate::cli::operations::apps::moves::DataMoves;
-use crate::cli::operations::apps::unreachable::{Unconfirmed, suspend_failover};
-use crate::cli::operations::apps::{
-    CHANGE_TIMEOUT, CURRENT_APP, ServiceSelector, Waited, check_app, check_tasks_known, wait_until,
-};
-use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::journal::{self, AuditEvent};
-use crate::cli::operations::protection::last_copy_warning;
-use crate::cli::operations::secrets::only_of_app;
-use crate::cli::operations::volumes::{
-    describe, kept_folders, leave_app_data, own_volumes, record_deletions, remove_volume,
-    undeleted_volumes,
-};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::progress::progress;
-use crate::cli::output::{self, AlwaysJson, Report, Table, Text, print};
+use crate::cli::output::apps::describe_unconfirmed;
+use crate::cli::output::{AlwaysJson, Report, Table, Text, print};
 
 const LEFT_VOLUMES_HINT: &str =
     "`raptor volume ls` lists what a removed app has left, and `raptor volume rm` deletes it";
@@ -255,14 +255,18 @@ pub async fn run(
             Ok(tasks.into())
         }
         ServiceCommand::History(one) => history::run(&changer.client, &apps, &one.target).await,
-        ServiceCommand::Exec(arguments) => session::exec(changer.client, &apps, arguments),
+        ServiceCommand::Exec(arguments) => session::exec(globals, changer.client, &apps, arguments),
         ServiceCommand::Restart(one) => {
-            Ok(changer.change(restart(one.target.find_service(&apps)?)?))
+            Ok(changer.change(globals, restart(one.target.find_service(&apps)?)?))
         }
-        ServiceCommand::Stop(one) => Ok(changer.change(stop(one.target.find_service(&apps)?))),
-        ServiceCommand::Start(one) => Ok(changer.change(start(one.target.find_service(&apps)?))),
+        ServiceCommand::Stop(one) => {
+            Ok(changer.change(globals, stop(one.target.find_service(&apps)?)))
+        }
+        ServiceCommand::Start(one) => {
+            Ok(changer.change(globals, start(one.target.find_service(&apps)?)))
+        }
         ServiceCommand::Scale(ScaleArguments { target: (target, count) }) => {
-            Ok(changer.change(scale(target.find_service(&apps)?, count)))
+            Ok(changer.change(globals, scale(target.find_service(&apps)?, count)))
         }
         ServiceCommand::Move(arguments) => changer.relocate(globals, &apps, arguments).await,
         ServiceCommand::Rollback(RollbackArguments { app, revision }) => {
@@ -318,7 +322,7 @@ impl Report for Vec<TaskReport> {
                 task.revision.to_string(),
                 task.restarts.to_string(),
                 task.started_at
-                    .map(|at| output::format_duration(now.since(at)))
+                    .map(|at| display::format_duration(now.since(at)))
                     .unwrap_or_default(),
                 [task.problem.as_str(), task.note.as_str()]
                     .join("; ")
@@ -336,7 +340,7 @@ impl Report for ServiceChanged {
             "{}: {} / {} ready",
             self.name, self.service.ready, self.service.replicas
         ));
-        self.unconfirmed.describe(&self.name, text);
+        describe_unconfirmed(&self.unconfirmed, &self.name, text);
     }
 
     fn exit_status(&self) -> ExitStatus {
@@ -347,7 +351,7 @@ impl Report for ServiceChanged {
 impl Report for RolledBack {
     fn text(&self, text: &mut Text) {
         text.line(format!("{} {}: deployed", self.app, self.revision));
-        self.unconfirmed.describe(&self.app, text);
+        describe_unconfirmed(&self.unconfirmed, &self.app, text);
     }
 
     fn exit_status(&self) -> ExitStatus {
@@ -417,7 +421,7 @@ impl Report for AppRemoved {
             ),
             _ => format!("{app} is removed"),
         });
-        self.unconfirmed.describe(app, text);
+        describe_unconfirmed(&self.unconfirmed, app, text);
     }
 
     fn exit_status(&self) -> ExitStatus {
@@ -432,9 +436,9 @@ struct Changer {
 }
 
 impl Changer {
-    fn change<'a>(self, write: ServiceWrite) -> Outcome<'a> {
+    fn change(self, globals: &GlobalOptions, write: ServiceWrite) -> Outcome<'_> {
         Outcome::change(write.request.clone(), async move {
-            Ok(write.perform(&self.client, &self.interrupt).await?.into())
+            Ok(write.perform(globals, &self.client, &self.interrupt).await?.into())
         })
     }
 
@@ -448,7 +452,7 @@ impl Changer {
         let member = self.client.call(&GetSshInfo { node: arguments.node.clone() }).await?;
         let name = name_of(target);
         if service.job.is_some() {
-            return Err(CliError::user(format!("{name} is a job, and a run is never moved"))
+            return Err(CommandError::user(format!("{name} is a job, and a run is never moved"))
                 .with_hint("`x-machines` in the file says where the next one runs"));
         }
         let (app_name, service_name) = (app.app.clone(), service.service.clone());
@@ -456,11 +460,14 @@ impl Changer {
             PlanMoves::Service { app: app_name, service: service_name, target: member.node };
         let mut data = DataMoves::plan(&self.client, &request).await?;
         if let Some(why) = data.staying.get(&name).or(data.staying.values().next()) {
-            return Err(CliError::user(format!("{name} cannot move to {}: {why}", member.name)));
+            return Err(CommandError::user(format!(
+                "{name} cannot move to {}: {why}",
+                member.name
+            )));
         }
         if !data.moves.is_empty() {
             if !self.client.document().await?[DRAINED][member.node.to_string()].is_null() {
-                return Err(CliError::user(format!(
+                return Err(CommandError::user(format!(
                     "{name} cannot move: {} is drained",
                     member.name
                 ))
@@ -483,7 +490,10 @@ impl Changer {
         let moved = app_path(&app.app, &["moved", &service.service]);
         write.request.changes.push(DocumentChange::Set { path: moved, value: json!(member.node) });
         Ok(Outcome::change(write.request.clone(), async move {
-            Ok(write.perform_move(&self.client, member.node, &self.interrupt).await?.into())
+            Ok(write
+                .perform_move(globals, &self.client, member.node, &self.interrupt)
+                .await?
+                .into())
         }))
     }
 
@@ -495,8 +505,11 @@ impl Changer {
     ) -> CommandResult<'_> {
         let rollback = Rollback::prepare(&self.client, app, prefix).await?;
         Ok(Outcome::change(rollback.request.clone(), async move {
-            let progress = progress(globals);
-            Ok(rollback.perform(&self.client, progress.as_ref(), &self.interrupt).await?.into())
+            let progress = globals.ui.progress();
+            Ok(rollback
+                .perform(globals, &self.client, progress.as_ref(), &self.interrupt)
+                .await?
+                .into())
         }))
     }
 
@@ -549,7 +562,7 @@ impl Changer {
 
             let data = if deleted.is_empty() { "" } else { " with its data" };
             let event = AuditEvent::new(EventKind::Deploy, &app, &format!("removed {app}{data}"));
-            journal::write_document(&client, &request, Some(event)).await?;
+            journal::write_document(globals, &client, &request, Some(event)).await?;
             let mut warned = BTreeSet::new();
             let is_gone = |apps: &[AppStatus]| {
                 let Some(left) = apps.iter().find(|known| known.app == app) else {
@@ -557,7 +570,7 @@ impl Changer {
                 };
                 for problem in left.services.iter().flat_map(|service| &service.engine_problems) {
                     if warned.insert(problem.clone()) {
-                        globals.note(&format!("warning: {}", output::printable(problem)));
+                        globals.note(&format!("warning: {}", display::printable(problem)));
                     }
                 }
                 None
@@ -566,7 +579,7 @@ impl Changer {
                 Ok(Waited::Done(())) => Ok(()),
                 Ok(Waited::Interrupted) => Err(interrupted()),
                 Ok(Waited::TimedOut) => {
-                    Err(CliError::user(format!("the tasks of {app} do not end"))
+                    Err(CommandError::user(format!("the tasks of {app} do not end"))
                         .with_hint(format!("`raptor service tasks {app}` lists them")))
                 }
                 Err(error) => Err(error),
@@ -579,10 +592,10 @@ impl Changer {
                 .map_err(|error| with_left_volumes(error, &app, &deleted))?;
 
             if unconfirmed.has_running_tasks() && !deleted.is_empty() {
-                let error = CliError::remote(format!("some tasks of {app} are still running"));
+                let error = CommandError::remote(format!("some tasks of {app} are still running"));
                 return Err(with_left_volumes(error, &app, &deleted));
             }
-            delete_volumes(&client, &app, &deleted).await?;
+            delete_volumes(globals, &client, &app, &deleted).await?;
             Ok(AppRemoved { removed: app, volumes, copied, unconfirmed }.into())
         }))
     }
@@ -593,7 +606,7 @@ async fn check_owners_unchanged(
     client: &ApiClient,
     app: &str,
     planned: &AppRecords,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let Some(planned) = planned.get(app) else { return Ok(()) };
     let current = records_with_removed(&client.document().await?).remove(app).unwrap_or_default();
 
@@ -601,7 +614,7 @@ async fn check_owners_unchanged(
         if planned.volumes.get(key).is_some_and(|former| former != owner) {
             let message =
                 format!("{app} was not removed, because {key} has just moved to another member");
-            return Err(CliError::remote(message).with_hint("run the command again"));
+            return Err(CommandError::remote(message).with_hint("run the command again"));
         }
     }
     Ok(())
@@ -613,7 +626,7 @@ async fn check_removable(
     apps: &[AppStatus],
     app: &str,
     with_volumes: bool,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let all_apps = records_with_removed(&client.document().await?);
     if !pending_deletions(&all_apps, app).is_empty() {
         return Ok(());
@@ -625,7 +638,7 @@ async fn check_removable(
     // An app is still listed while its last tasks stop, but its file no longer tells which volumes are its own.
     if all_apps.get(app).is_some_and(|record| record.is_removed() && !record.volumes.is_empty()) {
         return Err(
-            CliError::user(format!("{app} is already removed")).with_hint(LEFT_VOLUMES_HINT)
+            CommandError::user(format!("{app} is already removed")).with_hint(LEFT_VOLUMES_HINT)
         );
     }
     check_app(apps, app).map_err(|error| error.with_hint(LEFT_VOLUMES_HINT))
@@ -633,14 +646,15 @@ async fn check_removable(
 
 /// Tries to delete every volume, so that one unreachable member does not block the others.
 async fn delete_volumes(
+    globals: &GlobalOptions,
     client: &ApiClient,
     app: &str,
     volumes: &[VolumeReport],
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let mut first_error = None;
     let mut left = Vec::new();
     for volume in volumes {
-        if let Err(error) = remove_volume(client, volume).await {
+        if let Err(error) = remove_volume(globals, client, volume).await {
             first_error = first_error.or(Some(error));
             left.push(volume.clone());
         }
@@ -653,7 +667,7 @@ async fn delete_volumes(
 }
 
 /// Names the volumes that `service rm --volumes` has not deleted. The members never delete data by themselves.
-fn with_left_volumes(error: CliError, app: &str, left: &[VolumeReport]) -> CliError {
+fn with_left_volumes(error: CommandError, app: &str, left: &[VolumeReport]) -> CommandError {
     if left.is_empty() {
         return error;
     }
@@ -702,13 +716,13 @@ impl Report for Vec<CertificateStatus> {
     }
 }
 
-async fn print_root(client: &ApiClient) -> Result<ExitStatus, CliError> {
+async fn print_root(client: &ApiClient) -> Result<ExitStatus, CommandError> {
     let document = client.document().await?;
     let record = document.get(SECRETS).and_then(|secrets| secrets.get(ROOT_SECRET)).cloned();
     let record: Option<SecretRecord> = record.and_then(|value| serde_json::from_value(value).ok());
     let root = record.as_ref().and_then(|record| record.current()?.1.public.as_deref());
     let root = root.ok_or_else(|| {
-        let error = CliError::user("the cluster has no certificate authority of its own");
+        let error = CommandError::user("the cluster has no certificate authority of its own");
         error.with_hint(
             "the first service with `x-ports: [HOST:PORT/https]` creates it, if certificates.issuer is \
              internal",
@@ -718,18 +732,18 @@ async fn print_root(client: &ApiClient) -> Result<ExitStatus, CliError> {
     Ok(ExitStatus::DONE)
 }
 
-fn renewal(certificates: &[CertificateStatus], host: &str) -> Result<WriteRequest, CliError> {
+fn renewal(certificates: &[CertificateStatus], host: &str) -> Result<WriteRequest, CommandError> {
     if !certificates.iter().any(|certificate| certificate.host == host) {
         let hosts: Vec<&str> = certificates.iter().map(|known| known.host.as_str()).collect();
         let hint = match hosts.as_slice() {
             [] => "no service has `x-ports: [HOST:PORT/https]`".to_owned(),
             hosts => format!("published are {}", hosts.join(", ")),
         };
-        let error = CliError::user(format!("no service is published as https://{host}"));
+        let error = CommandError::user(format!("no service is published as https://{host}"));
         return Err(error.with_hint(hint));
     }
     if certificates.iter().any(|it| it.host == host && it.issuer == CertificateStatus::OWN) {
-        let error = CliError::user(format!("the certificate of {host} is your own"));
+        let error = CommandError::user(format!("the certificate of {host} is your own"));
         return Err(error.with_hint("put a new one into its secret, and deploy again"));
     }
     let record = FieldPath::root().join(CERTIFICATES).join(host);

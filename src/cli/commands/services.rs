@@ -8,17 +8,18 @@ use raptor_api::problems::CONSENT_REMEDY;
 use raptor_api::{
     AppState, AppStatus, JobReport, LogRecord, LogsRequest, ServiceKind, ServiceReport, TaskReport,
 };
+use raptor_client::apps::unreachable::Unconfirmed;
+use raptor_client::apps::{CURRENT_APP, ServiceSelector, list_apps};
+use raptor_client::connect::agent;
+use raptor_client::display::printable;
+use raptor_client::network::port_check::firewall_caveat;
 use raptor_model::exposure::OpenPorts;
 use raptor_model::{JobState, Name};
 use serde::{Serialize, Serializer};
 
-use crate::cli::connect::agent;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::apps::unreachable::Unconfirmed;
-use crate::cli::operations::apps::{CURRENT_APP, ServiceSelector, list_apps};
-use crate::cli::operations::port_check::firewall_caveat;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{self, Report, Table, Text, print_line, printable};
+use crate::cli::output::{self, Report, Table, Text, print_line};
 
 /// List the services of all apps
 ///
@@ -120,7 +121,7 @@ pub async fn services(globals: &GlobalOptions, arguments: ServicesArguments) -> 
     let connection = agent::open(globals).await?;
     let apps = list_apps(&connection).await?;
     if let Some(warning) = Unconfirmed::find(&connection.client).await?.warning() {
-        globals.note_for_people(&format!("warning: {warning}"));
+        globals.remark(&format!("warning: {warning}"));
     }
 
     let Some(target) = arguments.target else { return Ok(Services(apps).into()) };
@@ -139,7 +140,7 @@ fn nodes(service: &ServiceReport) -> BTreeSet<&Name> {
 }
 
 /// What is wrong. The reason why the last deploy failed begins with the name of a service.
-fn note(app: &AppStatus, service: &ServiceReport) -> String {
+pub(crate) fn note(app: &AppStatus, service: &ServiceReport) -> String {
     let is_blamed = |error: &&String| {
         let blamed =
             app.services.iter().find(|one| error.starts_with(&format!("{}: ", one.service)));
@@ -253,7 +254,7 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
     let apps = client.apps().await?;
     let (app, service) = arguments.target.find(&apps)?;
     if let Some(warning) = Unconfirmed::find(&client).await?.warning() {
-        globals.note_for_people(&format!("warning: {warning}"));
+        globals.remark(&format!("warning: {warning}"));
     }
     let request = LogsRequest {
         app: app.app.clone(),
@@ -277,11 +278,9 @@ pub async fn logs(globals: &GlobalOptions, arguments: LogsArguments) -> CommandR
         is_empty = false;
     }
     if is_empty && arguments.access {
-        globals.note_for_people(
-            "found no requests; only `x-ports` and `app_protocol: http` have a log",
-        );
+        globals.remark("found no requests; only `x-ports` and `app_protocol: http` have a log");
     } else if is_empty && let Some(why) = why_no_lines(app, service, arguments.previous) {
-        globals.note_for_people(&why);
+        globals.remark(&why);
     }
     Ok(Outcome::ENDED)
 }

@@ -3,10 +3,10 @@
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use raptor_api::metrics::count;
+use raptor_client::error::{CommandError, ExitStatus};
 use raptor_mesh::simulator::{HopCount, Rule, Scenario, Simulation, simulate};
 use serde::Serialize;
 
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::output::{Report, Style, Table, Text, print_report};
 
 /// Without `-o wide`, paths of this many hops and more share a row.
@@ -69,7 +69,7 @@ fn rule(name: &str) -> Rule {
     Rule::ALL.into_iter().find(|rule| rule.name() == name).unwrap_or_default()
 }
 
-pub fn run(arguments: SimulateArguments, style: Style) -> Result<ExitStatus, CliError> {
+pub fn run(arguments: SimulateArguments, style: Style) -> Result<ExitStatus, CommandError> {
     print_report(&compare(arguments)?, style)
 }
 
@@ -80,10 +80,10 @@ enum Simulated {
     All(Vec<Simulation>),
 }
 
-fn compare(arguments: SimulateArguments) -> Result<Simulated, CliError> {
+fn compare(arguments: SimulateArguments) -> Result<Simulated, CommandError> {
     let SimulateArguments { hosts, hubs, rule, k, p, remove, kill, seed } = arguments;
     let run = |scenario: &Scenario| {
-        simulate(scenario).map_err(|error| CliError::usage(error.to_string()))
+        simulate(scenario).map_err(|error| CommandError::usage(error.to_string()))
     };
 
     // Only the small world has a p.
@@ -206,7 +206,7 @@ mod tests {
         arguments: SimulateArguments,
     }
 
-    fn compared(words: &str) -> Result<Simulated, CliError> {
+    fn compared(words: &str) -> Result<Simulated, CommandError> {
         compare(Line::parse_from(format!("simulate {words}").split(' ')).arguments)
     }
 
@@ -235,6 +235,6 @@ mod tests {
         let text = words(distribution(&all, HOP_ROWS_MAX));
         assert!(text.ends_with(&format!(" 12-15{}", " 105 (24.1 %)".repeat(3))), "{text}");
         let refused = compared("--hosts 30 --rule ring --p 0.5").unwrap_err();
-        assert_eq!(refused, CliError::usage("only the rule small-world has a p"));
+        assert_eq!(refused, CommandError::usage("only the rule small-world has a p"));
     }
 }

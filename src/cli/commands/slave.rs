@@ -3,6 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use raptor_client::error::CommandError;
+use raptor_client::interrupt::Interrupt;
+use raptor_client::machines::addition::Addition;
+use raptor_client::{configuration, machines};
 use raptor_machines::ssh::{SshTarget, keys};
 use raptor_model::text_decoding::decode_lines;
 use raptor_model::{JumpHosts, Label, Labels, Name, Role, SshDestination};
@@ -10,12 +14,7 @@ use raptor_planner::machines::spawn::{SlaveRequest, SlaveTarget};
 use serde::Deserialize;
 
 use crate::cli::commands::spawn::MachineOptions;
-use crate::cli::configuration;
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::addition::Addition;
-use crate::cli::operations::machines;
 use crate::cli::outcome::CommandResult;
 
 /// Add existing machines to the cluster over SSH
@@ -98,14 +97,15 @@ pub async fn run(
     };
     let plan = addition.plan_slave(globals, &request).await?;
     Ok(machines::change(globals, plan, async move |plan| {
-        Ok(addition.perform(globals, &plan, request.join, interrupt).await?.into())
-    }))
+        Ok(addition.perform(globals, &plan, request.join, interrupt).await?)
+    })
+    .into())
 }
 
 /// The path is stored for later commands, which may run in another directory.
-pub(super) fn absolute_key_file(path: &Path) -> Result<PathBuf, CliError> {
+pub(super) fn absolute_key_file(path: &Path) -> Result<PathBuf, CommandError> {
     let absolute = std::fs::File::open(path).and_then(|_| std::path::absolute(path));
-    absolute.map_err(|error| CliError::file("read", path, &error))
+    absolute.map_err(|error| CommandError::file("read", path, &error))
 }
 
 /// Asks for the passphrase of a locked key before progress is displayed.
@@ -113,7 +113,7 @@ async fn unlock_key(
     globals: &GlobalOptions,
     destination: &SshDestination,
     identity_file: Option<PathBuf>,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let ssh = configuration::loaded(globals, None)?.config.ssh;
     let mut target = SshTarget::new(destination.clone(), globals.known_hosts());
     target.identity_file = identity_file.or(ssh.identity_file);
@@ -123,7 +123,7 @@ async fn unlock_key(
 }
 
 /// The machines of the command line and of the inventory. Options apply where an entry sets nothing.
-fn targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CliError> {
+fn targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CommandError> {
     let labels = arguments.options.labels();
     let mut targets: Vec<SlaveTarget> = arguments
         .hosts
@@ -141,7 +141,7 @@ fn targets(arguments: &SlaveArguments) -> Result<Vec<SlaveTarget>, CliError> {
         targets.extend(read_inventory(path)?);
     }
     if arguments.name.is_some() && targets.len() > 1 {
-        return Err(CliError::usage("--name works for one machine only")
+        return Err(CommandError::usage("--name works for one machine only")
             .with_hint("for several machines, put their names into a file: --inventory FILE"));
     }
     for target in &mut targets {
@@ -189,13 +189,13 @@ struct InventoryFile {
     hosts: Vec<InventoryEntry>,
 }
 
-pub fn read_inventory(path: &Path) -> Result<Vec<SlaveTarget>, CliError> {
-    let bytes = std::fs::read(path).map_err(|error| CliError::file("read", path, &error))?;
+pub fn read_inventory(path: &Path) -> Result<Vec<SlaveTarget>, CommandError> {
+    let bytes = std::fs::read(path).map_err(|error| CommandError::file("read", path, &error))?;
     let text = decode_lines(&bytes)
-        .map_err(|error| CliError::config(format!("{}: {error}", path.display())))?;
+        .map_err(|error| CommandError::config(format!("{}: {error}", path.display())))?;
     let is_toml = path.extension().is_some_and(|extension| extension == "toml");
     parse_inventory(&text, is_toml).map_err(|why| {
-        CliError::config(format!("{}: {why}", path.display())).with_hint(
+        CommandError::config(format!("{}: {why}", path.display())).with_hint(
             "write JSON or TOML: a list of {dst, port?, via?, server_type?, name?, labels?, role?}, \
              in TOML below [[hosts]]",
         )
@@ -243,7 +243,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::cli::error::ExitStatus;
+    use raptor_client::error::ExitStatus;
 
     #[derive(Parser)]
     struct TargetLine {

@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use clap::Args;
+use raptor_client::error::CommandError;
+use raptor_client::interrupt::Interrupt;
+use raptor_client::machines::addition::Addition;
+use raptor_client::machines::cluster_snapshot::ClusterSnapshot;
+use raptor_client::machines::{self, expiry, keep, needs, pool};
 use raptor_model::pool::POOL;
 use raptor_model::{Label, Labels, Name, Role};
 use raptor_planner::machines::spawn::SpawnRequest;
 
 use crate::cli::commands::compute;
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::addition::Addition;
-use crate::cli::operations::cluster_snapshot::ClusterSnapshot;
-use crate::cli::operations::{expiry, keep, machines, needs, pool};
-use crate::cli::outcome::CommandResult;
+use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output;
 
 /// Create machines and add them to the cluster
@@ -80,7 +80,8 @@ pub async fn run(
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
     if arguments.name.is_some() && arguments.count > 1 {
-        let error = CliError::usage(format!("{} machines cannot have one name", arguments.count));
+        let error =
+            CommandError::usage(format!("{} machines cannot have one name", arguments.count));
         return Err(error.with_hint("leave out --name: raptor numbers the machines"));
     }
     if arguments.check_available {
@@ -108,15 +109,16 @@ pub async fn run(
     }
     if known.connection.is_some() {
         let name = &known.cluster;
-        globals.note_for_people(&format!(
-            "adding to the existing cluster {name}; `-c NAME` creates another"
-        ));
+        globals
+            .remark(&format!("adding to the existing cluster {name}; `-c NAME` creates another"));
     }
     if let Some(min) = arguments.keep {
-        return keep::spawn_and_keep(globals, addition, request, min, interrupt).await;
+        return keep::spawn_and_keep(globals, addition, request, min, interrupt)
+            .await
+            .map(Outcome::from);
     }
     if request.compute_type == POOL {
-        return pool::spawn::run(globals, known, &request, interrupt).await;
+        return pool::spawn::run(globals, known, &request, interrupt).await.map(Outcome::from);
     }
     let plan = addition.plan_spawn(globals, &request)?;
     addition.check_dry_run(globals, &plan, &interrupt).await?;
@@ -125,8 +127,9 @@ pub async fn run(
         if report.is_new_cluster && request.count == 1 {
             report.advice = Some(how_to_get_three(&request, arguments.ttl));
         }
-        Ok(report.into())
-    }))
+        Ok(report)
+    })
+    .into())
 }
 
 fn how_to_get_three(request: &SpawnRequest, ttl: Option<Duration>) -> String {

@@ -8,6 +8,12 @@ use std::time::Duration;
 use clap::Args;
 use raptor_api::SshInfo;
 use raptor_api::request::{GetSshInfo, OpenPort};
+use raptor_client::configuration::trust;
+use raptor_client::connect::agent::{self, Connection};
+use raptor_client::connect::login::{check_user, split_user};
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::journal::{AuditedCommand, notes, program_name};
+use raptor_client::secrets;
 use raptor_machines::cluster_key::CLUSTER_KEY;
 use raptor_machines::config::Home;
 use raptor_machines::executor::spawned_key_file;
@@ -19,16 +25,10 @@ use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::cli::connect::{Connection, agent};
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::journal::{AuditedSession, program_name};
-use crate::cli::operations::login::{check_user, split_user};
-use crate::cli::operations::{notes, secrets};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
 use crate::cli::terminal::{self, SshResult};
-use crate::cli::trust;
 
 /// Time limit for an address to answer, before raptor connects through the members.
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(700);
@@ -118,7 +118,7 @@ struct Login {
 
 pub async fn run(globals: &GlobalOptions, mut arguments: SshArguments) -> CommandResult<'_> {
     if let Some(option) = arguments.words.first().filter(|word| word.starts_with('-')) {
-        return Err(CliError::usage(format!("`raptor ssh` has no option {option}")).with_hint(
+        return Err(CommandError::usage(format!("`raptor ssh` has no option {option}")).with_hint(
             "`raptor ssh NODE --info-only` prints an ssh command that you can add it to",
         ));
     }
@@ -143,7 +143,7 @@ pub async fn run(globals: &GlobalOptions, mut arguments: SshArguments) -> Comman
     {
         let why =
             format!("{} is down: the members do not reach it, nor does this computer", info.name);
-        return Err(CliError::remote(why).with_hint(
+        return Err(CommandError::remote(why).with_hint(
             "switch it on; if it runs, `raptor slave USER@HOST` starts its agent again",
         ));
     }
@@ -155,16 +155,16 @@ pub async fn run(globals: &GlobalOptions, mut arguments: SshArguments) -> Comman
     Ok(Outcome::change_with(async move { Ok(planned.plan(globals).await?.into()) }, async move {
         let (place, program) =
             (login.info.name.to_string(), program_name(&login.arguments.argv.join(" ")));
-        let session = AuditedSession { kind: EventKind::Ssh, place, program };
-        session
-            .run(&login.connection.client, Box::pin(login.open(globals, &node)))
+        let audit = AuditedCommand { kind: EventKind::Ssh, place, program };
+        audit
+            .run(globals, &login.connection.client, Box::pin(login.open(globals, &node)))
             .await
             .map(Outcome::Ended)
     }))
 }
 
 impl Login {
-    async fn plan(&self, globals: &GlobalOptions) -> Result<SshPlan, CliError> {
+    async fn plan(&self, globals: &GlobalOptions) -> Result<SshPlan, CommandError> {
         // An sshd that is stopped or blocked is only noticed here.
         if let Some(port) = self.info.port
             && (self.direct.is_some() || greets_through_members(&self.connection, &self.info).await)
@@ -173,7 +173,7 @@ impl Login {
         }
         let node = self.info.name.clone();
         if self.arguments.info_only {
-            return Err(CliError::user(format!("no sshd answers on {node}"))
+            return Err(CommandError::user(format!("no sshd answers on {node}"))
                 .with_hint(format!("`raptor ssh {node}` opens a terminal through its agent")));
         }
         check_user(&self.connection.client, node.as_str(), self.user.as_deref()).await?;
@@ -181,17 +181,17 @@ impl Login {
     }
 
     /// Stores the member's host keys, and returns the `ssh` command.
-    fn prepare(&self, globals: &GlobalOptions, port: u16) -> Result<Vec<String>, CliError> {
+    fn prepare(&self, globals: &GlobalOptions, port: u16) -> Result<Vec<String>, CommandError> {
         let Self { info, direct, arguments, .. } = self;
         if !info.host_keys.is_empty() {
             let path = globals.known_hosts();
             let known = KnownHosts::new(&path).set(&alias(info), &info.host_keys);
-            known.map_err(|error| CliError::file("write", &path, &error))?;
+            known.map_err(|error| CommandError::file("write", &path, &error))?;
         }
         command(globals, info, port, *direct, arguments.tty, &arguments.argv)
     }
 
-    async fn open(&self, globals: &GlobalOptions, node: &str) -> Result<ExitStatus, CliError> {
+    async fn open(&self, globals: &GlobalOptions, node: &str) -> Result<ExitStatus, CommandError> {
         let Self { connection, info, arguments, .. } = self;
         if let Some(port) = info.port {
             let words = self.prepare(globals, port)?;
@@ -222,8 +222,8 @@ impl Login {
     }
 }
 
-fn no_ssh(error: &std::io::Error) -> CliError {
-    CliError::user(format!("cannot run ssh: {error}"))
+fn no_ssh(error: &std::io::Error) -> CommandError {
+    CommandError::user(format!("cannot run ssh: {error}"))
         .with_hint("check that openssh-client is installed")
 }
 
@@ -239,11 +239,14 @@ async fn cluster_key(
     SecretFile::new(&secrets(CLUSTER_KEY).ok()?).ok()
 }
 
-async fn first_alive(globals: &GlobalOptions, connection: &Connection) -> Result<String, CliError> {
+async fn first_alive(
+    globals: &GlobalOptions,
+    connection: &Connection,
+) -> Result<String, CommandError> {
     let mut members = connection.client.members().await?;
     members.retain(|member| member.status == Status::Alive);
     let first = members.iter().map(|member| &member.name).min();
-    let first = first.ok_or_else(|| CliError::remote("no member is alive"))?;
+    let first = first.ok_or_else(|| CommandError::remote("no member is alive"))?;
     globals.note(&format!("{first}:"));
     Ok(first.to_string())
 }
@@ -265,7 +268,7 @@ fn command(
     direct: Option<IpAddr>,
     tty: bool,
     argv: &[String],
-) -> Result<Vec<String>, CliError> {
+) -> Result<Vec<String>, CommandError> {
     let known_hosts = globals.known_hosts().display().to_string();
     let strictness = if info.host_keys.is_empty() { "accept-new" } else { "yes" };
     let mut words = vec![
@@ -316,9 +319,13 @@ fn alias(info: &SshInfo) -> String {
     info.request_id.map_or_else(|| info.node.to_string(), |request_id| request_id.to_string())
 }
 
-fn proxy_option(globals: &GlobalOptions, info: &SshInfo, port: u16) -> Result<String, CliError> {
+fn proxy_option(
+    globals: &GlobalOptions,
+    info: &SshInfo,
+    port: u16,
+) -> Result<String, CommandError> {
     let program = std::env::current_exe().map_err(|error| {
-        CliError::bug(format!("cannot find the program file of raptor: {error}"))
+        CommandError::bug(format!("cannot find the program file of raptor: {error}"))
     })?;
     let mut words = vec![
         program.display().to_string(),
@@ -409,7 +416,7 @@ pub async fn connect_stream(
 
 /// Copies between a stream and standard input and output until the remote side ends. If the input ends
 /// first, the remote side is told, and its remaining output is still printed.
-pub async fn join_stdio(stream: impl AsyncRead + AsyncWrite) -> Result<(), CliError> {
+pub async fn join_stdio(stream: impl AsyncRead + AsyncWrite) -> Result<(), CommandError> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let upstream = async {
         // A remote side that reads no more input may still send output.
@@ -423,7 +430,7 @@ pub async fn join_stdio(stream: impl AsyncRead + AsyncWrite) -> Result<(), CliEr
         stdout.flush().await
     };
     tokio::select! {
-        result = downstream => result.map_err(CliError::from),
+        result = downstream => result.map_err(CommandError::from),
         () = upstream => Ok(()),
     }
 }

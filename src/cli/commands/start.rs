@@ -9,6 +9,13 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use futures_util::future::join_all;
 use raptor_api::ApiClient;
+use raptor_client::configuration::{self, trust};
+use raptor_client::connect::agent::{self, Connection};
+use raptor_client::connect::contexts::Context;
+use raptor_client::connect::endpoint::{Endpoint, SshEndpoint};
+use raptor_client::error::{CommandError, ExitStatus, with_causes};
+use raptor_client::machines::addition;
+use raptor_client::secrets;
 use raptor_machines::compute::{self, Driver, SecretLookup, local};
 use raptor_machines::config::{Home, LoadedConfig};
 use raptor_machines::executor::create;
@@ -22,14 +29,10 @@ use raptor_sys::wait::announced;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::cli::connect::{Connection, Context, Endpoint, SshEndpoint, agent};
-use crate::cli::error::{CliError, ExitStatus, with_causes};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::{addition, secrets};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
 use crate::cli::output::{Report, Text};
-use crate::cli::{configuration, trust};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -112,7 +115,7 @@ struct Started {
     started: Vec<StartResult>,
     /// The members afterwards, or why none answers.
     #[serde(skip)]
-    members: Result<Vec<Member>, CliError>,
+    members: Result<Vec<Member>, CommandError>,
     /// The members that should run now, and do not.
     down: Vec<Name>,
 }
@@ -200,7 +203,7 @@ async fn perform(globals: &GlobalOptions, context: Option<Context>) -> CommandRe
 async fn settled_members(
     connection: &Connection,
     patience: Duration,
-) -> Result<Vec<Member>, CliError> {
+) -> Result<Vec<Member>, CommandError> {
     let deadline = Instant::now() + patience;
     loop {
         let members = connection.client.members().await?;
@@ -361,7 +364,7 @@ async fn stopped_machines(
     globals: &GlobalOptions,
     context: Option<&Context>,
     connection: Option<&Connection>,
-) -> Result<Vec<StoppedMachine>, CliError> {
+) -> Result<Vec<StoppedMachine>, CommandError> {
     let known = context.and_then(|context| context.genesis.as_ref());
     let cluster = connection.map(|connection| connection.status.cluster_id);
     let Some(cluster) = cluster.or_else(|| known.map(Genesis::cluster_id)) else {
@@ -431,7 +434,7 @@ async fn stopped_of_compute_type(
 async fn wait_for_members(
     globals: &GlobalOptions,
     names: &BTreeSet<Name>,
-) -> Result<Option<Connection>, CliError> {
+) -> Result<Option<Connection>, CommandError> {
     let deadline = Instant::now() + RETURN_TIMEOUT;
     loop {
         let opened = agent::open_if_any(globals).await;

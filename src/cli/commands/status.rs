@@ -9,22 +9,24 @@ use raptor_api::fleet::PlanWithout;
 use raptor_api::problems::unknown;
 use raptor_api::request::{GetFleetPlan, Rejoin};
 use raptor_api::{AgentStatus, Update, WatchRequest};
+use raptor_client::connect::agent::{self, Connection};
+use raptor_client::connect::cluster_watch::{ClusterWatch, WatchItem};
+use raptor_client::connect::reconnect_members::introduce;
+use raptor_client::display::{self, printable};
+use raptor_client::error::ExitStatus;
+use raptor_client::journal::notes;
+use raptor_client::secrets::foreign_recovery_keys;
+use raptor_client::status::{ClusterStatus, plan_lines};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::{Problem, ProblemKind, Timestamp};
 use raptor_planner::machines::FleetPlan;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
-use crate::cli::connect::reconnect_members::introduce;
-use crate::cli::connect::{ClusterWatch, Connection, WatchItem, agent};
-use crate::cli::error::ExitStatus;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::notes;
-use crate::cli::operations::secrets::foreign_recovery_keys;
-use crate::cli::operations::status::{ClusterStatus, plan_lines};
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::members::Members;
-use crate::cli::output::{self, OutputFormat, Report, Table, Text, print_line, printable};
+use crate::cli::output::{self, OutputFormat, Report, Table, Text, print_line};
 
 /// Show the cluster's problems, warnings and health
 ///
@@ -128,7 +130,7 @@ pub fn problems_text(problems: &[Problem]) -> String {
 /// The agent and its links, for people.
 pub fn agent_text(status: &AgentStatus, now: Timestamp) -> String {
     let endpoints: Vec<String> = status.endpoints.iter().map(ToString::to_string).collect();
-    let up = output::format_duration(now.since(status.started_at));
+    let up = display::format_duration(now.since(status.started_at));
     let before =
         if status.is_after_crash { " (the previous one was killed or crashed)" } else { "" };
     let mut text = String::new();

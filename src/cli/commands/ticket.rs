@@ -5,14 +5,15 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use raptor_api::request::{ListTickets, RevokeTicket};
 use raptor_api::{IssuedTicket, TICKET_USES_MAX, TicketRequest, TicketRow};
+use raptor_client::connect::agent;
+use raptor_client::display;
+use raptor_client::error::CommandError;
+use raptor_client::machines::first_remote;
 use raptor_model::Role;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
-use crate::cli::connect::agent;
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::first_remote;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{self, Report, Table, Text};
 
@@ -73,7 +74,7 @@ impl Report for TicketPlan {
     fn text(&self, text: &mut Text) {
         match self {
             Self::CreateTicket { ttl_ms, uses, role } => {
-                let ttl = output::format_duration(Duration::from_millis(*ttl_ms));
+                let ttl = display::format_duration(Duration::from_millis(*ttl_ms));
                 let kind = if role.is_worker() { "worker" } else { "machine" };
                 let machines = format!("{kind}{}", if *uses == 1 { "" } else { "s" });
                 text.line(format!("create a ticket for {uses} {machines}, valid for {ttl}"));
@@ -108,7 +109,7 @@ impl Report for Vec<TicketRow> {
     fn text(&self, text: &mut Text) {
         let mut table = Table::new(["Id", "By", "Expires", "Uses", "Role"]);
         for ticket in self {
-            let left = output::format_duration(ticket.expires_at.since(wall_clock()));
+            let left = display::format_duration(ticket.expires_at.since(wall_clock()));
             table.push([
                 ticket.id.clone(),
                 ticket.created_by.short(),
@@ -125,8 +126,8 @@ pub async fn run(globals: &GlobalOptions, command: TicketCommand) -> CommandResu
     let client = agent::open(globals).await?.client;
     Ok(match command {
         TicketCommand::Create(TicketCreateArguments { ttl, uses, role }) => {
-            let ttl_ms =
-                u64::try_from(ttl.as_millis()).map_err(|_| CliError::usage("--ttl is too long"))?;
+            let ttl_ms = u64::try_from(ttl.as_millis())
+                .map_err(|_| CommandError::usage("--ttl is too long"))?;
             Outcome::change(TicketPlan::CreateTicket { ttl_ms, uses, role }, async move {
                 let request = TicketRequest { ttl_ms, uses, role };
                 let ticket = client.call(&request).await?;
@@ -140,7 +141,8 @@ pub async fn run(globals: &GlobalOptions, command: TicketCommand) -> CommandResu
         TicketCommand::Revoke { id } => {
             Outcome::change(TicketPlan::Revoke(id.clone()), async move {
                 client.call(&RevokeTicket { id: id.clone() }).await.map_err(|error| {
-                    CliError::from(error).with_hint("`raptor ticket ls` lists the valid tickets")
+                    CommandError::from(error)
+                        .with_hint("`raptor ticket ls` lists the valid tickets")
                 })?;
                 Ok(Revoked { revoked: id }.into())
             })

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use raptor_client::error::CommandError;
 use raptor_model::Timestamp;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn_blocking;
@@ -13,11 +14,11 @@ use rustix::io::Errno;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text, print_line, unless_closed};
-use crate::cli::ui::{LINK_LIFETIME, Server, browser, listener};
+use crate::cli::web::login::LINK_LIFETIME;
+use crate::cli::web::{Server, browser, listener};
 
 /// How often a job in the background looks whether it may read the terminal again.
 const BACKGROUND_INTERVAL: Duration = Duration::from_millis(500);
@@ -82,9 +83,7 @@ async fn serve(globals: &GlobalOptions, arguments: UiArguments) -> CommandResult
     let (listener, port) = listener::bind(arguments.port).await?;
     let server = Arc::new(Server::new(globals, port, arguments.read_only)?);
     print_link(globals, &server)?;
-    globals.note_for_people(
-        "The link works once, for five minutes. Enter: another link. Ctrl-C: end.",
-    );
+    globals.remark("The link works once, for five minutes. Enter: another link. Ctrl-C: end.");
     let opening = async {
         match browser::program().filter(|_| !arguments.no_browser) {
             // It gets a link of its own, so that the printed one works if it cannot read the file.
@@ -99,12 +98,12 @@ async fn serve(globals: &GlobalOptions, arguments: UiArguments) -> CommandResult
         }
         Ok(())
     };
-    let serving = async { Ok::<_, CliError>(Box::pin(server.run(listener)).await) };
+    let serving = async { Ok::<_, CommandError>(Box::pin(server.run(listener)).await) };
     let (_file, (), never) = tokio::try_join!(opening, printing, serving)?;
     match never {}
 }
 
-fn print_link(globals: &GlobalOptions, server: &Server) -> Result<(), CliError> {
+fn print_link(globals: &GlobalOptions, server: &Server) -> Result<(), CommandError> {
     let link = Link { expires_at: wall_clock().after(LINK_LIFETIME), url: server.new_link()? };
     unless_closed(print_line(&link, globals.style()))
 }

@@ -10,6 +10,14 @@ use data_encoding::HEXLOWER;
 use raptor_agent::upgrade::MIN_HEALTHY_TIME;
 use raptor_api::request::{GetUpgrade, PutArtefact};
 use raptor_api::{AgentError, ApiClient, ClientError, DocumentChange, WriteRequest};
+use raptor_client::configuration::{self, trust};
+use raptor_client::confirm::{confirm, confirm_unless_no};
+use raptor_client::connect::agent::{self, Connection};
+use raptor_client::display::format_duration;
+use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
+use raptor_client::interrupt::Interrupt;
+use raptor_client::journal::{AuditEvent, operator, write_document};
+use raptor_client::upgrade::target::{Search, Source, Target};
 use raptor_machines::config::trust::Setting;
 use raptor_model::version::is_newer;
 use raptor_model::{BUILD, EventKind, FieldPath, Name, Progress};
@@ -22,17 +30,9 @@ use raptor_sys::wait::announced;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cli::connect::{Connection, agent};
-use crate::cli::error::{CliError, ErrorKind, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::confirm::{confirm, confirm_unless_no};
-use crate::cli::operations::journal::{AuditEvent, operator, write_document};
-use crate::cli::operations::upgrade_target::{Search, Source, Target};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::progress::progress;
-use crate::cli::output::{Report, Table, Text, format_duration, parse_duration, print_message};
-use crate::cli::{configuration, trust};
+use crate::cli::output::{Report, Table, Text, parse_duration, print_message};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -199,7 +199,7 @@ impl Report for UpgradeResult {
         if let Some(error) = &self.error {
             let hint = "`raptor agent logs NODE` says more; the same command tries again, and `raptor upgrade --cancel` gives it up";
             return text.fail(
-                CliError::remote(format!("the upgrade has stopped at {error}")).with_hint(hint),
+                CommandError::remote(format!("the upgrade has stopped at {error}")).with_hint(hint),
             );
         }
         if self.has("skipped") {
@@ -243,7 +243,7 @@ pub async fn run(
     }
     let source = Source::of(&arguments.to, &view)?;
     let (config, progress) =
-        (configuration::loaded(globals, Some(&document))?.config, progress(globals));
+        (configuration::loaded(globals, Some(&document))?.config, globals.ui.progress());
     let search = Search {
         client: &connection.client,
         config: &config,
@@ -252,7 +252,7 @@ pub async fn run(
     };
     let target = tokio::select! {
         target = search.find(&source) => target?,
-        () = interrupt.raised() => return Err(CliError::interrupted()),
+        () = interrupt.raised() => return Err(CommandError::interrupted()),
     };
     let upgrade = new_upgrade(&arguments, &target, &view)?;
     let plan = UpgradePlan::of(&upgrade, &view);
@@ -268,7 +268,7 @@ pub async fn run(
         }
         tokio::select! {
             uploaded = upload(&connection.client, target) => uploaded?,
-            () = interrupt.raised() => return Err(CliError::interrupted()),
+            () = interrupt.raised() => return Err(CommandError::interrupted()),
         }
         let event = AuditEvent::new(
             EventKind::Upgrade,
@@ -276,6 +276,7 @@ pub async fn run(
             &format!("began the {}", plan.title()),
         );
         write_document(
+            globals,
             &connection.client,
             &WriteRequest { note: plan.title(), changes },
             Some(event),
@@ -285,7 +286,7 @@ pub async fn run(
             view = follow(globals, connection, &upgrade, progress.as_ref()) => {
                 Ok(UpgradeResult::of(&upgrade, &view?).into())
             }
-            () = interrupt.raised() => Err(CliError::interrupted().with_hint(GOES_ON)),
+            () = interrupt.raised() => Err(CommandError::interrupted().with_hint(GOES_ON)),
         }
     }))
 }
@@ -294,9 +295,9 @@ fn path_of(id: &str) -> String {
     FieldPath::root().join(UPGRADES).join(id).to_string()
 }
 
-async fn read_view(connection: &Connection) -> Result<UpgradeView, CliError> {
+async fn read_view(connection: &Connection) -> Result<UpgradeView, CommandError> {
     connection.client.call(&GetUpgrade).await.map_err(|error| match error {
-        ClientError::Refused(AgentError::NotFound(_)) => CliError::user(format!(
+        ClientError::Refused(AgentError::NotFound(_)) => CommandError::user(format!(
             "raptor on {} is too old to upgrade itself",
             connection.status.name
         ))
@@ -322,7 +323,7 @@ fn cancel<'a>(
     );
     let request = WriteRequest { note: format!("cancel the upgrade to raptor {version}"), changes };
     Outcome::change(request.clone(), async move {
-        write_document(&client, &request, Some(event)).await?;
+        write_document(globals, &client, &request, Some(event)).await?;
         globals
             .note("cancelled; a member that has begun finishes, and the others keep their program");
         Ok(Outcome::ENDED)
@@ -333,18 +334,18 @@ fn new_upgrade(
     arguments: &UpgradeArguments,
     target: &Target,
     view: &UpgradeView,
-) -> Result<Upgrade, CliError> {
+) -> Result<Upgrade, CommandError> {
     let (batches, later) = upgrade::batches(&view.members, arguments.batch.map(NonZeroUsize::get));
     if batches.is_empty() {
         let why =
             view.members.iter().find_map(|it| Some(format!(" ({}: {})", it.name, it.obstacle()?)));
-        return Err(CliError::user(format!(
+        return Err(CommandError::user(format!(
             "no member can be upgraded{}",
             why.unwrap_or_default()
         ))
         .with_hint("`raptor slave USER@HOST` upgrades a machine over SSH"));
     }
-    let id = clock::random::<8>().map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+    let id = clock::random::<8>().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     Ok(Upgrade {
         id: HEXLOWER.encode(&id),
         version: target.version.clone(),
@@ -368,7 +369,7 @@ async fn ask(
     plan: &UpgradePlan,
     source: &Source,
     view: &UpgradeView,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let is_unsigned = matches!(source, Source::Files(_));
     let is_risky = is_unsigned
         || plan.is_downgrade
@@ -392,7 +393,7 @@ async fn ask(
     }
 }
 
-async fn upload(client: &ApiClient, target: Target) -> Result<(), CliError> {
+async fn upload(client: &ApiClient, target: Target) -> Result<(), CommandError> {
     for (digest, program) in target.uploads {
         announced(
             "the upload of the program",
@@ -409,8 +410,8 @@ async fn follow(
     mut connection: Connection,
     upgrade: &Upgrade,
     progress: &dyn Progress,
-) -> Result<UpgradeView, CliError> {
-    let silent = GlobalOptions { quiet: true, ..globals.clone() };
+) -> Result<UpgradeView, CommandError> {
+    let silent = globals.quiet();
     let (mut shown, mut news_at) = (BTreeMap::new(), Instant::now());
     let (mut patience, mut awaited) = (PATIENCE, String::new());
     while news_at.elapsed() < patience + Duration::from_millis(upgrade.timeout_ms) {
@@ -426,12 +427,11 @@ async fn follow(
             Some(current) if current.id == upgrade.id => {}
             // Another member may not have the change yet.
             Some(Upgrade { at, by, .. }) if *at >= upgrade.at => {
-                return Err(
-                    CliError::user(format!("{by} has started another upgrade")).with_hint(GOES_ON)
-                );
+                return Err(CommandError::user(format!("{by} has started another upgrade"))
+                    .with_hint(GOES_ON));
             }
             _ if news_at.elapsed() < Duration::from_secs(10) => continue,
-            _ => return Err(CliError::user("somebody has cancelled or replaced the upgrade")),
+            _ => return Err(CommandError::user("somebody has cancelled or replaced the upgrade")),
         }
         for member in view.members.iter().filter(|member| !upgrade.later.contains(&member.id)) {
             let stage = (upgrade.phase_of(member), member.reason().to_owned());
@@ -460,7 +460,7 @@ async fn follow(
             .first()
             .map_or(awaited, |it| format!("{}: {}", it.name, upgrade::lag(upgrade, it).0));
     }
-    Err(CliError::remote(format!("the upgrade waits for {awaited}")).with_hint(GOES_ON))
+    Err(CommandError::remote(format!("the upgrade waits for {awaited}")).with_hint(GOES_ON))
 }
 
 fn show(progress: &dyn Progress, upgrade: &Upgrade, member: &UpgradeMember) {

@@ -12,6 +12,16 @@ use raptor_api::deploy::{records, records_with_removed};
 use raptor_api::request::{CreateVolume, ListVolumes};
 use raptor_api::volume_history::{HistoryWriter, KeptVolume};
 use raptor_api::{VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
+use raptor_client::apps::check_readable;
+use raptor_client::confirm::confirm;
+use raptor_client::connect::agent::{self, Connection};
+use raptor_client::display::{bytes, format_duration};
+use raptor_client::error::CommandError;
+use raptor_client::interrupt::Interrupt;
+use raptor_client::machines::protection::warn_of_unprotected_snapshots;
+use raptor_client::volumes::{
+    describe, forget_absent, forget_path, leave, remove_volume, uses, write_forgetting,
+};
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::lease::FailoverStatus;
 use raptor_model::snapshot::CopyStatus;
@@ -25,18 +35,9 @@ use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
 use crate::cli::commands::volume::snapshots::restore::RestoreOptions;
-use crate::cli::connect::{Connection, agent};
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::check_readable;
-use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::protection::warn_of_unprotected_snapshots;
-use crate::cli::operations::volumes::{
-    describe, forget_absent, forget_path, leave, remove_volume, uses, write_forgetting,
-};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text, bytes, format_duration};
+use crate::cli::output::{Report, Table, Text};
 
 /// Manage volumes: data that outlives services and machines
 ///
@@ -358,16 +359,17 @@ pub async fn run(
     }
 }
 
-fn check_new_name(name: &str) -> Result<(), CliError> {
+fn check_new_name(name: &str) -> Result<(), CommandError> {
     if is_working_volume(name) {
-        return Err(CliError::usage(format!("a new volume cannot be called {name:?}")).with_hint(
-            "raptor reserves that suffix for its own working directories; choose another name",
-        ));
+        return Err(CommandError::usage(format!("a new volume cannot be called {name:?}"))
+            .with_hint(
+                "raptor reserves that suffix for its own working directories; choose another name",
+            ));
     }
     Ok(())
 }
 
-async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CliError> {
+async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CommandError> {
     let (volumes, apps) =
         tokio::try_join!(connection.client.call(&ListVolumes), connection.client.apps())?;
     let all_apps = records_with_removed(&connection.client.document().await?);
@@ -451,7 +453,7 @@ async fn remove(
                     "forget the missing volume {name}{place}, and let its snapshots expire"
                 );
                 confirm(globals, &question).await?;
-                write_forgetting(&connection.client, &name, changes).await?;
+                write_forgetting(globals, &connection.client, &name, changes).await?;
                 let change = VolumeChange::Forgotten(name);
                 Ok(VolumeChanged { change, driver: VolumeDriver::Folder, node }.into())
             }));
@@ -475,7 +477,7 @@ async fn remove(
     Ok(Outcome::change(VolumePlan { plan: "delete volume", volume: name }, async move {
         let what = describe(std::slice::from_ref(&volume));
         confirm(globals, &format!("delete the volume {what}{place} with its data{remark}")).await?;
-        remove_volume(&connection.client, &volume).await?;
+        remove_volume(globals, &connection.client, &volume).await?;
         let VolumeReport { name, driver, node, .. } = volume;
         Ok(VolumeChanged { change: VolumeChange::Deleted(name), driver, node }.into())
     }))
@@ -594,7 +596,7 @@ fn find<'v>(
     volumes: &'v [VolumeReport],
     name: &str,
     node: Option<&Name>,
-) -> Result<&'v VolumeReport, CliError> {
+) -> Result<&'v VolumeReport, CommandError> {
     let is_there = |volume: &&VolumeReport| {
         volume.name == name && node.is_none_or(|node| volume.node.as_ref() == Some(node))
     };
@@ -602,21 +604,23 @@ fn find<'v>(
     match (found.next(), found.next()) {
         (Some(VolumeReport { node, error: Some(error), .. }), None) => {
             let place = node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
-            Err(CliError::user(format!("the volume {name}{place}: {error}")).with_hint(
+            Err(CommandError::user(format!("the volume {name}{place}: {error}")).with_hint(
                 "`raptor volume recover` starts from its copy, and `raptor volume create --node NAME` empty",
             ))
         }
         (Some(volume), None) => Ok(volume),
-        (Some(_), Some(_)) => Err(CliError::usage(format!("several members have a volume {name}"))
-            .with_hint("name the member: --node NAME")),
+        (Some(_), Some(_)) => {
+            Err(CommandError::usage(format!("several members have a volume {name}"))
+                .with_hint("name the member: --node NAME"))
+        }
         (None, _) => {
             let known = volumes.iter().map(|volume| volume.name.as_str());
             let hint = "`raptor volume ls` lists them";
             let mut error = match node {
                 Some(node) if known.clone().any(|other| other == name) => {
-                    CliError::user(format!("{node} lists no volume {name}")).with_hint(hint)
+                    CommandError::user(format!("{node} lists no volume {name}")).with_hint(hint)
                 }
-                _ => CliError::unknown("volume", name, known, hint),
+                _ => CommandError::unknown("volume", name, known, hint),
             };
             for unlisted in volumes.iter().filter(|volume| volume.name.is_empty()) {
                 if let (Some(member), Some(cause)) = (&unlisted.node, &unlisted.error) {
@@ -664,7 +668,7 @@ async fn create(
     let mut question =
         match copies.iter().find(|copy| is_pinned && !copy.apps.is_empty() && !is_here(copy)) {
             Some(VolumeReport { node: Some(owner), error: None, .. }) => {
-                return Err(CliError::user(format!(
+                return Err(CommandError::user(format!(
                     "the volume {name} exists on {owner}, and is in use"
                 ))
                 .with_hint("`raptor service move APP/SERVICE NAME` takes it along"));
@@ -726,13 +730,15 @@ fn check_single_driver(
     name: &str,
     driver: VolumeDriver,
     node: &Name,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let has_other_driver = volumes.iter().any(|volume| {
         volume.name == name && volume.node.as_ref() == Some(node) && volume.driver != driver
     });
     if has_other_driver {
-        return Err(CliError::user(format!("{node} has the volume {name} with another driver"))
-            .with_hint("choose another name, or delete its data with `raptor volume rm`"));
+        return Err(CommandError::user(format!(
+            "{node} has the volume {name} with another driver"
+        ))
+        .with_hint("choose another name, or delete its data with `raptor volume rm`"));
     }
     Ok(())
 }
@@ -744,7 +750,7 @@ async fn record_member(
     node: &Name,
     uses: &[AppVolume],
     staying: &[Name],
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let (members, document) =
         (connection.client.members().await?, connection.client.document().await?);
     let Some(new) = members.iter().find(|member| member.name == *node) else { return Ok(()) };

@@ -1,19 +1,10 @@
 //! Events and notes, one in a line.
 
-use raptor_model::{Event, EventKind, NewEvent, Timestamp};
+use raptor_client::display::printable;
+use raptor_client::journal::notes::seconds;
+use raptor_model::{Event, EventKind, NewEvent};
 
-use crate::cli::output::{Report, Text, printable};
-
-/// RFC 3339 without fractions of a second.
-fn seconds(time: Timestamp) -> String {
-    let text = time.to_string();
-    format!("{}Z", text.split('.').next().unwrap_or_default())
-}
-
-pub fn note_line(note: &Event) -> String {
-    let writer = note.content.operator.as_deref().unwrap_or(note.member.as_str());
-    printable(&format!("{} {writer}: {}", seconds(note.time), note.content.text))
-}
+use crate::cli::output::{Report, Text};
 
 fn event_line(Event { time, member, content }: &Event, is_wide: bool) -> String {
     let NewEvent { id, kind, operator, subject, text, error } = content;
@@ -49,22 +40,11 @@ impl Report for Vec<Event> {
 }
 
 #[cfg(test)]
-pub mod tests {
-    use super::*;
+mod tests {
+    use raptor_client::journal::notes::note_line;
+    use raptor_client::testing::note;
 
-    /// Its text is its id.
-    pub fn note(id: &str, seconds: u64, operator: &str) -> Event {
-        let content = NewEvent {
-            id: id.to_owned(),
-            kind: EventKind::Note,
-            operator: Some(operator.to_owned()),
-            subject: String::new(),
-            text: id.to_owned(),
-            error: None,
-        };
-        let time = Timestamp::from_millis(seconds * 1_000);
-        Event { time, member: "web-1".parse().unwrap(), content }
-    }
+    use super::*;
 
     #[test]
     fn an_event_is_one_line_without_control_characters() {

@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use anstream::adapter::strip_str;
 use data_encoding::BASE64;
 use raptor_api::{ExecEvent, ExecStream};
+use raptor_client::display::is_unsafe;
+use raptor_client::error::ExitStatus;
 use raptor_model::Name;
 use serde_json::json;
 
-use crate::cli::error::ExitStatus;
-use crate::cli::output::{clean, is_unsafe};
+use crate::cli::output::clean;
 
 /// Maximum length of a line, in bytes. Longer lines are printed in pieces.
 const LINE_LENGTH_MAX: usize = 64 * 1024;

@@ -1,13 +1,14 @@
 //! Prints the result of `raptor plan --without`.
 
 use raptor_api::fleet::Forecast;
+use raptor_client::display::{format_duration, printable};
 use raptor_model::Name;
 use raptor_model::shell::hint_argument;
 use raptor_planner::machines::fleet::forecast::CreatedMachine;
 use raptor_planner::services::plan::forecast::{ServiceForecast, VolumeForecast};
 use raptor_sys::clock::wall_clock;
 
-use crate::cli::output::{Report, Text, format_duration, printable};
+use crate::cli::output::{Report, Text};
 
 impl Report for Forecast {
     fn text(&self, text: &mut Text) {

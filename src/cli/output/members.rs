@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use raptor_client::display;
 use raptor_model::{MachineAccess, MachineRecords, Member, NodeId, Timestamp};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
-use crate::cli::output::{self, Report, Table, Text};
+use crate::cli::output::{Report, Table, Text};
 
 /// The members, sorted by name.
 #[derive(Debug, Serialize)]
@@ -103,7 +104,7 @@ fn wide_cells(member: &Member, now: Timestamp) -> Vec<String> {
         member.compute_type.clone(),
         member.via.as_ref().map(ToString::to_string).unwrap_or_default(),
         member.rtt_ms.map(|rtt| format!("{rtt:.1} ms")).unwrap_or_default(),
-        output::format_duration(now.since(member.joined_at)),
+        display::format_duration(now.since(member.joined_at)),
     ]
 }
 

@@ -7,16 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
+use raptor_client::display::{self, format_duration, printable};
+use raptor_client::transfer::TICK;
 use raptor_model::{NoProgress, Progress};
 use raptor_sys::sync::lock;
 use raptor_sys::wait;
 
-use crate::cli::embedded;
-use crate::cli::global_options::GlobalOptions;
 use crate::cli::output::colour::Colour;
-use crate::cli::output::{self, format_duration, print_message, printable};
-
-pub(super) const TICK: Duration = Duration::from_millis(120);
+use crate::cli::output::{Style, capture, print_message};
 
 const STAGE: &str = "{spinner} {prefix}  {wide_msg} {elapsed}";
 
@@ -48,11 +46,11 @@ pub fn suspend<T>(ask: impl FnOnce() -> T) -> T {
 }
 
 /// Lets long waits say what they wait for, each once.
-pub fn announce_waits(globals: &GlobalOptions) {
+pub fn announce_waits(style: Style) {
     static ANNOUNCED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let is_terminal = std::io::stderr().is_terminal();
     // A program that asks for JSON reads an error from standard error.
-    if globals.quiet || (globals.format.is_json() && !is_terminal) {
+    if style.quiet || (style.format.is_json() && !is_terminal) {
         return;
     }
     wait::listen(if is_terminal { WAIT_DELAY } else { PLAIN_WAIT_DELAY }, |what| {
@@ -79,8 +77,8 @@ impl Drop for ResumeWaits {
 }
 
 /// Selects the display: updated lines on a terminal that can, plain lines elsewhere, nothing with `-q`.
-pub fn progress(globals: &GlobalOptions) -> Arc<dyn Progress> {
-    if globals.quiet || embedded::is_active() {
+pub fn progress(style: Style) -> Arc<dyn Progress> {
+    if style.quiet || capture::is_active() {
         Arc::new(NoProgress)
     } else if ProgressDrawTarget::stderr().is_hidden() {
         Arc::new(PlainProgress::new(std::io::stderr()))
@@ -209,11 +207,11 @@ impl<W: Write> PlainProgress<W> {
         }
         let rate = bytes.saturating_sub(last.1) / passed.as_secs();
         *last = (now, bytes);
-        let of = total.map(|total| format!(" of {}", output::bytes(total))).unwrap_or_default();
+        let of = total.map(|total| format!(" of {}", display::bytes(total))).unwrap_or_default();
         let left = total.and_then(|total| total.saturating_sub(bytes).checked_div(rate));
         let left =
             left.map(|left| format!(", {} left", format_duration(Duration::from_secs(left))));
-        let (moved, rate) = (output::bytes(bytes), output::bytes(rate));
+        let (moved, rate) = (display::bytes(bytes), display::bytes(rate));
         self.write(machine, &format!("{moved}{of}, {rate}/s{}", left.unwrap_or_default()));
     }
 }

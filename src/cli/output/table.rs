@@ -4,10 +4,10 @@
 use std::io::{self, IsTerminal as _};
 use std::net::Ipv6Addr;
 
+use raptor_client::display::printable;
 use unicode_width::UnicodeWidthStr as _;
 
 use crate::cli::output::colour::Colour;
-use crate::cli::output::printable;
 use crate::cli::terminal;
 
 const GAP: &str = "  ";

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures_util::future::BoxFuture;
+use raptor_client::confirm::confirm;
+use raptor_client::error::{CommandError, ExitStatus, with_causes};
 use raptor_machines::compute::plugin::{PluginDriver, PluginSettings};
 use raptor_machines::compute::{
     CheckResult, ComputeCause, ConformanceOptions, conformance, no_secrets,
@@ -17,9 +19,7 @@ use raptor_model::{Machine, MachineAccess};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use crate::cli::error::{CliError, ExitStatus, with_causes};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::confirm::confirm;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
 
@@ -152,22 +152,22 @@ pub fn run<'a>(globals: &'a GlobalOptions, arguments: &ConformanceArguments) -> 
 fn open(
     globals: &GlobalOptions,
     arguments: &ConformanceArguments,
-) -> Result<PluginDriver, CliError> {
+) -> Result<PluginDriver, CommandError> {
     let settings = match &arguments.settings {
         None => Map::new(),
         Some(file) => {
-            let text =
-                fs::read_to_string(file).map_err(|error| CliError::file("read", file, &error))?;
+            let text = fs::read_to_string(file)
+                .map_err(|error| CommandError::file("read", file, &error))?;
             match serde_json::from_str(&text) {
                 Ok(Value::Object(settings)) => settings,
                 Ok(_) => {
-                    return Err(CliError::config(format!(
+                    return Err(CommandError::config(format!(
                         "{}: expected an object",
                         file.display()
                     )));
                 }
                 Err(error) => {
-                    return Err(CliError::config(format!("{}: {error}", file.display())));
+                    return Err(CommandError::config(format!("{}: {error}", file.display())));
                 }
             }
         }
@@ -180,7 +180,7 @@ fn open(
     };
     if arguments.plugin.contains('/') {
         let path = std::path::absolute(&arguments.plugin)
-            .map_err(|error| CliError::file("find", Path::new(&arguments.plugin), &error))?;
+            .map_err(|error| CommandError::file("find", Path::new(&arguments.plugin), &error))?;
         return Ok(PluginDriver::at("test", plugin_settings, &path));
     }
     plugin_settings.plugin = Some(arguments.plugin.clone());
@@ -189,8 +189,8 @@ fn open(
     Ok(PluginDriver::new("test", plugin_settings, &own, no_secrets()))
 }
 
-fn to_error(error: &ComputeCause) -> CliError {
-    CliError::user(with_causes(error)).with_hint(error.hint())
+fn to_error(error: &ComputeCause) -> CommandError {
+    CommandError::user(with_causes(error)).with_hint(error.hint())
 }
 
 /// Logs in to a new machine as soon as it accepts logins, and runs a command there.

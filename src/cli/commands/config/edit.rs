@@ -4,6 +4,10 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::process::Command;
 
+use raptor_client::confirm::confirm;
+use raptor_client::error::CommandError;
+use raptor_client::session::Session;
+use raptor_client::{configuration, input_file};
 use raptor_machines::config::durations::convert_durations;
 use raptor_machines::config::jsonc;
 use raptor_model::text_decoding::decode;
@@ -11,21 +15,18 @@ use raptor_model::{FieldChange, FieldPath};
 use serde_json::{Map, Value};
 
 use crate::cli::commands::config::{ConfigSource, exact, write};
-use crate::cli::error::CliError;
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::confirm::confirm;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::print_message;
-use crate::cli::{configuration, input_file};
 
 /// Opens the layer that changes are written to in an editor, again until the result is valid.
 pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult<'_> {
     let (before, text) = current(globals).await?;
     let parent = std::env::temp_dir();
     let folder = input_file::private_folder(&parent)
-        .map_err(|error| CliError::file("create a folder in", &parent, &error))?;
+        .map_err(|error| CommandError::file("create a folder in", &parent, &error))?;
     let file = folder.path().join("mutable_config.json");
-    std::fs::write(&file, &text).map_err(|error| CliError::file("write", &file, &error))?;
+    std::fs::write(&file, &text).map_err(|error| CommandError::file("write", &file, &error))?;
     loop {
         open_editor(&file)?;
         // Read again: the editor may be open for hours while others write.
@@ -62,7 +63,7 @@ pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult
             Err(error) if std::io::stdin().is_terminal() => {
                 print_message(error.render(false).trim_end());
                 // With `--yes`, this would repeat forever.
-                confirm(&GlobalOptions { yes: false, ..globals.clone() }, "edit again").await?;
+                confirm(&Session { yes: false, ..globals.session.clone() }, "edit again").await?;
             }
             Err(error) => return Err(error),
         }
@@ -70,7 +71,7 @@ pub async fn run(globals: &GlobalOptions, note: Option<String>) -> CommandResult
 }
 
 /// The layer that changes are written to, and its text. Only a file has comments.
-async fn current(globals: &GlobalOptions) -> Result<(Value, String), CliError> {
+async fn current(globals: &GlobalOptions) -> Result<(Value, String), CommandError> {
     let sources = ConfigSource::open(globals).await?;
     let layer = sources.own_layer(globals)?;
     let text = match sources.document {
@@ -82,8 +83,8 @@ async fn current(globals: &GlobalOptions) -> Result<(Value, String), CliError> {
 }
 
 /// An error if somebody else changed, between `before` and `found`, a value that `changes` would change.
-fn overtaken(before: &Value, found: &Value, changes: &[FieldChange]) -> Option<CliError> {
-    let mut error: Option<CliError> = None;
+fn overtaken(before: &Value, found: &Value, changes: &[FieldChange]) -> Option<CommandError> {
+    let mut error: Option<CommandError> = None;
     for change in changes {
         let path = change.path();
         let (old, new) = (path.find(before), path.find(found));
@@ -98,14 +99,14 @@ fn overtaken(before: &Value, found: &Value, changes: &[FieldChange]) -> Option<C
         let [old, new] =
             [old, new].map(|value| value.map_or("not set".to_owned(), Value::to_string));
         let so_far = error.unwrap_or_else(|| {
-            CliError::user("somebody else changed the same values while you edited them")
+            CommandError::user("somebody else changed the same values while you edited them")
         });
         error = Some(so_far.with_detail(format!("{path} was {old} and is {new}")));
     }
     error
 }
 
-fn open_editor(file: &Path) -> Result<(), CliError> {
+fn open_editor(file: &Path) -> Result<(), CommandError> {
     let set = |key| std::env::var(key).ok().filter(|value: &String| !value.trim().is_empty());
     let editor = set("VISUAL").or_else(|| set("EDITOR")).unwrap_or_else(|| "vi".to_owned());
     // A shell splits the variable, because it may have options; the file is a separate argument.
@@ -113,7 +114,7 @@ fn open_editor(file: &Path) -> Result<(), CliError> {
         .args(["-c", &format!("{editor} \"$1\""), "sh"])
         .arg(file)
         .status()
-        .map_err(|error| CliError::user(format!("cannot run {editor}: {error}")))?;
+        .map_err(|error| CommandError::user(format!("cannot run {editor}: {error}")))?;
     if status.success() {
         return Ok(());
     }
@@ -121,21 +122,22 @@ fn open_editor(file: &Path) -> Result<(), CliError> {
         Some(code) => format!("exit status {code}"),
         None => "a signal".to_owned(),
     };
-    Err(CliError::user(format!("{editor} ended with {how}; nothing was changed"))
+    Err(CommandError::user(format!("{editor} ended with {how}; nothing was changed"))
         .with_hint("choose another editor with EDITOR"))
 }
 
 /// The edited text, and how its values differ from `before`.
-fn read(file: &Path, before: &Value) -> Result<(String, Vec<FieldChange>), CliError> {
-    let bytes = std::fs::read(file).map_err(|error| CliError::file("read", file, &error))?;
-    let text = decode(&bytes)
-        .map_err(|error| CliError::config(format!("the configuration cannot be read: {error}")))?;
+fn read(file: &Path, before: &Value) -> Result<(String, Vec<FieldChange>), CommandError> {
+    let bytes = std::fs::read(file).map_err(|error| CommandError::file("read", file, &error))?;
+    let text = decode(&bytes).map_err(|error| {
+        CommandError::config(format!("the configuration cannot be read: {error}"))
+    })?;
     let mut after: Value = serde_json::from_str(&jsonc::to_json(&text)).map_err(|error| {
-        CliError::config(format!("the configuration is not valid JSON: {error}"))
+        CommandError::config(format!("the configuration is not valid JSON: {error}"))
     })?;
     exact(&text)?;
     if !after.is_object() {
-        return Err(CliError::config("the configuration must be a JSON object"));
+        return Err(CommandError::config("the configuration must be a JSON object"));
     }
     convert_durations(&FieldPath::root(), &mut after);
     Ok((text.into_owned(), between(before, &after)))
@@ -145,7 +147,7 @@ fn check(
     globals: &GlobalOptions,
     sources: &ConfigSource,
     changes: &[FieldChange],
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     match &sources.document {
         Some(document) => {
             let known = configuration::problems(globals, document)?;

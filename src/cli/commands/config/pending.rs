@@ -2,16 +2,16 @@
 
 use std::io::IsTerminal;
 
+use raptor_client::configuration::pending_edits;
+use raptor_client::confirm::agrees;
+use raptor_client::error::{CommandError, ExitStatus};
 use raptor_machines::config::pending::PendingEdit;
 use raptor_model::display::abridged_list;
 
 use crate::cli::commands::config::{ConfigSource, write};
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::confirm::agrees;
-use crate::cli::operations::pending_edits;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{OutputFormat, print_message};
+use crate::cli::output::{OutputFormat, Style, print_message};
 
 const KEYS_SHOWN: usize = 5;
 
@@ -31,7 +31,7 @@ struct Pending {
 }
 
 impl Pending {
-    async fn find(globals: &GlobalOptions) -> Result<Self, CliError> {
+    async fn find(globals: &GlobalOptions) -> Result<Self, CommandError> {
         let sources = ConfigSource::open(globals).await?;
         let edits = match (&sources.connection, &sources.document) {
             (Some(connection), Some(document)) => {
@@ -50,7 +50,7 @@ impl Pending {
         self,
         globals: &GlobalOptions,
         note: Option<String>,
-    ) -> Result<ExitStatus, CliError> {
+    ) -> Result<ExitStatus, CommandError> {
         let client = self.sources.client()?;
         let lines = self.edits.iter().map(|edit| format!("{edit}\n")).collect();
         let changes = self.edits.iter().map(PendingEdit::change).collect();
@@ -70,13 +70,13 @@ pub(super) async fn apply(
 ) -> CommandResult<'_> {
     let pending = Pending::find(globals).await?;
     if pending.has_conflicts() && !force {
-        let error = CliError::user(format!(
+        let error = CommandError::user(format!(
             "{} conflicts with changes in the cluster, so nothing was applied",
             globals.mutable_config().display()
         ));
         let conflicts =
             pending.edits.iter().filter(|edit| edit.is_conflict).map(ToString::to_string);
-        return Err(conflicts.fold(error, CliError::with_detail).with_hint(
+        return Err(conflicts.fold(error, CommandError::with_detail).with_hint(
             "write the cluster's values into the file to keep them, or overwrite them \
              with `raptor config apply --force`",
         ));
@@ -85,7 +85,7 @@ pub(super) async fn apply(
 }
 
 /// Runs before a command. An unreachable cluster or a broken file is left for that command to report.
-pub async fn remind(globals: &GlobalOptions, reminder: Reminder) -> Result<(), CliError> {
+pub async fn remind(globals: &GlobalOptions, reminder: Reminder) -> Result<(), CommandError> {
     if reminder == Reminder::Silent || !pending_edits::may_have_edits(globals).unwrap_or(false) {
         return Ok(());
     }
@@ -117,11 +117,12 @@ pub async fn remind(globals: &GlobalOptions, reminder: Reminder) -> Result<(), C
 
     let current = Pending::find(globals).await?;
     if current.edits != pending.edits {
-        let error =
-            CliError::user("the file or the cluster has changed meanwhile, so nothing was applied");
+        let error = CommandError::user(
+            "the file or the cluster has changed meanwhile, so nothing was applied",
+        );
         return Err(error.with_hint("run the command again"));
     }
     // Standard output is reserved for the result of the command itself.
-    let for_people = GlobalOptions { format: OutputFormat::Table, ..globals.clone() };
+    let for_people = globals.with_style(Style { format: OutputFormat::Table, ..globals.style() });
     current.apply(&for_people, None).await.map(drop)
 }

@@ -1,17 +1,16 @@
 //! Reads the value of `config set`: JSON, or a bare word where the schema allows a string.
 
+use raptor_client::configuration;
+use raptor_client::error::CommandError;
 use raptor_machines::config::durations::is_duration;
 use raptor_model::{FieldPath, Json};
 use serde_json::Value;
 
-use crate::cli::configuration;
-use crate::cli::error::CliError;
-
-pub(super) fn parse(path: &FieldPath, text: &str) -> Result<Json, CliError> {
+pub(super) fn parse(path: &FieldPath, text: &str) -> Result<Json, CommandError> {
     let json = Json::parse(text);
     if text.trim_start().starts_with(['{', '[', '"']) || text == "null" {
         return json.map_err(|error| {
-            CliError::usage(format!("{text:?} is {error}"))
+            CommandError::usage(format!("{text:?} is {error}"))
                 .with_hint("write a list as '[\"a\", \"b\"]' and an object as '{\"a\": 1}'")
         });
     }
@@ -27,7 +26,7 @@ pub(super) fn parse(path: &FieldPath, text: &str) -> Result<Json, CliError> {
         (Some("object"), _) => "an object such as '{\"a\": 1}'",
         (Some(_), _) => "a number",
     };
-    Err(CliError::usage(format!("{path} takes {expected}, not {text:?}"))
+    Err(CommandError::usage(format!("{path} takes {expected}, not {text:?}"))
         .with_hint("`raptor config schema` prints all valid settings"))
 }
 

@@ -9,7 +9,10 @@ use std::path::Path;
 
 use raptor_agent::cluster::configuration_problems;
 use raptor_api::{DocumentChange, WriteRequest};
-use raptor_machines::config::{Problem, jsonc};
+use raptor_client::configuration::{self, DOCUMENT_KEY, trust};
+use raptor_client::error::{CommandError, ErrorKind};
+use raptor_client::session::Session;
+use raptor_machines::config::{LayerName, Problem, jsonc};
 use raptor_model::FieldChange;
 use raptor_model::display::abridged_list;
 use raptor_model::shell::hint_argument;
@@ -17,12 +20,9 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use crate::cli::commands::config::{ConfigSource, at, in_document};
-use crate::cli::configuration::{self, DOCUMENT_KEY, ShownLayer};
-use crate::cli::error::{CliError, ErrorKind};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
-use crate::cli::trust;
 
 /// Number of problems in the document that a write reports; `raptor status` lists all.
 const FAULTS_SHOWN: usize = 5;
@@ -166,8 +166,8 @@ fn write(
 }
 
 /// Warns if a removed setting is also in this computer's file.
-fn remind(globals: &GlobalOptions, changes: &[FieldChange]) -> Result<(), CliError> {
-    let file = configuration::layer(globals, ShownLayer::File, None)?;
+fn remind(globals: &GlobalOptions, changes: &[FieldChange]) -> Result<(), CommandError> {
+    let file = configuration::layer(globals, LayerName::File, None)?;
     let removed = changes.iter().filter(|change| matches!(change, FieldChange::Unset { .. }));
     for path in removed.map(FieldChange::path).filter(|path| path.find(&file).is_some()) {
         let file = globals.mutable_config();
@@ -198,19 +198,19 @@ pub fn validate_document(
     document: &Value,
     known: &[Problem],
     changes: &[FieldChange],
-) -> Result<Value, CliError> {
+) -> Result<Value, CommandError> {
     let mut after = document.clone();
     for change in changes {
         if let FieldChange::Set { path, value: Value::Null } = change
             && path.keys().len() == 1
         {
             let message = format!("{path} cannot be null");
-            return Err(CliError::config(message)
+            return Err(CommandError::config(message)
                 .with_hint(format!("`raptor config unset {}` removes it", hint_argument(path))));
         }
         let moved = at(change.clone(), in_document(change.path()));
-        change.check().map_err(|error| CliError::caused(ErrorKind::User, &error))?;
-        moved.apply(&mut after).map_err(|error| CliError::caused(ErrorKind::Config, &error))?;
+        change.check().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+        moved.apply(&mut after).map_err(|error| CommandError::caused(ErrorKind::Config, &error))?;
     }
     configuration::check_document(globals, document, known, &after)?;
     Ok(after)
@@ -259,20 +259,20 @@ pub(super) fn write_file<'a>(
     note: Option<String>,
 ) -> CommandResult<'a> {
     let note = note.unwrap_or_else(|| summary(changes));
-    let mut tree = configuration::layer(globals, ShownLayer::File, None)?;
+    let mut tree = configuration::layer(globals, LayerName::File, None)?;
     let mut request = WriteRequest { note: note.clone(), changes: Vec::new() };
     for change in changes {
-        change.apply(&mut tree).map_err(|error| CliError::caused(ErrorKind::User, &error))?;
+        change.apply(&mut tree).map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
         request.changes.push(change_at(change, change.path().to_string()));
     }
     let text = jsonc::update(text, tree.as_object().unwrap_or(&Map::new()));
     Ok(Outcome::change(WritePlan { request, lines }, async move {
         let path = globals.mutable_config();
-        let failed = |error| CliError::file("write", &path, &error);
+        let failed = |error| CommandError::file("write", &path, &error);
         let draft = path.with_extension(format!("json.{}", std::process::id()));
         let result = write_draft(&draft, &text).map_err(failed).and_then(|()| {
             // Validated as a file, so that an error names its line; renamed only if valid.
-            let checked = GlobalOptions { config_file: Some(draft.clone()), ..globals.clone() };
+            let checked = Session { config_file: Some(draft.clone()), ..globals.session.clone() };
             configuration::load(&checked, None).map_err(|error| error.naming(&path, &draft))?;
             std::fs::rename(&draft, &path).map_err(failed)?;
             let directory = path.parent().unwrap_or(&path);
@@ -309,7 +309,7 @@ mod tests {
         globals: &GlobalOptions,
         changes: Vec<FieldChange>,
         note: Option<String>,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), CommandError> {
         super::run(globals, changes, note).await?.finish(globals).await.map(drop)
     }
 

@@ -7,6 +7,12 @@ use std::path::PathBuf;
 use clap::Args;
 use raptor_api::error::chain;
 use raptor_api::fleet::{ChangePoolKey, VisitPurpose};
+use raptor_client::configuration::{self, trust};
+use raptor_client::confirm::agrees;
+use raptor_client::display::printable;
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::machines::pool::{Pool, host_path};
+use raptor_client::machines::{MachineResult, RunReport};
 use raptor_machines::compute::host_key_parser;
 use raptor_machines::compute::pool::keyring::comment_of;
 use raptor_machines::compute::pool::{PoolError, SpareSession, host_key_alias};
@@ -18,14 +24,9 @@ use serde_json::json;
 
 use crate::cli::commands::pool::{NOT_VISITED, TextPlan};
 use crate::cli::commands::slave::{absolute_key_file, read_inventory};
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::operations::confirm::agrees;
-use crate::cli::operations::machines::{MachineResult, RunReport};
-use crate::cli::operations::pool::{Pool, host_path};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{print_message, printable};
-use crate::cli::{configuration, trust};
+use crate::cli::output::print_message;
 
 const GRANTS_ROOT: &str = "warning: the pool's SSH key gives every full member root on these hosts, \
     until `raptor pool rm` removes it";
@@ -65,12 +66,12 @@ pub struct AddArguments {
 }
 
 /// Also accepts a line of `ssh-keyscan`, which starts with the host's name.
-fn parse_host_key(argument: &str) -> Result<String, CliError> {
+fn parse_host_key(argument: &str) -> Result<String, CommandError> {
     let text = std::fs::read_to_string(argument).unwrap_or_else(|_| argument.to_owned());
     let without_host = text.lines().filter_map(|line| Some(line.split_once(' ')?.1));
     let mut keys = text.lines().chain(without_host).flat_map(host_key_parser::parse);
     keys.next().ok_or_else(|| {
-        CliError::usage(
+        CommandError::usage(
             "expected a public key such as 'ssh-ed25519 AAAA...', or a file that contains one",
         )
         .with_context("--host-key")
@@ -126,11 +127,14 @@ pub(super) async fn run<'g>(
 pub(super) fn own_login(
     globals: &GlobalOptions,
     destination: SshDestination,
-) -> Result<SshTarget, CliError> {
+) -> Result<SshTarget, CommandError> {
     Ok(configuration::loaded(globals, None)?.config.ssh.target(destination, globals.known_hosts()))
 }
 
-fn logins(globals: &GlobalOptions, arguments: &AddArguments) -> Result<Vec<SshTarget>, CliError> {
+fn logins(
+    globals: &GlobalOptions,
+    arguments: &AddArguments,
+) -> Result<Vec<SshTarget>, CommandError> {
     let mut logins = Vec::new();
     for destination in &arguments.hosts {
         logins.push(own_login(globals, destination.clone())?);
@@ -143,7 +147,7 @@ fn logins(globals: &GlobalOptions, arguments: &AddArguments) -> Result<Vec<SshTa
             || entry.role.is_some()
             || !entry.labels.is_empty()
         {
-            let error = CliError::config(format!(
+            let error = CommandError::config(format!(
                 "{}: a spare host takes only dst, port and via",
                 path.display()
             ));
@@ -161,10 +165,10 @@ async fn candidates(
     globals: &GlobalOptions,
     pool: &Pool<'_>,
     arguments: AddArguments,
-) -> Result<BTreeMap<String, Candidate>, CliError> {
+) -> Result<BTreeMap<String, Candidate>, CommandError> {
     let logins = logins(globals, &arguments)?;
     if logins.len() > 1 && (arguments.wake.is_some() || arguments.host_key.is_some()) {
-        return Err(CliError::usage("--wake and --host-key describe one host")
+        return Err(CommandError::usage("--wake and --host-key describe one host")
             .with_hint("add each host with its own command"));
     }
     let identity_file = arguments.identity_file.as_deref().map(absolute_key_file).transpose()?;
@@ -176,7 +180,7 @@ async fn candidates(
         let listed = pool.hosts.get(&name);
         if let Some(listed) = listed.filter(|listed| listed.destination.user != destination.user) {
             let error =
-                CliError::user(format!("{name} is already listed as {}", listed.destination));
+                CommandError::user(format!("{name} is already listed as {}", listed.destination));
             return Err(error
                 .with_hint(format!("`raptor pool rm {name}` takes the key away from that login")));
         }
@@ -210,7 +214,7 @@ async fn candidates(
 
     let others = pool.hosts.keys().filter(|name| !candidates.contains_key(*name));
     if others.count() + candidates.len() > SPARE_HOSTS_MAX {
-        return Err(CliError::user(format!("a pool can have at most {SPARE_HOSTS_MAX} hosts")));
+        return Err(CommandError::user(format!("a pool can have at most {SPARE_HOSTS_MAX} hosts")));
     }
     Ok(candidates)
 }
@@ -221,7 +225,7 @@ async fn add(
     name: &str,
     candidate: Candidate,
     key: &str,
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let Candidate { login, mut host, may_be_absent } = candidate;
     let session = match SpareSession::open(login).await {
         Ok(session) => Some(session),
@@ -237,7 +241,7 @@ async fn add(
     if let Some(session) = &session {
         host.host_keys = session.host_keys().await;
         if host.host_keys.is_empty() {
-            let error = CliError::user("ssh has not recorded the host's key");
+            let error = CommandError::user("ssh has not recorded the host's key");
             return Err(error.with_hint("name the key with --host-key"));
         }
 
@@ -245,7 +249,7 @@ async fn add(
             explain(&error).with_hint("the login must be root, or have sudo without a password")
         })?;
         if inspection.is_installed {
-            let error = CliError::user("raptor is installed there, so it is no spare host");
+            let error = CommandError::user("raptor is installed there, so it is no spare host");
             return Err(error.with_hint(
                 "remove it with `raptor destroy NODE`, or with `raptor clean` on that host",
             ));
@@ -274,7 +278,7 @@ async fn accepts_volumes(
     globals: &GlobalOptions,
     name: &str,
     volumes: &[String],
-) -> Result<bool, CliError> {
+) -> Result<bool, CommandError> {
     print_message(&format!(
         "warning: {name} has volumes, which apps of this cluster could read and change: {}",
         printable(&volumes.join(", "))
@@ -285,8 +289,8 @@ async fn accepts_volumes(
     agrees(globals, &format!("use {name} anyway")).await
 }
 
-fn explain(error: &PoolError) -> CliError {
-    let PoolError::Ssh(failure) = error else { return CliError::remote(chain(error)) };
+fn explain(error: &PoolError) -> CommandError {
+    let PoolError::Ssh(failure) = error else { return CommandError::remote(chain(error)) };
     let hint = if matches!(failure.cause, SshCause::HostKeyNotRecorded) {
         "if you have reinstalled the host, name its new key with --host-key".to_owned()
     } else if error.state() == SpareState::Unreachable {
@@ -294,7 +298,7 @@ fn explain(error: &PoolError) -> CliError {
     } else {
         failure.hint()
     };
-    CliError::remote(chain(&failure.cause)).with_hint(hint)
+    CommandError::remote(chain(&failure.cause)).with_hint(hint)
 }
 
 /// This computer reaching a host says nothing about the members, so they log in too.
@@ -302,13 +306,13 @@ async fn check_from_members(
     globals: &GlobalOptions,
     pool: &Pool<'_>,
     results: &mut [MachineResult],
-) -> Result<(), CliError> {
+) -> Result<(), CommandError> {
     let added: Vec<_> = results.iter_mut().filter(|result| result.error.is_none()).collect();
     let names = added.iter().map(|result| result.machine.clone()).collect();
     let reports = pool.visit(names, VisitPurpose::Check).await?;
 
     for result in added {
-        globals.note_for_people(&format!("{}: {}", result.machine, result.step));
+        globals.remark(&format!("{}: {}", result.machine, result.step));
         let obstacle = match reports.get(&result.machine) {
             Some(report) if matches!(report.state, SpareState::Free | SpareState::Claimed) => {
                 continue;

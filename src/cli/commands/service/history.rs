@@ -2,11 +2,11 @@
 
 use raptor_api::deploy::records;
 use raptor_api::{ApiClient, AppStatus};
+use raptor_client::apps::ServiceSelector;
 use raptor_model::{AppRecord, Attempt, Timestamp};
 use raptor_planner::services::{ChangeKind, ServiceChange, changes};
 use serde::Serialize;
 
-use crate::cli::operations::apps::ServiceSelector;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Table, Text};
 

@@ -6,6 +6,14 @@ use clap::Args;
 use raptor_api::deploy::records;
 use raptor_api::one_off::{CommandOptions, RunProgress, RunRequest, RunUpdate};
 use raptor_api::{ApiClient, AppStatus, CommandRequest, JsonLines};
+use raptor_client::apps::ServiceSelector;
+use raptor_client::apps::current::is_deployed;
+use raptor_client::apps::deploy::Project;
+use raptor_client::connect::agent;
+use raptor_client::display::printable;
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::interrupt::Interrupt;
+use raptor_client::journal::{AuditedCommand, program_name};
 use raptor_compose::{Reading, find_app, read, split_words};
 use raptor_machines::ssh::shell::quote_all;
 use raptor_model::EventKind;
@@ -14,15 +22,9 @@ use tokio::time::timeout;
 
 use crate::cli::commands::compose_files::ComposeArguments;
 use crate::cli::commands::deploy::run_reading;
-use crate::cli::connect::agent;
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::current::is_deployed;
-use crate::cli::operations::apps::{Project, ServiceSelector};
-use crate::cli::operations::journal::{AuditedSession, program_name};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text, printable};
+use crate::cli::output::{Report, Text};
 use crate::cli::terminal;
 
 /// How long the member of a one-off task may be silent.
@@ -104,12 +106,13 @@ impl Report for RunRequest {
     }
 }
 
-fn audited(CommandRequest { app, target, argv, .. }: &CommandRequest) -> AuditedSession {
+fn audited(CommandRequest { app, target, argv, .. }: &CommandRequest) -> AuditedCommand {
     let program = argv.first().map_or_else(|| "a one-off task".to_owned(), |it| program_name(it));
-    AuditedSession { kind: EventKind::Exec, place: format!("{app}/{target}"), program }
+    AuditedCommand { kind: EventKind::Exec, place: format!("{app}/{target}"), program }
 }
 
 pub(super) fn exec<'a>(
+    globals: &'a GlobalOptions,
     client: ApiClient,
     apps: &[AppStatus],
     arguments: SessionArguments,
@@ -120,7 +123,7 @@ pub(super) fn exec<'a>(
         let command = client.call(&request).await?;
         let node = command.node.to_string();
         let session = terminal::run(&client, &node, command.argv, request.has_terminal);
-        audited(&request).run(&client, session).await.map(Outcome::Ended)
+        audited(&request).run(globals, &client, session).await.map(Outcome::Ended)
     }))
 }
 
@@ -158,7 +161,7 @@ pub(super) async fn run(
     let request = RunRequest { command: session.request(app, service), entrypoint };
     Ok(Outcome::change(request.clone(), async move {
         let session = Box::pin(attach(globals, &client, &request));
-        audited(&request.command).run(&client, session).await.map(Outcome::Ended)
+        audited(&request.command).run(globals, &client, session).await.map(Outcome::Ended)
     }))
 }
 
@@ -169,7 +172,7 @@ async fn deploy(
     mut reading: Reading,
     name: String,
     interrupt: Interrupt,
-) -> Result<Option<Outcome<'_>>, CliError> {
+) -> Result<Option<Outcome<'_>>, CommandError> {
     if let Some(service) = reading.app.services.get_mut(&name) {
         (service.replicas, service.schedule, service.hash_key) = (Replicas::Count(0), None, None);
         service.ports.clear();
@@ -195,7 +198,7 @@ async fn attach(
     globals: &GlobalOptions,
     client: &ApiClient,
     request: &RunRequest,
-) -> Result<ExitStatus, CliError> {
+) -> Result<ExitStatus, CommandError> {
     let mut updates = client.lines(request).await?;
     let (node, argv) = created(globals, &mut updates, &request.command).await?;
     let keep_open = async {
@@ -213,13 +216,13 @@ async fn created(
     globals: &GlobalOptions,
     updates: &mut JsonLines<RunUpdate>,
     CommandRequest { app, target, .. }: &CommandRequest,
-) -> Result<(String, Vec<String>), CliError> {
+) -> Result<(String, Vec<String>), CommandError> {
     let mut shown = String::new();
     while let Some(update) = timeout(SILENCE_MAX, updates.next()).await.unwrap_or(Ok(None))? {
         let RunUpdate { node, name, progress: RunProgress { stage, argv, error } } = update;
         if let Some(why) = error {
             let why = printable(&why);
-            return Err(CliError::user(format!("{app}/{target} cannot run on {name}: {why}")));
+            return Err(CommandError::user(format!("{app}/{target} cannot run on {name}: {why}")));
         }
         if let Some(argv) = argv {
             return Ok((node.to_string(), argv));
@@ -230,5 +233,5 @@ async fn created(
         shown = stage;
     }
     let why = format!("{app}/{target} did not run: its member is silent, or the app was removed");
-    Err(CliError::remote(why).with_hint("`raptor status` shows the problems"))
+    Err(CommandError::remote(why).with_hint("`raptor status` shows the problems"))
 }

@@ -7,6 +7,13 @@ use raptor_api::deploy::records;
 use raptor_api::snapshots::{
     BackUpVolumes, FetchAppFiles, RecoverVolume, Recovery, TakeSnapshot, VolumesBackedUp,
 };
+use raptor_client::apps::copies::{omissions, take};
+use raptor_client::confirm::confirm;
+use raptor_client::connect::agent::Connection;
+use raptor_client::display::{bytes, printable};
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::interrupt::Interrupt;
+use raptor_client::machines::throwaway;
 use raptor_machines::config::usable::of_document;
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::{Name, NodeId};
@@ -20,15 +27,9 @@ use serde_json::Value;
 use crate::cli::commands::deploy::warn;
 use crate::cli::commands::volume::VolumePlan;
 use crate::cli::commands::volume::snapshots::{describe, find_member, until_interrupted};
-use crate::cli::connect::Connection;
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::copies::{omissions, take};
-use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::throwaway;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text, bytes, printable};
+use crate::cli::output::{Report, Text};
 
 /// The names and addresses of the backup targets that take volumes. Only the shared configuration counts,
 /// because the members write to them.
@@ -131,7 +132,7 @@ pub(super) async fn back_up_volume(
     targets.retain(|name| target.as_ref().is_none_or(|wanted| wanted == name));
     if targets.is_empty() {
         let which = target.map(|name| format!(" with the name {name:?}")).unwrap_or_default();
-        return Err(CliError::user(format!("no backup target{which} takes volumes")).with_hint(
+        return Err(CommandError::user(format!("no backup target{which} takes volumes")).with_hint(
             r#"`raptor config set backup.targets.nas '{"url": "sftp://me@nas/backups", "volumes": true}'`"#,
         ));
     }
@@ -168,7 +169,7 @@ impl Report for Recoveries {
 }
 
 /// A volume of each group whose owner is no member.
-async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CliError> {
+async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
     let members: BTreeSet<NodeId> = client.members().await?.iter().map(|it| it.id).collect();
     let lost =
         groups(&client.document().await?).into_iter().filter(|it| !members.contains(&it.owner));
@@ -184,7 +185,7 @@ pub async fn recover_all(
     (globals, client): (&GlobalOptions, &ApiClient),
     (from, target): (String, Option<NodeId>),
     interrupt: &Interrupt,
-) -> Result<Recoveries, CliError> {
+) -> Result<Recoveries, CommandError> {
     let request = FetchAppFiles { target: from.clone() };
     let errors =
         until_interrupted("project folders and images", client.call(&request), interrupt).await?;

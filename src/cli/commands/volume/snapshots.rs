@@ -13,6 +13,14 @@ use raptor_api::snapshots::{
     CheckStore, FetchAppFiles, ForgetSnapshot, GetComputers, ListBackedUpSnapshots, ListSnapshots,
     RecoverVolume, Recovery, StoreCheck, TakeSnapshot,
 };
+use raptor_client::apps::copies::omissions;
+use raptor_client::apps::readiness::unready_services;
+use raptor_client::confirm::confirm;
+use raptor_client::connect::agent::Connection;
+use raptor_client::display::bytes;
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::interrupt::Interrupt;
+use raptor_client::journal::{self, AuditEvent};
 use raptor_model::display::abridged_list;
 use raptor_model::shell::hint_argument;
 use raptor_model::snapshot::{
@@ -29,16 +37,9 @@ use serde_json::Value;
 use crate::cli::commands::deploy::warn;
 use crate::cli::commands::volume::VolumePlan;
 use crate::cli::commands::volume::offsite::groups;
-use crate::cli::connect::Connection;
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::copies::omissions;
-use crate::cli::operations::apps::readiness::unready_services;
-use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::journal::{self, AuditEvent};
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text, bytes, parse_duration};
+use crate::cli::output::{Report, Table, Text, parse_duration};
 
 const NAME_LENGTH_MAX: usize = 64;
 const NAMES_MAX: usize = 5;
@@ -100,7 +101,7 @@ pub(super) async fn history(
     connection: &Connection,
     volume: &str,
     from: Option<&String>,
-) -> Result<Vec<HistoryRow>, CliError> {
+) -> Result<Vec<HistoryRow>, CommandError> {
     Ok(read_history(globals, connection, volume, from).await?.rows)
 }
 
@@ -115,7 +116,7 @@ async fn read_history(
     connection: &Connection,
     volume: &str,
     from: Option<&String>,
-) -> Result<History, CliError> {
+) -> Result<History, CommandError> {
     let client = &connection.client;
     let list = match from.cloned() {
         Some(target) => {
@@ -157,7 +158,7 @@ async fn read_history(
         let known: BTreeSet<&str> =
             stored.chain(used.iter().map(|it| &it.name)).map(|it| &**it).collect();
         if !known.contains(volume) {
-            return Err(CliError::unknown(
+            return Err(CommandError::unknown(
                 "volume",
                 volume,
                 known,
@@ -210,19 +211,19 @@ fn choose<'a>(rows: &'a [HistoryRow], word: &str, now: Timestamp) -> Option<&'a 
 }
 
 /// A fork has the time at which it was saved, so the last one need not have the last writes.
-fn check_single_fork(rows: &[HistoryRow], word: &str) -> Result<(), CliError> {
+fn check_single_fork(rows: &[HistoryRow], word: &str) -> Result<(), CommandError> {
     let forks = rows.iter().filter(|row| word == FORK && row.kind == SnapshotKind::Fork);
     let names: BTreeSet<&String> = forks.map(|row| &row.name).collect();
     if names.len() < 2 {
         return Ok(());
     }
-    Err(CliError::user(format!("there are several forks: {}", abridged_list(names, NAMES_MAX)))
+    Err(CommandError::user(format!("there are several forks: {}", abridged_list(names, NAMES_MAX)))
         .with_hint("name one; `--as NEW` unpacks it, to see what it has"))
 }
 
 /// Fails if `word` names different snapshots. An unreachable member keeps a snapshot that was forgotten, and
 /// its name may have been used again.
-fn check_unique_name(rows: &[HistoryRow], volume: &str, word: &str) -> Result<(), CliError> {
+fn check_unique_name(rows: &[HistoryRow], volume: &str, word: &str) -> Result<(), CommandError> {
     // A compromised owner must not block a restore by naming its snapshots like a time.
     if word == LATEST || parse_time(word, wall_clock()).is_some() {
         return Ok(());
@@ -238,9 +239,8 @@ fn check_unique_name(rows: &[HistoryRow], volume: &str, word: &str) -> Result<()
 
     if named.iter().any(|one| named.iter().any(|other| differ(one, other))) {
         let hint = format!("use an id from `raptor volume history {}`", hint_argument(volume));
-        return Err(
-            CliError::user(format!("{volume} has several snapshots called {word}")).with_hint(hint)
-        );
+        return Err(CommandError::user(format!("{volume} has several snapshots called {word}"))
+            .with_hint(hint));
     }
     Ok(())
 }
@@ -249,7 +249,7 @@ fn is_named(row: &HistoryRow, word: &str) -> bool {
     (!word.is_empty() && row.name == word) || (word.len() >= 8 && row.id.starts_with(word))
 }
 
-fn no_snapshot(volume: &str, word: &str, target: Option<&String>) -> CliError {
+fn no_snapshot(volume: &str, word: &str, target: Option<&String>) -> CommandError {
     let now = wall_clock();
     let what = parse_time(word, now).map_or_else(
         || format!("with the name or id {word:?}"),
@@ -258,7 +258,7 @@ fn no_snapshot(volume: &str, word: &str, target: Option<&String>) -> CliError {
     let from = target.map(|target| format!(" --from {target}")).unwrap_or_default();
     let place = if target.is_some() { "" } else { " on any reachable member" };
     let unreachable = if target.is_some() { "" } else { ", and names the unreachable members" };
-    CliError::user(format!("{volume} has no snapshot {what}{place}"))
+    CommandError::user(format!("{volume} has no snapshot {what}{place}"))
         .with_hint(format!("`raptor volume history {volume}{from}` lists them{unreachable}"))
 }
 
@@ -282,11 +282,14 @@ impl Report for SnapshotTaken {
 }
 
 /// Fails if there is none.
-pub(super) fn groups_with(document: &Value, volume: &str) -> Result<Vec<VolumeGroup>, CliError> {
+pub(super) fn groups_with(
+    document: &Value,
+    volume: &str,
+) -> Result<Vec<VolumeGroup>, CommandError> {
     let mut groups = groups(document);
     groups.retain(|group| group.volumes.iter().any(|it| it.name == volume));
     if groups.is_empty() {
-        return Err(CliError::user(format!("raptor does not copy the volume {volume}")).with_hint(
+        return Err(CommandError::user(format!("raptor does not copy the volume {volume}")).with_hint(
             "it copies those of deployed apps, unless they are external, have a driver, belong to a global \
              service or say `copies: 0`",
         ));
@@ -305,14 +308,14 @@ pub(super) async fn take(
         || OWN_NAMES.iter().any(|own| name.starts_with(own))
         || parse_time(&name, wall_clock()).is_some();
     if is_reserved || !(1..=NAME_LENGTH_MAX).contains(&name.len()) || !is_plain_name(&name) {
-        return Err(CliError::usage(format!("a snapshot cannot be called {name:?}")).with_hint(format!(
+        return Err(CommandError::usage(format!("a snapshot cannot be called {name:?}")).with_hint(format!(
             "use up to {NAME_LENGTH_MAX} letters, digits, '_', '.' and '-'; `--at` has its own meaning for \
              times, `latest`, and names that begin with {}",
             OWN_NAMES.join(", ")
         )));
     }
     if history(globals, &connection, &volume, None).await?.iter().any(|row| row.name == name) {
-        return Err(CliError::user(format!("{volume} has a snapshot {name} already"))
+        return Err(CommandError::user(format!("{volume} has a snapshot {name} already"))
             .with_hint(format!("`raptor volume forget {volume} {name}` deletes it")));
     }
     let groups = groups_with(&connection.client.document().await?, &volume)?;
@@ -411,7 +414,7 @@ pub(super) async fn forget(
                 &volume,
                 &format!("deleted the snapshot {what}"),
             );
-            journal::record(&connection.client, vec![event]).await;
+            journal::record(globals, &connection.client, vec![event]).await;
             Ok(Forgotten { forgotten: name, volumes, unreachable }.into())
         },
     ))
@@ -452,7 +455,7 @@ impl Report for Checked {
             });
         }
         if self.exit_status() != ExitStatus::DONE {
-            text.fail(CliError::user(format!("snapshots of {} are damaged", self.volume)).with_hint(
+            text.fail(CommandError::user(format!("snapshots of {} are damaged", self.volume)).with_hint(
                 "the damaged data is removed, and the next snapshot sends it again; check that member's disk",
             ));
         }
@@ -501,10 +504,13 @@ pub(super) async fn check(
     ))
 }
 
-pub(super) fn find_member<'a>(members: &'a [Member], name: &Name) -> Result<&'a Member, CliError> {
+pub(super) fn find_member<'a>(
+    members: &'a [Member],
+    name: &Name,
+) -> Result<&'a Member, CommandError> {
     members.iter().find(|member| member.name == *name).ok_or_else(|| {
         let known = members.iter().map(|member| member.name.as_str());
-        CliError::unknown("member", name.as_str(), known, "`raptor members` lists them")
+        CommandError::unknown("member", name.as_str(), known, "`raptor members` lists them")
     })
 }
 
@@ -520,13 +526,13 @@ pub(super) async fn until_interrupted<T>(
     what: &str,
     work: impl Future<Output = Result<T, raptor_api::ClientError>>,
     interrupt: &Interrupt,
-) -> Result<T, CliError> {
+) -> Result<T, CommandError> {
     let mut interrupt = interrupt.clone();
     tokio::select! {
         done = announced(what, work) => Ok(done?),
         () = interrupt.raised() => {
             let hint = "the members go on; `raptor services` shows how far they are";
-            Err(CliError::interrupted().with_hint(hint))
+            Err(CommandError::interrupted().with_hint(hint))
         }
     }
 }

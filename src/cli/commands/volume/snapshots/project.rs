@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use raptor_api::snapshots::VolumeRestore;
+use raptor_client::error::CommandError;
 use raptor_model::shell::hint_argument;
 use raptor_model::{AppRecord, AppRecords, Member, NodeId, Timestamp};
 use raptor_planner::services::copies::{authored_paths, paths_on};
@@ -10,7 +11,6 @@ use raptor_planner::services::volumes::{histories_of, project_volume, volumes_of
 
 use crate::cli::commands::volume::snapshots::restore::RestoreOptions;
 use crate::cli::commands::volume::snapshots::{HistoryRow, choose};
-use crate::cli::error::CliError;
 
 /// A project directory whose paths have recorded owners.
 pub(super) struct Project<'a> {
@@ -56,7 +56,7 @@ impl<'a> Project<'a> {
         volume: &mut VolumeRestore,
         row: &HistoryRow,
         target: &Member,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), CommandError> {
         volume.keys = self.paths(row, target.id);
         volume.kept_paths = &paths_on(self.record, target.id) - &volume.keys;
         if volume.keys.is_empty() {
@@ -64,7 +64,7 @@ impl<'a> Project<'a> {
                 "the member that took this snapshot owned none of the paths of {} on {}",
                 self.name, target.name
             );
-            return Err(CliError::user(message)
+            return Err(CommandError::user(message)
                 .with_hint("choose another snapshot, or unpack this snapshot with `--as NEW`"));
         }
         Ok(())

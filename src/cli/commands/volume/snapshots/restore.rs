@@ -7,6 +7,13 @@ use raptor_api::snapshots::{
     RestoreMode, RestoreSnapshots, RestoreVolumes, Restored, VolumeRestore,
 };
 use raptor_api::volume_history::KeptVolume;
+use raptor_client::apps::readiness::unready_services;
+use raptor_client::confirm::confirm;
+use raptor_client::connect::agent::Connection;
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::interrupt::Interrupt;
+use raptor_client::journal::{self, AuditEvent};
+use raptor_client::volumes::uses;
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{DataName, REPLACED, Snapshot, SnapshotKind};
 use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
@@ -22,14 +29,7 @@ use crate::cli::commands::volume::snapshots::{
     name_with_paths, no_snapshot, until_interrupted,
 };
 use crate::cli::commands::volume::{DriverArgument, VolumePlan};
-use crate::cli::connect::Connection;
-use crate::cli::error::{CliError, ExitStatus};
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::interrupt::Interrupt;
-use crate::cli::operations::apps::readiness::unready_services;
-use crate::cli::operations::confirm::confirm;
-use crate::cli::operations::journal::{self, AuditEvent};
-use crate::cli::operations::volumes::uses;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Text};
 
@@ -69,7 +69,7 @@ impl RestoreOptions {
         apps: &AppRecords,
         members: &[Member],
         rows: &[HistoryRow],
-    ) -> Result<PlannedRestore, CliError> {
+    ) -> Result<PlannedRestore, CommandError> {
         let now = wall_clock();
         let row = self.choose_snapshot(apps, members, rows, now)?;
         let target = self.target(members, apps, &row)?;
@@ -111,7 +111,7 @@ impl RestoreOptions {
         members: &[Member],
         rows: &[HistoryRow],
         now: Timestamp,
-    ) -> Result<HistoryRow, CliError> {
+    ) -> Result<HistoryRow, CommandError> {
         let mut rows = self.candidates(apps, members, rows)?;
         let unrelated = self.unrelated_apps(members, apps)?;
         rows.retain(|row| !unrelated.contains(&row.store.app));
@@ -133,7 +133,7 @@ impl RestoreOptions {
         apps: &AppRecords,
         members: &[Member],
         rows: &[HistoryRow],
-    ) -> Result<Vec<HistoryRow>, CliError> {
+    ) -> Result<Vec<HistoryRow>, CommandError> {
         let mut rows = rows.to_vec();
         if let Some(name) = &self.node
             && let Some(project) = self.project(apps, &self.volume)
@@ -154,7 +154,7 @@ impl RestoreOptions {
         members: &'a [Member],
         apps: &AppRecords,
         row: &HistoryRow,
-    ) -> Result<&'a Member, CliError> {
+    ) -> Result<&'a Member, CommandError> {
         let named = self.node.as_ref().map(|name| find_member(members, name)).transpose()?;
         let owners: BTreeSet<NodeId> =
             uses(apps, &self.volume).iter().filter_map(|volume| volume.node).collect();
@@ -169,7 +169,7 @@ impl RestoreOptions {
             return named
                 .or_else(|| preferred.find_map(find_reachable))
                 .or_else(|| reachable().find(|member| !member.role.is_worker()))
-                .ok_or_else(|| CliError::user("no member answers"));
+                .ok_or_else(|| CommandError::user("no member answers"));
         }
 
         // Each owner of a project directory has different paths of it.
@@ -190,7 +190,7 @@ impl RestoreOptions {
         let volume = &self.volume;
         let message =
             format!("{volume} can go back only on the member that has it, while that answers");
-        Err(CliError::user(message).with_hint(format!(
+        Err(CommandError::user(message).with_hint(format!(
             "`raptor volume recover {volume}` gives it to another; `--as NEW` unpacks the snapshot anywhere"
         )))
     }
@@ -205,16 +205,18 @@ impl RestoreOptions {
         apps: &AppRecords,
         volumes: &[VolumeRestore],
         target: &Member,
-    ) -> Result<Vec<AppVolume>, CliError> {
+    ) -> Result<Vec<AppVolume>, CommandError> {
         let mut found = Vec::new();
         for VolumeRestore { name, .. } in volumes {
             let users = uses(apps, name);
             let Some(AppVolume { app, .. }) = users.first() else { continue };
             if self.new_name.is_some() {
-                return Err(CliError::user(format!("the volume {name} of {app} exists already")));
+                return Err(CommandError::user(format!(
+                    "the volume {name} of {app} exists already"
+                )));
             }
             if users.iter().all(|user| user.node.is_some_and(|node| node != target.id)) {
-                return Err(CliError::user(format!("{name} is not on {} now", target.name))
+                return Err(CommandError::user(format!("{name} is not on {} now", target.name))
                     .with_hint("stop the services, and restore each volume without --all"));
             }
             found.extend(users.into_iter().filter(|user| user.node == Some(target.id)));
@@ -263,7 +265,7 @@ impl RestoreOptions {
         &self,
         members: &[Member],
         apps: &AppRecords,
-    ) -> Result<Vec<String>, CliError> {
+    ) -> Result<Vec<String>, CommandError> {
         if self.new_name.is_some() {
             return Ok(Vec::new());
         }
@@ -280,7 +282,7 @@ impl RestoreOptions {
             owners.retain(|owner| *owner == named);
         }
         if owners.len() > 1 {
-            return Err(CliError::usage(format!("several apps have a volume {}", self.volume))
+            return Err(CommandError::usage(format!("several apps have a volume {}", self.volume))
                 .with_hint("name the member: --node NAME"));
         }
 
@@ -375,7 +377,7 @@ impl PlannedRestore {
         globals: &GlobalOptions,
         connection: &Connection,
         interrupt: &Interrupt,
-    ) -> Result<SnapshotRestored, CliError> {
+    ) -> Result<SnapshotRestored, CommandError> {
         let Self { request, node, snapshot, services, what, remaining } = self;
         let mut names = request.volumes.iter().map(|volume| volume.name.clone());
         let name = names.next().unwrap_or_default();
@@ -396,7 +398,7 @@ impl PlannedRestore {
             until_interrupted("the snapshot to be unpacked", unpacking, interrupt).await?;
         warn(globals, &warnings);
         let event = AuditEvent::new(EventKind::Volume, &name, &format!("restored {what}"));
-        journal::record(&connection.client, vec![event]).await;
+        journal::record(globals, &connection.client, vec![event]).await;
         warn(globals, &unready_services(&connection.client, (&services, &node), interrupt).await?);
 
         let at = snapshot.at;

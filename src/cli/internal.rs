@@ -1,0 +1,4 @@
+//! TODO
+
+pub mod agent_process;
+pub mod copy_archive;

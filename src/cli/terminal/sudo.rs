@@ -1,0 +1,54 @@
+//! Asks for sudo passwords (decision 56).
+
+use std::io::IsTerminal as _;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use raptor_client::display::printable;
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_machines::ssh::{SudoAuth, SudoPassword, SudoQuestion};
+use rustix::process::{Signal, getpid, kill_process};
+
+use crate::cli::output::progress;
+use crate::cli::terminal;
+
+static WAS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
+
+/// Whether the operator has pressed Ctrl-C at a prompt. The login may fail before the signal is handled.
+pub fn was_interrupted() -> bool {
+    WAS_INTERRUPTED.load(Ordering::Relaxed)
+}
+
+/// Reads the one password of `--ask-sudo-pass`.
+pub fn ask_for_all() -> Result<SudoAuth, CommandError> {
+    let password =
+        SudoPassword::new(terminal::ask("sudo password: ")?).map_err(CommandError::usage)?;
+    Ok(SudoAuth::with_password(password))
+}
+
+/// Returns a [`SudoAuth`] that prompts for the password when a host needs one, if there is a terminal.
+pub fn ask_when_needed() -> SudoAuth {
+    if std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
+        SudoAuth::with_prompt(prompt)
+    } else {
+        SudoAuth::default()
+    }
+}
+
+fn prompt(question: &SudoQuestion<'_>) -> Option<SudoPassword> {
+    let retry = if question.is_retry { "Sorry, try again.\r\n" } else { "" };
+    let reuse = if question.previous.is_some() { " (Enter reuses the last one)" } else { "" };
+    let text = format!("{retry}sudo password for {}{reuse}: ", printable(question.login));
+
+    match progress::suspend(|| terminal::ask_hidden(&text)) {
+        Ok(typed) if typed.is_empty() => question.previous.cloned(),
+        Ok(typed) => SudoPassword::new(typed).ok(),
+        Err(error) => {
+            // The hidden input delivers Ctrl-C as a key, but the command waits for the signal.
+            if error.exit_status() == ExitStatus::INTERRUPTED {
+                WAS_INTERRUPTED.store(true, Ordering::Relaxed);
+                let _ = kill_process(getpid(), Signal::INT);
+            }
+            None
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The server of `raptor ui`: it gives the files of `page/` to a browser on this computer, and is the page's
+//! only way to the cluster.
+//!
+//! `listener` accepts requests, `guard` decides about each, and `routes` answers it from what `relay`
+//! follows, or with `actions`.
+
+mod actions;
+mod board;
+pub mod browser;
+mod error_response;
+mod guard;
+pub mod listener;
+pub(crate) mod login;
+mod overview;
+mod relay;
+mod routes;
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex};
+
+use data_encoding::BASE32_NOPAD;
+use raptor_client::error::{CommandError, ErrorKind};
+use raptor_sys::clock::{self, wall_clock};
+use raptor_sys::sync::lock;
+use tokio::net::TcpListener;
+
+use crate::cli::global_options::GlobalOptions;
+use crate::cli::web::guard::Guard;
+use crate::cli::web::login::Links;
+use crate::cli::web::relay::Relay;
+use crate::cli::web::routes::Limits;
+
+pub struct Server {
+    globals: GlobalOptions,
+    guard: Guard,
+    links: Mutex<Links>,
+    relay: Relay,
+    limits: Limits,
+}
+
+impl Server {
+    pub fn new(
+        globals: &GlobalOptions,
+        port: u16,
+        is_read_only: bool,
+    ) -> Result<Self, CommandError> {
+        Ok(Self {
+            globals: globals.clone(),
+            guard: Guard { port, token: new_secret()?, is_read_only },
+            links: Mutex::default(),
+            relay: Relay::new(globals, is_read_only),
+            limits: Limits::default(),
+        })
+    }
+
+    /// The secret is behind `#`, which a browser never sends.
+    pub fn new_link(&self) -> Result<String, CommandError> {
+        let secret = new_secret()?;
+        let link = format!("http://127.0.0.1:{}/#{secret}", self.guard.port);
+        lock(&self.links).add(secret, wall_clock());
+        Ok(link)
+    }
+
+    /// Dropping the future closes the port and all connections.
+    pub async fn run(self: &Arc<Self>, listener: TcpListener) -> Infallible {
+        tokio::select! {
+            never = listener::serve(listener, Arc::clone(self)) => never,
+            never = self.relay.follow(&self.globals) => never,
+            never = self.relay.follow_laps() => never,
+        }
+    }
+}
+
+fn new_secret() -> Result<String, CommandError> {
+    let random =
+        clock::random::<20>().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    Ok(BASE32_NOPAD.encode(&random).to_ascii_lowercase())
+}

@@ -1,0 +1,325 @@
+//! What a deploy stores encrypted: the file's secrets, the values of each service, and the key of its files.
+//!
+//! The name of each secret depends on its value. A new value therefore makes a new revision, and every
+//! revision finds its own values after a rollback or a merge.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_api::DocumentChange;
+use raptor_api::deploy::{self, SECRET_ID_SIZE};
+use raptor_api::request::GetAppSecrets;
+use raptor_compose::Reading;
+use raptor_gateway::check_certificate;
+use raptor_machines::cluster_key::full_members;
+use raptor_model::gateway::{PrivateKeyPem, TlsCertificate};
+use raptor_model::route_options::BasicAuth;
+use raptor_model::sealed::SealedValues;
+use raptor_model::secret::{APP_NOTE, refusal};
+use raptor_model::service::{HttpRoute, Placement};
+use raptor_model::{AppSpec, Name, SecretRecord, SecretRecords, ServiceSpec};
+use raptor_store::document::SECRETS;
+use raptor_store::secrets::AppKey;
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use crate::apps::check_readable;
+use crate::connect::agent::Connection;
+use crate::error::CommandError;
+use crate::secrets;
+use crate::session::Session;
+
+/// Most keys for members that a deploy adds with the values of services. They take half of its one write.
+const KEYS_MAX: usize = 1000;
+
+pub struct AppSecrets {
+    app: String,
+    /// The number of full members.
+    readers: usize,
+    key: AppKey,
+    /// Of all owners.
+    records: SecretRecords,
+    /// The revisions that the document keeps, the current ones first.
+    kept: Vec<AppSpec>,
+    /// The app's own, as far as they can be read.
+    stored: BTreeMap<String, Zeroizing<String>>,
+    new: BTreeMap<Name, Zeroizing<String>>,
+}
+
+impl AppSecrets {
+    pub async fn ask(
+        session: &Session,
+        connection: &Connection,
+        document: &Value,
+        app: &str,
+    ) -> Result<Self, CommandError> {
+        if connection.status.role.is_worker() {
+            let error = CommandError::user(format!(
+                "{} is a worker, and cannot deploy",
+                connection.status.name
+            ));
+            return Err(error.with_hint("run this where a full member answers"));
+        }
+        check_readable(document, |name| name == app)?;
+        let answer = connection.client.call(&GetAppSecrets { app: app.to_owned() }).await?;
+        let key = AppKey::from_text(&answer.key)
+            .ok_or_else(|| CommandError::bug("the app has no key"))?;
+        let mut stored: BTreeMap<_, _> =
+            answer.values.into_iter().map(|(name, text)| (name, Zeroizing::new(text))).collect();
+        let (records, open) = (
+            secrets::records(document),
+            secrets::open(session, document, connection.status.cluster_id)?,
+        );
+        for (name, _) in records.iter().filter(|(_, record)| record.app() == Some(app)) {
+            if !stored.contains_key(name.as_str()) {
+                stored.extend(open(name.as_str()).ok().map(|text| (name.to_string(), text)));
+            }
+        }
+        let record = deploy::records(document).remove(app).unwrap_or_default();
+        let kept = record.current_specs().chain(record.all_specs()).cloned().collect();
+        let readers = full_members(document).len();
+        Ok(Self { app: app.to_owned(), readers, key, records, kept, stored, new: BTreeMap::new() })
+    }
+
+    /// Gives the app in `reading` the names that hold the values of its secrets.
+    pub fn name_files(&mut self, reading: &mut Reading) -> Result<(), CommandError> {
+        check_route_secrets(reading)?;
+
+        let stored: BTreeMap<&str, &str> =
+            self.stored.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        let mut chosen = BTreeMap::new();
+        for new in &reading.secrets {
+            let name = deploy::compose_secret_name(&self.key, &new.name, &new.value, &stored);
+            self.new.insert(name.clone(), new.value.clone());
+            chosen.insert(new.name.clone(), name.to_string());
+        }
+        for service in reading.app.services.values_mut() {
+            let routes = service.ports.iter_mut().filter_map(|port| port.http.as_mut());
+            let files = service.secrets.iter_mut().map(|mount| &mut mount.secret);
+            for secret in files.chain(routes.flat_map(HttpRoute::secrets_mut)) {
+                if let Some(name) = chosen.get(secret) {
+                    secret.clone_from(name);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The key of the app's files, which `spec` then names. It stays, so that unchanged files do.
+    pub fn files_key(&mut self, spec: &mut AppSpec) -> AppKey {
+        let mut kept =
+            self.kept.iter().filter_map(|spec| self.stored.get(spec.files_key.as_ref()?));
+        let key = kept
+            .find_map(|text| AppKey::from_text(text))
+            .unwrap_or_else(|| self.key.derive("files"));
+        spec.files_key = Some(self.add("files", &key.id::<SECRET_ID_SIZE>(b"name"), key.to_text()));
+        key
+    }
+
+    /// Seals the services in `only`; all if it is empty. A value that a kept revision has keeps its id, also
+    /// after the key has changed: its tasks must stay.
+    pub fn seal(&mut self, spec: &mut AppSpec, only: &[String]) -> Result<(), CommandError> {
+        let mut ids = BTreeMap::new();
+        let services = self.kept.iter().flat_map(|spec| spec.services.values());
+        for text in services.filter_map(|service| self.stored.get(service.sealed.as_ref()?)) {
+            for (id, value) in serde_json::from_str::<SealedValues>(text).unwrap_or_default() {
+                ids.entry(value).or_insert(id);
+            }
+        }
+        let id_of = |place: &str, text: &str| {
+            let known = ids.get(&(place.to_owned(), text.to_owned())).cloned();
+            known.unwrap_or_else(|| {
+                self.key.id::<SECRET_ID_SIZE>(json!([place, text]).to_string().as_bytes())
+            })
+        };
+        let sealed = spec.seal(|name| only.is_empty() || only.contains(name), id_of);
+        self.store_values(spec, sealed);
+        match spec.secrets().into_iter().find_map(|name| refusal(&self.records, name, &self.app)) {
+            Some(why) => Err(CommandError::user(format!("{} cannot be deployed: {why}", self.app))
+                .with_hint("store a value that apps share with `raptor secret set NAME`")),
+            None => Ok(()),
+        }
+    }
+
+    /// Gives each service the secret with its values. Each secret has a key for each member, so many new
+    /// services of a large cluster share some.
+    fn store_values(&mut self, spec: &mut AppSpec, sealed: BTreeMap<String, SealedValues>) {
+        let (mut groups, mut shared) = (Vec::new(), Vec::new());
+        for (name, values) in sealed {
+            let service = spec.services.entry(name.clone()).or_default();
+            // A worker gets the secrets of the services that it may run, and must not get more.
+            let Placement { members, constraints, workers, .. } = &service.placement;
+            if !members.is_empty() || !constraints.is_empty() || workers.is_some() {
+                groups.push(vec![(name, values)]);
+            } else if let Some(kept) = self.kept_secret(&name, &values) {
+                service.sealed = Some(kept);
+            } else {
+                shared.push((name, values));
+            }
+        }
+        let size = shared.len().div_ceil((KEYS_MAX / self.readers.max(1)).max(1));
+        groups.extend(shared.chunks(size.max(1)).map(<[_]>::to_vec));
+        for group in groups {
+            let (names, values): (Vec<String>, Vec<SealedValues>) = group.into_iter().unzip();
+            let values: SealedValues = values.into_iter().flatten().collect();
+            // The ids are in the document anyway, so their hash needs no key.
+            let id = AppKey::new(&[], "").id::<SECRET_ID_SIZE>(
+                json!([names.join(" "), values.keys().collect::<Vec<_>>()]).to_string().as_bytes(),
+            );
+            let part = if let [only] = names.as_slice() { only } else { "services" };
+            let secret = self.add(part, &id, Zeroizing::new(json!(values).to_string()));
+            for name in names {
+                spec.services.entry(name).or_default().sealed = Some(secret.clone());
+            }
+        }
+    }
+
+    /// The secret in which a kept revision has the same values of a service. With another one, its tasks
+    /// would be replaced.
+    fn kept_secret(&self, service: &str, values: &SealedValues) -> Option<String> {
+        let own = format!("service {service} ");
+        let is_same = |secret: &&String| {
+            let stored =
+                self.stored.get(*secret).map(|it| serde_json::from_str::<SealedValues>(it));
+            stored.and_then(Result::ok).is_some_and(|stored| {
+                values.keys().all(|id| stored.contains_key(id))
+                    && stored
+                        .iter()
+                        .all(|(id, it)| !it.0.starts_with(&own) || values.contains_key(id))
+            })
+        };
+        let mut kept = self.kept.iter().filter_map(|it| it.services.get(service)?.sealed.as_ref());
+        kept.find(is_same).cloned()
+    }
+
+    fn add(&mut self, part: &str, id: &str, text: Zeroizing<String>) -> String {
+        let name = deploy::secret_name(&format!("{}-{part}", self.app), id);
+        self.new.insert(name.clone(), text);
+        name.to_string()
+    }
+
+    /// The changes that store what `spec` needs and the cluster lacks.
+    pub async fn changes(
+        &self,
+        session: &Session,
+        connection: &Connection,
+        document: &Value,
+        spec: &AppSpec,
+    ) -> Result<Vec<DocumentChange>, CommandError> {
+        let (needed, mut changes) = (spec.secrets(), Vec::new());
+        for (name, text) in self.new.iter().filter(|(name, _)| needed.contains(name.as_str())) {
+            if self.stored.get(name.as_str()) != Some(text) {
+                let record = SecretRecord {
+                    note: format!("{APP_NOTE}{}", self.app),
+                    ..SecretRecord::default()
+                };
+                let value = || Ok(text.clone());
+                changes.push(
+                    secrets::sealed(session, connection, document, name, record, value).await?,
+                );
+            }
+        }
+        crate::apps::secret_file::check_total(&changes)?;
+        Ok(changes)
+    }
+
+    /// The changes that delete the values of revisions which are gone.
+    pub fn unused(&self, spec: &AppSpec) -> Vec<DocumentChange> {
+        let needed: BTreeSet<&str> =
+            self.kept.iter().chain([spec]).flat_map(AppSpec::secrets).collect();
+        let own = self.records.iter().filter(|(_, record)| record.app() == Some(&self.app));
+        let unused = own.filter(|(name, _)| !needed.contains(name.as_str()));
+        unused
+            .map(|(name, _)| DocumentChange::Unset { path: format!("{SECRETS}.{name}") })
+            .collect()
+    }
+
+    /// The secrets that exist or will, without those that no person has named.
+    pub fn shown(&self, spec: &AppSpec) -> BTreeSet<String> {
+        let mut names: BTreeSet<String> =
+            self.records.keys().chain(self.new.keys()).map(Name::to_string).collect();
+        for name in
+            spec.services.values().filter_map(|it| it.sealed.as_ref()).chain(&spec.files_key)
+        {
+            names.remove(name);
+        }
+        names
+    }
+}
+
+/// Refuses passwords and certificates from the person's files that no gateway could use.
+fn check_route_secrets(reading: &Reading) -> Result<(), CommandError> {
+    let value = |name: &str| reading.secrets.iter().find(|it| it.name == name).map(|it| &it.value);
+    for route in reading.app.services.values().flat_map(ServiceSpec::http_routes) {
+        if let Some(BasicAuth { secret, .. }) = &route.options.basic_auth
+            && let Some(Err(why)) = value(secret).map(|text| BasicAuth::logins(text))
+        {
+            let error =
+                CommandError::user(format!("the secret {secret} is no use for basic_auth: {why}"));
+            return Err(
+                error.with_hint("write a line USER:PASSWORD for each user; it is stored encrypted")
+            );
+        }
+        if let Some(own) = &route.certificate
+            && let (Some(chain), Some(key)) = (value(&own.chain), value(&own.key))
+        {
+            let (host, key) = (&route.host, PrivateKeyPem::new(key.to_string()));
+            check_certificate(host, &TlsCertificate { chain: chain.to_string(), key }).map_err(
+                |why| CommandError::user(format!("the certificate for {host} is no use: {why}")),
+            )?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Deploys 300 services to 100 members, and returns the secret of each.
+    fn deploy(secrets: &mut AppSecrets, change: fn(&mut ServiceSpec)) -> Vec<String> {
+        let mut spec = AppSpec { name: "shop".to_owned(), ..AppSpec::default() };
+        for number in 0..300 {
+            let environment = [("WORD".to_owned(), number.to_string())].into();
+            let mut service = ServiceSpec { environment, ..ServiceSpec::default() };
+            if number == 0 {
+                change(&mut service);
+            }
+            spec.services.insert(format!("s{number:03}"), service);
+        }
+        secrets.seal(&mut spec, &[]).unwrap();
+        let new = std::mem::take(&mut secrets.new);
+        secrets.stored.extend(new.into_iter().map(|(name, text)| (name.to_string(), text)));
+        let names: Vec<String> =
+            spec.services.values().filter_map(|it| it.sealed.clone()).collect();
+        secrets.kept.insert(0, spec.clone());
+        spec.open("s299", &secrets.stored[&names[299]]);
+        assert_eq!(spec.services["s299"].environment["WORD"], "299");
+        names
+    }
+
+    #[test]
+    fn services_of_a_large_cluster_share_secrets_unless_they_change_or_a_worker_may_run_them() {
+        let secrets = &mut AppSecrets {
+            app: "shop".to_owned(),
+            readers: 100,
+            key: AppKey::new(b"key", "shop"),
+            records: SecretRecords::new(),
+            kept: Vec::new(),
+            stored: BTreeMap::new(),
+            new: BTreeMap::new(),
+        };
+        let first = deploy(secrets, |_| {});
+        assert_eq!(secrets.stored.len(), 10);
+        let changes: [fn(&mut ServiceSpec); 2] = [
+            |service| service.placement.members = ["worker".to_owned()].into(),
+            |service| service.command = Some(vec!["new".to_owned()]),
+        ];
+        for change in changes {
+            let next = deploy(secrets, change);
+            assert_eq!(next[1..], first[1..]);
+            assert!(next[0].starts_with("shop-s000-"), "{}", next[0]);
+            assert!(!secrets.stored[&next[0]].contains("s001"));
+            assert_eq!(deploy(secrets, change), next);
+        }
+    }
+}

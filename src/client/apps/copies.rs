@@ -1,0 +1,178 @@
+//! What a deploy does and says about the copies of an app's volumes.
+
+use std::time::Duration;
+
+use raptor_api::ApiClient;
+use raptor_api::deploy::{records, running_spec};
+use raptor_api::snapshots::{GetComputers, SnapshotReceipt, TakeSnapshot};
+use raptor_model::snapshot::SnapshotKind;
+use raptor_model::{AppRecord, AppSpec, NodeId, Progress, ServiceSpec};
+use raptor_planner::services::copies::{
+    VolumeGroup, asked_failover, copied_data, failover, protecting_standbys, volume_groups,
+};
+use raptor_sys::wait::announced;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::display::format_duration;
+use crate::error::CommandError;
+
+/// A first copy may take hours, and must not hold up a deploy.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The snapshot from before a deploy.
+#[derive(Debug, Serialize)]
+pub struct PreDeploySnapshot {
+    pub name: String,
+    pub volumes: Vec<String>,
+    /// The commands that bring them back: one for each member.
+    #[serde(skip)]
+    pub commands: Vec<String>,
+}
+
+/// A line for each piece of data that is new in `spec`, or whose copies begin or end with it.
+pub fn plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<String> {
+    let running = record.and_then(running_spec);
+    let before = running.map(copied_data).unwrap_or_default();
+    let line = |(name, why): (String, Option<&str>)| match why {
+        Some(why) => format!("{name} is not copied to another member ({why})"),
+        None => format!("{name} is copied"),
+    };
+    let changed = copied_data(spec).into_iter().filter(|(name, why)| before.get(name) != Some(why));
+    let is_set_anew = running.is_some_and(|old| old.copy_policies != spec.copy_policies);
+    let was_automatic = running.and_then(asked_failover).is_some();
+    let failover = match (running, asked_failover(spec).is_some()) {
+        (Some(_), true) if !was_automatic => Some("failover begins, which restarts the services"),
+        (None, true) => Some("its data fails over"),
+        (_, false) if was_automatic => Some("failover ends, which restarts the services"),
+        _ => None,
+    };
+    changed
+        .map(line)
+        .chain(failover.map(str::to_owned))
+        .chain(is_set_anew.then(|| "the settings of copies change".to_owned()))
+        .collect()
+}
+
+/// Takes a snapshot of all copied volumes, if `spec` changes an image of the app.
+pub async fn save_data(
+    client: &ApiClient,
+    (record, spec): (Option<&AppRecord>, &AppSpec),
+    progress: &dyn Progress,
+) -> Option<PreDeploySnapshot> {
+    let (record, old) = record.and_then(|it| Some((it, it.spec(it.last_good.as_ref()?)?)))?;
+    let is_known =
+        |image| old.services.values().flat_map(ServiceSpec::images).any(|old| old == image);
+    if spec.services.values().flat_map(ServiceSpec::images).all(is_known) {
+        return None;
+    }
+    let (name, mut volumes) = (format!("before-deploy-{}", spec.revision()), Vec::new());
+    let mut commands = Vec::new();
+    for group in volume_groups(&spec.name, record) {
+        let request = TakeSnapshot::new(group.owner, &group.app, SnapshotKind::BeforeDeploy, &name);
+        let mut names: Vec<String> =
+            group.volumes.iter().map(|volume| volume.name.clone()).collect();
+        match take(client, &request).await {
+            Ok(receipt) => {
+                for omission in omissions(&group, &receipt) {
+                    progress.warn(&omission);
+                }
+                names.retain(|name| !receipt.left_out.contains_key(name));
+                let all = if names.len() > 1 { " --all" } else { "" };
+                let command = |first| format!("raptor volume restore {first} --at {name}{all}");
+                commands.extend(names.first().map(command));
+                volumes.extend(names);
+            }
+            Err(why) => progress.warn(&format!(
+                "there is no snapshot of {} from before this deploy: {why}",
+                names.join(", ")
+            )),
+        }
+    }
+    (!volumes.is_empty()).then_some(PreDeploySnapshot { name, volumes, commands })
+}
+
+/// Says where the volumes are copied to that were not before the deploy, and what a new `failover` does.
+pub async fn announce(
+    client: &ApiClient,
+    app: &str,
+    before: Option<&AppRecord>,
+) -> Result<Vec<String>, CommandError> {
+    let Some(record) = records(&client.document().await?).remove(app) else {
+        return Ok(Vec::new());
+    };
+    let before = before.filter(|record| record.last_good.is_some());
+    let known = before.map(|record| volume_groups(app, record)).unwrap_or_default();
+    let known: Vec<&String> = known.iter().flat_map(|it| &it.volumes).map(|it| &it.name).collect();
+    let (members, mut lines) = (client.members().await?, Vec::new());
+    let name = |node: &NodeId| members.iter().find(|it| it.id == *node).map(|it| it.name.as_str());
+    for group in volume_groups(app, &record) {
+        let names = group.volumes.iter().map(|it| &it.name).filter(|it| !known.contains(it));
+        let names = names.map(String::as_str).collect::<Vec<_>>().join(", ");
+        if names.is_empty() {
+            continue;
+        }
+
+        let computers = client.call(&GetComputers).await?;
+        let standbys = protecting_standbys(&record, group.owner, &computers);
+        let standbys = standbys.iter().filter_map(name).collect::<Vec<_>>().join(", ");
+        let owner = name(&group.owner).unwrap_or_default();
+        let every = format_duration(group.interval());
+        lines.push(if standbys.is_empty() {
+            format!(
+                "warning: there is no standby on another computer for {names}. raptor takes a snapshot every \
+                 {every}, but the snapshots would be lost with the computer of {owner}"
+            )
+        } else {
+            format!("raptor copies {names} from {owner} to {standbys}, every {every}")
+        });
+    }
+    if !lines.is_empty() {
+        lines.push(
+            "Tasks that write pause for a moment then. `x-raptor: {copies: 0}` at a volume switches it off, \
+             and `x-raptor: {volumes: {copies: 0}}` at the top of the file for all"
+                .to_owned(),
+        );
+    }
+    let is_new = |time: &u64| {
+        before.is_none_or(|old| failover(old) != Some(*time) || old.grantors != record.grantors)
+    };
+    let Some(after_ms) = failover(&record).filter(is_new) else {
+        return Ok(lines);
+    };
+    let after = format_duration(Duration::from_millis(after_ms));
+    for VolumeGroup { owner, .. } in volume_groups(app, &record) {
+        let (grantors, owner) = (record.grantors.get(&owner), name(&owner).unwrap_or_default());
+        let names = grantors
+            .and_then(|grantors| Some((name(&grantors.standby)?, name(&grantors.witness)?)));
+        lines.push(match names {
+            Some((standby, witness)) => format!(
+                "If {owner} is silent for {after}, {app} fails over to {standby} with all its data. {owner} kills \
+                 the tasks with data if it reaches neither {standby} nor the witness {witness}"
+            ),
+            None => format!("warning: {app} cannot fail over from {owner} yet; `raptor status` says why"),
+        });
+    }
+    Ok(lines)
+}
+
+/// One sentence for each volume of `group` that a new snapshot lacks.
+pub fn omissions(group: &VolumeGroup, receipt: &SnapshotReceipt) -> Vec<String> {
+    let names = group.volumes.iter().map(|volume| &volume.name);
+    let left_out = names.filter_map(|name| receipt.left_out.get_key_value(name));
+    left_out
+        .map(|(name, why)| format!("the new snapshot lacks {name}: {}", why.with_remedy()))
+        .collect()
+}
+
+/// Takes a snapshot as one step of a larger command.
+///
+/// # Errors
+/// Returns the cause as text. Unless the request names a volume, it times out after a minute.
+pub async fn take(client: &ApiClient, request: &TakeSnapshot) -> Result<SnapshotReceipt, String> {
+    let limit = if request.required.is_some() { Duration::MAX } else { SNAPSHOT_TIMEOUT };
+    match timeout(limit, announced("a snapshot", client.call(request))).await {
+        Ok(taken) => taken.map_err(|error| error.to_string()),
+        Err(_) => Err("it takes longer than a minute".to_owned()),
+    }
+}

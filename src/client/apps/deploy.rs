@@ -1,0 +1,653 @@
+//! Deploys an app: prepares a revision from the person's files, plans or performs it, and waits for its
+//! effect. The rules are in [`raptor_api::deploy`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{ErrorKind, Read};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_api::deploy::{self, DeployOutcome, DeployResult};
+use raptor_api::jobs::{Selection, due_jobs, trigger};
+use raptor_api::volume_history::adoption_changes;
+use raptor_api::{
+    ApiClient, AppState, AppStatus, DocumentChange, PlanRequest, ServiceReport, WriteRequest,
+};
+use raptor_compose::{ProjectFiles, Reading};
+use raptor_machines::executor::machine_records::machines;
+use raptor_model::exposure::{MemberNetwork, OpenPorts};
+use raptor_model::nested_mounts::{mark_nested_mounts, replaceable_plugin_mount};
+use raptor_model::{
+    AppRecord, AppSpec, Attempt, Deploy, EventKind, Member, Name, NodeId, Progress, Revision,
+    Status, Timestamp,
+};
+use raptor_planner::services::exposure::ExposurePlan;
+use raptor_planner::services::survey::DataPlan;
+use raptor_planner::services::{ChangeKind, ServiceChange, Step, changes, changes_with_order};
+use raptor_planner::workers::Grant;
+use raptor_sys::clock::wall_clock;
+use raptor_sys::wait::announced;
+use serde::Serialize;
+use serde_json::json;
+use tokio::time::Instant;
+
+use crate::apps::app_secrets::AppSecrets;
+use crate::apps::copies::{self, PreDeploySnapshot};
+use crate::apps::effects::Effects;
+use crate::apps::exposure::{self, Networks};
+use crate::apps::failover::require_witness;
+use crate::apps::images::{LocalImage, pin_images, push_image};
+use crate::apps::jobs::{unknown_outcomes, wait_for_jobs};
+use crate::apps::project_folder::{FileChanges, ProjectFolder};
+use crate::apps::survey::{find_data, wait_for_compose};
+use crate::apps::unreachable::Unconfirmed;
+use crate::connect::agent::Connection;
+use crate::error::{CommandError, user};
+use crate::interrupt::Interrupt;
+use crate::journal::{self, AuditEvent, operator};
+use crate::machines::machine_shell::Targets;
+use crate::network::port_check::{self, PortCheck};
+use crate::session::Session;
+
+/// A revision that is ready to be deployed. Nothing of it is in the cluster yet.
+pub struct Deployment {
+    connection: Connection,
+    started: Instant,
+    record: Option<AppRecord>,
+    spec: AppSpec,
+    attempt: Attempt,
+    node: NodeId,
+    writes: Vec<DocumentChange>,
+    /// The changes that record where the app's data is.
+    data_writes: Vec<DocumentChange>,
+    /// The deletions of old revisions and their secrets. See [`deploy::prune_revisions`].
+    pruning: Vec<DocumentChange>,
+    pub files: ProjectFolder,
+    images: Vec<LocalImage>,
+    /// The jobs that it runs, and when they were asked for.
+    jobs: (BTreeSet<String>, Timestamp),
+    /// True if `writes` change nothing but who wanted the revision.
+    is_same: bool,
+    pub data: DataPlan,
+    networks: Networks,
+    /// The names of the secrets that people know.
+    secrets: BTreeSet<String>,
+    /// The plan for a new app, from before its values were sealed.
+    added: Vec<ServiceChange>,
+    pub exposure: ExposurePlan,
+    pub warnings: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct DeployPlan {
+    pub app: String,
+    pub revision: Revision,
+    pub changes: Vec<ServiceChange>,
+    /// The volumes, folders and containers that it finds on the members.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub data: Vec<String>,
+    /// Whether its new data is copied.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<String>,
+    #[serde(skip_serializing_if = "FileChanges::is_empty")]
+    pub files: FileChanges,
+    /// By service, where its ports will be open.
+    pub open: BTreeMap<String, Vec<OpenPorts>>,
+    /// What a person must agree to open to the internet.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub needs_consent: Vec<String>,
+    /// By name, what each worker gets of the app.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub workers: BTreeMap<Name, Vec<String>>,
+    pub steps: Vec<Step>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Deployed {
+    pub app: String,
+    pub revision: Revision,
+    pub result: DeployResult,
+    pub seconds: f64,
+    pub published: Vec<String>,
+    pub services: Vec<ServiceReport>,
+    pub error: Option<DeployFailure>,
+    /// For each service that had no ready task for some time, how long that was.
+    pub downtime_seconds: BTreeMap<String, f64>,
+    /// After a failure: the jobs, and the services with data, of which a task of the new revision has run.
+    pub may_have_written: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<PreDeploySnapshot>,
+    /// Where its new volumes are copied to, as sentences.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<String>,
+    /// After a failed takeover: whether Compose's containers were seen to run again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub is_compose_back: Option<bool>,
+    /// The revision that runs, which is another one after a rollback.
+    #[serde(skip)]
+    pub running: Revision,
+}
+
+#[derive(Debug, Serialize)]
+pub struct DeployFailure {
+    pub kind: FailureKind,
+    pub message: String,
+    /// The last lines of the task that failed.
+    pub log: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FailureKind {
+    Superseded,
+    PortTaken,
+    NoNodes,
+    NotReady,
+}
+
+impl Deployment {
+    /// With names in `only`, the other services stay as they are.
+    pub async fn prepare(
+        session: &Session,
+        connection: Connection,
+        mut reading: Reading,
+        only: &[String],
+    ) -> Result<Self, CommandError> {
+        let started = Instant::now();
+        let client = &connection.client;
+        let document = client.document().await?;
+        let apps = deploy::records_with_removed(&document);
+        let record = apps
+            .get(&reading.app.name)
+            .filter(|record| !record.is_removed())
+            .map(|record| AppRecord::clone(record));
+        let old = record.as_ref().and_then(deploy::running_spec);
+        let mut secrets =
+            AppSecrets::ask(session, &connection, &document, &reading.app.name).await?;
+        secrets.name_files(&mut reading)?;
+        let mut spec = deploy::choose_services(old, &reading.app, only).map_err(|name| {
+            let known = reading.app.services.keys().map(String::as_str);
+            CommandError::unknown("service", name, known, "the file lists them")
+        })?;
+        exposure::refuse_taken_port(&apps, old, &spec)?;
+        let machines = machines(&document);
+        let members = client.members().await?;
+        let networks = members
+            .iter()
+            .map(|member| (member.id, MemberNetwork::of(member, &machines)))
+            .collect();
+        require_witness(&spec, &networks)?;
+        let mut data = find_data(&connection, &apps, &machines, &reading, &mut spec).await?;
+        let mut warnings = std::mem::take(&mut data.warnings);
+        let mut surveyed = Arc::unwrap_or_clone(apps.get(&spec.name).cloned().unwrap_or_default());
+        let mut data_writes = deploy::data_changes(&spec.name, &surveyed, &data);
+        data_writes.extend(adoption_changes(&spec.name, &apps, &data));
+        data.add_to(&mut surveyed);
+        let files = ProjectFolder::prepare(
+            client,
+            &reading.folder,
+            &surveyed,
+            &mut spec,
+            only,
+            &mut secrets,
+        )
+        .await?;
+        warnings.extend(files.warnings.iter().cloned());
+        protect_nested_mounts(&mut spec)?;
+        let images = pin_images(session, client, &mut spec, old, &mut warnings).await?;
+        let added = changes(None, &spec);
+        secrets.seal(&mut spec, only)?;
+        let mut writes = secrets.changes(session, &connection, &document, &spec).await?;
+
+        if record.is_some() {
+            warnings.extend(Unconfirmed::new(&members).warning());
+        }
+        let node = home_member(record.as_ref(), &members).unwrap_or(connection.status.node);
+        let replaces = surveyed.last_good.clone();
+        let by = Deploy::new(operator(), wall_clock(), replaces);
+        let (attempt, own) = deploy::deploy_changes(record.as_ref(), &spec, node, &by);
+        let selection = Selection { only, behind_profile: &reading.behind_profile };
+        let jobs = due_jobs(record.as_ref(), &spec, &attempt, selection);
+        writes.extend(
+            jobs.iter().flat_map(|job| trigger(&spec.name, job, attempt.revision(), by.at)),
+        );
+        warnings.extend(unknown_outcomes(record.as_ref(), &jobs));
+        let is_same = writes.is_empty()
+            && files.upload.is_empty()
+            && !surveyed.scale.keys().any(|service| deploy::resets_scale(&spec, service));
+        writes.extend(own);
+
+        let mut pruning = deploy::prune_revisions(&spec.name, &surveyed, attempt.revision());
+        // A user on the other side of a network partition may deploy a revision that needs them.
+        if members.iter().all(|member| member.role.is_worker() || member.status == Status::Alive) {
+            pruning.extend(secrets.unused(&spec));
+        }
+
+        Ok(Self {
+            connection,
+            started,
+            record,
+            secrets: secrets.shown(&spec),
+            spec,
+            attempt,
+            node,
+            writes,
+            data_writes,
+            pruning,
+            files,
+            images,
+            jobs: (jobs, by.at),
+            is_same,
+            data,
+            networks,
+            added,
+            exposure: ExposurePlan::default(),
+            warnings,
+        })
+    }
+
+    /// Finds out where the ports will be open. Without this step, the deploy opens none to the internet.
+    pub async fn plan_ports(&mut self, session: &Session) {
+        if self.spec.services.values().all(|service| service.ports.is_empty()) {
+            return;
+        }
+        // If nobody knows where the tasks will run, a person is asked about more members.
+        let steps = self.plan().await.map(|plan| plan.steps).unwrap_or_default();
+        let Self { record, spec, networks, .. } = &*self;
+        self.exposure = exposure::plan(session, record.as_ref(), spec, networks, &steps);
+        self.warnings.extend(exposure::unknown_members(&self.spec, &self.networks));
+        exposure::ask_about_loopback(&self.spec, &self.networks, &mut self.data);
+        for ((service, node), consent) in &self.exposure.consents {
+            let keys = ["public_ports", service, &node.to_string()];
+            self.writes.push(deploy::set(&self.spec.name, &keys, json!(consent)));
+            self.is_same = false;
+        }
+    }
+
+    /// Warns of ports that this computer cannot reach. Tries the member whose address the result shows, and
+    /// the member of a takeover.
+    pub async fn check_ports(&self, session: &Session, deployed: &Deployed) {
+        if deployed.error.is_some() || deployed.published.is_empty() {
+            return;
+        }
+
+        let connected = self.connection.status.node;
+        let mut endpoints = BTreeMap::from([(connected, Some(self.connection.endpoint.clone()))]);
+        if let Some(takeover) = &self.data.takeover
+            && takeover.node != connected
+            && let Ok(targets) = Box::pin(Targets::find(session)).await
+        {
+            for target in &targets.all {
+                if target.member.as_ref().is_some_and(|member| member.id == takeover.node) {
+                    endpoints.insert(takeover.node, target.endpoint.clone());
+                }
+            }
+        }
+
+        for (node, endpoint) in endpoints {
+            let Some(member) = self.networks.get(&node) else { continue };
+            let check = PortCheck::run(&member.name, endpoint.as_ref(), &deployed.services).await;
+            if let Some(warning) = check.warning(&member.name) {
+                session.note(&format!("warning: {warning}: {}", port_check::REMEDY));
+            }
+        }
+    }
+
+    /// The result, if this revision runs and is ready.
+    pub async fn already_deployed(&self) -> Result<Option<Deployed>, CommandError> {
+        let status = self.connection.client.apps().await?.into_iter().find(|status| {
+            status.app == self.spec.name
+                && status.state == AppState::Ready
+                && status.revision == *self.attempt.revision()
+        });
+        let outcome = DeployOutcome { result: DeployResult::AlreadyDeployed, status, error: None };
+        Ok((self.is_same && outcome.status.is_some()).then(|| self.result(outcome, false)))
+    }
+
+    /// The plan without its steps, which only the members know.
+    pub fn summary(&self) -> DeployPlan {
+        let record = self.record.clone().unwrap_or_default();
+        let (old, jobs) = (deploy::running_spec(&record), &self.jobs.0);
+        let mut changes = changes_with_order(&record, old, &self.spec, jobs);
+        for change in changes.iter_mut().filter(|change| change.change == ChangeKind::Add) {
+            let clear = self.added.iter().find(|clear| clear.service == change.service);
+            change.details = clear.map(|clear| clear.details.clone()).unwrap_or_default();
+        }
+        for job in changes.iter_mut().filter(|change| jobs.contains(&change.service)) {
+            job.details.push("runs once".to_owned());
+        }
+        DeployPlan {
+            app: self.spec.name.clone(),
+            revision: self.attempt.revision().clone(),
+            changes,
+            data: self.data.findings.clone(),
+            copies: copies::plan_lines(self.record.as_ref(), &self.spec),
+            files: self.files.changes.clone(),
+            open: self.exposure.open.clone(),
+            needs_consent: self.exposure.questions.clone(),
+            workers: self.grants(),
+            steps: Vec::new(),
+        }
+    }
+
+    fn grants(&self) -> BTreeMap<Name, Vec<String>> {
+        let mut grants = BTreeMap::new();
+        for worker in self.networks.values().filter_map(|network| network.worker.as_ref()) {
+            let grant = Grant::in_revisions(worker, &[&self.spec]);
+            let mut items: Vec<String> = grant
+                .services
+                .iter()
+                .map(|it| format!("tasks of {it} with their variables and files"))
+                .collect();
+            items.extend(grant.access.ports.iter().map(|port| format!("traffic of {port}")));
+            items.extend(grant.hosts.iter().map(|host| format!("host {host}")));
+            let secrets = grant.secrets.iter().filter(|name| self.secrets.contains(*name));
+            items.extend(secrets.map(|name| format!("secret {name}")));
+            if !items.is_empty() {
+                grants.insert(worker.name.clone(), items);
+            }
+        }
+        grants
+    }
+
+    pub async fn plan(&self) -> Result<DeployPlan, CommandError> {
+        let plan = PlanRequest {
+            app: self.spec.name.clone(),
+            revision: self.spec.revision(),
+            json: self.spec.to_canonical_json(),
+            jobs: self.jobs.0.clone(),
+            data: self.data.clone(),
+            node: Some(self.node),
+        };
+        let steps = self.connection.client.call(&plan).await?;
+        Ok(DeployPlan { steps, ..self.summary() })
+    }
+
+    /// Records the deploy of a revision that is deployed already, and which members have its paths now.
+    pub async fn repeat(&self) -> Result<(), CommandError> {
+        let mut changes = self.data_writes.clone();
+        if let Some(record) = &self.record {
+            changes.extend(deploy::repeated_deploy_changes(record, &self.spec, wall_clock()));
+        }
+        if !changes.is_empty() {
+            let note = format!("deploy {} {}", self.spec.name, self.attempt.revision());
+            self.connection.client.write(&WriteRequest { note, changes }).await?;
+        }
+        Ok(())
+    }
+
+    /// Copies files and images to the cluster, writes the revision, and follows it unless `detach` is set.
+    pub async fn perform(
+        &self,
+        session: &Session,
+        detach: bool,
+        progress: &dyn Progress,
+        interrupt: &Interrupt,
+    ) -> Result<Deployed, CommandError> {
+        let (client, app) = (&self.connection.client, &self.spec.name);
+        for image in &self.images {
+            push_image(session, &self.connection, image, progress).await?;
+        }
+        let mut stop = interrupt.clone();
+        tokio::select! {
+            sent = self.files.upload.send(client, progress) => sent?,
+            () = stop.raised() => return Err(CommandError::interrupted()),
+        }
+        let snapshot = tokio::select! {
+            saved = copies::save_data(client, (self.record.as_ref(), &self.spec), progress) => saved,
+            () = stop.raised() => return Err(CommandError::interrupted()),
+        };
+        if !self.pruning.is_empty() {
+            let note = format!("delete old revisions of {app}");
+            client.write(&WriteRequest { note, changes: self.pruning.clone() }).await?;
+        }
+        let note = format!("deploy {app} {}", self.attempt.revision());
+        let request = WriteRequest {
+            note,
+            changes: [self.writes.clone(), self.data_writes.clone()].concat(),
+        };
+        let revision = self.attempt.revision();
+        let event =
+            |verb| AuditEvent::new(EventKind::Deploy, app, &format!("{verb} {app} {revision}"));
+        journal::write_document(session, client, &request, Some(event("started to deploy")))
+            .await?;
+        if detach {
+            let started =
+                DeployOutcome { result: DeployResult::Started, status: None, error: None };
+            return Ok(Deployed { snapshot, ..self.result(started, false) });
+        }
+        let has_earlier = self.record.as_ref().is_some_and(|it| it.last_good.is_some());
+        let (mut outcome, effects) =
+            follow(client, app, &self.attempt, has_earlier, progress, interrupt).await?;
+        // Jobs that were named in an unchanged app are part of no attempt.
+        if outcome.result == DeployResult::Deployed
+            && self.record.as_ref().is_some_and(|it| it.last_good.as_ref() == Some(revision))
+        {
+            outcome = wait_for_jobs(client, app, &self.jobs, outcome, interrupt).await?;
+        }
+        let is_given_up = outcome.result.is_given_up();
+        // A plan assumes that every task works, so it fails only if no member can run one.
+        let has_no_member = is_given_up
+            && self.plan().await.is_ok_and(|plan| {
+                plan.steps.iter().any(|step| matches!(step, Step::Fail { task: None, .. }))
+            });
+        let services =
+            outcome.status.as_ref().map_or_else(Vec::new, |status| status.services.clone());
+        let mut deployed = Deployed { snapshot, ..self.result(outcome, has_no_member) };
+        deployed.downtime_seconds = effects.downtime_seconds();
+        if is_given_up {
+            deployed.may_have_written = effects.writers();
+        } else {
+            // The deploy is done, whatever becomes of the connection.
+            deployed.copies =
+                copies::announce(client, app, self.record.as_ref()).await.unwrap_or_default();
+            // An unreachable member may still serve an old revision, even if the app was removed in between.
+            if let Ok(unconfirmed) = Unconfirmed::after_update(client, app, &services).await
+                && let Some(warning) = unconfirmed.warning()
+                && !self.warnings.contains(&warning)
+            {
+                session.note(&format!("warning: {warning}"));
+            }
+        }
+        if let Some(takeover) = self.data.takeover.as_ref().filter(|_| is_given_up) {
+            session.remark("waiting for Compose's containers to run again");
+            deployed.is_compose_back =
+                Some(wait_for_compose(client, app, takeover.node, interrupt).await);
+        }
+        let error = deployed.error.as_ref().map(|failure| failure.message.as_str());
+        if !is_given_up {
+            journal::record(session, client, vec![event("deployed").with_error(error)]).await;
+        }
+        Ok(deployed)
+    }
+
+    fn result(&self, outcome: DeployOutcome, has_no_member: bool) -> Deployed {
+        let DeployOutcome { result, status, error } = outcome.checking_ports();
+        let (mut services, mut log, mut running) = (Vec::new(), Vec::new(), Revision::default());
+        if let Some(mut status) = status {
+            self.connection.name_places(&mut status);
+            (services, log, running) = (status.services, status.log, status.revision);
+        }
+        let kind = match result {
+            DeployResult::Superseded => FailureKind::Superseded,
+            DeployResult::PortTaken => FailureKind::PortTaken,
+            _ if has_no_member => FailureKind::NoNodes,
+            _ => FailureKind::NotReady,
+        };
+        Deployed {
+            app: self.spec.name.clone(),
+            revision: self.attempt.revision().clone(),
+            result,
+            seconds: self.started.elapsed().as_secs_f64(),
+            published: services.iter().flat_map(|service| service.published.clone()).collect(),
+            services,
+            error: error.map(|message| DeployFailure { kind, message, log }),
+            downtime_seconds: BTreeMap::new(),
+            may_have_written: Vec::new(),
+            snapshot: None,
+            copies: Vec::new(),
+            is_compose_back: None,
+            running,
+        }
+    }
+}
+
+/// Folders of the machine are on the member that the first deploy talked to.
+fn home_member(record: Option<&AppRecord>, members: &[Member]) -> Option<NodeId> {
+    record?.node.filter(|node| members.iter().any(|member| member.id == *node))
+}
+
+/// How long the agent may be away, such as during its upgrade.
+const ABSENCE_MAX: Duration = Duration::from_secs(30);
+
+/// How long a change of a service may take. A deploy has the limits of its own file.
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
+
+pub enum Waited<T> {
+    Done(T),
+    Interrupted,
+    TimedOut,
+}
+
+/// Calls `check` with the state of all apps after each change, until it returns something. Fails if the agent
+/// refuses, or stays away.
+pub async fn wait_until<T>(
+    client: &ApiClient,
+    interrupt: &Interrupt,
+    timeout: Duration,
+    mut check: impl FnMut(&[AppStatus]) -> Option<T>,
+) -> Result<Waited<T>, CommandError> {
+    let mut interrupt = interrupt.clone();
+    let waiting = client.wait_until(ABSENCE_MAX, |apps| check(&apps));
+    let waiting = announced("tasks to start or stop; `raptor services` shows them", waiting);
+    tokio::select! {
+        done = waiting => Ok(Waited::Done(done?)),
+        () = interrupt.raised() => Ok(Waited::Interrupted),
+        () = tokio::time::sleep(timeout) => Ok(Waited::TimedOut),
+    }
+}
+
+/// Waits until `attempt` is ready, has failed or is superseded. `has_earlier` says whether another revision
+/// has run before: after Ctrl-C the connection may be gone.
+pub async fn follow(
+    client: &ApiClient,
+    app: &str,
+    attempt: &Attempt,
+    has_earlier: bool,
+    progress: &dyn Progress,
+    interrupt: &Interrupt,
+) -> Result<(DeployOutcome, Effects), CommandError> {
+    let (mut shown, mut effects) = (BTreeMap::new(), Effects::default());
+    let waiting = wait_until(client, interrupt, Duration::MAX, |apps| {
+        let status = apps.iter().find(|known| known.app == app);
+        for problem in status.iter().flat_map(|it| &it.problems).filter(|it| !it.is_warning()) {
+            progress.warn(&problem.to_string());
+        }
+        // Until the members plan the new revision, they report the old one.
+        if let Some(status) = status.filter(|status| status.revision == *attempt.revision()) {
+            show(status, &mut shown, progress);
+        }
+        if let Some(status) = status {
+            effects.observe(Instant::now(), status, attempt.revision());
+        }
+        DeployOutcome::of(status, attempt)
+    });
+    if let Waited::Done(outcome) = waiting.await? {
+        return Ok((confirm_taken_ports(client, attempt, outcome, interrupt).await?, effects));
+    }
+    let undo = if has_earlier { "rollback" } else { "rm" };
+    Err(CommandError::interrupted().with_hint(format!(
+        "the members go on with the deploy: `raptor services` shows it, `raptor service {undo} {app}` \
+         takes it back"
+    )))
+}
+
+/// Members try a taken port again only every few seconds. So one that is open on some may be free on all.
+async fn confirm_taken_ports(
+    client: &ApiClient,
+    attempt: &Attempt,
+    outcome: DeployOutcome,
+    interrupt: &Interrupt,
+) -> Result<DeployOutcome, CommandError> {
+    const PATIENCE: Duration = Duration::from_secs(20);
+    let is_taken =
+        |it: &DeployOutcome| it.clone().checking_ports().result == DeployResult::PortTaken;
+    let Some(status) = outcome.status.as_ref().filter(|_| is_taken(&outcome)) else {
+        return Ok(outcome);
+    };
+    if status.services.iter().any(|it| it.published.is_empty() && !it.unpublished.is_empty()) {
+        return Ok(outcome);
+    }
+    let waited = wait_until(client, interrupt, PATIENCE, |apps| {
+        let status = apps.iter().find(|known| known.app == status.app);
+        DeployOutcome::of(status, attempt).filter(|later| !is_taken(later))
+    });
+    Ok(if let Waited::Done(later) = waited.await? { later } else { outcome })
+}
+
+/// Shows each service whose state has changed.
+fn show(status: &AppStatus, shown: &mut BTreeMap<String, String>, progress: &dyn Progress) {
+    for service in status.services.iter().filter(|service| service.replicas > 0) {
+        let count = format!("{} / {}", service.ready, service.replicas);
+        let is_ready = service.ready == service.replicas && service.note.is_empty();
+        let text = match (is_ready, service.note.as_str()) {
+            (true, _) if service.job.is_some() => "nothing left to run".to_owned(),
+            (true, _) => format!("ready {count}"),
+            (false, "") => format!("{count} ready"),
+            (false, note) => format!("{count} ready, {note}"),
+        };
+        if shown.insert(service.service.clone(), text.clone()).as_ref() == Some(&text) {
+            continue;
+        }
+        if is_ready {
+            progress.done(&service.service, &text);
+        } else {
+            progress.stage(&service.service, &text);
+        }
+    }
+}
+
+const TEXT_SIZE_MAX: u64 = 4 * 1024 * 1024;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Project;
+
+impl ProjectFiles for Project {
+    fn check_links(&self, folder: &str, path: &str) -> Result<(), String> {
+        crate::apps::project_scan::check_links(folder.as_ref(), path.as_ref())
+    }
+
+    fn read_secret(&self, path: &str) -> Result<Option<raptor_compose::SecretFile>, String> {
+        crate::apps::secret_file::read(path).map_err(|error| error.to_string())
+    }
+
+    fn read(&self, path: &str) -> Result<Option<String>, String> {
+        let file = match fs::File::open(path) {
+            Ok(file) => file,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(error.to_string()),
+        };
+        let mut text = String::new();
+        let read = file.take(TEXT_SIZE_MAX + 1).read_to_string(&mut text);
+        read.map_err(|error| error.to_string())?;
+        if text.len() as u64 > TEXT_SIZE_MAX {
+            return Err("it is larger than 4 MiB".to_owned());
+        }
+        Ok(Some(text))
+    }
+}
+
+/// Marks the mounts that the agents must pin, and rejects those that they cannot pin.
+fn protect_nested_mounts(spec: &mut AppSpec) -> Result<(), CommandError> {
+    if let Some((service, mount)) = replaceable_plugin_mount(spec) {
+        let why = format!(
+            "{service}: a task could replace the source of the mount at {:?} with a link",
+            mount.target
+        );
+        return Err(CommandError::user(why)
+            .with_hint("with a runtime plug-in, mount the whole volume or the outer path"));
+    }
+    mark_nested_mounts(spec).map_err(|error| {
+        user(&error).with_hint("mount that directory by its path instead of a volume")
+    })
+}

@@ -1,0 +1,75 @@
+//! Where the ports of a revision will be open. [`plan_exposure`] decides.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_api::deploy::running_spec;
+use raptor_model::exposure::MemberNetwork;
+use raptor_model::{AppRecord, AppRecords, AppSpec, NodeId};
+use raptor_planner::services::Step;
+use raptor_planner::services::exposure::{ExposurePlan, plan_exposure, taken_port};
+use raptor_planner::services::survey::DataPlan;
+
+use crate::error::CommandError;
+use crate::session::Session;
+
+pub type Networks = BTreeMap<NodeId, MemberNetwork>;
+
+/// `steps` are those of the deploy's plan.
+pub fn plan(
+    session: &Session,
+    record: Option<&AppRecord>,
+    spec: &AppSpec,
+    networks: &Networks,
+    steps: &[Step],
+) -> ExposurePlan {
+    let mut placed = record.cloned().unwrap_or_default();
+    for step in steps {
+        if let Step::Start { service, node, .. } = step {
+            placed.nodes.entry(service.clone()).or_default().insert(*node);
+        }
+    }
+    let old = record.and_then(|record| record.spec(record.last_good.as_ref()?));
+    plan_exposure(&placed, old, spec, networks, session.yes || session.ui.can_confirm())
+}
+
+/// Extends the question of a takeover on a `local` member. Compose opens a port to all by default, but such
+/// a member opens it only to loopback.
+pub fn ask_about_loopback(spec: &AppSpec, networks: &Networks, plan: &mut DataPlan) {
+    let member = plan.takeover.as_ref().and_then(|takeover| networks.get(&takeover.node));
+    let is_local = member.is_some_and(|member| member.is_local);
+    let mut ports = spec.services.values().flat_map(|service| &service.ports);
+    let has_default_scope = ports.any(|port| {
+        port.limits.scope.is_none() && port.host_ip.is_none_or(|address| address.is_unspecified())
+    });
+
+    if is_local
+        && has_default_scope
+        && let Some(question) = &mut plan.question
+    {
+        question.push_str("; limit its ports without `x-scope` to loopback");
+    }
+}
+
+/// As Docker refuses a container whose port is taken.
+pub fn refuse_taken_port(
+    apps: &AppRecords,
+    old: Option<&AppSpec>,
+    spec: &AppSpec,
+) -> Result<(), CommandError> {
+    let running: Vec<&AppSpec> = apps.values().filter_map(|app| running_spec(app)).collect();
+    let Some((service, port, other)) = taken_port(old, spec, &running) else { return Ok(()) };
+    let hint = "publish another port, or take this one from the other app first";
+    Err(CommandError::user(format!("{service}: port {port} already leads to {other}"))
+        .with_hint(hint))
+}
+
+pub fn unknown_members(spec: &AppSpec, networks: &Networks) -> BTreeSet<String> {
+    let mut warnings = BTreeSet::new();
+    for (name, service) in &spec.services {
+        let named = service.ports.iter().flat_map(|port| &port.limits.members);
+        for member in named.filter(|member| networks.values().all(|it| it.name != **member)) {
+            warnings.insert(format!("{name}: a port is limited to {member}, which is no member"));
+        }
+    }
+    warnings
+}

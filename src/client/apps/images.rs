@@ -1,0 +1,512 @@
+//! The images of an app: builds them here, pins them to their digests, and copies them to the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Stdio;
+
+use futures_util::future::try_join_all;
+use raptor_api::compression::compressed_body;
+use raptor_api::deploy::{records, running_spec};
+use raptor_api::error::chain;
+use raptor_api::request::PutImageFile;
+use raptor_api::transport::file_body;
+use raptor_api::{
+    AgentError, ApiClient, ClientError, FindImages, FindLayers, ImageContent, LoadReport, PinImage,
+};
+use raptor_compose::{Build, Reading};
+use raptor_machines::config::Home;
+use raptor_model::image::ImageBlob;
+use raptor_model::service::{PullPolicy, Runtime};
+use raptor_model::{AppSpec, ImageReference, Progress, ServiceSpec};
+use raptor_planner::services::build_platform;
+use raptor_planner::services::survey::Survey;
+use raptor_runtime::{DockerImages, Image, ImageFiles};
+use raptor_sys::docker::{DockerClient, DockerCommand, DockerError};
+use raptor_sys::files::create_folder;
+use tempfile::TempDir;
+use tokio_util::io::InspectReader;
+
+use crate::connect::agent::Connection;
+use crate::connect::endpoint::Endpoint;
+use crate::display::bytes;
+use crate::error::{CommandError, ErrorKind};
+use crate::session::Session;
+use crate::transfer::Transfer;
+use crate::ui::MessageKind;
+
+const DOCKER: &str = "docker";
+
+/// An image of this computer that the cluster may lack.
+#[derive(Debug, Clone)]
+pub struct LocalImage {
+    /// The reference that services use.
+    pub reference: String,
+    pub image: Image,
+}
+
+/// A reference with its digest.
+struct Pinned {
+    reference: String,
+    policy: PullPolicy,
+    local: Option<Image>,
+    /// The architectures for which it exists; empty if that is unknown.
+    architectures: BTreeSet<String>,
+    warning: Option<String>,
+}
+
+fn references(service: &mut ServiceSpec) -> Vec<(&mut String, Option<&mut PullPolicy>)> {
+    let runtime = match &mut service.runtime {
+        Runtime::Docker { image, pull } => Some((image, Some(pull))),
+        Runtime::Process => None,
+    };
+    let before = service.pre_start.iter_mut().filter_map(|command| command.image.as_mut());
+    runtime.into_iter().chain(before.map(|image| (image, None))).collect()
+}
+
+/// The pinned references of the last revision, by the reference without a digest.
+fn last_pins(last: Option<&AppSpec>) -> BTreeMap<String, (String, PullPolicy)> {
+    let mut last = last.cloned().unwrap_or_default();
+    let images = last.services.values_mut().flat_map(references);
+    let pinned = images.filter_map(|(image, policy)| {
+        let parsed = ImageReference::parse(image);
+        parsed.digest.map(|_| {
+            (parsed.name(), (image.clone(), policy.map(|policy| *policy).unwrap_or_default()))
+        })
+    });
+    pinned.collect()
+}
+
+/// Gives each image of `app` its digest, so that all members run the same one. Returns the images that come
+/// from this computer. A dry run asks no registry: images stay as in the `last` revision.
+pub async fn pin_images(
+    session: &Session,
+    client: &ApiClient,
+    app: &mut AppSpec,
+    last: Option<&AppSpec>,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<LocalImage>, CommandError> {
+    let (before, last) = (last, last_pins(last));
+    let mut wanted = BTreeMap::new();
+    for (image, policy) in app.services.values_mut().flat_map(references) {
+        if !image.is_empty() && ImageReference::parse(image).digest.is_none() {
+            let policy = policy.map(|policy| *policy);
+            wanted.entry(image.clone()).or_insert_with(|| policy.unwrap_or_default());
+        }
+    }
+    let docker = DockerImages::new(DOCKER);
+    let pins = wanted.into_iter().map(|(image, policy)| {
+        let (docker, last) = (&docker, last.get(&image));
+        async move {
+            let pinned = if session.dry_run {
+                last.map(|(reference, policy)| Pinned {
+                    reference: reference.clone(),
+                    policy: *policy,
+                    local: None,
+                    architectures: BTreeSet::new(),
+                    warning: None,
+                })
+            } else {
+                let last = last.map(|(reference, _)| reference.clone());
+                Some(pin(client, docker, &image, policy, last).await?)
+            };
+            Ok::<_, CommandError>((image, pinned))
+        }
+    });
+    let pins: BTreeMap<String, Option<Pinned>> = try_join_all(pins).await?.into_iter().collect();
+    for (image, policy) in app.services.values_mut().flat_map(references) {
+        let Some(Some(pinned)) = pins.get(image) else { continue };
+        image.clone_from(&pinned.reference);
+        if let Some(policy) = policy {
+            *policy = pinned.policy;
+        }
+    }
+    let known = pins.values().flatten().map(|pin| (pin.reference.as_str(), &pin.architectures));
+    set_architectures(app, before, &known.collect());
+    let mut images = Vec::new();
+    for Pinned { reference, local, warning, .. } in pins.into_values().flatten() {
+        images.extend(local.map(|image| LocalImage { reference, image }));
+        warnings.extend(warning);
+    }
+    Ok(images)
+}
+
+/// Keeps each service away from members that cannot execute its image. `found` has the architectures by
+/// pinned reference; where the registry was not asked or did not answer, those of the `last` revision hold.
+fn set_architectures(
+    app: &mut AppSpec,
+    last: Option<&AppSpec>,
+    found: &BTreeMap<&str, &BTreeSet<String>>,
+) {
+    for (name, service) in &mut app.services {
+        let Runtime::Docker { image, .. } = &service.runtime else { continue };
+        // Whoever names a platform may have an emulator for it.
+        if service.engine_options.iter().any(|option| option.starts_with("--platform=")) {
+            continue;
+        }
+        let last = last.and_then(|last| last.services.get(name));
+        let last = last
+            .filter(|last| last.runtime == service.runtime)
+            .map(|last| &last.placement.architectures);
+        let found = found.get(image.as_str()).copied().filter(|found| !found.is_empty());
+        service.placement.architectures = found.or(last).cloned().unwrap_or_default();
+    }
+}
+
+async fn pin(
+    client: &ApiClient,
+    docker: &DockerImages,
+    image: &str,
+    policy: PullPolicy,
+    last: Option<String>,
+) -> Result<Pinned, CommandError> {
+    // Without Docker here, the members know.
+    let here = docker.inspect(image).await.ok().flatten();
+    let local = here.as_ref().map(|here| here.pinned(image));
+    let parsed = ImageReference::parse(image);
+    let is_only_here = here.as_ref().is_some_and(|here| here.registry_digest(&parsed).is_none());
+    if let Some(reference) = &local
+        && (policy == PullPolicy::Never || (is_only_here && policy != PullPolicy::Always))
+    {
+        let reference = reference.clone();
+        let names = here.iter().map(|here| here.architecture.clone());
+        let architectures = names.filter(|name| !name.is_empty()).collect();
+        return Ok(Pinned {
+            reference,
+            policy: PullPolicy::Never,
+            local: here,
+            architectures,
+            warning: None,
+        });
+    }
+    if policy == PullPolicy::Never {
+        return Ok(Pinned {
+            reference: image.to_owned(),
+            policy,
+            local: None,
+            architectures: BTreeSet::new(),
+            warning: None,
+        });
+    }
+    let request = PinImage { image: image.to_owned(), last, local, is_forwarded: false };
+    let pinned = match client.call(&request).await {
+        Ok(pinned) => pinned,
+        Err(ClientError::Refused(AgentError::NotFound(message))) => {
+            return Err(CommandError::user(message).with_hint(format!(
+                "check the name and the connection to {}; `raptor secret set {}` stores a login USER:TOKEN",
+                parsed.registry(),
+                parsed.login_secret()
+            )));
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let is_kept = request.last.as_ref() == Some(&pinned.image);
+    let warning = match &pinned.problem {
+        Some(problem) if is_kept => {
+            Some(format!("{image} stays as it was deployed last: {problem}"))
+        }
+        Some(problem) if ImageReference::parse(&pinned.image).digest.is_none() => {
+            Some(format!("{image} is not pinned to a digest: {problem}"))
+        }
+        _ => None,
+    };
+    let is_local = pinned.problem.is_some() && request.local.as_ref() == Some(&pinned.image);
+    let local = here.filter(|_| is_local);
+    Ok(Pinned {
+        reference: pinned.image,
+        policy: PullPolicy::Missing,
+        local,
+        architectures: pinned.architectures,
+        warning,
+    })
+}
+
+/// Copies an image of this computer to the member of `connection`. Only layers that are missing there
+/// are sent. Returns the number of bytes.
+pub async fn push_image(
+    session: &Session,
+    connection: &Connection,
+    local: &LocalImage,
+    progress: &dyn Progress,
+) -> Result<u64, CommandError> {
+    let client = &connection.client;
+    let request = FindImages { images: vec![local.reference.clone()] };
+    let is_same = |pinned: &str| pinned == local.image.pinned(&local.reference);
+    if client.call(&request).await?.iter().any(|report| is_same(&report.pinned)) {
+        return Ok(0);
+    }
+
+    let name = ImageReference::parse(&local.reference).short();
+    let layers = local.image.layers();
+    let request = FindLayers { layers: layers.clone(), is_forwarded: false };
+    let present = client.call(&request).await?.present.min(layers.len());
+    progress.stage(&name, "reading the image");
+    let files = save(session, local, &layers[present..]).await?;
+    let mut sent = files.send(connection, local, progress, &name).await;
+    // podman and containerd's store need the files of all layers.
+    if matches!(sent, Err(ClientError::Refused(AgentError::Refused(_)))) && present > 0 {
+        let files = save(session, local, &layers).await?;
+        sent = files.send(connection, local, progress, &name).await;
+    }
+    match sent {
+        Ok(sent_bytes) => {
+            progress.done(&name, &format!("copied, {}", bytes(sent_bytes)));
+            Ok(sent_bytes)
+        }
+        Err(error) => {
+            progress.failed(&name, "not copied");
+            Err(error.into())
+        }
+    }
+}
+
+/// Files of an image, in a folder that goes with them.
+struct SavedImage {
+    files: ImageFiles,
+    _folder: TempDir,
+}
+
+async fn save(
+    session: &Session,
+    local: &LocalImage,
+    layers: &[String],
+) -> Result<SavedImage, CommandError> {
+    // The folder for temporary files may be in memory.
+    let parent = Home::new(&session.home).images_folder();
+    let failed = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
+    create_folder(&parent).map_err(|error| failed(&error))?;
+    let folder = tempfile::Builder::new().prefix(".push-").tempdir_in(&parent)?;
+    let (wanted, place) = (layers.iter().cloned().collect(), folder.path().to_owned());
+    let saved = DockerImages::new(DOCKER).save(&local.image, wanted, place).await;
+    let files = saved.map_err(|cause| failed(&cause).with_hint(cause.hint()))?;
+    Ok(SavedImage { files, _folder: folder })
+}
+
+impl SavedImage {
+    /// Sends what the member lacks. Returns the number of bytes.
+    async fn send(
+        &self,
+        Connection { client, endpoint, .. }: &Connection,
+        local: &LocalImage,
+        progress: &dyn Progress,
+        name: &str,
+    ) -> Result<u64, ClientError> {
+        let ImageFiles { config, layers } = &self.files;
+        let blobs = layers.iter().map(|(diff_id, file)| (diff_id.clone(), file.into()));
+        let blobs: BTreeMap<String, ImageBlob> = blobs.collect();
+        let layer_ids = local.image.layers();
+        let content = ImageContent::new(&local.reference, config.into(), layer_ids, &blobs);
+        let LoadReport { missing, accepts_compressed } = client.call(&content).await?;
+        if missing.is_empty() {
+            return Ok(0);
+        }
+        let compressed = accepts_compressed && !matches!(endpoint, Endpoint::Unix(_));
+        let files: Vec<_> =
+            layers.values().chain([config]).filter(|file| missing.contains(&file.sha256)).collect();
+        let (total, transfer) =
+            (files.iter().map(|file| file.bytes).sum::<u64>(), Transfer::default());
+        progress.stage(name, &format!("sending {}", bytes(total)));
+        for file in files {
+            let opened = tokio::fs::File::open(&file.path).await.map_err(|error| {
+                AgentError::Unavailable(format!("cannot read {}: {error}", file.path.display()))
+            })?;
+            let reader = InspectReader::new(opened, transfer.counter());
+            let body = if compressed { compressed_body(reader) } else { file_body(reader) };
+            let request = PutImageFile { digest: file.sha256.clone(), compressed };
+            transfer.report(progress, name, Some(total), client.upload(&request, body)).await?;
+        }
+        progress.stage(name, "loading the image");
+        client.call(&content).await?;
+        Ok(total)
+    }
+}
+
+/// Digits of an image's id in its tag.
+const TAG_DIGITS: usize = 12;
+
+fn content_tag(image: &str, id: &str) -> String {
+    let repository = match image.rsplit_once(':') {
+        Some((repository, tag)) if !tag.contains('/') => repository,
+        _ => image,
+    };
+    let digits: String = id.trim_start_matches("sha256:").chars().take(TAG_DIGITS).collect();
+    format!("{repository}:{digits}")
+}
+
+/// A service with `image` and `build` runs the image if it is there or can be pulled, as under Compose. An
+/// image that raptor has built is built again, because its files may have changed.
+pub async fn drop_needless_builds(session: &Session, client: &ApiClient, reading: &mut Reading) {
+    let docker = DockerImages::new(DOCKER);
+    for (name, service) in &reading.app.services {
+        let Runtime::Docker { image, pull } = &service.runtime else { continue };
+        if !reading.builds.get(name).is_some_and(|build| build.is_fallback) {
+            continue;
+        }
+        // Without Docker here, the members know.
+        let is_found = match docker.inspect(image).await {
+            Ok(Some(here)) => {
+                !matches!(docker.inspect(&content_tag(image, &here.id)).await, Ok(Some(_)))
+            }
+            _ if *pull == PullPolicy::Never => false,
+            _ => {
+                let request =
+                    PinImage { image: image.clone(), last: None, local: None, is_forwarded: false };
+                client.call(&request).await.is_ok()
+            }
+        };
+        if is_found {
+            session.note(&format!(
+                "{name}: {image} exists, so it is not built; `pull_policy: build` builds it"
+            ));
+            reading.builds.remove(name);
+        }
+    }
+}
+
+/// Builds all images. Each gets a tag that names its content, so that a changed image is a changed revision.
+pub async fn build_images(
+    session: &Session,
+    client: &ApiClient,
+    app: &mut AppSpec,
+    builds: &BTreeMap<String, Build>,
+) -> Result<(), CommandError> {
+    let mut platforms = build_platforms(session, client, app, builds).await?;
+    for (name, build) in builds {
+        let Some(service) = app.services.get_mut(name) else { continue };
+        let platform = platforms.remove(name);
+        let Runtime::Docker { image, pull } = &mut service.runtime else { continue };
+        session.note(&format!("{name}: building {image}"));
+        let id = build_one(session, name, image, build, platform.as_deref()).await?;
+        let tagged = content_tag(image, &id);
+        docker_text(name, &["image", "tag", &id, &tagged]).await?;
+        (*image, *pull) = (tagged, PullPolicy::Never);
+    }
+    Ok(())
+}
+
+/// The `--platform` of each build that needs one to fit the members, unless the user has chosen it.
+async fn build_platforms(
+    session: &Session,
+    client: &ApiClient,
+    app: &AppSpec,
+    builds: &BTreeMap<String, Build>,
+) -> Result<BTreeMap<String, String>, CommandError> {
+    let mut platforms = BTreeMap::new();
+    if builds.is_empty() {
+        return Ok(platforms);
+    }
+    let survey = Survey { app: app.name.clone(), ..Survey::default() };
+    let docker = DockerClient::new(DOCKER);
+    let own = docker.text(&["version", "--format", "{{.Server.Arch}}"]);
+    let (members, document, own) = tokio::join!(client.call(&survey), client.document(), own);
+    let (members, record) = (members?, records(&document?).remove(&app.name));
+    // The build says what is wrong with Docker.
+    let own = own.unwrap_or_default();
+    let has_default = std::env::var_os("DOCKER_DEFAULT_PLATFORM").is_some_and(|it| !it.is_empty());
+    let is_named = |options: &[String]| options.iter().any(|it| it.starts_with("--platform="));
+    for (name, build) in builds {
+        let Some(service) = app.services.get(name) else { continue };
+        if is_named(&build.options) || (has_default && !is_named(&service.engine_options)) {
+            continue;
+        }
+        let last = record.as_deref().and_then(running_spec).and_then(|app| app.services.get(name));
+        let chosen = build_platform::choose(service, last, &own, &members);
+        if let Some(warning) = chosen.warning {
+            session.note(&format!("warning: {name}: {warning}"));
+        }
+        platforms.extend(chosen.platform.map(|platform| (name.clone(), platform)));
+    }
+    Ok(platforms)
+}
+
+/// Returns the id of the image.
+async fn build_one(
+    session: &Session,
+    service: &str,
+    image: &str,
+    build: &Build,
+    platform: Option<&str>,
+) -> Result<String, CommandError> {
+    let mut arguments = vec!["build", "--tag", image];
+    arguments.extend(platform.into_iter().flat_map(|platform| ["--platform", platform]));
+    arguments.extend(build.options.iter().map(String::as_str));
+    if build.dockerfile.is_some() {
+        arguments.push("--file=-");
+    }
+    arguments.extend(["--", &build.context]);
+    let dockerfile = build.dockerfile.as_deref().unwrap_or_default();
+    let call = DockerCommand::new(&arguments).input(dockerfile.as_bytes());
+    // The progress of the build is no answer of this command.
+    let stderr = if session.ui.shows(MessageKind::Note) { Stdio::inherit() } else { Stdio::null() };
+    let status = DockerClient::new(DOCKER).run_in_foreground(call, stderr).await;
+    let status = status.map_err(|error| no_docker(&error))?;
+    if !status.success() {
+        if let Err(cause) = DockerClient::new(DOCKER).engine_version().await {
+            let error =
+                CommandError::user(format!("{service}: cannot build on this computer: {cause}"));
+            return Err(error.with_hint(cause.hint()));
+        }
+        let emulator = platform.map(|platform| {
+            format!(
+                "; it is built for {platform}, and \"exec format error\" means that Docker here \
+                 lacks the emulator (package qemu-user-static)"
+            )
+        });
+        return Err(CommandError::user(format!("{service}: `docker build` ended with {status}"))
+            .with_hint(format!(
+                "its output is above; the folder is {}{}",
+                build.context,
+                emulator.unwrap_or_default()
+            )));
+    }
+    docker_text(service, &["image", "inspect", "--format", "{{.Id}}", image]).await
+}
+
+async fn docker_text(service: &str, arguments: &[&str]) -> Result<String, CommandError> {
+    DockerClient::new(DOCKER).text(arguments).await.map_err(|error| {
+        let why = error.refusal().map_or_else(|| chain(&error), str::to_owned);
+        CommandError::user(format!("{service}: `docker {}`: {why}", arguments.join(" ")))
+    })
+}
+
+fn no_docker(error: &DockerError) -> CommandError {
+    CommandError::user(format!("cannot run docker: {}", chain(error)))
+        .with_hint("install Docker here, or build the image elsewhere and write `image:`")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn architectures_of_an_image_stay_known_while_its_registry_is_away() {
+        let app = |image: &str| {
+            let runtime = Runtime::Docker { image: image.to_owned(), pull: PullPolicy::Missing };
+            let web = ServiceSpec { runtime, ..ServiceSpec::default() };
+            AppSpec { services: [("web".to_owned(), web)].into(), ..AppSpec::default() }
+        };
+        let arm = BTreeSet::from(["arm64".to_owned()]);
+        let (mut first, mut again, mut other) =
+            (app("a@sha256:0"), app("a@sha256:0"), app("a@sha256:1"));
+        set_architectures(&mut first, None, &[("a@sha256:0", &arm)].into());
+        assert_eq!(first.services["web"].placement.architectures, arm);
+        set_architectures(&mut again, Some(&first), &[("a@sha256:0", &BTreeSet::new())].into());
+        assert_eq!(again.revision(), first.revision());
+        set_architectures(&mut other, Some(&first), &BTreeMap::new());
+        assert_eq!(other.services["web"].placement.architectures, BTreeSet::new());
+    }
+
+    #[test]
+    fn last_digests_are_found_by_name() {
+        let service = |image: &str, pull| ServiceSpec {
+            runtime: Runtime::Docker { image: image.to_owned(), pull },
+            ..ServiceSpec::default()
+        };
+        let services = [
+            ("web".to_owned(), service("shop/web:1@sha256:0a", PullPolicy::Never)),
+            ("db".to_owned(), service("postgres:17", PullPolicy::Missing)),
+        ];
+        let app = AppSpec { services: services.into(), ..AppSpec::default() };
+        let pinned = ("shop/web:1@sha256:0a".to_owned(), PullPolicy::Never);
+        assert_eq!(last_pins(Some(&app)), [("shop/web:1".to_owned(), pinned)].into());
+        assert_eq!(last_pins(None), BTreeMap::new());
+    }
+}

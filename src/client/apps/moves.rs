@@ -1,0 +1,174 @@
+//! Moves services with their data, for `service move` and `drain`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raptor_api::request::ListVolumes;
+use raptor_api::snapshots::{MoveData, Moved, PlanMoves};
+use raptor_api::{ApiClient, ClientError};
+use raptor_planner::services::plan::{DataMove, DrainForecast};
+use raptor_sys::wait::announced;
+use serde::Serialize;
+
+use crate::apps::readiness::unready_services;
+use crate::display::{bytes, printable};
+use crate::error::CommandError;
+use crate::interrupt::Interrupt;
+use crate::machines::protection::warn_of_unprotected_snapshots;
+use crate::session::Session;
+
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct DataMoves {
+    pub moves: Vec<SizedMove>,
+    /// By `APP/SERVICE`, why its data cannot move.
+    #[serde(skip)]
+    pub staying: BTreeMap<String, String>,
+    #[serde(flatten)]
+    pub drain: DrainForecast,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub struct SizedMove {
+    #[serde(flatten)]
+    pub plan: DataMove,
+    /// None if a volume has too many files to count.
+    size_bytes: Option<u64>,
+    #[serde(flatten)]
+    moved: Option<Moved>,
+}
+
+impl DataMoves {
+    pub async fn plan(client: &ApiClient, request: &PlanMoves) -> Result<Self, CommandError> {
+        let plan = client.call(request).await?;
+        let listed =
+            if plan.moves.is_empty() { None } else { client.call(&ListVolumes).await.ok() };
+        let sized = |plan: DataMove| {
+            let size = |name: &String| {
+                let mut all = listed.iter().flatten();
+                all.find(|it| it.name == *name && it.node.as_ref() == Some(&plan.source_name))?
+                    .size_bytes
+            };
+            SizedMove { size_bytes: plan.volumes.iter().map(size).sum(), plan, moved: None }
+        };
+        Ok(Self {
+            moves: plan.moves.into_iter().map(sized).collect(),
+            staying: plan.staying,
+            drain: plan.drain,
+        })
+    }
+}
+
+impl From<DataMove> for SizedMove {
+    fn from(plan: DataMove) -> Self {
+        Self { plan, size_bytes: None, moved: None }
+    }
+}
+
+impl SizedMove {
+    /// As `APP/SERVICE`.
+    pub fn services(&self) -> BTreeSet<String> {
+        self.plan.services.iter().map(|name| format!("{}/{name}", self.plan.app)).collect()
+    }
+
+    pub fn describe(&self) -> String {
+        let DataMove { source_name, target_name, volumes, .. } = &self.plan;
+        let size = self.size_bytes.map(|size| format!(" ({})", bytes(size))).unwrap_or_default();
+        let data = if volumes.is_empty() {
+            String::new()
+        } else {
+            format!(" with {}{size}", list(volumes))
+        };
+        format!("move {}{data} from {source_name} to {target_name}", list(&self.services()))
+    }
+
+    pub fn summary(&self) -> Option<String> {
+        let (moved, DataMove { source_name, target_name, volumes, .. }) =
+            (self.moved.as_ref()?, &self.plan);
+        let services = list(&self.services());
+        let mut lines = vec![format!("moved {services} to {target_name}")];
+        lines.extend(moved.restored.saved_as.iter().map(|name| {
+            format!("What {target_name} had under the same name is kept as the snapshot {name}")
+        }));
+        if !moved.removed.is_empty() {
+            lines.push(format!(
+                "{source_name} has deleted its files; a snapshot has their last state"
+            ));
+        }
+        let old =
+            volumes.difference(&moved.restored.shared).filter(|it| !moved.removed.contains(*it));
+        lines.extend(old.map(|name| {
+            format!("{source_name} keeps the old files until `raptor volume rm {name} --node {source_name}`")
+        }));
+        Some(lines.join("\n"))
+    }
+
+    /// Returns when the services are ready on their new member.
+    pub async fn perform(
+        &mut self,
+        (session, client): (&Session, &ApiClient),
+        interrupt: &Interrupt,
+    ) -> Result<(), CommandError> {
+        let request = MoveData(self.plan.clone());
+        session.note(&self.describe());
+        session
+            .note("The data is sent while the tasks run. Then they stop, their last writes follow, and they start there");
+        let mut raised = interrupt.clone();
+        let moved = tokio::select! {
+            moved = announced("the data to move", client.call(&request)) => moved,
+            () = raised.raised() => return Err(CommandError::interrupted().with_hint(
+                "the move ends, unless the tasks have stopped already; `raptor services` shows their member",
+            )),
+        };
+        self.finish(session, client, moved, interrupt).await
+    }
+
+    /// Reports the result of the move, and waits until the services are ready on their new member.
+    ///
+    /// # Errors
+    /// Fails if the move has failed, or if a service does not become ready.
+    pub async fn finish(
+        &mut self,
+        session: &Session,
+        client: &ApiClient,
+        moved: Result<Moved, ClientError>,
+        interrupt: &Interrupt,
+    ) -> Result<(), CommandError> {
+        let services = list(&self.services());
+        let DataMove { app, source_name, target_name, .. } = &self.plan;
+        let moved = moved.map_err(|error| {
+            CommandError::remote(format!("cannot move {services} to {target_name}: {error}"))
+                .with_hint(format!(
+                    "no write is lost; `raptor services` shows whether {source_name} still runs it"
+                ))
+        })?;
+        session.note(&format!(
+            "sent {}; the stop and the last writes took {:.1?}",
+            bytes(moved.sent_bytes),
+            std::time::Duration::from_millis(moved.handover_ms),
+        ));
+        for warning in &moved.restored.warnings {
+            session.note(&format!("warning: {}", printable(warning)));
+        }
+        self.moved = Some(moved);
+        warn_of_unprotected_snapshots(session, client, &self.plan.volumes, Some(self.plan.target))
+            .await;
+
+        let awaited: Vec<_> =
+            self.plan.services.iter().map(|it| (app.clone(), it.clone())).collect();
+        let unready = unready_services(client, (&awaited, target_name), interrupt).await?;
+        match self.services().first().filter(|_| !unready.is_empty()) {
+            None => Ok(()),
+            Some(first) => Err(CommandError::user(format!(
+                "{target_name} has the data, but {}",
+                unready.join("; ")
+            ))
+            .with_hint(format!(
+                "`raptor logs {first}` may say why; `raptor service move {first} {source_name}` \
+                         goes back"
+            ))),
+        }
+    }
+}
+
+pub fn list(names: &BTreeSet<String>) -> String {
+    names.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
+}

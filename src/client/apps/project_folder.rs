@@ -1,0 +1,415 @@
+//! Makes the manifest of a new revision from the project folder and the manifests of the kept revisions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use raptor_api::ApiClient;
+use raptor_api::request::{GetProjectFile, ListProjectFiles};
+use raptor_machines::config::artefact_store::digest_of;
+use raptor_model::manifest::{
+    COPY_ROOT, Entry, MANIFEST_BYTES_MAX, Manifest, Piece, ProjectPath, Tree, is_within, location,
+    mark_written, project_paths, subtree, subtree_digest, writable_paths,
+};
+use raptor_model::service::{MountSource, paths_overlap};
+use raptor_model::{AppRecord, AppSpec, Revision};
+use raptor_store::secrets::AppKey;
+use raptor_sys::task::spawn_blocking;
+use serde::Serialize;
+
+use crate::apps::app_secrets::AppSecrets;
+use crate::apps::project_scan::Scan;
+use crate::apps::project_upload::{Upload, pack};
+use crate::error::CommandError;
+
+/// Most deleted files that the plan names.
+const LISTED_MAX: usize = 20;
+
+#[derive(Debug, Default)]
+pub struct ProjectFolder {
+    pub upload: Upload,
+    pub changes: FileChanges,
+    pub warnings: Vec<String>,
+}
+
+/// What the person has changed in the paths that services write.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct FileChanges {
+    /// The number of new and changed files.
+    pub changed: usize,
+    /// The number of files in paths that no kept revision mounts. The member may still have such a path, as after
+    /// `service rm`, so only the member knows whether these files change anything.
+    pub offered: usize,
+    pub deleted: BTreeSet<String>,
+    /// Paths whose earlier files the member cannot list. The deploy may delete any of them.
+    pub unknown: BTreeSet<String>,
+}
+
+impl FileChanges {
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub fn removes_data(&self) -> bool {
+        !self.deleted.is_empty() || !self.unknown.is_empty()
+    }
+
+    /// The lines of the plan.
+    pub fn lines(&self) -> Vec<String> {
+        let count = self.changed + self.deleted.len();
+        let what = if count == 1 { "file changes" } else { "files change" };
+        let mut lines = Vec::new();
+        lines.extend((count > 0).then(|| format!("{count} {what} in paths that services write")));
+        lines.extend(self.deleted.iter().take(LISTED_MAX).map(|path| format!("  - {path}")));
+        let more = self.deleted.len().saturating_sub(LISTED_MAX);
+        lines.extend((more > 0).then(|| format!("  - and {more} more")));
+        lines.extend(self.unknown.iter().map(|path| {
+            format!(
+                "  ? {path}: the earlier files are unknown; those that are gone here are deleted"
+            )
+        }));
+        if self.offered > 0 {
+            let what = if self.offered == 1 { "file is" } else { "files are" };
+            lines.push(format!(
+                "{} {what} sent to paths that services write, and merged with any data that the member has there",
+                self.offered
+            ));
+        }
+        lines
+    }
+}
+
+impl ProjectFolder {
+    /// Reads what the services in `only` mount from `folder`; all do if it is empty. Gives their mounts their
+    /// digests, and `spec` its manifest.
+    pub async fn prepare(
+        client: &ApiClient,
+        folder: &str,
+        record: &AppRecord,
+        spec: &mut AppSpec,
+        only: &[String],
+        secrets: &mut AppSecrets,
+    ) -> Result<Self, CommandError> {
+        (spec.manifest, spec.files_key) = (None, None);
+        if spec.services.values().flat_map(project_paths).next().is_none() {
+            return Ok(Self::default());
+        }
+        let mut earlier = Earlier::of(record, secrets.files_key(spec));
+        earlier.stored = client.call(&ListProjectFiles).await?;
+        for old in &earlier.specs {
+            let Some(digest) = &old.manifest else { continue };
+            if earlier.stored.contains(digest) && !earlier.manifests.contains_key(digest) {
+                let bytes = client.download(&GetProjectFile { digest: digest.clone() }).await?;
+                let found = match old.files_key {
+                    Some(_) => earlier.key.open_manifest(&bytes),
+                    None => Manifest::parse(&bytes),
+                };
+                earlier.manifests.extend(found.map(|found| (digest.clone(), found)));
+            }
+        }
+        let (folder, mut new, only) = (PathBuf::from(folder), spec.clone(), only.to_vec());
+        let read = spawn_blocking(move || {
+            Self::read(&folder, &mut new, &only, &earlier).map(|files| (files, new))
+        });
+        let (files, new) = read.await.map_err(|error| CommandError::bug(error.to_string()))??;
+        *spec = new;
+        Ok(files)
+    }
+
+    fn read(
+        folder: &Path,
+        spec: &mut AppSpec,
+        only: &[String],
+        earlier: &Earlier,
+    ) -> Result<Self, CommandError> {
+        let is_chosen = |name: &String| only.is_empty() || only.contains(name);
+        let mut scan = Scan::new(folder)?;
+        for source in sources(spec, &is_chosen) {
+            if let MountSource::Project { path, .. } = source {
+                *path = scan.resolve(path)?;
+                scan.add(path)?;
+            }
+        }
+        let written = [writable_paths(spec), earlier.data_paths.clone()].concat();
+        for (_, service) in spec.services.iter_mut().filter(|(name, _)| is_chosen(name)) {
+            mark_written(service, &written);
+        }
+        let before = earlier.written();
+        let mut manifest =
+            Manifest { key: earlier.key.to_text().to_string(), ..Manifest::default() };
+        keep_others(&mut manifest, &mounts(spec, &|name| !is_chosen(name)), earlier, &before)?;
+        let mut warnings =
+            take_scanned(&mut manifest, &mounts(spec, &is_chosen), &scan, earlier, &before);
+        for source in sources(spec, &is_chosen) {
+            let MountSource::Project { path, digest, is_written } = source else { continue };
+            let top = location(path);
+            *digest =
+                earlier.digest(if *is_written { &manifest.written } else { &scan.tree }, &top);
+            if !*is_written {
+                let copy = subtree(&scan.tree, &top)
+                    .map(|(path, entry)| (path.replacen(&top, COPY_ROOT, 1), entry.clone()));
+                manifest.copies.insert(digest.clone(), copy.collect());
+            }
+        }
+        warnings.extend(follow_files(spec, &is_chosen, earlier, &before, &manifest.written));
+        let changes = compare(&mounts(spec, &is_chosen), &manifest.written, earlier, &before);
+        let (digest, upload) = store(manifest, &scan, earlier)?;
+        spec.manifest = Some(digest);
+        Ok(Self { upload, changes, warnings: scan.warnings.into_iter().chain(warnings).collect() })
+    }
+}
+
+/// What the cluster has of the app.
+#[derive(Debug)]
+struct Earlier {
+    /// Of the app's files.
+    key: AppKey,
+    /// The kept revisions. The later one is, the likelier its files are those on the disk.
+    specs: Vec<AppSpec>,
+    /// Those of their manifests that the member has.
+    manifests: BTreeMap<String, Manifest>,
+    /// All manifests and packs that the member has.
+    stored: BTreeSet<String>,
+    /// The paths in which services have written.
+    data_paths: Vec<String>,
+}
+
+impl Earlier {
+    fn of(record: &AppRecord, key: AppKey) -> Self {
+        let is_desired = |revision: &Revision| {
+            revision == record.desired.revision() && !record.failed.contains_key(&record.desired)
+        };
+        let mut revisions: Vec<&Revision> = record.revisions.keys().collect();
+        revisions.sort_by_key(|&revision| {
+            let deploys =
+                record.deploys.iter().filter(|(attempt, _)| attempt.revision() == revision);
+            let at = deploys.map(|(_, deploy)| deploy.at.as_millis()).max();
+            (is_desired(revision), record.last_good.as_ref() == Some(revision), at)
+        });
+        Self {
+            specs: revisions
+                .into_iter()
+                .filter_map(|revision| record.spec(revision).cloned())
+                .collect(),
+            data_paths: record.volumes.keys().filter(|key| key.starts_with('.')).cloned().collect(),
+            manifests: BTreeMap::new(),
+            stored: BTreeSet::new(),
+            key,
+        }
+    }
+
+    /// The digest of a mount. It is keyed: the document has it, and a small file could be guessed.
+    fn digest(&self, tree: &Tree, top: &str) -> String {
+        self.key.id::<32>(subtree_digest(tree, top).as_bytes())
+    }
+
+    /// The written mounts of all kept revisions, each with its manifest if that is known.
+    fn mounts(&self) -> impl Iterator<Item = (ProjectPath<'_>, Option<&Manifest>)> {
+        self.specs.iter().flat_map(move |spec| {
+            let manifest = spec.manifest.as_ref().and_then(|digest| self.manifests.get(digest));
+            let mounts = spec.services.values().flat_map(project_paths);
+            mounts.filter(|mount| mount.is_written).map(move |mount| (mount, manifest))
+        })
+    }
+
+    /// What deploys have brought to each written path last.
+    fn written(&self) -> Tree {
+        let (mut tree, none) = (Tree::new(), Tree::new());
+        for (mount, manifest) in self.mounts() {
+            let from = manifest.map_or(&none, |manifest| &manifest.written);
+            replace(&mut tree, &location(mount.path), from);
+        }
+        tree
+    }
+
+    /// Where a content is, and the size of that pack.
+    fn piece(&self, sha256: &str) -> Option<(&Piece, u64)> {
+        let digests = self.specs.iter().rev().filter_map(|spec| spec.manifest.as_ref());
+        digests.filter_map(|digest| self.manifests.get(digest)).find_map(|manifest| {
+            let piece = manifest.pieces.get(sha256)?;
+            Some((piece, *manifest.packs.get(&piece.pack)?))
+        })
+    }
+}
+
+fn sources<'s>(
+    spec: &'s mut AppSpec,
+    is_meant: &dyn Fn(&String) -> bool,
+) -> Vec<&'s mut MountSource> {
+    let services = spec.services.iter_mut().filter(|(name, _)| is_meant(name));
+    services.flat_map(|(_, service)| &mut service.mounts).map(|mount| &mut mount.source).collect()
+}
+
+fn mounts<'s>(spec: &'s AppSpec, is_meant: &dyn Fn(&String) -> bool) -> Vec<ProjectPath<'s>> {
+    let services = spec.services.iter().filter(|(name, _)| is_meant(name));
+    services.flat_map(|(_, service)| project_paths(service)).collect()
+}
+
+fn replace(tree: &mut Tree, top: &str, from: &Tree) {
+    tree.retain(|path, _| !is_within(path, top));
+    tree.extend(subtree(from, top).map(|(path, entry)| (path.clone(), entry.clone())));
+}
+
+/// The files of the services that `--service` leaves as they are.
+fn keep_others(
+    manifest: &mut Manifest,
+    mounts: &[ProjectPath<'_>],
+    earlier: &Earlier,
+    before: &Tree,
+) -> Result<(), CommandError> {
+    for mount in mounts {
+        if mount.is_written {
+            replace(&mut manifest.written, &location(mount.path), before);
+            continue;
+        }
+        let Some(copy) = earlier.manifests.values().find_map(|old| old.copies.get(mount.digest))
+        else {
+            let reason = format!("the member lacks {}, which another service mounts", mount.path);
+            return Err(CommandError::user(reason).with_hint("deploy without --service"));
+        };
+        manifest.copies.insert(mount.digest.to_owned(), copy.clone());
+    }
+    Ok(())
+}
+
+/// Fills the written paths. Returns warnings.
+fn take_scanned(
+    manifest: &mut Manifest,
+    mounts: &[ProjectPath<'_>],
+    scan: &Scan,
+    earlier: &Earlier,
+    before: &Tree,
+) -> BTreeSet<String> {
+    let (here, missing): (Vec<&ProjectPath<'_>>, Vec<&ProjectPath<'_>>) =
+        mounts.iter().partition(|mount| scan.tree.contains_key(&location(mount.path)));
+    for mount in here.into_iter().filter(|mount| mount.is_written) {
+        replace(&mut manifest.written, &location(mount.path), &scan.tree);
+    }
+    let mut warnings = BTreeSet::new();
+    for mount in missing {
+        let top = location(mount.path);
+        // Another computer need not have the data that one has deployed.
+        if mount.is_written && earlier.mounts().any(|(old, _)| paths_overlap(old.path, mount.path))
+        {
+            replace(&mut manifest.written, &top, before);
+            continue;
+        }
+        warnings.insert(format!(
+            "{} is not on this computer, so it starts empty, as a folder. If it is on a member, write its \
+             absolute path there",
+            mount.path
+        ));
+    }
+    warnings
+}
+
+/// Replaces the other services that mount a written file which changes: a container keeps the file with
+/// which it has started, so what it wrote later would be lost. Returns warnings.
+fn follow_files(
+    spec: &mut AppSpec,
+    is_chosen: &dyn Fn(&String) -> bool,
+    earlier: &Earlier,
+    before: &Tree,
+    new: &Tree,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (name, service) in spec.services.iter_mut().filter(|(name, _)| !is_chosen(name)) {
+        for mount in &mut service.mounts {
+            let MountSource::Project { path, digest, is_written: true } = &mut mount.source else {
+                continue;
+            };
+            let top = location(path);
+            let is_file = before.get(&top).or(new.get(&top)).is_some_and(|it| !it.is_folder());
+            if is_file && subtree_digest(before, &top) != subtree_digest(new, &top) {
+                *digest = earlier.digest(new, &top);
+                warnings.push(format!(
+                    "{name} is replaced, too: it mounts the file {path}, which changes"
+                ));
+            }
+        }
+    }
+    warnings
+}
+
+fn compare(
+    mounts: &[ProjectPath<'_>],
+    new: &Tree,
+    earlier: &Earlier,
+    before: &Tree,
+) -> FileChanges {
+    let (mut changes, mut touched) = (FileChanges::default(), BTreeSet::new());
+    let mut offered = BTreeSet::new();
+    for mount in mounts.iter().filter(|mount| mount.is_written) {
+        let top = location(mount.path);
+        let last = earlier.mounts().filter(|(old, _)| paths_overlap(old.path, mount.path)).last();
+        let counted = if last.is_some() { &mut touched } else { &mut offered };
+        for (path, entry) in subtree(new, &top) {
+            if !entry.is_folder() && !before.get(path).is_some_and(|old| old.is_same(entry)) {
+                counted.insert(path.clone());
+            }
+        }
+        for (path, old) in subtree(before, &top) {
+            if !old.is_folder() && new.get(path).is_none_or(Entry::is_folder) {
+                changes.deleted.insert(mount.show(path));
+            }
+        }
+        if new.contains_key(&top) && matches!(last, Some((old, None)) if old.digest != mount.digest)
+        {
+            changes.unknown.insert(mount.path.to_owned());
+        }
+    }
+    FileChanges { changed: touched.len(), offered: offered.difference(&touched).count(), ..changes }
+}
+
+/// Finds a pack for each file. Returns the digest of the manifest, and what the member lacks.
+fn store(
+    mut manifest: Manifest,
+    scan: &Scan,
+    earlier: &Earlier,
+) -> Result<(String, Upload), CommandError> {
+    // Other times alone make no new revision.
+    for digest in earlier.specs.iter().rev().filter_map(|spec| spec.manifest.as_ref()) {
+        if let Some(old) = earlier.manifests.get(digest).filter(|old| old.is_same(&manifest))
+            && old.packs.keys().all(|pack| earlier.stored.contains(pack))
+        {
+            let reused = old.packs.keys().chain([digest]).cloned().collect();
+            return Ok((digest.clone(), Upload { reused, ..Upload::default() }));
+        }
+    }
+    let files = manifest.trees().flat_map(Tree::values).filter_map(Entry::file);
+    let sizes: BTreeMap<String, u64> =
+        files.map(|(sha256, size)| (sha256.to_owned(), size)).collect();
+    let mut used: BTreeMap<&str, u64> = BTreeMap::new();
+    for (sha256, size) in &sizes {
+        if let Some((piece, _)) = earlier.piece(sha256).filter(|(piece, _)| piece.is_sealed) {
+            *used.entry(piece.pack.as_str()).or_default() += AppKey::sealed_size(*size);
+        }
+    }
+    // One small file must not keep a large pack on all members for ever.
+    let is_worth = |pack: &str, size: u64| {
+        earlier.stored.contains(pack) && used.get(pack).is_some_and(|used| *used >= size / 2)
+    };
+    let mut new = Vec::new();
+    for sha256 in sizes.into_keys() {
+        match (earlier.piece(&sha256), scan.files.get(&sha256)) {
+            (Some((piece, size)), local) if local.is_none() || is_worth(&piece.pack, size) => {
+                manifest.packs.insert(piece.pack.clone(), size);
+                manifest.pieces.insert(sha256, piece.clone());
+            }
+            (_, local) => new.extend(local.cloned()),
+        }
+    }
+    let reused =
+        manifest.packs.keys().filter(|pack| earlier.stored.contains(*pack)).cloned().collect();
+    let packs = pack(new, &mut manifest, &earlier.key)?;
+    let bytes = earlier.key.seal_manifest(&manifest);
+    let bytes = bytes.ok_or_else(|| CommandError::bug("a manifest cannot be encrypted"))?;
+    if bytes.len() as u64 > MANIFEST_BYTES_MAX {
+        let error = CommandError::usage("the list of the mounted files is larger than 512 MiB");
+        return Err(error.with_hint("copy them to a member, and write their absolute path there"));
+    }
+    let digest = digest_of(&bytes);
+    Ok((digest.clone(), Upload { packs, manifest: Some((digest, bytes)), reused }))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,255 @@
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::symlink;
+use std::os::unix::net::UnixListener;
+use std::time::SystemTime;
+
+use raptor_compose::Request;
+use raptor_model::manifest::Content;
+use tempfile::TempDir;
+
+use super::*;
+use crate::apps::deploy::Project;
+use crate::apps::project_upload::read_files;
+
+/// A project folder, and what the cluster has got from it.
+struct Computer {
+    folder: TempDir,
+    earlier: Earlier,
+}
+
+impl Computer {
+    fn new(files: &[&str]) -> Self {
+        let computer = Self {
+            folder: tempfile::tempdir().unwrap(),
+            earlier: Earlier::of(&AppRecord::default(), AppKey::new(b"a", "shop")),
+        };
+        for name in files {
+            computer.write(name, name);
+        }
+        computer
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
+        fs::write(self.path(name), text).unwrap();
+    }
+
+    /// The services `a` and `b` both have `mounts`.
+    fn try_deploy(&mut self, mounts: &str, only: &[String]) -> Result<ProjectFolder, CommandError> {
+        let service = format!("{{image: x, volumes: [{mounts}]}}");
+        self.write(
+            "compose.yaml",
+            &format!("name: shop\nservices: {{a: {service}, b: {service}}}"),
+        );
+        let folder = self.folder.path().display().to_string();
+        let reading = raptor_compose::read(&Request { folder, ..Request::default() }, &Project);
+        let old = self.earlier.specs.last();
+        let mut spec = raptor_api::deploy::choose_services(old, &reading.app, only).unwrap();
+        let files = ProjectFolder::read(self.folder.path(), &mut spec, only, &self.earlier)?;
+        if let Some((digest, bytes)) = &files.upload.manifest {
+            let manifest = self.earlier.key.open_manifest(bytes).unwrap();
+            self.earlier.stored.extend(manifest.packs.keys().chain([digest]).cloned());
+            self.earlier.manifests.insert(digest.clone(), manifest);
+        }
+        self.earlier.specs.push(spec);
+        Ok(files)
+    }
+
+    fn deploy(&mut self, mounts: &str) -> ProjectFolder {
+        self.try_deploy(mounts, &[]).unwrap()
+    }
+
+    fn spec(&self) -> &AppSpec {
+        self.earlier.specs.last().unwrap()
+    }
+
+    fn manifest(&self) -> &Manifest {
+        &self.earlier.manifests[self.spec().manifest.as_ref().unwrap()]
+    }
+
+    fn mount(&self, service: &str) -> ProjectPath<'_> {
+        project_paths(&self.spec().services[service]).next().unwrap()
+    }
+}
+
+fn sent(files: &ProjectFolder) -> usize {
+    files.upload.packs.iter().map(|pack| pack.files.len()).sum()
+}
+
+#[test]
+fn manifest_has_what_is_mounted_and_nothing_else() {
+    let mut computer = Computer::new(&["data/a", "private"]);
+    fs::create_dir(computer.path("data/empty")).unwrap();
+    symlink("../private", computer.path("data/link")).unwrap();
+    let _socket = UnixListener::bind(computer.path("data/s")).unwrap();
+    let files = computer.deploy("'./data:/d'");
+    let written = &computer.manifest().written;
+    let paths: Vec<&str> = written.keys().map(String::as_str).collect();
+    assert_eq!(paths, ["files/data", "files/data/a", "files/data/empty", "files/data/link"]);
+    assert_eq!(written["files/data/link"].content, Content::Link("../private".to_owned()));
+    assert!(files.warnings[0].starts_with("./data/s is left out"), "{:?}", files.warnings);
+    assert_eq!(sent(&files), 1);
+}
+
+#[test]
+fn only_changed_files_are_sent_and_a_touch_is_no_change() {
+    let mut computer = Computer::new(&["site/a", "site/a-longer-name"]);
+    let mounts = "'./site:/s:ro'";
+    assert_eq!(sent(&computer.deploy(mounts)), 2);
+    let first = computer.spec().revision();
+    File::open(computer.path("site/a")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    assert!(computer.deploy(mounts).upload.is_empty());
+    assert_eq!(computer.spec().revision(), first);
+    computer.write("site/a", "2");
+    let files = computer.deploy(mounts);
+    assert_eq!((sent(&files), files.changes.is_empty()), (1, true));
+
+    // The cluster has lost its files.
+    (computer.earlier.stored, computer.earlier.manifests) = (BTreeSet::new(), BTreeMap::new());
+    assert_eq!(sent(&computer.deploy(mounts)), 2);
+}
+
+#[test]
+fn deleted_file_is_data_removal_and_a_missing_path_is_no_change() {
+    let mut computer = Computer::new(&["data/a", "data/b"]);
+    let mounts = "'./data:/d'";
+    computer.deploy(mounts);
+    fs::remove_file(computer.path("data/a")).unwrap();
+    let lines = computer.deploy(mounts).changes.lines();
+    assert_eq!(lines, ["1 file changes in paths that services write", "  - ./data/a"]);
+    let revision = computer.spec().revision();
+    fs::remove_dir_all(computer.path("data")).unwrap();
+    let files = computer.deploy(mounts);
+    assert!(files.changes.is_empty() && files.warnings.is_empty());
+    assert_eq!(computer.spec().revision(), revision);
+
+    computer.earlier.manifests.clear();
+    computer.write("data/c", "");
+    assert!(computer.deploy(mounts).changes.removes_data());
+    assert!(computer.deploy("'./new:/n'").warnings[0].contains("starts empty"));
+}
+
+#[test]
+fn data_is_not_hidden_by_read_only_mounts() {
+    let mut computer = Computer::new(&["data/a"]);
+    computer.earlier.data_paths.push("./data/uploads".to_owned());
+    computer.deploy("'./data:/d:ro'");
+    assert!(computer.mount("a").is_written);
+}
+
+#[test]
+fn service_that_is_not_deployed_keeps_its_files() {
+    let mut computer = Computer::new(&["site/a"]);
+    computer.deploy("'./site:/s:ro'");
+    computer.write("site/a", "2");
+    computer.try_deploy("'./site:/s:ro'", &["a".to_owned()]).unwrap();
+    assert_ne!(computer.mount("a").digest, computer.mount("b").digest);
+    assert!(computer.manifest().copies.contains_key(computer.mount("b").digest));
+    assert_eq!(computer.manifest().pieces.len(), 2);
+}
+
+#[test]
+fn mounted_link_must_stay_in_the_project_folder() {
+    let mut computer = Computer::new(&["releases/2/www/a"]);
+    symlink("releases/2", computer.path("current")).unwrap();
+    symlink("/etc", computer.path("out")).unwrap();
+    computer.deploy("'./current/www:/w:ro'");
+    assert_eq!(computer.mount("a").path, "./releases/2/www");
+    for mounts in ["'./out:/o:ro'", "'./out/hosts:/o'", "'./out/none:/o'"] {
+        let error = computer.try_deploy(mounts, &[]).unwrap_err();
+        assert!(error.message().contains("leads out"), "{mounts}");
+    }
+}
+
+#[test]
+fn no_key_of_a_compose_file_follows_a_link_out_of_the_project() {
+    let computer =
+        Computer::new(&["repo/.git/config", "repo/app/real/Dockerfile", "private/Dockerfile"]);
+    computer.write("private/key", "#");
+    for (target, link) in [
+        ("private/key", "repo/app/key"),
+        ("private/key", "repo/key"),
+        ("private/key", "own"),
+        ("private", "repo/app/out"),
+        ("repo/app/real", "repo/app/in"),
+    ] {
+        symlink(computer.path(target), computer.path(link)).unwrap();
+    }
+    let folder = computer.path("repo/app").display().to_string();
+    let refusals = |(service, rest): (&str, &str), env_files: &[String]| {
+        computer.write(
+            "repo/app/compose.yaml",
+            &format!("services: {{a: {{image: x, {service}}}}}\n{rest}"),
+        );
+        let request =
+            Request { folder: folder.clone(), env_files: env_files.to_vec(), ..Request::default() };
+        format!("{:?}", raptor_compose::read(&request, &Project).refusals)
+    };
+    for case in [
+        ("env_file: key", ""),
+        ("env_file: [{path: out/key, required: false}]", ""),
+        ("env_file: ../key", ""),
+        ("label_file: key", ""),
+        ("security_opt: ['seccomp=key']", ""),
+        ("extends: {file: key, service: b}", ""),
+        ("", "include: [key]"),
+        ("secrets: [s]", "secrets: {s: {file: key}}"),
+        ("build: out", ""),
+        ("build: {dockerfile: key}", ""),
+        ("build: {additional_contexts: {b: out}}", ""),
+        ("build: {ssh: [b=key]}", ""),
+        ("build: {secrets: [s]}", "secrets: {s: {file: key}}"),
+    ] {
+        assert!(refusals(case, &[]).contains("leads out"), "{case:?}: {}", refusals(case, &[]));
+    }
+    for service in ["build: in", "env_file: ../../private/key", "env_file: ../../own"] {
+        assert_eq!(refusals((service, ""), &[]), "[]");
+    }
+    for link in ["repo/app/Dockerfile", "repo/app/.env"] {
+        symlink(computer.path("private/key"), computer.path(link)).unwrap();
+    }
+    assert!(refusals(("", ""), &[]).contains("leads out"));
+    let named = [format!("{folder}/.env")];
+    assert_eq!(refusals(("", ""), &named), "[]");
+    assert!(refusals(("build: .", ""), &named).contains("leads out"));
+}
+
+#[test]
+fn file_that_cannot_be_copied_as_it_is_stops_the_deploy() {
+    let mut computer = Computer::new(&["data/a"]);
+    let files = computer.deploy("'./data:/d'");
+    computer.write("data/a", "data/b");
+    let error =
+        read_files(&files.upload.packs[0].files, &computer.earlier.key, |_| Ok(())).unwrap_err();
+    assert!(error.message().contains("has changed"));
+    // Root can read any file, but none below a file.
+    let error = computer.try_deploy("'./data/a/b:/d'", &[]).unwrap_err();
+    assert!(error.message().contains("cannot read"));
+    fs::write(computer.path("data").join(OsStr::from_bytes(b"\xff")), "").unwrap();
+    assert!(computer.try_deploy("'./data:/d'", &[]).unwrap_err().message().contains("UTF-8"));
+}
+
+#[test]
+fn service_that_is_not_deployed_follows_a_written_file_but_no_folder() {
+    for (mounts, follows) in [("'./conf/c:/c'", true), ("'./conf:/c'", false)] {
+        let mut computer = Computer::new(&["conf/c"]);
+        computer.deploy(mounts);
+        computer.write("conf/c", "2");
+        let files = computer.try_deploy(mounts, &["a".to_owned()]).unwrap();
+        assert_eq!(computer.mount("a").digest == computer.mount("b").digest, follows);
+        assert_eq!(files.warnings.iter().any(|it| it.starts_with("b is replaced")), follows);
+    }
+}
+
+#[test]
+fn first_deploy_does_not_claim_to_change_what_a_removed_app_may_have_left() {
+    let changes = Computer::new(&["app.db"]).deploy("'./app.db:/db'").changes;
+
+    assert_eq!(changes, FileChanges { offered: 1, ..FileChanges::default() });
+}

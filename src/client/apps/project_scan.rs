@@ -1,0 +1,176 @@
+//! Reads the paths that services mount from the project folder on this computer.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use raptor_model::manifest::{Content, Entry, PACK_BYTES_MAX, Tree, location};
+use raptor_sys::files::sha256_of_copy;
+
+use crate::error::CommandError;
+
+const ENTRIES_MAX: usize = 1_000_000;
+
+const ON_A_MEMBER: &str = "to mount something of a member, write its absolute path there";
+
+#[derive(Debug, Clone)]
+pub struct LocalFile {
+    pub path: PathBuf,
+    pub sha256: String,
+    pub size: u64,
+}
+
+#[derive(Debug, Default)]
+pub struct Scan {
+    folder: PathBuf,
+    /// By location.
+    pub tree: Tree,
+    /// One file with each content, by its SHA-256.
+    pub files: BTreeMap<String, LocalFile>,
+    pub warnings: Vec<String>,
+}
+
+impl Scan {
+    pub fn new(folder: &Path) -> Result<Self, CommandError> {
+        let folder = fs::canonicalize(folder).map_err(|error| unreadable(folder, &error))?;
+        Ok(Self { folder, ..Self::default() })
+    }
+
+    fn local(&self, path: &str) -> PathBuf {
+        let mut local = self.folder.clone();
+        for name in path.split('/').filter(|name| *name != ".") {
+            if name == ".." {
+                local.pop();
+            } else {
+                local.push(name);
+            }
+        }
+        local
+    }
+
+    /// The path of a mount without links, as Docker would follow them.
+    pub fn resolve(&self, path: &str) -> Result<String, CommandError> {
+        let local = self.local(path);
+        let existing = local.ancestors().find(|above| above.symlink_metadata().is_ok());
+        let existing = existing.unwrap_or(&local);
+        let real = fs::canonicalize(existing).map_err(|error| unreadable(existing, &error))?;
+        if real == existing {
+            return Ok(path.to_owned());
+        }
+        let real = real.join(local.strip_prefix(existing).unwrap_or(Path::new("")));
+        let Ok(inside) = real.strip_prefix(&self.folder) else {
+            let reason = format!("{path} leads out of the project folder, to {}", real.display());
+            return Err(CommandError::usage(reason)
+                .with_hint(format!("replace the link with what it leads to; {ON_A_MEMBER}")));
+        };
+        Ok(format!("./{}", text(inside, &local)?).trim_end_matches('/').to_owned())
+    }
+
+    /// Reads all that is at a resolved path, if there is anything.
+    pub fn add(&mut self, path: &str) -> Result<(), CommandError> {
+        let (local, top) = (self.local(path), location(path));
+        match local.symlink_metadata() {
+            _ if self.tree.contains_key(&top) => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(unreadable(&local, &error)),
+            Ok(found) if found.is_dir() || found.is_file() => {}
+            Ok(_) => {
+                let error = CommandError::usage(format!("{path} is a socket, a pipe or a device"));
+                return Err(error.with_hint(ON_A_MEMBER));
+            }
+        }
+        for found in walkdir::WalkDir::new(&local).sort_by_file_name() {
+            let found = found.map_err(|error| {
+                let place = error.path().unwrap_or(&local).to_owned();
+                unreadable(
+                    &place,
+                    &error.into_io_error().unwrap_or_else(|| ErrorKind::Other.into()),
+                )
+            })?;
+            let place = found.path();
+            let inner = text(place.strip_prefix(&local).unwrap_or(place), place)?;
+            let Some(entry) = self.entry(place)? else {
+                self.warnings.push(format!(
+                    "{path}/{inner} is left out: it is a socket, a pipe or a device"
+                ));
+                continue;
+            };
+            self.tree.insert(format!("{top}/{inner}").trim_end_matches('/').to_owned(), entry);
+            if self.tree.len() > ENTRIES_MAX {
+                let error = CommandError::usage(format!("{path} has more than a million files"));
+                return Err(error.with_hint(ON_A_MEMBER));
+            }
+        }
+        Ok(())
+    }
+
+    fn entry(&mut self, path: &Path) -> Result<Option<Entry>, CommandError> {
+        let failed = |error: io::Error| unreadable(path, &error);
+        let metadata = path.symlink_metadata().map_err(failed)?;
+        let content = if metadata.is_dir() {
+            Content::Folder
+        } else if metadata.is_symlink() {
+            Content::Link(text(&fs::read_link(path).map_err(failed)?, path)?.to_owned())
+        } else if !metadata.is_file() {
+            return Ok(None);
+        } else if metadata.len() > PACK_BYTES_MAX {
+            let error = CommandError::usage(format!("{} is larger than 64 GiB", path.display()));
+            return Err(error.with_hint(ON_A_MEMBER));
+        } else {
+            let mut size = 0;
+            let count = |bytes: &[u8]| {
+                size += bytes.len() as u64;
+                Ok(())
+            };
+            let sha256 =
+                sha256_of_copy(File::open(path).map_err(failed)?, count).map_err(failed)?;
+            let file = LocalFile { path: path.to_owned(), sha256: sha256.clone(), size };
+            self.files.entry(sha256.clone()).or_insert(file);
+            Content::File { sha256, size }
+        };
+        let seconds = metadata.mtime().saturating_mul(1_000_000_000);
+        Ok(Some(Entry {
+            content,
+            mode: metadata.mode() & 0o7777,
+            owner: (metadata.uid(), metadata.gid()),
+            mtime_ns: seconds.saturating_add(metadata.mtime_nsec()),
+        }))
+    }
+}
+
+/// Fails if a link in `folder` or its Git repository leads `path` out of the folder. Other links, such as
+/// those in `/etc`, are the computer's own.
+pub fn check_links(folder: &Path, path: &Path) -> Result<(), String> {
+    // Nothing can be read where there is nothing.
+    let Ok(real) = fs::canonicalize(path) else { return Ok(()) };
+    let folder = fs::canonicalize(folder).map_err(|error| error.to_string())?;
+    let repository = folder.ancestors().find(|it| it.join(".git").exists()).unwrap_or(&folder);
+    let is_foreign = |link: &Path| {
+        let place = link.parent().and_then(|parent| fs::canonicalize(parent).ok());
+        link.is_symlink() && place.is_some_and(|place| place.starts_with(repository))
+    };
+    if real.starts_with(&folder) || !path.ancestors().any(is_foreign) {
+        return Ok(());
+    }
+    Err(format!(
+        "a link leads out of the project folder, to {}; if you mean that, name it in the Compose file, or \
+         with -f or --env-file",
+        real.display()
+    ))
+}
+
+fn text<'p>(name: &'p Path, place: &Path) -> Result<&'p str, CommandError> {
+    name.to_str().ok_or_else(|| {
+        let error =
+            CommandError::usage(format!("{} has a name that is not UTF-8", place.display()));
+        error.with_hint(format!("rename it; {ON_A_MEMBER}"))
+    })
+}
+
+pub fn unreadable(path: &Path, error: &io::Error) -> CommandError {
+    CommandError::user(format!("cannot read {}: {error}", path.display())).with_hint(
+        "a deploy copies all that is in a mounted path: make it readable, or move it away",
+    )
+}

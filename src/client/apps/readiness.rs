@@ -1,0 +1,74 @@
+//! Waits for services whose data has been restored, recovered or moved.
+
+use std::time::Duration;
+
+use raptor_api::{ApiClient, AppStatus, ReportedState, ServiceReport, TaskReport};
+use raptor_model::{Name, Status};
+use tokio::time::sleep;
+
+use crate::apps::deploy::{Waited, wait_until};
+use crate::error::CommandError;
+use crate::interrupt::Interrupt;
+
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RESTARTS_MAX: u32 = 2;
+
+/// Whether a new task has been restarted so often that a command stops waiting for it.
+pub fn keeps_crashing(task: &TaskReport) -> bool {
+    task.state != ReportedState::Ready && task.restarts > RESTARTS_MAX
+}
+
+/// `services` are pairs of app and name. Returns a sentence for each that does not become ready on `node`.
+pub async fn unready_services(
+    client: &ApiClient,
+    (services, node): (&[(String, String)], &Name),
+    interrupt: &Interrupt,
+) -> Result<Vec<String>, CommandError> {
+    let is_settled = |report: &ServiceReport| {
+        let mut here = report.tasks.iter().filter(|task| task.node.as_ref() == Some(node));
+        report.replicas == 0
+            || report.job.is_some()
+            || here.any(|task| task.state == ReportedState::Ready || keeps_crashing(task))
+    };
+    let mut unready = Vec::new();
+    let waited = wait_until(client, interrupt, READY_TIMEOUT, |apps: &[AppStatus]| {
+        let reports = apps.iter().flat_map(|app| app.services.iter().map(|it| (&app.app, it)));
+        let reports: Vec<_> = reports
+            .filter(|(app, it)| services.contains(&((*app).clone(), it.service.clone())))
+            .collect();
+        let is_unready = |it: &ServiceReport| it.job.is_none() && it.ready == 0 && it.replicas > 0;
+        let lines = reports.iter().filter(|(_, report)| is_unready(report));
+        unready = lines
+            .map(|(app, it)| format!("{app}/{} is not ready: {}", it.service, it.note))
+            .collect();
+        reports.iter().all(|(_, report)| is_settled(report)).then_some(())
+    });
+    if services.is_empty() {
+        return Ok(Vec::new());
+    }
+    let waited = tokio::select! {
+        waited = waited => waited?,
+        error = failure_of(client, node) => return Err(error),
+    };
+    if matches!(waited, Waited::Interrupted) {
+        return Err(CommandError::interrupted().with_hint(format!(
+            "{node} has the data; `raptor services` shows when the services are ready"
+        )));
+    }
+    Ok(unready)
+}
+
+/// Ends only if the member fails.
+async fn failure_of(client: &ApiClient, node: &Name) -> CommandError {
+    loop {
+        sleep(MEMBER_POLL_INTERVAL).await;
+        let members = client.members().await.unwrap_or_default();
+        if members.iter().any(|member| member.name == *node && member.status == Status::Failed) {
+            return CommandError::remote(format!(
+                "{node} has got the data, and has stopped answering since"
+            ))
+            .with_hint("`raptor status` says which copy is left");
+        }
+    }
+}

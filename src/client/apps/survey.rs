@@ -1,0 +1,136 @@
+//! Asks the members before a deploy which of the app's data they have. The rules are in
+//! [`raptor_planner::services::survey`].
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::Path;
+use std::time::Duration;
+
+use raptor_api::ApiClient;
+use raptor_compose::Reading;
+use raptor_model::{AppRecord, AppRecords, AppSpec, MachineRecords, NodeId, Takeover};
+use raptor_planner::services::survey::{
+    DataPlan, MemberInventory, Situation, Survey, find_takeover, plan_data, use_in_place,
+};
+use raptor_planner::services::volumes::other_data;
+use raptor_sys::files::{file_id, sha256};
+use tokio::time::sleep;
+
+use crate::connect::agent::Connection;
+use crate::error::CommandError;
+use crate::interrupt::Interrupt;
+
+/// How long a failed takeover waits for Compose's containers, and the time between two questions.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(90);
+const RETURN_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Finds the data of `spec`, and makes it mount what it takes over. Fails with all refusals.
+pub async fn find_data(
+    connection: &Connection,
+    apps: &AppRecords,
+    machines: &MachineRecords,
+    reading: &Reading,
+    spec: &mut AppSpec,
+) -> Result<DataPlan, CommandError> {
+    let record = apps.get(&spec.name).cloned().unwrap_or_default();
+    let folder = Path::new(&reading.folder);
+    if let Some(error) = &record.unreadable {
+        return Err(refusal(
+            spec,
+            &[format!("the history of its volumes cannot be read: {error}")],
+        ));
+    }
+    let (mut members, mut takeover) = (Vec::new(), record.takeover.clone());
+    let is_first = record.last_good.is_none();
+    if is_first {
+        members = ask(connection, reading, spec, &record).await?;
+        takeover = find_takeover(spec, &record, &members).map_err(|why| refusal(spec, &[why]))?;
+    }
+    let mut in_place = BTreeSet::new();
+    if let Some(takeover) = &takeover {
+        // What cannot be read is there, and the scan of the folder says so.
+        let is_here = |path: &str| folder.join(path).try_exists().unwrap_or(true);
+        in_place = use_in_place(spec, &record, takeover, &is_here);
+    }
+    if !is_first || takeover.is_some() {
+        members = ask(connection, reading, spec, &record).await?;
+    }
+    let mut plan = plan_data(&Situation {
+        spec,
+        record: &record,
+        apps,
+        other_data: &other_data(&spec.name, apps, machines),
+        members: &members,
+        takeover: takeover.as_ref(),
+        in_place: &in_place,
+        folder: &reading.folder,
+    });
+    if !plan.refusals.is_empty() {
+        return Err(refusal(spec, &plan.refusals));
+    }
+    if !in_place.is_empty() && takeover.is_some_and(|it| !is_taken_folder(folder, &it, &members)) {
+        let paths = in_place.into_iter().collect::<Vec<_>>().join(", ");
+        plan.warnings
+            .push(format!("the app uses {paths} on its member: your files are not sent there"));
+    }
+    Ok(plan)
+}
+
+async fn ask(
+    connection: &Connection,
+    reading: &Reading,
+    spec: &AppSpec,
+    record: &AppRecord,
+) -> Result<Vec<MemberInventory>, CommandError> {
+    let file = reading.files.first().and_then(|path| File::open(path).ok());
+    let survey = Survey {
+        folder_id: file_id(Path::new(&reading.folder)),
+        file_digest: file.and_then(|file| sha256(file).ok()),
+        ..Survey::new(spec, record)
+    };
+    if !survey.is_needed && survey.data.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut members = connection.client.call(&survey).await?;
+    members.retain(|member| member.has_say(spec));
+    let home = record.node.unwrap_or(connection.status.node);
+    members.sort_by_key(|member| member.node != home);
+    Ok(members)
+}
+
+fn refusal(spec: &AppSpec, reasons: &[String]) -> CommandError {
+    let error =
+        CommandError::user(format!("{} cannot be deployed; nothing was changed", spec.name));
+    reasons.iter().fold(error, CommandError::with_detail)
+}
+
+fn is_taken_folder(folder: &Path, takeover: &Takeover, members: &[MemberInventory]) -> bool {
+    let member = members.iter().find(|member| member.node == takeover.node);
+    let computer =
+        member.and_then(|member| member.inventory.as_ref()).map(|it| it.computer.clone());
+    computer == file_id(Path::new("/")) && file_id(Path::new(&takeover.folder)) == file_id(folder)
+}
+
+/// Waits until `node` has undone a failed takeover. False if that was not seen.
+pub async fn wait_for_compose(
+    client: &ApiClient,
+    app: &str,
+    node: NodeId,
+    interrupt: &Interrupt,
+) -> bool {
+    let survey = Survey { app: app.to_owned(), ..Survey::default() };
+    let is_undone = |member: &MemberInventory| {
+        member.node == node && member.inventory.as_ref().is_some_and(|it| !it.is_taking_over)
+    };
+    let undone = async {
+        while !client.call(&survey).await.is_ok_and(|members| members.iter().any(is_undone)) {
+            sleep(RETURN_INTERVAL).await;
+        }
+    };
+    let mut interrupt = interrupt.clone();
+    tokio::select! {
+        () = undone => true,
+        () = interrupt.raised() => false,
+        () = sleep(RETURN_TIMEOUT) => false,
+    }
+}

@@ -1,0 +1,279 @@
+//! Keeps commands from speaking for members that they cannot reach.
+//!
+//! The state of an app lists only the tasks of reachable members. Tasks outlive their agent, so a task that is missing
+//! from that list may well be running.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raptor_api::deploy::records;
+use raptor_api::request::{PollTasks, PolledMember};
+use raptor_api::snapshots::SuspendFailover;
+use raptor_api::{ApiClient, ReportedState, ServiceReport, TaskReport};
+use raptor_model::snapshot::StoreId;
+use raptor_model::{Member, Name, NodeId, Status};
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+
+use crate::error::{CommandError, ExitStatus};
+
+/// How long a member that has only just heard of a change may take to stop its tasks.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Asks the members themselves until none has a task for which `must_stop` is true, or until a timeout. Returns the
+/// members that still have such tasks, and those that do not respond.
+///
+/// # Errors
+///
+/// Fails if the agent is unreachable.
+pub async fn await_stop(
+    client: &ApiClient,
+    must_stop: impl Fn(&Name, &TaskReport) -> bool,
+) -> Result<Vec<PolledMember>, CommandError> {
+    poll_tasks(client, |_, member, task| must_stop(member, task)).await
+}
+
+/// Like [`await_stop`], but `must_stop` also gets the responses of all members.
+async fn poll_tasks(
+    client: &ApiClient,
+    must_stop: impl Fn(&[PolledMember], &Name, &TaskReport) -> bool,
+) -> Result<Vec<PolledMember>, CommandError> {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    loop {
+        let all = client.call(&PollTasks).await?;
+        let mut members = all.clone();
+        members.retain(|member| {
+            member.tasks.is_none()
+                || live_tasks(member).any(|task| must_stop(&all, &member.name, task))
+        });
+
+        if members.iter().all(|member| member.tasks.is_none()) || Instant::now() >= deadline {
+            return Ok(members);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Keeps `app` from failing over during its removal. The removal erases the record that the standby may have the
+/// newest data, and a partition may hide the removal from the standby and the witness.
+///
+/// # Errors
+///
+/// Fails if neither the standby nor the witness releases the lease, or if the agent is unreachable.
+pub async fn suspend_failover(client: &ApiClient, app: &str) -> Result<(), CommandError> {
+    let record = records(&client.document().await?).remove(app).unwrap_or_default();
+    if record.possible_grantors().next().is_none() {
+        return Ok(());
+    }
+
+    let members = client.members().await?;
+    let polled = client.call(&PollTasks).await?;
+    let name_of = |node| Some(members.iter().find(|member| member.id == node)?.name.clone());
+    let responds = |node: &NodeId| {
+        let name = name_of(*node);
+        polled.iter().any(|member| Some(&member.name) == name.as_ref() && member.tasks.is_some())
+    };
+
+    for (owner, grantors) in record.possible_grantors() {
+        let names: BTreeSet<Name> = grantors.all().filter_map(name_of).collect();
+        if names.is_empty() {
+            continue;
+        }
+
+        // The owner's word is not enough, because `volume recover` ends its lease without a release.
+        if !grantors.all().any(|node| responds(&node)) {
+            let names = list(&names);
+            let message = format!(
+                "cannot remove {app}: raptor cannot reach {names}, so the app may have failed over"
+            );
+            let hint = format!(
+                "`raptor service stop {app}` stops it here; to remove it, bring back or evict {names}"
+            );
+            return Err(CommandError::remote(message).with_hint(hint));
+        }
+
+        let mut nodes = vec![owner, grantors.witness, grantors.standby];
+        nodes.retain(responds);
+        release_lease(client, StoreId { app: app.to_owned(), owner }, nodes).await?;
+    }
+    Ok(())
+}
+
+/// Asks `nodes` in turn until one succeeds. Returns the last error otherwise.
+async fn release_lease(
+    client: &ApiClient,
+    store: StoreId,
+    nodes: Vec<NodeId>,
+) -> Result<(), CommandError> {
+    let mut result = Ok(());
+    for node in nodes {
+        result = client.call(&SuspendFailover { store: store.clone(), node }).await;
+        if result.is_ok() {
+            break;
+        }
+    }
+
+    result.map_err(|error| {
+        CommandError::remote(format!(
+            "cannot remove {}, because its lease was not released: {error}",
+            store.app
+        ))
+        .with_hint(
+            "try again in a minute; if the app stays down, `raptor status` prints the command that recovers it",
+        )
+    })
+}
+
+/// The members that have not confirmed a change.
+#[derive(Debug, Default, Serialize)]
+pub struct Unconfirmed {
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    unreachable: BTreeSet<Name>,
+    /// The members on which a service that should have stopped was last seen.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub may_still_run_on: BTreeSet<Name>,
+    /// The reachable members that run more tasks than the change asks for.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    surplus_on: BTreeSet<Name>,
+}
+
+impl Unconfirmed {
+    pub fn new(members: &[Member]) -> Self {
+        let unreachable =
+            members.iter().filter(|member| matches!(member.status, Status::Failed | Status::Left));
+        Self {
+            unreachable: unreachable.map(|member| member.name.clone()).collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Like [`Self::new`], with the members as they are now.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable.
+    pub async fn find(client: &ApiClient) -> Result<Self, CommandError> {
+        Ok(Self::new(&client.members().await?))
+    }
+
+    /// Asks each member directly after an update of `app`. `services` are the reports that have shown its success.
+    /// They omit the tasks of a member that has only just returned, so this waits until those are no surplus.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable.
+    pub async fn after_update(
+        client: &ApiClient,
+        app: &str,
+        services: &[ServiceReport],
+    ) -> Result<Self, CommandError> {
+        let is_surplus = |all: &[PolledMember], member: &Name, task: &TaskReport| {
+            let Some(service) =
+                services.iter().find(|service| service.service == task.id.service())
+            else {
+                return false;
+            };
+            let is_replica = |other: &&TaskReport| {
+                other.id.app() == app && other.id.service() == service.service
+            };
+            let is_listed = service
+                .tasks
+                .iter()
+                .any(|listed| listed.id == task.id && listed.node.as_ref() == Some(member));
+
+            is_replica(&task)
+                && !is_listed
+                && service.job.is_none()
+                && all.iter().flat_map(live_tasks).filter(is_replica).count()
+                    > service.replicas as usize
+        };
+
+        let mut unconfirmed = Self::default();
+        for member in poll_tasks(client, is_surplus).await? {
+            if member.tasks.is_some() {
+                unconfirmed.surplus_on.insert(member.name);
+            } else {
+                unconfirmed.unreachable.insert(member.name);
+            }
+        }
+        Ok(unconfirmed)
+    }
+
+    /// Asks each member directly after a stop in `app`. `stopped` are reports of the services that must not run any
+    /// more, from before or after the change.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent is unreachable.
+    pub async fn after_stop(
+        client: &ApiClient,
+        app: &str,
+        stopped: &[ServiceReport],
+    ) -> Result<Self, CommandError> {
+        // A worker could invent tasks, so it is believed only about the services that it was known to run.
+        let members = client.members().await?;
+        let is_worker = |name: &Name| {
+            members.iter().any(|member| member.name == *name && member.role.is_worker())
+        };
+        let must_stop = |member: &Name, task: &TaskReport| {
+            let mut services =
+                stopped.iter().filter(|service| service.service == task.id.service());
+            task.id.app() == app
+                && services.any(|service| !is_worker(member) || was_seen_on(service, member))
+        };
+
+        let mut unconfirmed = Self::default();
+        for member in await_stop(client, must_stop).await? {
+            // Stopping a job is how an operator gives up a run on an unreachable member.
+            let mut servers = stopped.iter().filter(|service| service.job.is_none());
+            if member.tasks.is_some() || servers.any(|service| was_seen_on(service, &member.name)) {
+                unconfirmed.may_still_run_on.insert(member.name.clone());
+            }
+            if member.tasks.is_none() {
+                unconfirmed.unreachable.insert(member.name);
+            }
+        }
+        Ok(unconfirmed)
+    }
+
+    /// Returns `None` if all members are reachable and have no surplus tasks.
+    pub fn warning(&self) -> Option<String> {
+        let mut parts = Vec::new();
+        if !self.unreachable.is_empty() {
+            parts.push(format!(
+                "raptor cannot reach {}, so it can neither see nor stop what runs there",
+                list(&self.unreachable)
+            ));
+        }
+        if !self.surplus_on.is_empty() {
+            parts.push(format!(
+                "additional tasks still run on {}; `raptor status` shows whether they stop",
+                list(&self.surplus_on)
+            ));
+        }
+        (!parts.is_empty()).then(|| parts.join("; "))
+    }
+
+    /// Whether a member has itself said that a stopped service still has tasks.
+    pub fn has_running_tasks(&self) -> bool {
+        !self.may_still_run_on.is_subset(&self.unreachable)
+    }
+
+    pub fn exit_status(&self) -> ExitStatus {
+        if self.may_still_run_on.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
+    }
+}
+
+fn live_tasks(member: &PolledMember) -> impl Iterator<Item = &TaskReport> {
+    member.tasks.iter().flatten().filter(|task| task.state != ReportedState::Ended)
+}
+
+fn was_seen_on(service: &ServiceReport, member: &Name) -> bool {
+    service.unreachable_nodes.contains(member)
+        || service.tasks.iter().any(|task| task.node.as_ref() == Some(member))
+}
+
+pub fn list(names: &BTreeSet<Name>) -> String {
+    names.iter().map(Name::as_str).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,18 @@
+//! A plan, together with the work that performs it.
+
+use futures_util::future::LocalBoxFuture;
+
+use crate::error::CommandError;
+
+/// A change that has not begun. A dry run shows `plan` and drops `perform`.
+#[must_use]
+pub struct PlannedChange<'a, P, T> {
+    pub plan: P,
+    pub perform: LocalBoxFuture<'a, Result<T, CommandError>>,
+}
+
+impl<'a, P, T> PlannedChange<'a, P, T> {
+    pub fn new(plan: P, perform: impl Future<Output = Result<T, CommandError>> + 'a) -> Self {
+        Self { plan, perform: Box::pin(perform) }
+    }
+}

@@ -1,0 +1,414 @@
+//! `contexts.json`: the clusters that this user knows, and how to reach them.
+//!
+//! When it is lost, the files of this home's `local` machines still name their clusters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use raptor_machines::compute::local;
+use raptor_machines::config::Home;
+use raptor_machines::executor::PendingCluster;
+use raptor_machines::initialise;
+use raptor_model::{Genesis, Name, NodeId};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::connect::endpoint::Endpoint;
+use crate::error::{CommandError, ErrorKind};
+
+const VERSION: u32 = 1;
+
+/// Endpoints stored per cluster: enough to survive the loss of many machines, few enough to try in turn.
+const CONNECTIONS_MAX: usize = 16;
+
+/// The file. A write keeps unknown fields of newer versions.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Contexts {
+    version: u32,
+    #[serde(default)]
+    pub current: Option<Name>,
+    #[serde(default)]
+    pub contexts: BTreeMap<Name, Context>,
+    #[serde(flatten)]
+    rest: Map<String, Value>,
+}
+
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct Context {
+    /// Identity of the cluster. It shows whether an agent belongs to this cluster.
+    #[serde(default)]
+    pub genesis: Option<Genesis>,
+    /// Endpoints to try in turn; the one that answered last is first.
+    #[serde(default)]
+    pub connections: Vec<Endpoint>,
+    /// Endpoints of members that this home did not create. They are tried if none of the others answers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub endpoints: Vec<Endpoint>,
+    /// Number of updates in the document when these endpoints were read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub endpoints_revision: Option<u64>,
+    /// Whether the cluster has workers, or a rule for them. Then a machine is not asked only because its
+    /// compute type lists it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_workers: bool,
+    /// Members whose answers do not count.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stolen: BTreeSet<NodeId>,
+    /// Fields of newer versions.
+    #[serde(flatten)]
+    pub rest: Map<String, Value>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ContextsError {
+    #[error("cannot {what} {}", path.display())]
+    File {
+        /// `read` or `write`.
+        what: &'static str,
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error("{} is damaged", path.display())]
+    Malformed {
+        path: PathBuf,
+        #[source]
+        source: serde_json::Error,
+    },
+    #[error("{} has version {version}; this build reads version {VERSION}", path.display())]
+    Version { path: PathBuf, version: u32 },
+}
+
+impl From<ContextsError> for CommandError {
+    fn from(error: ContextsError) -> Self {
+        match &error {
+            ContextsError::File { what, path, source } => Self::file(what, path, source),
+            _ => Self::caused(ErrorKind::Config, &error),
+        }
+    }
+}
+
+impl Default for Contexts {
+    fn default() -> Self {
+        Self { version: VERSION, current: None, contexts: BTreeMap::new(), rest: Map::new() }
+    }
+}
+
+impl Contexts {
+    pub fn path(home: &Path) -> PathBuf {
+        Home::new(home).contexts_file()
+    }
+
+    pub fn damaged_path(home: &Path) -> PathBuf {
+        home.join("contexts.json.damaged")
+    }
+
+    /// Reads the file in `home`. If it does not exist, no cluster is known.
+    pub fn load(home: &Path) -> Result<Self, ContextsError> {
+        let path = Self::path(home);
+        let bytes = match std::fs::read(&path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
+            Err(source) => return Err(ContextsError::File { what: "read", path, source }),
+        };
+        match serde_json::from_slice::<Self>(&bytes) {
+            Err(source) => Err(ContextsError::Malformed { path, source }),
+            Ok(contexts) if contexts.version != VERSION => {
+                Err(ContextsError::Version { path, version: contexts.version })
+            }
+            Ok(contexts) => Ok(contexts),
+        }
+    }
+
+    /// Writes the file atomically, readable only by its owner.
+    pub fn save(&self, home: &Path) -> Result<(), ContextsError> {
+        let path = Self::path(home);
+        let write = || {
+            std::fs::create_dir_all(home)?;
+            let draft = home.join(format!(".contexts.json.{}", std::process::id()));
+            let mut file = create_private(&draft)?;
+            let mut text = serde_json::to_vec_pretty(self)?;
+            text.push(b'\n');
+            file.write_all(&text).and_then(|()| file.sync_all())?;
+            std::fs::rename(&draft, &path)?;
+            std::fs::File::open(home)?.sync_all()
+        };
+        write().map_err(|source| ContextsError::File { what: "write", path: path.clone(), source })
+    }
+
+    /// Writes only the entry of `cluster`: commands for other clusters may have changed theirs meanwhile.
+    pub fn save_cluster(&self, home: &Path, cluster: &Name) -> Result<(), ContextsError> {
+        let Some(_lock) = lock(&Self::path(home)) else { return self.save(home) };
+        let mut stored = Self::load(home)?;
+        if let Some(context) = self.contexts.get(cluster) {
+            stored.contexts.insert(cluster.clone(), context.clone());
+            stored.current.get_or_insert_with(|| cluster.clone());
+        } else {
+            stored.remove(cluster);
+        }
+        stored.save(home)
+    }
+
+    /// Stores that `cluster` is reached at `endpoint`, which is then tried first. The first cluster that
+    /// is stored becomes the current one.
+    ///
+    /// Returns whether anything changed.
+    pub fn remember(
+        &mut self,
+        cluster: &Name,
+        genesis: Option<&Genesis>,
+        endpoint: &Endpoint,
+    ) -> bool {
+        let before = (self.current.clone(), self.contexts.get(cluster).cloned());
+        self.current.get_or_insert_with(|| cluster.clone());
+        let context = self.contexts.entry(cluster.clone()).or_default();
+        if let Some(genesis) = genesis {
+            context.genesis = Some(genesis.clone());
+        }
+        context.connections.retain(|known| known != endpoint);
+        context.connections.insert(0, endpoint.clone());
+        context.connections.truncate(CONNECTIONS_MAX);
+        before != (self.current.clone(), self.contexts.get(cluster).cloned())
+    }
+
+    /// Stores an SSH endpoint that the user named. It is tried before other SSH endpoints, but after the
+    /// sockets of this computer, which are faster. Returns whether it is new.
+    pub fn learn(&mut self, cluster: &Name, endpoint: &Endpoint) -> bool {
+        let Some(context) = self.contexts.get_mut(cluster) else { return false };
+        if context.connections.contains(endpoint) {
+            return false;
+        }
+        let is_here = |known: &&Endpoint| matches!(known, Endpoint::Unix(_));
+        let place = context.connections.iter().take_while(is_here).count();
+        context.connections.insert(place, endpoint.clone());
+        context.connections.truncate(CONNECTIONS_MAX);
+        true
+    }
+
+    pub fn forget(&mut self, cluster: &Name, endpoint: &Endpoint) {
+        if let Some(context) = self.contexts.get_mut(cluster) {
+            context.connections.retain(|known| known != endpoint);
+            context.endpoints.retain(|known| known != endpoint);
+        }
+    }
+
+    /// Forgets sockets on this machine whose home is gone, because the machine was rolled back or
+    /// destroyed. If only the agent is stopped, the home is still there. Returns whether there were any.
+    pub fn forget_gone(&mut self) -> bool {
+        let is_there = |endpoint: &Endpoint| match endpoint {
+            Endpoint::Unix(socket) => socket.parent().is_none_or(Path::exists),
+            _ => true,
+        };
+        let mut has_changed = false;
+        for context in self.contexts.values_mut() {
+            for list in [&mut context.connections, &mut context.endpoints] {
+                let before = list.len();
+                list.retain(is_there);
+                has_changed |= list.len() != before;
+            }
+        }
+        has_changed
+    }
+
+    /// Forgets a cluster. Returns whether it was known. No other cluster becomes the current one: a second
+    /// `destroy --all` would end that.
+    pub fn remove(&mut self, cluster: &Name) -> bool {
+        let known = self.contexts.remove(cluster).is_some();
+        if self.contexts.is_empty() {
+            self.current = None;
+        }
+        known
+    }
+}
+
+/// Locks the file, if it exists. The last holder of the lock has replaced it with another.
+fn lock(path: &Path) -> Option<File> {
+    loop {
+        let file = File::open(path).ok()?;
+        file.lock().ok()?;
+        if file.metadata().ok()?.ino() == path.metadata().ok()?.ino() {
+            return Some(file);
+        }
+    }
+}
+
+fn create_private(path: &Path) -> io::Result<File> {
+    File::options().write(true).create(true).truncate(true).mode(0o600).open(path)
+}
+
+/// A new `contexts.json` for the machines in `home`. Of two clusters with the same name it contains the
+/// one that runs.
+pub fn find_local_clusters(home: &Path) -> Contexts {
+    let home = Home::new(home);
+    let mut contexts = Contexts::default();
+    // The home of a member itself needs no list.
+    if home.machine_file().exists() {
+        return contexts;
+    }
+    let mut members: Vec<(bool, Genesis, PathBuf)> = Vec::new();
+    for cluster in folders(&home.machines_folder()) {
+        for machine in folders(&cluster).into_iter().map(Home::new) {
+            let genesis = genesis(&machine).filter(|genesis| {
+                cluster.ends_with(genesis.cluster_id().to_string())
+                    && !is_being_founded(&home, genesis)
+            });
+            let Some(genesis) = genesis else { continue };
+            let runs = local::is_running(machine.root());
+            members.push((runs, genesis, machine.socket_file()));
+        }
+    }
+    // The last one added is tried first.
+    members.sort_by_key(|(runs, _, _)| *runs);
+    for (_, genesis, socket) in members {
+        let known = contexts.contexts.get(&genesis.name).and_then(|known| known.genesis.as_ref());
+        if known.is_some_and(|known| *known != genesis) {
+            contexts.remove(&genesis.name);
+        }
+        contexts.remember(&genesis.name, Some(&genesis), &Endpoint::Unix(socket));
+        contexts.current = Some(genesis.name);
+    }
+    contexts
+}
+
+/// The number of `local` machines in `home` that belong to a cluster.
+pub fn count_local_machines(home: &Path, cluster: &Genesis) -> usize {
+    let folder = Home::new(home).new_machines_folder().join(cluster.cluster_id().to_string());
+    let is_member = |machine: &PathBuf| genesis(&Home::new(machine)).as_ref() == Some(cluster);
+    folders(&folder).into_iter().filter(is_member).count()
+}
+
+/// The machine's cluster, unless it was evicted.
+fn genesis(machine: &Home) -> Option<Genesis> {
+    let (_, file) = initialise::load(machine).ok()?;
+    file.genesis.filter(|_| !file.evicted && !file.copied)
+}
+
+/// Whether `spawn` is still creating this cluster, or was interrupted and will continue.
+fn is_being_founded(home: &Home, genesis: &Genesis) -> bool {
+    let founding = PendingCluster::load(home, &genesis.name).ok().flatten();
+    founding.is_some_and(|founding| founding.cluster_id() == genesis.cluster_id())
+}
+
+fn folders(path: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
+    let mut folders: Vec<_> =
+        entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
+    folders.sort();
+    folders
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    fn name(text: &str) -> Name {
+        text.parse().unwrap()
+    }
+
+    fn endpoint(text: &str) -> Endpoint {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn contexts_file_is_private_and_keeps_unknown_fields() {
+        let home = tempfile::tempdir().unwrap();
+        let text = r#"{"version":1,"current":"default","later":{"a":1},"contexts":{"default":
+            {"genesis":null,"connections":["unix:/a/agent.sock","me@box:2222"],"colour":"red"}}}"#;
+        std::fs::write(Contexts::path(home.path()), text).unwrap();
+
+        let mut contexts = Contexts::load(home.path()).unwrap();
+        assert!(contexts.remember(&name("default"), None, &endpoint("me@box:2222")));
+        contexts.save(home.path()).unwrap();
+
+        let path = Contexts::path(home.path());
+        let value: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        assert_eq!(value["later"]["a"], 1);
+        assert_eq!(value["contexts"]["default"]["colour"], "red");
+        let connections = &value["contexts"]["default"]["connections"];
+        assert_eq!(*connections, serde_json::json!(["me@box:2222", "unix:/a/agent.sock"]));
+        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(std::fs::read_dir(home.path()).unwrap().count(), 1, "a temporary file is left");
+        assert_eq!(Contexts::load(home.path()).unwrap(), contexts);
+    }
+
+    #[test]
+    fn contexts_file_may_be_missing_but_not_damaged_or_newer() {
+        let home = tempfile::tempdir().unwrap();
+        assert_eq!(Contexts::load(home.path()).unwrap(), Contexts::default());
+        for (text, words) in [("{", "is damaged"), (r#"{"version":2}"#, "has version 2")] {
+            std::fs::write(Contexts::path(home.path()), text).unwrap();
+            let error = Contexts::load(home.path()).unwrap_err().to_string();
+            assert!(error.contains(words), "{error}");
+        }
+    }
+
+    #[test]
+    fn first_cluster_is_current_and_no_other_takes_its_place() {
+        let mut contexts = Contexts::default();
+        contexts.remember(&name("one"), None, &endpoint("unix:/one"));
+        contexts.remember(&name("two"), None, &endpoint("unix:/two"));
+        assert!(!contexts.remember(&name("two"), None, &endpoint("unix:/two")));
+        assert_eq!(contexts.current, Some(name("one")));
+        assert!(contexts.remove(&name("one")));
+        assert_eq!(contexts.current, Some(name("one")));
+        assert!(contexts.remove(&name("two")));
+        assert_eq!(contexts.current, None);
+    }
+
+    #[test]
+    fn sockets_of_deleted_homes_are_removed_from_the_contexts() {
+        let home = tempfile::tempdir().unwrap();
+        let here = endpoint(&format!("unix:{}/agent.sock", home.path().display()));
+        let mut contexts = Contexts::default();
+        for way in [&endpoint("unix:/gone/agent/agent.sock"), &here, &endpoint("me@box")] {
+            contexts.remember(&name("one"), None, way);
+        }
+        assert!(contexts.forget_gone());
+        assert_eq!(contexts.contexts[&name("one")].connections, [endpoint("me@box"), here]);
+        assert!(!contexts.forget_gone());
+    }
+
+    #[test]
+    fn an_endpoint_that_the_user_named_is_tried_after_local_sockets() {
+        let mut contexts = Contexts::default();
+        assert!(!contexts.learn(&name("one"), &endpoint("me@new")), "the cluster is unknown");
+        for way in ["me@old", "unix:/b", "unix:/a"] {
+            contexts.remember(&name("one"), None, &endpoint(way));
+        }
+        assert!(contexts.learn(&name("one"), &endpoint("me@new")));
+        assert!(!contexts.learn(&name("one"), &endpoint("me@new")));
+        let expected = ["unix:/a", "unix:/b", "me@new", "me@old"].map(endpoint);
+        assert_eq!(contexts.contexts[&name("one")].connections, expected);
+    }
+
+    #[test]
+    fn number_of_stored_connections_is_limited() {
+        let mut contexts = Contexts::default();
+        for number in 0..100 {
+            contexts.remember(&name("one"), None, &endpoint(&format!("unix:/{number}")));
+        }
+        let connections = &contexts.contexts[&name("one")].connections;
+        assert_eq!(connections.len(), CONNECTIONS_MAX);
+        assert_eq!(connections[0], endpoint("unix:/99"));
+    }
+
+    #[test]
+    fn commands_for_two_clusters_do_not_undo_each_others_entries() {
+        let home = tempfile::tempdir().unwrap();
+        Contexts::default().save(home.path()).unwrap();
+        for cluster in ["one", "two"] {
+            // Each has read the file before the other wrote it.
+            let (mut stale, cluster): (_, Name) = (Contexts::default(), cluster.parse().unwrap());
+            stale.remember(&cluster, None, &Endpoint::Unix("/a".into()));
+            stale.save_cluster(home.path(), &cluster).unwrap();
+        }
+        Contexts::default().save_cluster(home.path(), &"one".parse().unwrap()).unwrap();
+        let left = Contexts::load(home.path()).unwrap().contexts;
+        assert_eq!(left.keys().map(Name::as_str).collect::<Vec<_>>(), ["two"]);
+    }
+}

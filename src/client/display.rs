@@ -1,0 +1,48 @@
+//! Formats values for messages.
+
+use std::time::Duration;
+
+/// A number of bytes in a readable unit.
+pub fn bytes(bytes: u64) -> String {
+    const UNITS: [(&str, u64); 4] =
+        [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+    match UNITS.iter().find(|(_, size)| bytes >= *size) {
+        None => format!("{bytes} B"),
+        Some((unit, size)) => {
+            let (whole, tenths) = (bytes / size, bytes % size * 10 / size);
+            format!("{whole}.{tenths} {unit}")
+        }
+    }
+}
+
+/// Prints the two largest units: `2d 3h`, `5m 7s`.
+pub fn format_duration(duration: Duration) -> String {
+    const UNITS: [(u64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
+    let seconds = duration.as_secs();
+    let first = UNITS.iter().position(|(size, _)| seconds >= *size).unwrap_or(UNITS.len() - 1);
+    let (size, unit) = UNITS[first];
+    let whole = format!("{}{unit}", seconds / size);
+    match UNITS.get(first + 1) {
+        Some((next, next_unit)) if seconds % size >= *next => {
+            format!("{whole} {}{next_unit}", seconds % size / next)
+        }
+        _ => whole,
+    }
+}
+
+/// Whether a character makes a terminal do something else than show it or go to the next line or column.
+pub fn is_unsafe(character: char) -> bool {
+    // Also separators of lines, and what changes the direction of the text (Unicode Standard Annex 9).
+    (character.is_control() && !matches!(character, '\n' | '\t'))
+        || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Text from another machine on one line, without control characters for the terminal.
+pub fn printable(text: &str) -> String {
+    let shown = |character: char| match character {
+        '\n' | '\t' => ' ',
+        character if is_unsafe(character) => '\u{fffd}',
+        character => character,
+    };
+    text.trim_end().replace('\r', "").chars().map(shown).collect()
+}

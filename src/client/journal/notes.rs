@@ -1,0 +1,150 @@
+//! Shows each note once to each person. The home remembers the ids of the notes that were shown, not a time:
+//! a note may arrive late, or come from a member whose clock is wrong.
+
+use std::collections::BTreeSet;
+use std::fs::{self, OpenOptions};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use raptor_api::request::ListEvents;
+use raptor_api::transport::escape;
+use raptor_model::{Event, EventKind, Timestamp};
+use raptor_sys::files::{create_folder, give_to_owner, write_atomic};
+use tokio::time::timeout;
+
+use crate::connect::agent::Connection;
+use crate::display::printable;
+use crate::journal::operator;
+use crate::session::Session;
+use crate::ui::MessageKind;
+
+/// How many of the latest notes are searched for new ones.
+const SEARCHED: usize = 200;
+
+const SHOWN_MAX: usize = 3;
+
+/// Number of ids that are kept. The file may grow to twice as many.
+const REMEMBERED: usize = 5 * SEARCHED;
+
+/// After this time the notes are left for the next command.
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Prints the notes that this person has not seen. Commands for scripts leave them for the next one.
+pub async fn show_new(session: &Session, connection: &Connection) {
+    if session.dry_run || !session.ui.shows(MessageKind::Remark) {
+        return;
+    }
+    let request = ListEvents { kind: Some(EventKind::Note), since: None, limit: Some(SEARCHED) };
+    let Ok(Ok(notes)) = timeout(LIST_TIMEOUT, connection.client.call(&request)).await else {
+        return;
+    };
+    let shown = ShownNotes::of(session, connection);
+    let new = shown.unseen(notes, &operator());
+    for line in summary(&new) {
+        session.alert(&line);
+    }
+    shown.add(&new);
+}
+
+fn summary(new: &[Event]) -> Vec<String> {
+    let (earlier, latest) = new.split_at(new.len().saturating_sub(SHOWN_MAX));
+    let mut lines: Vec<_> =
+        latest.iter().map(|note| format!("note: {}", note_line(note))).collect();
+    if !earlier.is_empty() {
+        lines.push(format!("note: {} more: `raptor chat`", earlier.len()));
+    }
+    lines
+}
+
+/// A file with one id in a line. It is appended to, so that commands that run at once lose nothing.
+pub struct ShownNotes(PathBuf);
+
+impl ShownNotes {
+    pub fn of(session: &Session, connection: &Connection) -> Self {
+        let name = format!("{}-{}", connection.status.cluster_id, escape(&operator()));
+        Self(session.home.join("shown-notes").join(name))
+    }
+
+    fn unseen(&self, mut notes: Vec<Event>, operator: &str) -> Vec<Event> {
+        let text = fs::read_to_string(&self.0).unwrap_or_default();
+        let ids: BTreeSet<&str> = text.lines().collect();
+        notes.retain(|Event { content, .. }| {
+            content.operator.as_deref() != Some(operator) && !ids.contains(&*escape(&content.id))
+        });
+        notes
+    }
+
+    /// If the file cannot be written, the notes are shown again.
+    pub fn add(&self, notes: &[Event]) {
+        let _ = self.try_add(notes);
+    }
+
+    fn try_add(&self, notes: &[Event]) -> anyhow::Result<()> {
+        let mut text = fs::read_to_string(&self.0).unwrap_or_default();
+        let known: BTreeSet<&str> = text.lines().collect();
+        let ids = notes.iter().map(|note| escape(&note.content.id));
+        let new: String =
+            ids.filter(|id| !known.contains(id.as_str())).map(|id| id + "\n").collect();
+        let Some(folder) = self.0.parent().filter(|_| !new.is_empty()) else { return Ok(()) };
+        create_folder(folder)?;
+        text.push_str(&new);
+        let lines: Vec<&str> = text.split_inclusive('\n').collect();
+        if lines.len() > 2 * REMEMBERED {
+            return Ok(write_atomic(
+                &self.0,
+                lines[lines.len() - REMEMBERED..].concat().as_bytes(),
+            )?);
+        }
+        let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(&self.0)?;
+        give_to_owner(&self.0);
+        Ok(file.write_all(new.as_bytes())?)
+    }
+}
+
+/// RFC 3339 without fractions of a second.
+pub fn seconds(time: Timestamp) -> String {
+    let text = time.to_string();
+    format!("{}Z", text.split('.').next().unwrap_or_default())
+}
+
+pub fn note_line(note: &Event) -> String {
+    let writer = note.content.operator.as_deref().unwrap_or(note.member.as_str());
+    printable(&format!("{} {writer}: {}", seconds(note.time), note.content.text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::note;
+
+    #[test]
+    fn a_note_is_new_once_also_if_it_arrives_late_and_never_to_its_writer() {
+        let home = tempfile::tempdir().unwrap();
+        let shown = ShownNotes(home.path().join("a/b"));
+        let (late, first, own) = (note("a\nb", 1, "bob"), note("c", 5, "bob"), note("d", 6, "ann"));
+        let new = shown.unseen(vec![first.clone(), own.clone()], "ann");
+        assert_eq!(new, std::slice::from_ref(&first));
+        shown.add(&new);
+        let all = vec![late.clone(), first, own];
+        let new = shown.unseen(all.clone(), "ann");
+        assert_eq!(new, [late]);
+        shown.add(&new);
+        assert_eq!(shown.unseen(all, "ann"), []);
+    }
+
+    #[test]
+    fn the_file_and_the_output_are_bounded() {
+        let home = tempfile::tempdir().unwrap();
+        let shown = ShownNotes(home.path().join("a"));
+        let notes: Vec<Event> =
+            (0..2_500).map(|time| note(&time.to_string(), time, "bob")).collect();
+        notes.chunks(SEARCHED).for_each(|notes| shown.add(notes));
+        assert!(fs::read_to_string(&shown.0).unwrap().lines().count() <= 2 * REMEMBERED);
+        assert_eq!(shown.unseen(notes[2_500 - REMEMBERED..].to_vec(), "ann"), []);
+        let lines = summary(&notes);
+        assert!(lines[2].ends_with("bob: 2499"), "{lines:?}");
+        assert_eq!(lines[3..], ["note: 2497 more: `raptor chat`"]);
+    }
+}

@@ -1,0 +1,762 @@
+//! Adds machines to a cluster, or founds one: `spawn`, `slave` and the first machine of `restore`. Then it
+//! stores how to reach them, and runs their hooks here, where the command was given.
+//!
+//! A router may give the address of one member to another, and a member has several. `slave ADDRESS` means
+//! the member that answers there.
+//!
+//! If no member runs and the user adds their machines again, their agents are started again.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use raptor_agent::process::hooks::{self, HookOutcome};
+use raptor_api::error::chain;
+use raptor_api::{ApiClient, WriteRequest};
+use raptor_machines::compute::check_platform;
+use raptor_machines::config::Home;
+use raptor_machines::executor::batch::{self, MachineToAdd, machine_jobs};
+use raptor_machines::executor::{
+    BatchReport, ExecutorSettings, MachineExecutor, MachineOutcome, PendingCluster,
+};
+use raptor_machines::provision::NOT_INSTALLED;
+use raptor_machines::provision::repair::{Repair, repair_agent};
+use raptor_machines::provision::service::restart_script;
+use raptor_machines::ssh::{InstallPaths, Script};
+use raptor_model::{
+    Genesis, HookEvent, Hooks, Labels, MachineAccess, MachineRecord, MachineRecords, Member, Name,
+    NodeId, Plan, Platform, RequestId, Role, SshDestination, Status,
+};
+use raptor_planner::machines::spawn::{
+    self, SlaveRequest, SlaveTarget, SpawnRequest, taken_over_at,
+};
+use raptor_planner::machines::{ClusterState, is_existing_host};
+use raptor_sys::clock::{self, wall_clock};
+use raptor_sys::file_lock::FileLock;
+use raptor_sys::wait::announced;
+use serde_json::json;
+
+use crate::configuration::pending_edits::in_force;
+use crate::configuration::{DOCUMENT_KEY, initial_settings, trust};
+use crate::connect::agent::{self, Connection};
+use crate::connect::contexts::Contexts;
+use crate::connect::endpoint::{self, Endpoint, SshEndpoint};
+use crate::connect::endpoint_cache;
+use crate::connect::reconnect_members::avoid_evicted;
+use crate::error::{CommandError, check_known, user};
+use crate::interrupt::Interrupt;
+use crate::machines::cluster_snapshot::{self, ClusterSnapshot};
+use crate::machines::expiry::{self, Expiry};
+use crate::machines::pool::reject_as_workers;
+use crate::machines::{self, MachineResult, RunReport, first_remote, needs, sudo, throwaway};
+use crate::session::Session;
+
+const SPAWN_COUNT_MAX: usize = 1000;
+
+/// The cluster as it was read once, for the plan and for the run.
+pub struct Addition {
+    pub known: ClusterSnapshot,
+    pub settings: ExecutorSettings,
+    /// What a new cluster gets instead of this computer's settings.
+    pub first_write: Option<WriteRequest>,
+    /// Taken before the cluster is read, and held until the new one is in the contexts. So of two commands
+    /// that would found a cluster, the second finds that of the first.
+    founding: Option<FileLock>,
+}
+
+impl Addition {
+    pub async fn for_spawn(session: &Session) -> Result<Self, CommandError> {
+        // An expired cluster of this name must not be continued.
+        let name = session.cluster.clone().or(agent::read_contexts(session)?.current);
+        let name =
+            name.map_or_else(|| ClusterSnapshot::nothing(session).map(|it| it.cluster), Ok)?;
+        if let Err(error) = expiry::end_until(session, &name, wall_clock()).await {
+            session.note(&format!("expired machines are left: {}", error.on_one_line()));
+        }
+        let founding = founding_lock(session).await?;
+        let mut addition =
+            Self::read(session, agent::open_if_known(session).await?, founding).await?;
+
+        // An edit that the operator has not applied must not rent a machine.
+        if let Some(document) = &addition.known.document
+            && addition.known.connection.is_some()
+            && document[DOCUMENT_KEY].get("default_compute_type").is_none()
+            && let Some(name) = in_force(session, document)?["default_compute_type"].as_str()
+        {
+            name.clone_into(&mut addition.known.config.default_compute_type);
+        }
+        Ok(addition)
+    }
+
+    /// If no member answers, it starts the agents of those `targets` that are members.
+    pub async fn for_slave(
+        session: &Session,
+        targets: &[SlaveTarget],
+        identity_file: Option<PathBuf>,
+    ) -> Result<Self, CommandError> {
+        let founding = founding_lock(session).await?;
+        let connection = match agent::open_if_known(session).await {
+            Err(error) if !session.dry_run => {
+                restart_agents(session, targets, identity_file.as_deref(), error).await?
+            }
+            opened => opened?,
+        };
+        let connection = match connection {
+            Some(connection) => Some(Box::pin(avoid_evicted(session, connection)).await),
+            None => None,
+        };
+        let mut addition = Self::read(session, connection, founding).await?;
+        addition.settings.identity_file = identity_file;
+        Ok(addition)
+    }
+
+    async fn read(
+        session: &Session,
+        connection: Option<Connection>,
+        founding: Option<FileLock>,
+    ) -> Result<Self, CommandError> {
+        let known = match connection {
+            Some(connection) => {
+                ClusterSnapshot::ask(session, connection, |_, it| trust::is_for_adding(it)).await?
+            }
+            None => ClusterSnapshot::nothing(session)?,
+        };
+        Ok(Self {
+            settings: machines::settings(session, &known),
+            known,
+            first_write: None,
+            founding,
+        })
+    }
+
+    /// The request for one machine. Missing types come from the configuration.
+    pub fn spawn_request(
+        &self,
+        compute_type: Option<String>,
+        server_type: Option<String>,
+    ) -> SpawnRequest {
+        let config = &self.known.config;
+        SpawnRequest {
+            compute_type: compute_type.unwrap_or_else(|| config.default_compute_type.clone()),
+            server_type: server_type.unwrap_or_else(|| config.default_server_type.clone()),
+            count: 1,
+            count_max: SPAWN_COUNT_MAX,
+            name: None,
+            labels: Labels::new(),
+            role: Role::Full,
+            ttl_ms: None,
+            provision: true,
+            join: true,
+            cluster: self.known.cluster.clone(),
+        }
+    }
+
+    pub fn plan_spawn(
+        &self,
+        session: &Session,
+        request: &SpawnRequest,
+    ) -> Result<Plan, CommandError> {
+        let known = &self.known;
+        let unfulfilled = self.unfulfilled_requests(&session.home, &request.compute_type)?;
+        check_known("compute type", &request.compute_type, known.config.compute_types.keys())?;
+        check_known("server type", &request.server_type, known.config.server_types.keys())?;
+        if let Some(compute_type) = known.config.compute_types.get(&request.compute_type) {
+            check_platform(Platform::OWN, &request.compute_type, &compute_type.driver)
+                .map_err(|error| user(&error).with_hint(error.hint()))?;
+        }
+        let mut request_ids = unfulfilled.into_iter().chain(new_request_ids());
+        let plan = spawn::plan_spawn(request, &known.world, &mut request_ids)
+            .map_err(|error| user(&error))?;
+        initial_settings::announce(session, &plan)?;
+        Ok(plan)
+    }
+
+    /// If `target` is only the name of a full member that `slave` has added, this gives it the recorded login.
+    pub fn use_recorded_login(&self, session: &Session, target: &mut SlaveTarget) {
+        if target.destination.user.is_some() || target.destination.port.is_some() {
+            return;
+        }
+
+        let mut records = self.known.world.machines.values();
+        if let Some(record) = records.find(|record| record.name.as_str() == target.destination.host)
+            && is_existing_host(&record.compute_type)
+            && let Some(MachineAccess::Ssh { destination, via, .. }) = &record.access
+            && *destination != target.destination
+        {
+            // An untrusted machine may have named itself after another host, to get that host's sudo password.
+            let is_member =
+                record.node.is_some_and(|node| self.known.world.members.contains_key(&node));
+            if record.role.is_worker() || !is_member {
+                session.remark(&format!(
+                    "{} is no full member, so this is taken as a host name; \
+                     for that machine, run `raptor slave {destination}`",
+                    record.name
+                ));
+                return;
+            }
+
+            session.remark(&format!("{} is a member; logging in as {destination}", record.name));
+            target.destination = destination.clone();
+            target.via = target.via.take().or_else(|| via.clone());
+        }
+    }
+
+    pub async fn plan_slave(
+        &self,
+        session: &Session,
+        request: &SlaveRequest,
+    ) -> Result<Plan, CommandError> {
+        reject_as_workers(session, &self.known.config, &request.targets).await?;
+        let identity_file = self.settings.identity_file.as_deref();
+        let world =
+            with_current_addresses(session, &self.known, &request.targets, identity_file).await;
+        for name in request.targets.iter().filter_map(|target| target.server_type.as_ref()) {
+            check_known("server type", name, self.known.config.server_types.keys())?;
+        }
+        let plan = spawn::plan_slave(request, &world, &mut new_request_ids())
+            .map_err(|error| user(&error))?;
+        initial_settings::announce(session, &plan)?;
+        Ok(plan)
+    }
+
+    /// The machine requests of an interrupted founding. With the same requests, the next try finds the
+    /// machines that exist already.
+    fn unfulfilled_requests(
+        &self,
+        home: &Path,
+        compute_type: &str,
+    ) -> Result<Vec<RequestId>, CommandError> {
+        if self.known.connection.is_some() {
+            return Ok(Vec::new());
+        }
+        let earlier = PendingCluster::load(&Home::new(home), &self.known.cluster)?;
+        let mut requests: Vec<_> =
+            earlier.into_iter().flat_map(|earlier| earlier.machines).collect();
+        requests.retain(|(_, record)| record.compute_type == compute_type);
+        requests.sort_by(|left, right| left.1.name.cmp(&right.1.name));
+        Ok(requests.into_iter().map(|(request_id, _)| request_id).collect())
+    }
+
+    /// Warns if [`Self::perform`] would fail at once. The plan is still printed: a token may come later.
+    pub async fn check_dry_run(
+        &self,
+        session: &Session,
+        plan: &Plan,
+        interrupt: &Interrupt,
+    ) -> Result<(), CommandError> {
+        if !session.dry_run {
+            return Ok(());
+        }
+        let Self { known, settings, .. } = self;
+        let executor = machines::executor(session, known, settings.clone(), interrupt.clone())?;
+        let jobs = machine_jobs(plan, &known.world.machines, wall_clock());
+        if let Err(error) = check_drivers(&executor, &jobs).await {
+            session.note(&format!("warning: {}", error.message()));
+        }
+        Ok(())
+    }
+
+    /// Fails only if nothing was started.
+    pub async fn perform(
+        self,
+        session: &Session,
+        plan: &Plan,
+        shows_members: bool,
+        interrupt: Interrupt,
+    ) -> Result<RunReport, CommandError> {
+        let Self { known, settings, first_write, founding } = self;
+        trust::remember(session, settings.identity_file.as_deref().map(trust::ssh_key).as_slice());
+        let executor = machines::executor(session, &known, settings, interrupt)?;
+        let mut jobs = machine_jobs(plan, &known.world.machines, wall_clock());
+        check_drivers(&executor, &jobs).await?;
+        // All machines that one plan creates have the same types.
+        if let Some(MachineToAdd { record, .. }) = jobs.first() {
+            let types = (record.compute_type.as_str(), record.server_type.as_str());
+            needs::agree_to_nesting(session, &executor, types, &known.world).await?;
+        }
+        let expiry = prepare_lifetimes(session, &known, &mut jobs).await?;
+        let records = jobs.iter().map(|job| (job.request_id, job.record.clone())).collect();
+        let client = known.connection.as_ref().map(|connection| connection.client.clone());
+        let is_remote = |it: &MachineToAdd| {
+            it.join
+                && !it.record.role.is_worker()
+                && first_remote::is_remote(&it.record.compute_type)
+        };
+        if let Some(client) = client.as_ref().filter(|_| jobs.iter().any(is_remote)) {
+            first_remote::announce(session, &client.members().await.unwrap_or_default());
+        }
+        machines::record_start(session, client.as_ref(), "add", plan).await;
+        let built = executor.build(jobs, client).await?;
+        if let Some(expiry) = &expiry {
+            expiry.settle(session, &built.outcomes);
+        }
+        for note in &built.notes {
+            session.note(note);
+        }
+
+        // Until the endpoints are saved, a repeated command continues the founding and writes this again.
+        if known.connection.is_none() {
+            write_first(session, built.client.as_ref(), first_write).await;
+        }
+        save_endpoints(session, &built, known.connection.as_ref());
+        if built.genesis.is_some() {
+            PendingCluster::forget(&Home::new(&session.home), &known.cluster);
+        }
+
+        // For a restored cluster, the user has the key already.
+        if known.connection.is_none() && session.assumed_document.is_none() {
+            let is_brief = expiry.is_some() && known.config.backup.targets.is_empty();
+            if let Some(genesis) = built.genesis.as_ref().filter(|_| !is_brief) {
+                throwaway::print_key(session, genesis.cluster_id());
+            }
+        }
+        machines::record_outcomes(
+            session,
+            built.client.as_ref(),
+            ["created", "took over"],
+            &built.outcomes,
+        )
+        .await;
+        let (hooks, members) = (&known.config.hooks, built.members);
+        run_hooks(session, hooks, &records, &built.outcomes, members.as_deref()).await;
+        drop(founding);
+
+        // The progress display must be gone before the question.
+        drop(executor);
+        warn_of_shared_host_keys(session, &known.world.machines, &built.outcomes);
+        sudo::offer_agent_access(session, &built.outcomes).await?;
+
+        let outcomes: Vec<MachineResult> = built.outcomes.into_iter().map(Into::into).collect();
+        let report =
+            RunReport { is_new_cluster: known.connection.is_none(), ..RunReport::from(outcomes) };
+        Ok(if shows_members { report.with_members(session, members).await } else { report })
+    }
+}
+
+/// Machines that were cloned from one disk image often have the same SSH host key.
+fn warn_of_shared_host_keys(
+    session: &Session,
+    earlier: &MachineRecords,
+    outcomes: &[MachineOutcome],
+) {
+    let mut keys_by_machine = BTreeMap::new();
+    for record in earlier.values() {
+        if let Some(MachineAccess::Ssh { host_keys, .. }) = &record.access {
+            keys_by_machine.insert(record.name.as_str(), host_keys);
+        }
+    }
+
+    for outcome in outcomes.iter().filter(|outcome| outcome.failure.is_none()) {
+        let Some(MachineAccess::Ssh { host_keys, .. }) = &outcome.access else { continue };
+        let name = outcome.machine.as_str();
+        let former_name =
+            outcome.request_id.and_then(|id| earlier.get(&id)).map(|record| record.name.as_str());
+        keys_by_machine.remove(former_name.unwrap_or(name));
+
+        let twin =
+            keys_by_machine.iter().find(|(_, keys)| keys.iter().any(|key| host_keys.contains(key)));
+        if let Some((twin, _)) = twin {
+            session.alert(&format!(
+                "warning: {name} has the same SSH host key as {twin}, so one can pose as the other; \
+                 `raptor doctor` shows how to replace the key"
+            ));
+        }
+        keys_by_machine.insert(name, host_keys);
+    }
+}
+
+/// Writes `request` into a new cluster, or else this computer's settings.
+async fn write_first(session: &Session, client: Option<&ApiClient>, request: Option<WriteRequest>) {
+    let Some(request) = request else {
+        initial_settings::write(session, client).await;
+        return;
+    };
+    if let Some(client) = client
+        && let Err(error) = client.write(&request).await
+    {
+        session.note(&format!("warning: cannot {}: {}", request.note, chain(&error)));
+    }
+}
+
+async fn check_drivers(
+    executor: &MachineExecutor,
+    jobs: &[MachineToAdd],
+) -> Result<(), CommandError> {
+    tokio::select! {
+        biased;
+        checked = executor.check_drivers(jobs) => Ok(checked?),
+        () = executor.interrupted() => Err(CommandError::interrupted()),
+    }
+}
+
+pub fn new_request_ids() -> impl Iterator<Item = RequestId> {
+    std::iter::from_fn(|| clock::random().ok().map(RequestId::from_bytes))
+}
+
+/// Nobody waits if a cluster is known already, and a dry run creates no home to lock.
+async fn founding_lock(session: &Session) -> Result<Option<FileLock>, CommandError> {
+    if session.dry_run {
+        return Ok(None);
+    }
+    let contexts = agent::read_contexts(session)?;
+    let wanted = session.cluster.as_ref().or(contexts.current.as_ref());
+    if session.connect.is_some() || wanted.is_some_and(|name| contexts.contexts.contains_key(name))
+    {
+        return Ok(None);
+    }
+    lock_folder(session.home.clone()).await.map(Some)
+}
+
+/// Creates and locks a folder. Waits while another command has the lock.
+pub async fn lock_folder(folder: PathBuf) -> Result<FileLock, CommandError> {
+    let what = format!("another raptor command that uses {}", folder.display());
+    announced(&what, FileLock::wait_for_folder(&folder)).await.map_err(|error| user(&error))
+}
+
+/// The state of `known`, with corrected addresses where `targets` name one that belongs to another member
+/// now.
+pub async fn with_current_addresses(
+    session: &Session,
+    known: &ClusterSnapshot,
+    targets: &[SlaveTarget],
+    identity_file: Option<&Path>,
+) -> ClusterState {
+    let mut world = known.world.clone();
+    let Some(connection) = &known.connection else { return world };
+    let Ok(members) = connection.client.members().await else { return world };
+    for target in targets {
+        let place = &target.destination;
+        let taken_over = taken_over_at(&world, place, target.via.as_ref());
+        let before = taken_over.and_then(|(_, record)| record.node);
+        let is_unsure = match (taken_over, place.host.parse()) {
+            (None, _) => is_members(&members, &addresses(place).await),
+            (_, Ok(address)) => {
+                before.is_some_and(|before| may_have_moved(&members, before, address))
+            }
+            _ => false,
+        };
+        // A worker could say that it is another member, and be repaired as that.
+        if !is_unsure || taken_over.is_some_and(|(_, record)| record.role.is_worker()) {
+            continue;
+        }
+        let endpoint = Endpoint::Ssh(SshEndpoint {
+            destination: place.clone(),
+            via: target.via.clone(),
+            identity_file: identity_file.map(Path::to_owned),
+        });
+        // If no member answers, adding the machine reports why.
+        let there = match agent::open_at(session, &endpoint, &known.cluster).await {
+            Ok(there) if Some(there.status.node) != before => there.status,
+            _ => continue,
+        };
+        if let Some((request_id, record)) = taken_over {
+            let (now, before) = (&there.name, &record.name);
+            session.note(&format!("{place} now belongs to {now}, not to {before}"));
+            if let Some(record) = world.machines.get_mut(&request_id) {
+                record.access = None;
+            }
+        }
+        move_to(&mut world, there.node, target);
+    }
+    world
+}
+
+/// The addresses of a host; none if its name only exists in the user's `ssh_config`.
+async fn addresses(place: &SshDestination) -> Vec<IpAddr> {
+    let found = tokio::net::lookup_host((place.host.as_str(), 0)).await;
+    found.map_or_else(
+        |_| Vec::new(),
+        |found| found.map(|address| address.ip().to_canonical()).collect(),
+    )
+}
+
+/// Whether a member reports one of these addresses.
+fn is_members(members: &[Member], addresses: &[IpAddr]) -> bool {
+    let mut endpoints = members.iter().flat_map(|member| &member.endpoints);
+    endpoints.any(|endpoint| addresses.contains(&endpoint.ip().to_canonical()))
+}
+
+/// Whether `node` reports other addresses than `address`, or another member reports this one.
+fn may_have_moved(members: &[Member], node: NodeId, address: IpAddr) -> bool {
+    let has = |member: &Member| {
+        member.endpoints.iter().any(|endpoint| endpoint.ip().to_canonical() == address)
+    };
+    members.iter().any(|member| {
+        if member.id == node {
+            member.status == Status::Alive && !member.endpoints.is_empty() && !has(member)
+        } else {
+            has(member)
+        }
+    })
+}
+
+fn move_to(world: &mut ClusterState, node: NodeId, target: &SlaveTarget) {
+    let record = world.machines.values_mut().find(|record| record.node == Some(node));
+    if let Some(MachineAccess::Ssh { destination, via, .. }) =
+        record.and_then(|record| record.access.as_mut())
+    {
+        destination.clone_from(&target.destination);
+        via.clone_from(&target.via);
+    }
+}
+
+/// Stores the endpoints of the new members, so that any of them can be asked later.
+pub fn save_endpoints(session: &Session, built: &BatchReport, asked: Option<&Connection>) {
+    let Some(genesis) = &built.genesis else { return };
+    let asked = asked.map(|connection| &connection.endpoint);
+    let accesses = built.outcomes.iter().filter(|it| it.node.is_some() && !it.role.is_worker());
+    let accesses = accesses.filter_map(|outcome| outcome.access.as_ref());
+    endpoint_cache::keep_keys(session, genesis.cluster_id(), accesses, true);
+    let kept = agent::read_contexts(session).and_then(|mut contexts| {
+        remember_endpoints(&mut contexts, genesis, &built.outcomes, asked);
+        contexts.forget_gone();
+        contexts.save_cluster(&session.home, &genesis.name).map_err(CommandError::from)
+    });
+    if let Err(error) = kept {
+        session.note(&error.render(false));
+    }
+}
+
+/// The member that was asked is tried first, otherwise the first member of the cluster. It knows all the
+/// others, which may not know each other yet.
+fn remember_endpoints(
+    contexts: &mut Contexts,
+    genesis: &Genesis,
+    outcomes: &[batch::MachineOutcome],
+    asked: Option<&Endpoint>,
+) {
+    let founder = outcomes.iter().find(|outcome| outcome.node == Some(genesis.founder));
+    let founder = founder.and_then(cluster_snapshot::endpoint);
+    let full = outcomes.iter().filter(|outcome| !outcome.role.is_worker());
+    let endpoints: Vec<_> = full.filter_map(cluster_snapshot::endpoint).collect();
+    for endpoint in endpoints.iter().rev().chain(&founder).chain(asked) {
+        contexts.remember(&genesis.name, Some(genesis), endpoint);
+    }
+    if let Some(context) = contexts.contexts.get_mut(&genesis.name) {
+        context.has_workers |= outcomes.iter().any(|outcome| outcome.role.is_worker());
+    }
+}
+
+/// Schedules the end of machines with a lifetime. Others make the cluster a lasting one.
+async fn prepare_lifetimes(
+    session: &Session,
+    known: &ClusterSnapshot,
+    jobs: &mut [batch::MachineToAdd],
+) -> Result<Option<Expiry>, CommandError> {
+    // The machines of an interrupted command may exist, and know their end already.
+    let earlier = expiry::scheduled(&session.home).find(|it| it.has_any_of(jobs));
+    if let Some(at) = earlier.map(|earlier| earlier.at) {
+        for job in &mut *jobs {
+            let Some(end) = &mut job.record.lifecycle.expires_at else {
+                let why = format!("an earlier `spawn --ttl` left machines that expire at {at}");
+                let hint = "`raptor destroy --all` removes them; then run this command again";
+                return Err(CommandError::user(why).with_local_hint(hint));
+            };
+            *end = at;
+        }
+        session.note(&format!("continuing an earlier `spawn --ttl`: the machines expire at {at}"));
+    }
+    let expiry = Expiry::of(known, jobs);
+    if let Some(expiry) = &expiry {
+        let pending = PendingCluster::load(&Home::new(&session.home), &known.cluster)?;
+        let mut earlier =
+            jobs.iter().filter_map(|job| pending.as_ref()?.machines.get(&job.request_id));
+        if let Some(lasting) = earlier.find(|it| it.lifecycle.expires_at.is_none()) {
+            let name = &lasting.name;
+            let why = format!("an earlier `spawn` left {name}, which has no lifetime");
+            let hint = format!("`raptor destroy {name}` removes it; or leave out --ttl");
+            return Err(CommandError::user(why).with_hint(hint));
+        }
+        expiry.schedule(session)?;
+    } else if let (Some(asked), Some(document)) = (&known.connection, &known.document) {
+        throwaway::keep_key(session, &asked.client, document, asked.status.cluster_id).await?;
+    }
+    Ok(expiry)
+}
+
+/// Runs the hooks for every machine that was created or added. `members` are the members afterwards.
+/// Reports hooks that fail.
+pub async fn run_hooks(
+    session: &Session,
+    all: &Hooks,
+    records: &MachineRecords,
+    outcomes: &[MachineOutcome],
+    members: Option<&[Member]>,
+) {
+    let home = Home::new(&session.home);
+    for outcome in outcomes.iter().filter(|outcome| outcome.failure.is_none()) {
+        let made =
+            outcome.request_id.and_then(|request_id| Some((request_id, records.get(&request_id)?)));
+        let machine =
+            made.map(|(request_id, record)| hooks::machine(request_id, &as_it_is(record, outcome)));
+        for event in trust::LOCAL_EVENTS {
+            let happened = match event {
+                HookEvent::AfterStartInstance => !outcome.is_adopted,
+                HookEvent::AfterAssimilate => outcome.node.is_some(),
+                _ => true,
+            };
+            if !happened {
+                continue;
+            }
+            // This computer is not a member.
+            let payload =
+                json!({"event": event, "node": null, "machine": machine, "members": members});
+            for run in hooks::run_all(all, event, &payload, &home).await {
+                if let HookOutcome::Failed { why } = run.outcome {
+                    session.note(&format!("hook {}: {why}", run.hook));
+                }
+            }
+        }
+    }
+}
+
+/// The record with the result: the machine's name in the cluster, its key and its endpoint.
+fn as_it_is(record: &MachineRecord, outcome: &MachineOutcome) -> MachineRecord {
+    let name = outcome.machine.parse::<Name>().unwrap_or_else(|_| record.name.clone());
+    let (node, access) = (outcome.node, outcome.access.clone());
+    MachineRecord { name, access, node, ..record.clone() }
+}
+
+const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Machines of a request that are asked whether they are members.
+const NAMED_TRIES_MAX: usize = 8;
+
+const RESTART_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Repairs and starts the agents of the `targets` that are known as members, and connects again. If that
+/// does not help, the first error stays.
+pub async fn restart_agents(
+    session: &Session,
+    targets: &[SlaveTarget],
+    identity_file: Option<&Path>,
+    failure: CommandError,
+) -> Result<Option<Connection>, CommandError> {
+    // A target must not stand in for the member that the user named, because the target may be evicted.
+    if session.connect.is_none()
+        && let Some(connection) = at_named_places(session, targets, identity_file).await?
+    {
+        return Ok(Some(connection));
+    }
+    let (mut is_started, mut is_missing) = (false, false);
+    for ssh in known_endpoints(session, targets)? {
+        session.note(&format!("{}: no member answers; starting its agent", ssh.destination));
+        match repair(session, &ssh).await {
+            Ok(Repair::Started) => is_started = true,
+            Ok(Repair::NotInstalled) => {
+                is_missing = true;
+                session.note(&format!("{}: {NOT_INSTALLED}", ssh.destination));
+            }
+            Err(why) => session.note(&format!("{}: {why}", ssh.destination)),
+        }
+    }
+    let deadline = Instant::now() + RESTART_TIMEOUT;
+    while is_started && Instant::now() < deadline {
+        if let Ok(Some(connection)) = agent::open_if_known(session).await {
+            return Ok(Some(connection));
+        }
+        tokio::time::sleep(RESTART_INTERVAL).await;
+    }
+    if is_missing && !is_started {
+        return Err(failure.with_hint(
+            "if the cluster no longer exists, `raptor destroy --all` removes its record here; then \
+             `raptor slave` or `spawn` creates a new one",
+        ));
+    }
+    Err(failure)
+}
+
+/// Finds a member at the addresses in the request: a known member may have a new address.
+async fn at_named_places(
+    session: &Session,
+    targets: &[SlaveTarget],
+    identity_file: Option<&Path>,
+) -> Result<Option<Connection>, CommandError> {
+    let contexts = agent::read_contexts(session)?;
+    let Some(cluster) = session.cluster.clone().or(contexts.current) else { return Ok(None) };
+    for target in targets.iter().take(NAMED_TRIES_MAX) {
+        let ssh = Endpoint::Ssh(SshEndpoint {
+            destination: target.destination.clone(),
+            via: target.via.clone(),
+            identity_file: identity_file.map(Path::to_owned),
+        });
+        match agent::open_at(session, &ssh, &cluster).await {
+            Ok(connection) => return Ok(Some(connection)),
+            Err(unreached) => session.detail(&format!("{ssh}: {unreached}")),
+        }
+    }
+    Ok(None)
+}
+
+/// The endpoints of known members that are in the request.
+fn known_endpoints(
+    session: &Session,
+    targets: &[SlaveTarget],
+) -> Result<Vec<SshEndpoint>, CommandError> {
+    let contexts = agent::read_contexts(session)?;
+    let name = session.cluster.clone().or_else(|| contexts.current.clone());
+    let context = name.and_then(|name| contexts.contexts.get(&name).cloned());
+    let known = context.into_iter().flat_map(|context| context.connections);
+    let is_named =
+        |ssh: &SshEndpoint| targets.iter().any(|target| target.destination == ssh.destination);
+    let endpoints = known.filter_map(|endpoint| match endpoint {
+        Endpoint::Ssh(ssh) if is_named(&ssh) => Some(ssh),
+        _ => None,
+    });
+    Ok(endpoints.collect())
+}
+
+async fn repair(session: &Session, ssh: &SshEndpoint) -> Result<Repair, String> {
+    let (host, sudo) = endpoint::open_host(session, ssh).await?;
+    Box::pin(repair_agent(host.as_ref(), sudo)).await.map_err(|error| format!("{error:#}"))
+}
+
+pub async fn start_agent(session: &Session, ssh: &SshEndpoint) -> Result<(), String> {
+    let (host, sudo) = endpoint::open_host(session, ssh).await?;
+    let mut script = Script::new("starting the agent", restart_script(&InstallPaths::default()));
+    script.sudo = sudo;
+    let output = host.script(script).await;
+    let output = output.map_err(|error| chain(&error.cause))?;
+    match output.status {
+        0 => Ok(()),
+        _ => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+    use raptor_model::{MachineAccess, Name};
+
+    use super::*;
+
+    #[test]
+    fn founding_member_is_contacted_before_the_other_new_members() {
+        let name: Name = "lab".parse().unwrap();
+        let genesis = Genesis { founder: key(2).node_id(), nonce: 1, name: name.clone() };
+        let outcome = |number| batch::MachineOutcome {
+            machine: format!("local-{number}"),
+            request_id: None,
+            is_adopted: false,
+            node: Some(key(number).node_id()),
+            role: Role::Full,
+            access: Some(MachineAccess::Local { home: format!("/{number}").into() }),
+            summary: "joined".to_owned(),
+            notes: Vec::new(),
+            failure: None,
+        };
+        let outcomes: Vec<_> = (1..4).map(outcome).collect();
+        let learnt = |asked: Option<&Endpoint>| {
+            let mut contexts = Contexts::default();
+            remember_endpoints(&mut contexts, &genesis, &outcomes, asked);
+            contexts.contexts[&name].connections.clone()
+        };
+        let endpoint = |number: u8| Endpoint::Unix(format!("/{number}/agent/agent.sock").into());
+        assert_eq!(learnt(None), [endpoint(2), endpoint(1), endpoint(3)]);
+        assert_eq!(
+            learnt(Some(&endpoint(9))),
+            [endpoint(9), endpoint(2), endpoint(1), endpoint(3)]
+        );
+    }
+}

@@ -1,0 +1,359 @@
+//! What a command knows about the cluster before it plans.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raptor_api::deploy::records_with_removed;
+use raptor_machines::compute::{self, SecretLookup};
+use raptor_machines::config::trust::Setting;
+use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
+use raptor_machines::executor::machine_records::machines;
+use raptor_machines::executor::{PendingCluster, batch};
+use raptor_machines::recovery_key;
+use raptor_machines::ssh::{KnownHosts, SshTarget, openssh};
+use raptor_model::{
+    ClusterId, Labels, Lifecycle, Machine, MachineAccess, MachineRecord, MachineRecords, Member,
+    Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination, Status, Timestamp,
+};
+use raptor_planner::machines::{Checked, ClusterState, KnownMember, is_existing_host};
+use raptor_planner::services::volumes::data_by_member;
+use raptor_sys::clock::wall_clock;
+use serde_json::Value;
+
+use crate::configuration::{self, trust};
+use crate::connect::agent::{self, Connection};
+use crate::connect::contexts::{Context, Contexts};
+use crate::connect::endpoint::Endpoint;
+use crate::connect::endpoint_cache::endpoint_for;
+use crate::error::CommandError;
+use crate::machines::{expiry, join, throwaway};
+use crate::secrets;
+use crate::session::Session;
+
+pub struct ClusterSnapshot {
+    /// An agent of the cluster that answers.
+    pub connection: Option<Connection>,
+    pub cluster: Name,
+    /// Its id, if it exists already.
+    pub cluster_id: Option<ClusterId>,
+    pub config: Config,
+    pub modules: Modules,
+    pub world: ClusterState,
+    /// Its document, if a member was asked for it.
+    pub document: Option<Value>,
+}
+
+impl ClusterSnapshot {
+    /// `is_used` gets the document, and says whether the command needs a setting of it.
+    pub async fn ask(
+        session: &Session,
+        connection: Connection,
+        is_used: fn(&Value, &Setting) -> bool,
+    ) -> Result<Self, CommandError> {
+        let document = connection.client.document().await?;
+        let LoadedConfig { config, modules, .. } =
+            trust::confirmed(session, Some(&document), |it| is_used(&document, it)).await?;
+        let members = connection.client.members().await?;
+        let now = wall_clock();
+        Ok(Self {
+            cluster: connection.status.cluster.clone(),
+            cluster_id: Some(connection.status.cluster_id),
+            config,
+            modules,
+            world: ClusterState {
+                is_founded: true,
+                machines: trust::machine_records(session, &document),
+                members: members.iter().map(|member| known_member(member, now)).collect(),
+                executor: Some(connection.status.node),
+                data: data_by_member(&records_with_removed(&document), &machines(&document)),
+            },
+            document: Some(document),
+            connection: Some(connection),
+        })
+    }
+
+    /// Opens the cluster's secrets that a key in this home can decrypt.
+    pub fn secrets(&self, session: &Session) -> Result<SecretLookup, CommandError> {
+        let Some(document) = &self.document else { return Ok(compute::no_secrets()) };
+        let documented = document.pointer("/cluster/id").and_then(|id| id.as_str()?.parse().ok());
+        match self.cluster_id.or(documented) {
+            Some(cluster) => secrets::open(session, document, cluster),
+            None => Ok(compute::no_secrets()),
+        }
+    }
+
+    /// For a home without a cluster: only the name that the cluster will get.
+    pub fn nothing(session: &Session) -> Result<Self, CommandError> {
+        let document = session.assumed_document.as_deref();
+        let LoadedConfig { config, modules, .. } = configuration::loaded(session, document)?;
+        // The current cluster may have expired, while another has the default name.
+        let cluster =
+            session.cluster.clone().or_else(|| Contexts::load(&session.home).ok()?.current);
+        let cluster = cluster.unwrap_or_else(|| config.cluster.name.clone());
+        let world = ClusterState::default();
+        let document = document.cloned();
+        Ok(Self { connection: None, cluster, cluster_id: None, config, modules, world, document })
+    }
+
+    /// The cluster's machines as the compute types list them, for use when no agent runs.
+    pub async fn from_drivers(session: &Session) -> Result<Option<Self>, CommandError> {
+        let contexts = agent::read_contexts(session)?;
+        let LoadedConfig { config, modules, .. } = configuration::loaded(session, None)?;
+        let name = session.cluster.clone().or_else(|| contexts.current.clone());
+        let name = name.unwrap_or_else(|| config.cluster.name.clone());
+        let genesis = contexts.contexts.get(&name).and_then(|context| context.genesis.clone());
+        let (cluster_id, requested) = match genesis {
+            Some(genesis) => (genesis.cluster_id(), MachineRecords::new()),
+            None => match PendingCluster::load(&Home::new(&session.home), &name)? {
+                Some(founding) => (founding.cluster_id(), founding.machines),
+                None => return Ok(None),
+            },
+        };
+        // A compute type that cannot list its machines may have them all the same.
+        let mut machines = requested;
+        for compute_type in config.compute_types.keys() {
+            match list(session, &config, compute_type, cluster_id).await {
+                Ok(listed) => {
+                    let records =
+                        listed.iter().map(|found| (found.request_id, record(found, compute_type)));
+                    machines.extend(records);
+                }
+                Err(error) => session.detail(&format!("{compute_type}: {error:#}")),
+            }
+        }
+        if machines.is_empty() {
+            return Ok(None);
+        }
+        session.note(
+            "no member answers, so raptor asked the providers which machines this cluster has",
+        );
+        if let Some(context) = contexts.contexts.get(&name) {
+            warn_of_unlisted(session, context, &machines);
+        }
+        Ok(Some(Self {
+            connection: None,
+            cluster: name,
+            cluster_id: Some(cluster_id),
+            config,
+            modules,
+            world: ClusterState { is_founded: true, machines, ..ClusterState::default() },
+            document: None,
+        }))
+    }
+
+    /// The member on this machine, if this command runs there as root.
+    pub fn own(&self, session: &Session) -> Option<NodeId> {
+        let connection = self.connection.as_ref()?;
+        let is_here = connection.endpoint == Endpoint::Unix(session.agent_socket());
+        (is_here && join::is_own(&Home::new(&session.home))).then_some(connection.status.node)
+    }
+
+    /// True if the cluster has a machine, a member or a rule that it did not have when it was read. Fails if
+    /// the member that answered then does not answer now.
+    pub async fn has_grown(&self, session: &Session) -> Result<bool, CommandError> {
+        let Some(connection) = &self.connection else { return Ok(false) };
+        let document = connection.client.document().await?;
+        let members = connection.client.members().await?;
+        let rules = configuration::loaded(session, Some(&document))?.config.rules;
+        Ok(machines(&document)
+            .keys()
+            .any(|request_id| !self.world.machines.contains_key(request_id))
+            || members.iter().any(|member| !self.world.members.contains_key(&member.id))
+            || rules.keys().any(|name| !self.config.rules.contains_key(name)))
+    }
+
+    pub fn is_throwaway(&self) -> bool {
+        self.document.as_ref().is_some_and(|it| throwaway::is_throwaway(it, &self.world))
+    }
+
+    /// True if the first `spawn --ttl` was killed, or had `--no-join`.
+    fn is_unfounded_throwaway(&self, session: &Session) -> bool {
+        let pending = PendingCluster::load(&Home::new(&session.home), &self.cluster).ok().flatten();
+        pending.is_some_and(|pending| {
+            self.cluster_id == Some(pending.cluster_id())
+                && !pending.machines.is_empty()
+                && pending.machines.values().all(|it| it.lifecycle.expires_at.is_some())
+        })
+    }
+
+    /// True if no member is left after `plan`.
+    pub fn ends_with(&self, plan: &Plan) -> bool {
+        let evicted = evicted(plan);
+        self.world.members.keys().all(|node| evicted.contains(node))
+    }
+
+    /// Another member to ask, if the plan removes the one that answers, but not all.
+    pub async fn other_member(&self, session: &Session, plan: &Plan) -> Option<Connection> {
+        let evicted = evicted(plan);
+        let executor = self.world.executor.filter(|executor| evicted.contains(executor))?;
+        if self.world.members.keys().all(|node| evicted.contains(node) || *node == executor) {
+            return None;
+        }
+        agent::open_excluding(session, &self.cluster, &evicted).await
+    }
+
+    /// Forgets the endpoints of machines that are gone, and the cluster after its last machine. Returns the
+    /// hosts that may still be members. The cluster is kept as long as there are any.
+    pub fn forget(
+        &self,
+        session: &Session,
+        plan: &Plan,
+        outcomes: &[batch::MachineOutcome],
+    ) -> Vec<Endpoint> {
+        // The home is gone if the plan destroyed the machine that this command ran on.
+        if !session.home.exists() {
+            openssh::remove_unused();
+            return Vec::new();
+        }
+        let mut gone: Vec<RequestId> = Vec::new();
+        for step in &plan.steps {
+            if let PlanAction::Destroy { request_id, name, .. }
+            | PlanAction::Forget { request_id, name, .. } = &step.action
+                && outcomes
+                    .iter()
+                    .any(|done| done.machine == name.as_str() && done.failure.is_none())
+            {
+                gone.push(*request_id);
+            }
+        }
+        let mut unreached = Vec::new();
+        let forgotten = agent::read_contexts(session).and_then(|mut contexts| {
+            for request_id in &gone {
+                let Some(record) = self.world.machines.get(request_id) else { continue };
+                let Some(access) = &record.access else { continue };
+                let made = (!is_existing_host(&record.compute_type)).then_some(*request_id);
+                contexts.forget(&self.cluster, &endpoint_for(access, made));
+                if let MachineAccess::Ssh { destination, .. } = access {
+                    forget_keys(session, *request_id, destination);
+                }
+            }
+            let all_done = outcomes.iter().all(|outcome| outcome.failure.is_none());
+            let none_left = gone.len() == self.world.machines.len()
+                && outcomes.len() >= self.world.members.len();
+            if all_done && none_left && self.connection.is_none() {
+                unreached =
+                    contexts.contexts.get(&self.cluster).map(added_hosts).unwrap_or_default();
+            }
+            if all_done && none_left && unreached.is_empty() {
+                let was_known = contexts.remove(&self.cluster);
+                let is_throwaway =
+                    self.is_throwaway() || (!was_known && self.is_unfounded_throwaway(session));
+                let home = Home::new(&session.home);
+                PendingCluster::forget(&home, &self.cluster);
+                expiry::cancel_all(&session.home, &self.cluster);
+                match self.cluster_id {
+                    Some(cluster) if is_throwaway => recovery_key::forget(&home, cluster),
+                    Some(cluster) => recovery_key::forget_copy(&home, cluster),
+                    None => {}
+                }
+            }
+            contexts.save_cluster(&session.home, &self.cluster).map_err(CommandError::from)
+        });
+        if let Err(error) = forgotten {
+            session.note(&error.render(false));
+        }
+        unreached
+    }
+}
+
+/// A cloud lists nothing without its token, which may be a secret of the cluster.
+fn warn_of_unlisted(session: &Session, context: &Context, listed: &MachineRecords) {
+    let mut seen = BTreeSet::new();
+    for endpoint in context.connections.iter().chain(&context.endpoints) {
+        if let Endpoint::Spawned { request_id, destination } = endpoint
+            && !listed.contains_key(request_id)
+            && seen.insert(request_id)
+        {
+            session.note(&format!(
+                "no provider lists the machine at {destination} (label {request_id}); if it is in a cloud \
+                 whose token this computer lacks, it still exists and costs money"
+            ));
+        }
+    }
+}
+
+/// The hosts in `context` that no compute type lists, because a person added them.
+fn added_hosts(context: &Context) -> Vec<Endpoint> {
+    let mut hosts: Vec<Endpoint> = Vec::new();
+    for endpoint in context.connections.iter().chain(&context.endpoints) {
+        if matches!(endpoint, Endpoint::Ssh(_)) && !hosts.contains(endpoint) {
+            hosts.push(endpoint.clone());
+        }
+    }
+    hosts
+}
+
+pub fn evicted(plan: &Plan) -> BTreeSet<NodeId> {
+    let evicted = plan.steps.iter().filter_map(|step| match &step.action {
+        PlanAction::Evict { node, .. } => Some(*node),
+        _ => None,
+    });
+    evicted.collect()
+}
+
+fn known_member(member: &Member, now: Timestamp) -> (NodeId, KnownMember) {
+    let known = KnownMember {
+        name: member.name.clone(),
+        role: member.role,
+        status: member.status,
+        status_for: match member.status {
+            // It may still be starting.
+            Status::Booting => Some(now.since(member.joined_at)),
+            // The members have waited before they declared it failed. There is no need to wait again.
+            _ => None,
+        },
+        restarting_for: member.restarting_for_ms.map(Duration::from_millis),
+        checked: Checked::Unknown,
+        stand_in_host: if member.stand_in { member.inside.clone() } else { None },
+    };
+    (member.id, known)
+}
+
+async fn list(
+    session: &Session,
+    config: &Config,
+    compute_type: &str,
+    cluster: ClusterId,
+) -> anyhow::Result<Vec<Machine>> {
+    let driver = configuration::open_driver(session, config, compute_type, compute::no_secrets())?;
+    Ok(driver.list(cluster).await?)
+}
+
+fn record(machine: &Machine, compute_type: &str) -> MachineRecord {
+    MachineRecord {
+        role: Role::Full,
+        name: machine.name.clone(),
+        compute_type: compute_type.to_owned(),
+        server_type: String::new(),
+        labels: Labels::new(),
+        created_at: wall_clock(),
+        machine: Some(machine.id.clone()),
+        access: machine.access.clone(),
+        node: None,
+        lifecycle: Lifecycle::default(),
+        rest: serde_json::Map::default(),
+    }
+}
+
+/// The endpoint of a machine that has just joined.
+pub fn endpoint(outcome: &batch::MachineOutcome) -> Option<Endpoint> {
+    outcome.node?;
+    let request_id = if outcome.is_adopted { None } else { outcome.request_id };
+    Some(endpoint_for(outcome.access.as_ref()?, request_id))
+}
+
+/// Forgets the machine's SSH host keys, because a new installation has other keys.
+fn forget_keys(session: &Session, request_id: RequestId, destination: &SshDestination) {
+    let name = SshTarget::new(destination.clone(), session.known_hosts()).key_name();
+    forget_names(session, [request_id.to_string(), name]);
+}
+
+/// Removes the host keys that are stored under these names.
+pub fn forget_names(session: &Session, names: impl IntoIterator<Item = String>) {
+    let known = KnownHosts::new(session.known_hosts());
+    for name in names {
+        if let Err(error) = known.forget(&name) {
+            session.detail(&format!("cannot remove {name} from the known hosts: {error}"));
+        }
+    }
+}

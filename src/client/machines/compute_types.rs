@@ -1,0 +1,204 @@
+//! Queries the configured compute types, and creates images of their machines.
+
+use std::sync::Arc;
+
+use raptor_machines::compute::{self, Catalog, ComputeError, Driver, SecretLookup};
+use raptor_machines::config::trust::Setting;
+use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
+use raptor_machines::executor::{
+    ExecutorContext, ExecutorSettings, MachineExecutor, driver_settings,
+};
+use raptor_machines::ssh::SudoAuth;
+use raptor_model::Progress;
+use raptor_planner::machines::ClusterState;
+use serde::Serialize;
+
+use crate::configuration::{self, trust};
+use crate::confirm::{callback, confirm};
+use crate::connect::agent;
+use crate::error::{CommandError, check_known, user};
+use crate::interrupt::Interrupt;
+use crate::machines::needs;
+use crate::secrets;
+use crate::session::Session;
+
+#[derive(Debug, Serialize)]
+pub struct ComputeTypeSummary {
+    pub name: String,
+    pub driver: String,
+    pub description: String,
+    pub is_default: bool,
+}
+
+pub async fn configured(session: &Session) -> Result<Vec<ComputeTypeSummary>, CommandError> {
+    let document = match agent::open_if_any(session).await? {
+        Some(connection) => Some(connection.client.document().await?),
+        None => None,
+    };
+    let config = configuration::as_written(session, document.as_ref())?.config;
+    let usable = config.compute_types.iter().filter(|(_, it)| it.available);
+    Ok(usable
+        .map(|(name, compute_type)| ComputeTypeSummary {
+            name: name.clone(),
+            driver: compute_type.driver.clone(),
+            description: compute_type.description.clone(),
+            is_default: *name == config.default_compute_type,
+        })
+        .collect())
+}
+
+/// Checks whether a compute type, or the default one, can create machines. Returns its name, and a
+/// summary of what would create them.
+pub async fn check_available(
+    session: &Session,
+    compute_type: Option<String>,
+) -> Result<(String, String), CommandError> {
+    let driver = open(session, compute_type).await?;
+    let available = driver.check().await.map_err(|error| to_error(&error))?;
+    Ok((driver.name().to_owned(), available.summary))
+}
+
+/// The name of a compute type, and its catalog if it has one.
+pub async fn catalog(
+    session: &Session,
+    compute_type: Option<String>,
+) -> Result<(String, Option<Catalog>), CommandError> {
+    let driver = open(session, compute_type).await?;
+    let catalog = driver.catalog().await.map_err(|error| to_error(&error))?;
+    Ok((driver.name().to_owned(), catalog))
+}
+
+async fn open(
+    session: &Session,
+    compute_type: Option<String>,
+) -> Result<Box<dyn Driver>, CommandError> {
+    let (LoadedConfig { config, .. }, secrets) =
+        config_and_secrets(session, trust::is_for_drivers).await?;
+    let name = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
+    let folder = Home::new(&session.home).new_machines_folder();
+    let settings = driver_settings(&config, &name)?;
+    session
+        .infrastructure
+        .open_driver(&name, &settings, &folder, secrets)
+        .map_err(|error| to_error(&error))
+}
+
+/// The configuration and the secrets: those of the cluster, if there is one, and those of this home.
+async fn config_and_secrets(
+    session: &Session,
+    is_used: impl Fn(&Setting) -> bool,
+) -> Result<(LoadedConfig, SecretLookup), CommandError> {
+    let Some(connection) = agent::open_if_any(session).await? else {
+        return Ok((configuration::loaded(session, None)?, compute::no_secrets()));
+    };
+    let document = connection.client.document().await?;
+    let secrets = secrets::open(session, &document, connection.status.cluster_id)?;
+    Ok((trust::confirmed(session, Some(&document), is_used).await?, secrets))
+}
+
+fn to_error(error: &ComputeError) -> CommandError {
+    user(error).with_hint(error.hint())
+}
+
+pub struct ImageBuild {
+    pub compute_type: String,
+    server_type: String,
+    pub image: String,
+    loaded: (Config, Modules),
+    secrets: SecretLookup,
+}
+
+impl ImageBuild {
+    /// Missing values come from the configuration.
+    pub async fn prepare(
+        session: &Session,
+        compute_type: Option<String>,
+        server_type: Option<String>,
+        image: Option<String>,
+    ) -> Result<Self, CommandError> {
+        let (LoadedConfig { config, modules, .. }, secrets) =
+            config_and_secrets(session, trust::is_for_adding).await?;
+        let compute_type = compute_type.unwrap_or_else(|| config.default_compute_type.clone());
+        let server_type = server_type.unwrap_or_else(|| config.default_server_type.clone());
+        check_known("compute type", &compute_type, config.compute_types.keys())?;
+        check_known("server type", &server_type, config.server_types.keys())?;
+        let image = image.unwrap_or_else(|| format!("raptor-{server_type}"));
+        let driver = configuration::open_driver(session, &config, &compute_type, secrets.clone())?;
+        if !driver.has_images() {
+            let error = CommandError::user(format!(
+                "the compute type {compute_type} does not support images"
+            ));
+            return Err(error.with_hint("choose a Docker compute type with --compute-type"));
+        }
+        needs::check_pair(
+            session,
+            (&config, &modules),
+            (compute_type.as_str(), server_type.as_str()),
+        )
+        .await?;
+        Ok(Self { compute_type, server_type, image, loaded: (config, modules), secrets })
+    }
+
+    pub async fn perform(
+        self,
+        session: &Session,
+        progress: Arc<dyn Progress>,
+        interrupt: Interrupt,
+    ) -> Result<(), CommandError> {
+        let executor = executor(session, self.loaded, self.secrets, progress, interrupt);
+        let types = (self.compute_type.as_str(), self.server_type.as_str());
+        // Its machine joins no cluster.
+        needs::agree_to_nesting(session, &executor, types, &ClusterState::default()).await?;
+        let client = agent::open_if_any(session).await?.map(|connection| connection.client);
+        Box::pin(executor.create_image(types.0, types.1, &self.image, client.as_ref())).await?;
+        Ok(())
+    }
+}
+
+/// Destroys the machines that interrupted image builds left, after a confirmation. Returns how many
+/// there were. With `--dry-run`, it only counts them.
+pub async fn destroy_leftovers(
+    session: &Session,
+    progress: Arc<dyn Progress>,
+    interrupt: Interrupt,
+) -> Result<usize, CommandError> {
+    if !Home::new(&session.home).temporary_machines_folder().exists() {
+        return Ok(0);
+    }
+    let (LoadedConfig { config, modules, .. }, secrets) =
+        config_and_secrets(session, trust::is_for_drivers).await?;
+    let executor = executor(session, (config, modules), secrets, progress, interrupt);
+    let count = executor.count_leftovers();
+    if session.dry_run || count == 0 {
+        return Ok(count);
+    }
+    confirm(session, &format!("destroy {count} machines left by interrupted image builds")).await?;
+    Ok(executor.destroy_leftovers().await?)
+}
+
+fn executor(
+    session: &Session,
+    (config, modules): (Config, Modules),
+    secrets: SecretLookup,
+    progress: Arc<dyn Progress>,
+    interrupt: Interrupt,
+) -> MachineExecutor {
+    MachineExecutor::new(ExecutorContext {
+        infrastructure: Arc::clone(&session.infrastructure),
+        home: Home::new(&session.home),
+        cluster: config.cluster.name.clone(),
+        config,
+        modules,
+        secrets,
+        settings: ExecutorSettings {
+            concurrent: 1,
+            identity_file: None,
+            sudo: SudoAuth::default(),
+            force: false,
+            confirm: callback(session),
+            member: None,
+        },
+        progress,
+        interrupt: interrupt.into_watch(),
+    })
+}

@@ -1,0 +1,72 @@
+//! Marks members as drained, so that they get neither new tasks nor stand-ins.
+
+use std::collections::BTreeSet;
+
+use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_model::{NodeId, Plan};
+use raptor_store::document::DRAINED;
+use raptor_sys::clock::wall_clock;
+use serde_json::json;
+
+use crate::journal::operator;
+use crate::machines::cluster_snapshot::{ClusterSnapshot, evicted};
+
+/// The change that marks `node` as drained.
+pub fn begin_drain(node: NodeId) -> DocumentChange {
+    let value = json!({"by": operator(), "at": wall_clock()});
+    DocumentChange::Set { path: format!("{DRAINED}.{node}"), value }
+}
+
+/// The change that removes the mark of [`begin_drain`].
+pub fn end_drain(node: NodeId) -> DocumentChange {
+    DocumentChange::Unset { path: format!("{DRAINED}.{node}") }
+}
+
+/// Keeps members drained while they are removed together.
+///
+/// A rule replaces the first of them at once. Without the mark, it could put that stand-in inside the second,
+/// where no member could ever remove it.
+pub struct Cordon {
+    client: ApiClient,
+    /// The members that this cordon has marked. An operator's own drain must outlast the cordon.
+    nodes: BTreeSet<NodeId>,
+}
+
+impl Cordon {
+    /// Returns `None` if `plan` needs no mark.
+    pub async fn begin(
+        known: &ClusterSnapshot,
+        plan: &Plan,
+        client: Option<&ApiClient>,
+    ) -> Option<Self> {
+        let mut nodes = evicted(plan);
+        if nodes.len() < 2 || known.config.rules.is_empty() || known.ends_with(plan) {
+            return None;
+        }
+
+        let drained = &known.document.as_ref()?[DRAINED];
+        nodes.retain(|node| drained.get(node.to_string()).is_none());
+        if nodes.is_empty() {
+            return None;
+        }
+
+        let cordon = Self { client: client?.clone(), nodes };
+        cordon.write("drain the members that are being removed", begin_drain).await;
+        Some(cordon)
+    }
+
+    /// Removes the marks, so that a member whose removal has failed is used again.
+    pub async fn end(self) {
+        self.write("end the drain of the removed members", end_drain).await;
+    }
+
+    /// A failure is only a warning, because a full disk must not keep the operator from destroying machines.
+    async fn write(&self, note: &str, change: fn(NodeId) -> DocumentChange) {
+        let changes = self.nodes.iter().copied().map(change).collect();
+        if let Err(error) =
+            self.client.write(&WriteRequest { note: note.to_owned(), changes }).await
+        {
+            tracing::warn!(%error, "cannot {note}; `raptor members` shows which members are drained");
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Asks the compute drivers whether the machines that a command destroys have data that the document lacks.
+//!
+//! A dead member looks the same as one behind a network partition, where somebody may have deployed an app
+//! (decision 45). Only the machine's disk can tell.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, stream};
+use raptor_api::ApiClient;
+use raptor_machines::compute::Driver;
+use raptor_machines::executor::machine_records::{machines, tombstones};
+use raptor_machines::executor::may_have_data;
+use raptor_model::{Name, Plan, PlanAction, RequestId};
+use raptor_planner::services::evacuation::{DiskCheck, Loss, Originals};
+use tokio::sync::OnceCell;
+
+use crate::configuration;
+use crate::error::CommandError;
+use crate::machines::DESTROY_CONCURRENT;
+use crate::machines::cluster_snapshot::ClusterSnapshot;
+use crate::session::Session;
+
+/// The machines that a command destroys.
+#[derive(Clone, Default)]
+pub struct DiskChecks {
+    /// The driver of each machine, or why this computer cannot use it.
+    drivers: BTreeMap<RequestId, Result<Arc<dyn Driver>, String>>,
+}
+
+impl fmt::Debug for DiskChecks {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_set().entries(self.drivers.keys()).finish()
+    }
+}
+
+impl DiskChecks {
+    /// Opens the drivers of the machines that `plan` destroys. This contacts none of them.
+    pub fn of_plan(session: &Session, known: &ClusterSnapshot, plan: &Plan) -> Self {
+        let secrets = known.secrets(session).map_err(|error| error.on_one_line());
+        let open = |compute_type: &str| {
+            configuration::open_driver(session, &known.config, compute_type, secrets.clone()?)
+                .map_err(|error| format!("{error:#}"))
+        };
+
+        let mut drivers = BTreeMap::new();
+        for step in &plan.steps {
+            if let PlanAction::Destroy { request_id, compute_type, .. } = &step.action {
+                drivers.insert(*request_id, open(compute_type));
+            }
+        }
+        Self { drivers }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.drivers.is_empty()
+    }
+
+    /// Returns a loss for each machine that is out of contact now, unless it is gone or its disk has no data.
+    ///
+    /// # Errors
+    /// Fails if the member behind `client` does not respond.
+    pub async fn losses(
+        &self,
+        session: &Session,
+        client: &ApiClient,
+    ) -> Result<Vec<Loss>, CommandError> {
+        if self.is_empty() {
+            return Ok(Vec::new());
+        }
+        let document = client.document().await?;
+        let records = machines(&document);
+        let destroyed = tombstones(&document);
+        let members = client.members().await?;
+        let statuses = members.iter().map(|member| (member.id, member.status)).collect();
+
+        let originals = OnceCell::new();
+        let mut checks = Vec::new();
+        for (request_id, record) in &records {
+            if self.drivers.contains_key(request_id)
+                && let Some(check) = DiskCheck::of(record, &statuses, &records, &destroyed)
+            {
+                checks.push(self.check(
+                    session,
+                    *request_id,
+                    &record.name,
+                    check,
+                    client,
+                    &originals,
+                ));
+            }
+        }
+        let losses: Vec<Option<Loss>> =
+            stream::iter(checks).buffered(DESTROY_CONCURRENT).collect().await;
+        Ok(losses.into_iter().flatten().collect())
+    }
+
+    async fn check(
+        &self,
+        session: &Session,
+        request_id: RequestId,
+        name: &Name,
+        check: DiskCheck,
+        client: &ApiClient,
+        originals: &OnceCell<Originals>,
+    ) -> Option<Loss> {
+        let verdict = match self.drivers.get(&request_id)? {
+            Ok(driver) => may_have_data(driver.as_ref(), request_id, &check, client, originals)
+                .await
+                .map_err(|error| format!("{error:#}")),
+            Err(why) => Err(why.clone()),
+        };
+
+        match verdict {
+            Ok(false) => return None,
+            Ok(true) => {}
+            Err(why) => session.note(&format!("warning: cannot check the disk of {name}: {why}")),
+        }
+        Some(Loss::of_unknown_data(name))
+    }
+}

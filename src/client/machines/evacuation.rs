@@ -1,0 +1,340 @@
+//! Moves the data off members before they are removed. `destroy`, `evict`, `prune` and the web page all go
+//! through [`Evacuation::perform`].
+//!
+//! An evacuation consists only of moves and snapshots, and each either completes or changes nothing. A command that
+//! is killed therefore leaves nothing to clean up, and can be run again.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raptor_api::ApiClient;
+use raptor_api::deploy::records;
+use raptor_api::snapshots::{PlanEvacuation, TakeSnapshot};
+use raptor_model::snapshot::SnapshotKind;
+use raptor_model::{Name, Status};
+use raptor_planner::services::evacuation::{EvacuationPlan, Loss, Orphan, orphans};
+use raptor_sys::wait::announced;
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+
+use crate::apps::copies::take;
+use crate::apps::moves::SizedMove;
+use crate::confirm::confirm;
+use crate::display::printable;
+use crate::error::{CommandError, ExitStatus};
+use crate::interrupt::Interrupt;
+use crate::machines::disk_checks::DiskChecks;
+use crate::machines::protection::copy_moved_volumes;
+use crate::session::Session;
+
+/// How long the record of a finished move may take to reach the member that performs the removal.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
+const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Clone, Serialize)]
+pub struct Evacuation {
+    #[serde(flatten)]
+    plan: EvacuationPlan,
+    #[serde(skip)]
+    request: PlanEvacuation,
+    #[serde(skip)]
+    disks: DiskChecks,
+    /// Whether the operator accepts that data is lost.
+    #[serde(skip)]
+    force: bool,
+    #[serde(skip)]
+    is_prune: bool,
+}
+
+impl Evacuation {
+    /// Asks the cluster what the removal means for its data.
+    ///
+    /// # Errors
+    /// Fails if the agent cannot make the plan. With `force`, that is only a warning.
+    pub async fn plan(
+        session: &Session,
+        client: &ApiClient,
+        request: PlanEvacuation,
+        disks: DiskChecks,
+        force: bool,
+    ) -> Result<Self, CommandError> {
+        let mut evacuation =
+            Self { plan: EvacuationPlan::default(), request, disks, force, is_prune: false };
+        evacuation.refresh(session, client).await?;
+        Ok(evacuation)
+    }
+
+    /// Makes the hints name members, because a bare `prune --force` also removes members that may return.
+    pub fn for_prune(self) -> Self {
+        Self { is_prune: true, ..self }
+    }
+
+    pub fn is_forced(&self) -> bool {
+        self.force
+    }
+
+    async fn refresh(&mut self, session: &Session, client: &ApiClient) -> Result<(), CommandError> {
+        match announced("the members to list their data", self.current_plan(session, client)).await
+        {
+            Ok(plan) => self.plan = plan,
+            Err(error) if self.force => {
+                // An outdated plan must not delete anything.
+                self.plan.redundant_stores.clear();
+                let cause = error.on_one_line();
+                session.note(&format!("warning: cannot check which data is given up: {cause}"));
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    async fn current_plan(
+        &self,
+        session: &Session,
+        client: &ApiClient,
+    ) -> Result<EvacuationPlan, CommandError> {
+        let mut plan = client.call(&self.request).await?;
+        for unknown in self.disks.losses(session, client).await? {
+            // The check cannot tell unknown data from the data that the plan names already.
+            if plan.losses.iter().all(|loss| loss.member != unknown.member) {
+                plan.losses.push(unknown);
+            }
+        }
+        Ok(plan)
+    }
+
+    /// The plan as text, with one line for each move and each loss.
+    pub fn lines(&self) -> Vec<String> {
+        let verb = if self.force { "give up" } else { "stop unless --force gives up" };
+        let moves = self.moves().into_iter().map(|planned| planned.describe());
+        let losses = self.plan.losses.iter().map(|loss| format!("{verb} {}", describe(loss)));
+        moves.chain(losses).collect()
+    }
+
+    /// Adds the losses to the question that confirms the removal.
+    pub fn question(&self, question: String) -> String {
+        if self.plan.losses.is_empty() {
+            return question;
+        }
+        format!("{question}, and give up the data that is listed above")
+    }
+
+    /// Checks whether the removal may begin.
+    ///
+    /// # Errors
+    /// Fails if data would be lost without `--force`. The error names that data.
+    pub fn check(&self) -> Result<(), CommandError> {
+        if self.force || self.plan.losses.is_empty() {
+            return Ok(());
+        }
+        let error = CommandError::user(
+            "this would give up data that may exist nowhere else, so no member was removed",
+        )
+        .with_hint(self.hint());
+        Err(self.plan.losses.iter().map(describe).fold(error, CommandError::with_detail))
+    }
+
+    fn hint(&self) -> String {
+        if !self.is_prune {
+            return "save or delete the data first, or add --force to give it up".to_owned();
+        }
+        let leaving = self.request.leaving.values().map(Name::as_str).collect();
+        let holders = self.plan.losses.iter().map(|loss| loss.member.as_str()).collect();
+        prune_hint(&leaving, &holders)
+    }
+
+    /// Moves the data, and verifies that none is left. Returns the final plan, which names the volumes that
+    /// the operator must recover after the removal.
+    ///
+    /// `client` must be the member that records the eviction. Once it has done so, it rejects the changes of
+    /// the evicted member, including a move that it has not heard of yet.
+    ///
+    /// # Errors
+    /// Fails on Ctrl-C, and if the operator declines to give up more than the first plan named. Without
+    /// `--force`, also fails if a move fails or any data remains. The caller must not remove any member after
+    /// an error.
+    pub async fn perform(
+        mut self,
+        session: &Session,
+        client: &ApiClient,
+        interrupt: &Interrupt,
+    ) -> Result<EvacuationPlan, CommandError> {
+        self.check()?;
+        let accepted: BTreeSet<String> = self.plan.losses.iter().map(Loss::subject).collect();
+        self.perform_moves(session, client, interrupt).await?;
+
+        // The confirmation and the moves may have taken hours, so the first plan proves nothing.
+        self.request.is_final = !self.force;
+        self.refresh(session, client).await?;
+        self.check()?;
+        if !self.force && !self.plan.is_complete() {
+            let error = CommandError::user("there is still data to move, so no member was removed")
+                .with_hint("run the command again for a new plan");
+            return Err(self.lines().into_iter().fold(error, CommandError::with_detail));
+        }
+
+        if !self.plan.moves.is_empty() {
+            self.perform_moves(session, client, interrupt).await?;
+            self.refresh(session, client).await?;
+        }
+        if let Some(question) = further_question(&self.plan, &accepted) {
+            confirm(session, &question).await?;
+        }
+
+        self.give_up_the_rest(session, client).await?;
+        if interrupt.is_raised() {
+            return Err(CommandError::interrupted());
+        }
+        Ok(self.plan)
+    }
+
+    /// Moves the data, and copies it to a second member. Only the moves that have failed stay in the plan.
+    async fn perform_moves(
+        &mut self,
+        session: &Session,
+        client: &ApiClient,
+        interrupt: &Interrupt,
+    ) -> Result<(), CommandError> {
+        for mut planned in self.moves() {
+            let original = planned.plan.clone();
+            match planned.perform((session, client), interrupt).await {
+                Ok(()) => {
+                    await_record(client, &planned).await?;
+                    self.plan.moves.retain(|other| *other != original);
+                }
+                Err(error) if self.force && error.exit_status() != ExitStatus::INTERRUPTED => {
+                    session.note(&format!("warning: {}", error.on_one_line()));
+                }
+                Err(error) => return Err(error.with_detail("no member was removed")),
+            }
+        }
+
+        let copying = Box::pin(copy_moved_volumes(session, client, &self.request, self.force));
+        let mut interrupt = interrupt.clone();
+        let copied = tokio::select! {
+            copied = copying => copied,
+            () = interrupt.raised() => return Err(CommandError::interrupted()),
+        };
+        if let Err(error) = copied {
+            let cause = error.on_one_line();
+            session.note(&format!("warning: cannot check that moved data has a copy: {cause}"));
+        }
+        Ok(())
+    }
+
+    /// Names what `--force` gives up. A last snapshot keeps the loss of a reachable owner small.
+    async fn give_up_the_rest(
+        &self,
+        session: &Session,
+        client: &ApiClient,
+    ) -> Result<(), CommandError> {
+        for subject in self.plan.remaining_data() {
+            session.note(&format!("warning: giving up {}", printable(&subject)));
+        }
+
+        for Orphan { app, owner, .. } in &self.plan.orphans {
+            let members = client.members().await?;
+            if !members.iter().any(|member| member.id == *owner && member.status == Status::Alive) {
+                continue;
+            }
+            let request = TakeSnapshot::new(*owner, app, SnapshotKind::Scheduled, "");
+            match take(client, &request).await {
+                Ok(receipt) => {
+                    for (volume, reason) in receipt.left_out {
+                        let omission = printable(&format!("{volume}: {reason}"));
+                        session.note(&format!("warning: the last snapshot lacks {omission}"));
+                    }
+                }
+                Err(why) => session.note(&format!("warning: {app} gets no last snapshot: {why}")),
+            }
+        }
+        Ok(())
+    }
+
+    fn moves(&self) -> Vec<SizedMove> {
+        self.plan.moves.iter().cloned().map(SizedMove::from).collect()
+    }
+}
+
+/// The question about the remaining data whose loss the operator has not accepted yet, if there is any.
+fn further_question(plan: &EvacuationPlan, accepted: &BTreeSet<String>) -> Option<String> {
+    let mut subjects = plan.remaining_data();
+    subjects.retain(|subject| !accepted.contains(subject));
+    if subjects.is_empty() {
+        return None;
+    }
+    Some(format!("also give up {}, which could not be moved", printable(&subjects.join(", "))))
+}
+
+fn prune_hint(leaving: &BTreeSet<&str>, holders: &BTreeSet<&str>) -> String {
+    // A holder that is not pruned itself may run inside any of the pruned machines.
+    let forced = if holders.is_subset(leaving) { holders } else { leaving };
+    let names = forced.iter().copied().collect::<Vec<_>>().join(" ");
+    let hint = format!("save the data first, or give it up with `raptor prune --force {names}`");
+
+    let others = leaving.difference(forced).copied().collect::<Vec<_>>().join(" ");
+    if others.is_empty() {
+        return hint;
+    }
+    format!("{hint}; `raptor prune {others}` removes only the members without data")
+}
+
+fn describe(loss: &Loss) -> String {
+    printable(&loss.to_string())
+}
+
+/// Waits until the member behind `client` knows of a finished move. After a timeout, the next plan still
+/// finds the data on its old owner.
+async fn await_record(client: &ApiClient, moved: &SizedMove) -> Result<(), CommandError> {
+    let deadline = Instant::now() + SYNC_TIMEOUT;
+    while Instant::now() < deadline {
+        let apps = records(&client.document().await?);
+        if apps
+            .get(&moved.plan.app)
+            .is_none_or(|record| moved.plan.current_volumes(record).is_none())
+        {
+            break;
+        }
+        sleep(SYNC_POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// The volumes whose owner is not a member any more. This contacts no other member than that of `client`.
+///
+/// # Errors
+/// Fails if that member does not respond.
+pub async fn current_orphans(client: &ApiClient) -> Result<Vec<Orphan>, CommandError> {
+    let apps = records(&client.document().await?);
+    let members = client.members().await?;
+    Ok(orphans(&apps, &[], |node| members.iter().all(|member| member.id != node)))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_planner::services::evacuation::LossReason;
+
+    use super::*;
+
+    #[test]
+    fn force_asks_again_only_about_data_that_the_first_plan_did_not_give_up() {
+        let loss = Loss {
+            member: "a".parse().unwrap(),
+            app: None,
+            data: "db".to_owned(),
+            reason: LossReason::Unused,
+        };
+        let accepted = BTreeSet::from([loss.subject()]);
+        let plan = EvacuationPlan { losses: vec![loss], ..EvacuationPlan::default() };
+
+        assert_eq!(further_question(&plan, &accepted), None);
+        assert!(further_question(&plan, &BTreeSet::new()).unwrap().contains("db on a"));
+    }
+
+    #[test]
+    fn hint_of_prune_forces_only_the_members_with_data() {
+        let hint = prune_hint(&["a", "b", "c"].into(), &["b"].into());
+
+        assert!(hint.contains("`raptor prune --force b`; `raptor prune a c`"), "{hint}");
+    }
+}

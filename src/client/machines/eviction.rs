@@ -1,0 +1,116 @@
+//! Takes a member out of the cluster, and leaves its machine alone.
+
+use raptor_api::SshInfo;
+use raptor_api::request::{Evict, EvictSelf, GetSshInfo};
+use raptor_api::snapshots::PlanEvacuation;
+use raptor_model::{EventKind, Member, Name};
+use raptor_planner::services::evacuation::Orphan;
+
+use crate::connect::agent::{self, Connection};
+use crate::error::CommandError;
+use crate::interrupt::interrupt;
+use crate::journal::{self, AuditEvent};
+use crate::machines::disk_checks::DiskChecks;
+use crate::machines::evacuation::Evacuation;
+use crate::session::Session;
+
+pub struct Eviction {
+    member: SshInfo,
+    members: Vec<Member>,
+    pub evacuation: Evacuation,
+}
+
+impl Eviction {
+    /// `node` is a name, an id, or a unique prefix of an id. `force` accepts that data is lost.
+    pub async fn prepare(
+        session: &Session,
+        connection: &Connection,
+        node: &str,
+        force: bool,
+    ) -> Result<Self, CommandError> {
+        let member = connection.client.call(&GetSshInfo { node: node.to_owned() }).await?;
+        let members = connection.client.members().await?;
+        if members.len() == 1 {
+            return Err(CommandError::user(format!("{node} is the last member of the cluster"))
+                .with_hint("`raptor destroy --all` destroys the cluster"));
+        }
+
+        for guest in members.iter().filter(|other| other.inside.as_ref() == Some(&member.name)) {
+            session.note(&format!(
+                "warning: {0} runs inside {1}, and stays a member with its data; to remove it too, run \
+                 `raptor destroy {0}` first",
+                guest.name, member.name
+            ));
+        }
+
+        let leaving = [(member.node, member.name.clone())].into();
+        let request = PlanEvacuation { leaving, ..PlanEvacuation::default() };
+        // An eviction leaves the machine's disk alone.
+        let disks = DiskChecks::default();
+        let evacuation =
+            Evacuation::plan(session, &connection.client, request, disks, force).await?;
+        Ok(Self { member, members, evacuation })
+    }
+
+    pub fn name(&self) -> &Name {
+        &self.member.name
+    }
+
+    /// The plan, as `--dry-run` and the web page show it.
+    pub fn lines(&self, cluster: &Name) -> Vec<String> {
+        let mut lines = self.evacuation.lines();
+        lines.push(format!("evict {} from {cluster}", self.name()));
+        lines
+    }
+
+    /// Moves the member's data away, and evicts it. Returns the volumes that the operator must recover.
+    ///
+    /// # Errors
+    /// Fails if the evacuation fails, or if the agent rejects the eviction.
+    pub async fn perform(
+        &self,
+        session: &Session,
+        connection: &Connection,
+    ) -> Result<Vec<Orphan>, CommandError> {
+        let Self { member, members, evacuation } = self;
+        // An agent that evicts itself stops soon: maybe before the others have the change, or in the middle
+        // of the next command.
+        let other = if member.node == connection.status.node {
+            agent::prefer_another(session, connection).await
+        } else {
+            None
+        };
+        // The others refuse the changes of an agent that was evicted, even if it does not know that yet.
+        let other = other.filter(|Connection { status, .. }| {
+            let is_member = members.iter().any(|member| member.id == status.node);
+            is_member && status.document_updates > 0 && !status.may_be_cut_off()
+        });
+        let Connection { client, status, .. } = other.as_ref().unwrap_or(connection);
+        // Ctrl-C drops this future, which cancels a move as well.
+        let orphans = evacuation.clone().perform(session, client, &interrupt().1).await?.orphans;
+
+        let name = member.name.as_str();
+        let event =
+            |verb| vec![AuditEvent::new(EventKind::Machine, name, &format!("{verb} {name}"))];
+        let request = Evict {
+            node: member.node.to_string(),
+            force: evacuation.is_forced(),
+            destroys_machine: false,
+        };
+        if member.node == status.node {
+            journal::record(session, client, event("started to evict")).await;
+            client.call(&EvictSelf { force: request.force }).await?;
+        } else {
+            client.send_eviction(request).await?;
+            journal::record(session, client, event("evicted")).await;
+        }
+        Ok(orphans)
+    }
+}
+
+pub fn evicted_text(node: &str) -> String {
+    format!(
+        "{node} is evicted: the other members refuse it. Its machine still exists (and may cost money): \
+         `raptor destroy {node}` removes it"
+    )
+}

@@ -1,0 +1,286 @@
+//! Ends the machines of `spawn --ttl` from the computer that created them. The members cannot do it if none
+//! of them runs or reaches the driver.
+//!
+//! Each `spawn` writes a file before it creates anything, and a detached process locks that file until the
+//! machines are gone. If the process was killed, the next command starts another.
+
+use std::fs::{self, File};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use raptor_machines::compute::{self, LOCAL_DRIVER};
+use raptor_machines::config::Home;
+use raptor_machines::executor::{
+    MachineOutcome, MachineToAdd, PendingCluster, destroy_instance, driver_settings,
+};
+use raptor_machines::recovery_key;
+use raptor_model::{MachineAccess, MachineRecord, Name, RequestId, Timestamp};
+use raptor_store::document::SECRETS;
+use raptor_sys::clock::wall_clock;
+use raptor_sys::files::{create_folder, write_atomic};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::connect::agent;
+use crate::connect::endpoint::Endpoint;
+use crate::error::{CommandError, user};
+use crate::interrupt::interrupt;
+use crate::machines::cluster_snapshot::ClusterSnapshot;
+use crate::machines::removal::Removal;
+use crate::session::Session;
+
+/// Drivers whose machines end although every process of raptor on this computer was killed.
+const SELF_ENDING: [&str; 3] = [LOCAL_DRIVER, "docker", "vagrant"];
+
+/// The members act first, then this process, then the machine itself (`MachineSpec::ends_at`).
+const DELAY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const TRIES_MAX: usize = 20;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Expiry {
+    cluster: Name,
+    pub at: Timestamp,
+    machines: Vec<RequestId>,
+    compute_type: String,
+    /// The driver's settings, which may end with the document. None if only members can end the machines.
+    settings: Option<Value>,
+}
+
+/// Refuses a lifetime that nobody could end after this command was killed.
+pub fn check(
+    session: &Session,
+    known: &ClusterSnapshot,
+    name: &str,
+    ttl: Duration,
+) -> Result<(), CommandError> {
+    let needs_member = known.config.compute_types.get(name);
+    let Some(entry) = needs_member.filter(|it| !SELF_ENDING.contains(&it.driver.as_str())) else {
+        return Ok(());
+    };
+    let setting = |key: &str| entry.parameters.get(key).and_then(Value::as_str);
+    let secret = setting("token_secret").zip(known.document.as_ref());
+    let is_shared = secret.is_some_and(|(secret, all)| all[SECRETS].get(secret).is_some());
+    // Local members use the plug-ins and files of this home.
+    let is_helper = |record: &MachineRecord| {
+        matches!(&record.access, Some(MachineAccess::Local { home }) if home.starts_with(&session.home))
+            && record.node.is_some()
+            && record.lifecycle.expires_at.is_none_or(|at| at > wall_clock().after(ttl))
+    };
+    let is_in_home = entry.driver == "plugin" || setting("token_file").is_some();
+    if is_shared || (is_in_home && known.world.machines.values().any(is_helper)) {
+        return Ok(());
+    }
+    let hint = if entry.driver == "plugin" {
+        "first `raptor spawn --compute-type local`, for a member that has the plug-in and stays"
+            .to_owned()
+    } else {
+        format!(
+            "give the token to a running cluster first: `raptor secret set {name}`, then `raptor config set \
+             compute_types.{name}.token_secret {name}`"
+        )
+    };
+    let why = format!("--ttl would not end these machines: no member could destroy them on {name}");
+    Err(CommandError::user(why).with_hint(format!("{hint}; or leave out --ttl")))
+}
+
+impl Expiry {
+    /// None if the machines have no lifetime. Those of one command have the same one, and one compute type.
+    pub fn of(known: &ClusterSnapshot, jobs: &[MachineToAdd]) -> Option<Self> {
+        let record = &jobs.first()?.record;
+        let driver = known.config.compute_types.get(&record.compute_type)?.driver.as_str();
+        let settings = driver_settings(&known.config, &record.compute_type).ok();
+        Some(Self {
+            cluster: known.cluster.clone(),
+            at: record.lifecycle.expires_at?,
+            machines: jobs.iter().map(|job| job.request_id).collect(),
+            compute_type: record.compute_type.clone(),
+            settings: settings.filter(|_| SELF_ENDING.contains(&driver)),
+        })
+    }
+
+    fn path(&self, home: &Path) -> PathBuf {
+        let first = self.machines.first().map(ToString::to_string).unwrap_or_default();
+        folder(home).join(format!("{}.{first}.{}.json", self.cluster, self.machines.len()))
+    }
+
+    pub fn schedule(&self, session: &Session) -> Result<(), CommandError> {
+        let path = self.path(&session.home);
+        if !path.exists() {
+            create_folder(&folder(&session.home)).map_err(|error| user(&error))?;
+            let text = serde_json::to_vec(self).map_err(|error| user(&error))?;
+            write_atomic(&path, &text).map_err(|error| user(&error))?;
+        }
+        start_watcher(session, &path).map_err(|error| CommandError::file("watch", &path, &error))
+    }
+
+    pub fn has_any_of(&self, jobs: &[MachineToAdd]) -> bool {
+        jobs.iter().any(|job| self.machines.contains(&job.request_id))
+    }
+
+    /// After the machines were created. That may have taken longer than their lifetime and its watcher.
+    pub fn settle(&self, session: &Session, outcomes: &[MachineOutcome]) {
+        let is_undone =
+            |it: &MachineOutcome| it.failure.as_ref().is_some_and(|it| it.rollback.left.is_empty());
+        if outcomes.iter().all(is_undone) {
+            self.cancel(&session.home);
+        } else if let Err(error) = self.schedule(session) {
+            session.note(&error.render(false));
+        }
+    }
+
+    fn cancel(&self, home: &Path) {
+        // A leftover file is harmless: its machines are not found.
+        let _ = fs::remove_file(self.path(home));
+        let _ = fs::remove_dir(folder(home));
+    }
+
+    /// Without `--connect`, which may lead to another cluster of this name.
+    fn options(&self, session: &Session) -> Session {
+        let cluster = Some(self.cluster.clone());
+        Session { cluster, connect: None, yes: true, ..session.quiet() }
+    }
+
+    /// `is_throwaway` is the last answer of a member, in case none answers now.
+    async fn end(&self, session: &Session, mut is_throwaway: bool) -> Result<(), CommandError> {
+        let session = &self.options(session);
+        if let Ok((removal, plan)) = Removal::expired(session, &self.machines).await {
+            is_throwaway = removal.is_throwaway();
+            if !plan.steps.is_empty() {
+                // The driver is asked again below, and `status` names a record that stays.
+                let _ = removal.perform(session, &plan, interrupt().1).await;
+            }
+        }
+        if let Some(settings) = &self.settings {
+            let folder = Home::new(&session.home).new_machines_folder();
+            let driver =
+                compute::open_with(&self.compute_type, settings, &folder, compute::no_secrets());
+            let driver = driver.map_err(|error| user(&error))?;
+            for request_id in &self.machines {
+                let destroyed = destroy_instance(driver.as_ref(), *request_id, None).await;
+                destroyed.map_err(|error| user(&error).with_hint(error.hint()))?;
+            }
+            self.forget_machines(session, is_throwaway)?;
+        }
+        self.cancel(&session.home);
+        Ok(())
+    }
+
+    /// Also forgets the cluster, if this home knows no other machine of it.
+    fn forget_machines(&self, session: &Session, is_throwaway: bool) -> Result<(), CommandError> {
+        let home = Home::new(&session.home);
+        let mut contexts = agent::read_contexts(session)?;
+        let pending = PendingCluster::load(&home, &self.cluster)?;
+        if let Some(mut pending) = pending.filter(|it| !it.machines.is_empty()) {
+            pending.machines.retain(|request_id, _| !self.machines.contains(request_id));
+            pending.save(&home)?;
+            if pending.machines.is_empty() {
+                // A host of an interrupted `slave` may have founded the cluster, and stays.
+                let has_lasting_founder =
+                    pending.founder.is_some_and(|it| !self.machines.contains(&it));
+                let is_known = contexts.contexts.contains_key(&self.cluster);
+                if !has_lasting_founder && (is_throwaway || !is_known) {
+                    recovery_key::forget(&home, pending.cluster_id());
+                }
+                PendingCluster::forget(&home, &self.cluster);
+            }
+        }
+        contexts.forget_gone();
+        let Some(context) = contexts.contexts.get_mut(&self.cluster) else { return Ok(()) };
+        let stays = |endpoint: &Endpoint| match endpoint {
+            Endpoint::Spawned { request_id, .. } => !self.machines.contains(request_id),
+            _ => true,
+        };
+        context.connections.retain(stays);
+        context.endpoints.retain(stays);
+        if context.connections.is_empty() && context.endpoints.is_empty() {
+            if let Some(genesis) = context.genesis.as_ref().filter(|_| is_throwaway) {
+                recovery_key::forget(&home, genesis.cluster_id());
+            }
+            contexts.remove(&self.cluster);
+        }
+        Ok(contexts.save_cluster(&session.home, &self.cluster)?)
+    }
+}
+
+fn folder(home: &Path) -> PathBuf {
+    home.join("expiry")
+}
+
+fn read(path: &Path) -> Option<Expiry> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
+}
+
+pub fn scheduled(home: &Path) -> impl Iterator<Item = Expiry> {
+    let entries = fs::read_dir(folder(home)).into_iter().flatten().flatten();
+    entries.filter_map(|entry| read(&entry.path()))
+}
+
+pub fn cancel_all(home: &Path, cluster: &Name) {
+    scheduled(home).filter(|it| it.cluster == *cluster).for_each(|it| it.cancel(home));
+}
+
+/// Ends the machines of `cluster` that expire before `limit`.
+pub async fn end_until(
+    session: &Session,
+    cluster: &Name,
+    limit: Timestamp,
+) -> Result<(), CommandError> {
+    let due = scheduled(&session.home).filter(|it| it.cluster == *cluster && it.at <= limit);
+    for expiry in due.filter(|_| !session.dry_run).collect::<Vec<_>>() {
+        Box::pin(expiry.end(session, false)).await?;
+    }
+    Ok(())
+}
+
+/// Replaces the watchers that were killed.
+pub fn resume(session: &Session) {
+    for expiry in scheduled(&session.home) {
+        if let Err(error) = start_watcher(session, &expiry.path(&session.home)) {
+            tracing::warn!(%error, "cannot start the process that ends expired machines");
+        }
+    }
+}
+
+fn start_watcher(session: &Session, path: &Path) -> std::io::Result<()> {
+    if !File::open(path).is_ok_and(|file| file.try_lock().is_ok()) {
+        return Ok(());
+    }
+    // A script may wait for pipes and locks that it passed on as further descriptors.
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", r#"exec "$0" "$@" 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-"#]);
+    command.arg(std::env::current_exe()?);
+    command.arg("--home").arg(&session.home).args(["agent", "expire"]).arg(path);
+    // A group of its own, because a job is cancelled by a signal to its group.
+    command.process_group(0).current_dir("/");
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(drop)
+}
+
+/// Runs until the machines in the file are gone, or the file is.
+pub async fn watch(session: &Session, path: &Path) -> Result<(), CommandError> {
+    let file = File::open(path).map_err(|error| CommandError::file("open", path, &error))?;
+    let (Ok(()), Some(expiry)) = (file.try_lock(), read(path)) else { return Ok(()) };
+    let mut next = expiry.at.after(DELAY);
+    let (session, mut is_throwaway) = (&expiry.options(session), false);
+    for _ in 0..TRIES_MAX {
+        // By the wall clock, which also runs while the computer sleeps.
+        while path.try_exists().unwrap_or(true) && wall_clock() < next {
+            // The last member may destroy itself first, and then nobody could tell.
+            if wall_clock().after(2 * POLL_INTERVAL) >= expiry.at
+                && let Ok((removal, _)) =
+                    Box::pin(Removal::expired(session, &expiry.machines)).await
+            {
+                is_throwaway = removal.is_throwaway();
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        if !path.exists() || Box::pin(expiry.end(session, is_throwaway)).await.is_ok() {
+            break;
+        }
+        next = wall_clock().after(RETRY_INTERVAL);
+    }
+    Ok(())
+}

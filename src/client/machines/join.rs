@@ -1,0 +1,377 @@
+//! Adds this machine to an existing cluster, with a ticket. As root it sets the machine up as `slave` sets up
+//! others, so that the agent starts at boot.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raptor_agent::node::join::{self, InvalidTicket, JoinError, Ticket};
+use raptor_api::error::chain;
+use raptor_api::{ApiClient, BootstrapInfo, IssuedTicket, member_overview};
+use raptor_machines::compute::pool::has_pool_key;
+use raptor_machines::config::Home;
+use raptor_machines::executor::{
+    AgentLocation, MachineExecutor, create, open_agent, wait_until_alive,
+};
+use raptor_machines::initialise::{self, HomeError};
+use raptor_machines::machine_file::{InitRequest, MachineDescription};
+use raptor_machines::provision::{
+    AgentSpec, HEALTH_TIMEOUT_DEFAULT, ProvisionRun, ProvisionSpec, Provisioned, Requirements,
+};
+use raptor_machines::ssh::{Command, HostError, InstallPaths, LocalHost};
+use raptor_mesh::MeshSocket;
+use raptor_model::pool::LEAVE_POOL;
+use raptor_model::{
+    ClusterId, Genesis, Labels, Name, Plan, PlanAction, Progress, RequestId, Role, SshDestination,
+};
+use raptor_planner::machines::ADOPTED;
+use raptor_sys::clock::wall_clock;
+use serde_json::{Map, Value, json};
+use zeroize::Zeroizing;
+
+use crate::connect::endpoint;
+use crate::error::{CommandError, ErrorKind, user};
+use crate::machines::MachineResult;
+use crate::session::Session;
+
+const TICKET_ANSWER_MAX: usize = 64 * 1024;
+
+/// Hint when a member refused the join request.
+const NEW_TICKET: &str = "get a new ticket: run `raptor ticket create` on a member";
+
+#[derive(Debug, Clone)]
+pub enum JoinOptions {
+    /// A member accepts it through SSH.
+    Host(SshDestination),
+    Ticket(Zeroizing<String>),
+}
+
+/// The plan of `join`, for `--dry-run`.
+pub async fn plan(session: &Session, options: &JoinOptions) -> Plan {
+    let mut plan = Plan::default();
+    let elsewhere = match options {
+        JoinOptions::Ticket(text) => text.parse().ok().map(|it: Ticket| it.genesis.cluster_id()),
+        JoinOptions::Host(_) => None,
+    };
+    if let Some((id, cluster)) = membership(&Home::new(&session.home)).await
+        && elsewhere.is_none_or(|elsewhere| elsewhere == id)
+    {
+        session.note(&format!("this machine is already a member of cluster {cluster}"));
+        return plan;
+    }
+    let action = PlanAction::Slave {
+        role: Role::Full,
+        request_id: RequestId::from_bytes([0; 10]),
+        name: Some(own_name()),
+        destination: None,
+        via: None,
+        server_type: String::new(),
+        labels: Labels::new(),
+        provision: false,
+        join: true,
+    };
+    plan.push(action, "requested with `raptor join`");
+    plan
+}
+
+fn own_name() -> Name {
+    let hostname = rustix::system::uname();
+    Name::from_hostname(&hostname.nodename().to_string_lossy())
+}
+
+/// Joins, starts the agent, and waits until it answers.
+pub async fn join(
+    session: &Session,
+    options: &JoinOptions,
+    executor: &MachineExecutor,
+) -> Result<Vec<MachineResult>, CommandError> {
+    let name = own_name();
+    let progress = executor.progress();
+    let ticket = match options {
+        JoinOptions::Ticket(text) => text.clone(),
+        JoinOptions::Host(destination) => {
+            progress.stage(name.as_str(), &format!("asking {destination} for a ticket"));
+            ask_for_ticket(session, destination).await?
+        }
+    };
+    let void = |error: InvalidTicket| {
+        CommandError::caused(ErrorKind::User, &error)
+            .with_hint("get one: run `raptor ticket create` on a member")
+    };
+    let ticket: Ticket = ticket.parse().map_err(void)?;
+    ticket.check_time(wall_clock()).map_err(void)?;
+    check_home(executor.home(), &ticket)?;
+    let entered = if is_own(executor.home()) {
+        take_over(session, executor, ticket, &name, progress).await
+    } else {
+        enter(session, executor, ticket, &name).await.map(|name| (name, Vec::new()))
+    };
+    let host = name;
+    let (name, mut notes) =
+        entered.inspect_err(|_| progress.failed(host.as_str(), "not joined"))?;
+    notes.extend(member_overview::why_renamed(&host, &name));
+    progress.done(name.as_str(), "joined");
+    Ok(vec![MachineResult {
+        machine: name.to_string(),
+        step: "joined".to_owned(),
+        details: notes,
+        ..MachineResult::default()
+    }])
+}
+
+/// The cluster of this machine, if it has one and its agent answers.
+async fn membership(home: &Home) -> Option<(ClusterId, Name)> {
+    initialise::load(home).ok()?.1.genesis?;
+    let status = ApiClient::new(&home.socket_file()).ok()?.status().await.ok()?;
+    Some((status.cluster_id, status.cluster))
+}
+
+/// Refuses a home whose machine belongs to another cluster.
+fn check_home(home: &Home, ticket: &Ticket) -> Result<(), CommandError> {
+    let file = match initialise::load(home) {
+        Err(HomeError::NotInitialised { .. }) => return Ok(()),
+        loaded => loaded.map_err(|error| home_error(&error))?.1,
+    };
+    let is_member = |genesis: &Genesis| *genesis != ticket.genesis && !file.evicted;
+    match file.genesis.as_ref().filter(|genesis| is_member(genesis)) {
+        None => Ok(()),
+        Some(genesis) => {
+            let text = format!("this machine already belongs to cluster {}", genesis.name);
+            Err(CommandError::user(text)
+                .with_hint("to leave that cluster, run `raptor clean` on this machine first"))
+        }
+    }
+}
+
+/// Joins without changing the system: the agent runs as this user, from this home.
+async fn enter(
+    session: &Session,
+    executor: &MachineExecutor,
+    ticket: Ticket,
+    name: &Name,
+) -> Result<Name, CommandError> {
+    let (home, config) = (executor.home(), executor.config());
+    let progress = executor.progress();
+    check_listen(config.mesh.listen)?;
+    progress.stage(name.as_str(), "generating its key");
+    let request = InitRequest {
+        description: MachineDescription {
+            name: name.clone(),
+            compute_type: ADOPTED.to_owned(),
+            server_type: config.default_server_type.clone(),
+            labels: Labels::new(),
+            listen: Some(config.mesh.listen),
+            ssh_port: None,
+            ssh_user: None,
+        },
+        force: false,
+        challenge: None,
+        found: None,
+    };
+    initialise::initialise(home, &request).map_err(|error| home_error(&error))?;
+    let (key, _) = initialise::load(home).map_err(|error| home_error(&error))?;
+    progress.stage(name.as_str(), "requesting to join");
+    let entered = join::join_with_ticket(ticket, &key, name.clone()).await;
+    let bootstrap = entered.map_err(|error| refused(&error))?;
+    start(session, home, &bootstrap, progress.as_ref()).await?;
+    Ok(bootstrap.name)
+}
+
+async fn start(
+    session: &Session,
+    home: &Home,
+    bootstrap: &BootstrapInfo,
+    progress: &dyn Progress,
+) -> Result<(), CommandError> {
+    progress.stage(bootstrap.name.as_str(), "starting the agent");
+    initialise::adopt(home, bootstrap, false).map_err(|error| home_error(&error))?;
+    let log_start = create::start_local(home)?;
+    wait_until_inside(session, home, &bootstrap.name, log_start, progress).await
+}
+
+/// Waits until the agent of `home` has the cluster's document, and sees the member that accepted it. The
+/// agent's output begins at `log_start` in its log.
+pub async fn wait_until_inside(
+    session: &Session,
+    home: &Home,
+    name: &Name,
+    log_start: u64,
+    progress: &dyn Progress,
+) -> Result<(), CommandError> {
+    let endpoint = AgentLocation::Local {
+        infrastructure: Arc::clone(&session.infrastructure),
+        home: home.clone(),
+        log_start,
+    };
+    let opened = open_agent(endpoint).await;
+    let client = opened.map_err(|error| {
+        let log = home.log_file();
+        CommandError::remote(format!("the agent does not answer: {}", chain(&error)))
+            .with_hint(format!("see its log: {}", log.display()))
+    })?;
+    progress.stage(name.as_str(), "waiting for the cluster's document");
+    let (key, file) = initialise::load(home).map_err(|error| home_error(&error))?;
+    let introducer = file.peers.first().map(|peer| peer.id);
+    for node in introducer.into_iter().chain([key.node_id()]) {
+        wait_until_alive::wait_until_alive(&client, node).await?;
+    }
+    Ok(())
+}
+
+/// Refuses a port that is in use, before the ticket is used up.
+fn check_listen(listen: SocketAddr) -> Result<(), CommandError> {
+    MeshSocket::bind(Some(listen)).map(drop).map_err(|error| {
+        CommandError::caused(ErrorKind::User, &error).with_hint(
+            "choose another with mesh.listen in mutable_config.json; port 0 means any free port",
+        )
+    })
+}
+
+pub fn refused(error: &JoinError) -> CommandError {
+    let cli_error = CommandError::caused(ErrorKind::Remote, error);
+    match error {
+        JoinError::Refused { .. } => cli_error.with_hint(NEW_TICKET),
+        JoinError::NoAnswer { .. } => cli_error.with_hint(
+            "check that the member is running and that UDP reaches it, or get a ticket from another member",
+        ),
+        _ => cli_error,
+    }
+}
+
+pub fn home_error(error: &HomeError) -> CommandError {
+    let cli_error = CommandError::caused(ErrorKind::User, error);
+    match error {
+        HomeError::Lock(_) => {
+            cli_error.with_hint("this machine's agent is already running: `raptor status`")
+        }
+        HomeError::OtherCluster { .. } => {
+            cli_error.with_hint("to leave that cluster, run `raptor clean` on this machine first")
+        }
+        _ => cli_error,
+    }
+}
+
+/// Asks a member for a ticket for this machine.
+async fn ask_for_ticket(
+    session: &Session,
+    destination: &SshDestination,
+) -> Result<Zeroizing<String>, CommandError> {
+    let failed = |why: String| {
+        CommandError::remote(format!("{destination}: {why}"))
+            .with_hint("check that it is a member: `raptor --connect HOST members`")
+    };
+    let (host, sudo) =
+        endpoint::open_host(session, &destination.clone().into()).await.map_err(failed)?;
+    let layout = InstallPaths::default();
+    let (program, home) = (layout.program(), layout.home());
+    let words = ["-o", "json", "ticket", "create", "--uses", "1", "--ttl", "10m"];
+    let mut command = Command::new([program.as_str(), "--home", &home].into_iter().chain(words));
+    command.sudo = sudo;
+    let to_error = |error: HostError| failed(format!("{}: {}", error.step, chain(&error.cause)));
+    let output = host.run(command).await.map_err(to_error)?;
+    let answer = &output.stdout[..output.stdout.len().min(TICKET_ANSWER_MAX)];
+    if output.status != 0 {
+        let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(failed(format!("`raptor ticket create` failed: {why}")));
+    }
+    let made: IssuedTicket = serde_json::from_slice(answer)
+        .map_err(|error| failed(format!("its answer is not valid: {error}")))?;
+    Ok(Zeroizing::new(made.ticket))
+}
+
+const SSH_PORT: u16 = 22;
+
+/// True if `home` belongs to a machine's own agent, which only root can install.
+pub fn is_own(home: &Home) -> bool {
+    rustix::process::geteuid().is_root()
+        && home.root() == Path::new(&InstallPaths::default().home())
+}
+
+/// Provisions this machine, installs the agent, and joins with `ticket`. Returns the machine's name in
+/// the cluster, and notes for the user.
+/// After a failure the machine is as it was before.
+pub async fn take_over(
+    session: &Session,
+    executor: &MachineExecutor,
+    ticket: Ticket,
+    name: &Name,
+    progress: &Arc<dyn Progress>,
+) -> Result<(Name, Vec<String>), CommandError> {
+    progress.stage(name.as_str(), "checking the ticket");
+    let newcomer = initialise::load(executor.home()).ok().map(|(key, _)| key.node_id());
+    join::check_ticket(&ticket, newcomer).await.map_err(|error| refused(&error))?;
+    let spec = provision_spec(executor, &ticket, name)?;
+    let host = LocalHost::new(name.to_string(), "/");
+    // The ticket may be that of a worker, which could uninstall itself and be taken over as a full member.
+    if has_pool_key(&host, false).await.map_err(|error| user(&error))? {
+        return Err(CommandError::user(
+            "this machine is a spare host, so it cannot join by itself",
+        )
+        .with_hint(LEAVE_POOL));
+    }
+
+    let home = executor.home();
+    let mut run = ProvisionRun::begin(&host, &spec, progress).await?;
+    if let Err(error) = install_and_join(&mut run, home, ticket).await {
+        let undone = run.roll_back().await.undone;
+        let undone = undone.iter().map(|what| format!("rolled back: {what}"));
+        return Err(undone.fold(error, CommandError::with_detail));
+    }
+    let Provisioned { name, notes, .. } = run.finish();
+    let log_start = std::fs::metadata(home.log_file()).map_or(0, |metadata| metadata.len());
+    wait_until_inside(session, home, &name, log_start, progress.as_ref()).await?;
+    Ok((name, notes))
+}
+
+/// Installs the agent, joins the cluster, and starts the agent. A ticket only allows joining: if the agent
+/// does not start, the cluster prunes it later.
+async fn install_and_join(
+    run: &mut ProvisionRun<'_>,
+    home: &Home,
+    ticket: Ticket,
+) -> Result<(), CommandError> {
+    run.upload().await?;
+    run.install(None).await?;
+    let (key, _) = initialise::load(home).map_err(|error| home_error(&error))?;
+    let entered = join::join_with_ticket(ticket, &key, run.name().clone()).await;
+    let bootstrap = entered.map_err(|error| refused(&error))?;
+    Ok(run.start(&json!(bootstrap)).await?)
+}
+
+fn provision_spec(
+    executor: &MachineExecutor,
+    ticket: &Ticket,
+    name: &Name,
+) -> Result<ProvisionSpec, CommandError> {
+    let config = executor.config();
+    let server_type = &config.default_server_type;
+    let mut init = Map::new();
+    let mut set = |key: &str, value: Value| init.insert(key.to_owned(), value);
+    set("name", json!(name));
+    set("compute_type", json!(ADOPTED));
+    set("server_type", json!(server_type));
+    set("listen", json!(config.mesh.listen));
+    set("ssh_port", json!(SSH_PORT));
+    Ok(ProvisionSpec {
+        layout: InstallPaths::default(),
+        requirements: Requirements {
+            // This program runs here, whatever the kernel calls the processor.
+            architecture: None,
+            free_bytes: config.provision.free_disk_mb.saturating_mul(1024 * 1024),
+            now: wall_clock(),
+            clock_skew_max: Duration::from_millis(config.provision.clock_skew_ms),
+            cluster: Some(ticket.genesis.cluster_id()),
+            has_sudo_password: false,
+            force: false,
+        },
+        is_root: false,
+        is_new: false,
+        modules: executor.module_inputs(server_type)?,
+        join: Some(AgentSpec {
+            program: executor.program()?,
+            init,
+            health_timeout: HEALTH_TIMEOUT_DEFAULT,
+        }),
+    })
+}

@@ -1,0 +1,78 @@
+//! Refuses server types that do not fit a compute type, and asks before containers get the rights to run
+//! containers, because these make them root on this computer.
+
+use std::collections::BTreeMap;
+
+use raptor_machines::compute::{LOCAL_DRIVER, no_secrets};
+use raptor_machines::config::{Config, Modules};
+use raptor_machines::executor::MachineExecutor;
+use raptor_machines::needs::{check_local, rights_for};
+use raptor_model::Need;
+use raptor_planner::machines::ClusterState;
+
+use crate::configuration::open_driver;
+use crate::confirm::{confirm, confirm_unless_no};
+use crate::error::CommandError;
+use crate::session::Session;
+
+const WARNING: &str = "warning: to run containers themselves, these containers get all rights: whoever \
+                           is root in them, as all members are, can become root on this computer";
+
+/// Unknown names and wrong settings pass: others report them.
+pub async fn check_pair(
+    session: &Session,
+    (config, modules): (&Config, &Modules),
+    (compute_type, server_type): (&str, &str),
+) -> Result<(), CommandError> {
+    check_local(config, modules, compute_type, server_type)?;
+    if let Ok(driver) = open_driver(session, config, compute_type, no_secrets()) {
+        let rights = rights_for(driver.as_ref(), config, modules, server_type).await?;
+        if session.dry_run && rights.contains(&Need::Nesting) {
+            session.alert(WARNING);
+        }
+    }
+    Ok(())
+}
+
+/// Returns at once if machines of these types run no containers.
+pub async fn agree_to_nesting(
+    session: &Session,
+    executor: &MachineExecutor,
+    (compute_type, server_type): (&str, &str),
+    cluster: &ClusterState,
+) -> Result<(), CommandError> {
+    // Machines that exist already have no driver.
+    let Ok(driver) = executor.compute(compute_type) else { return Ok(()) };
+    let rights = rights_for(driver.as_ref(), executor.config(), executor.modules(), server_type);
+    if !rights.await?.contains(&Need::Nesting) {
+        return Ok(());
+    }
+    session.alert(WARNING);
+    if session.ui.can_confirm() {
+        confirm_unless_no(session, "give them these rights").await
+    } else if session.yes || is_all_here(executor, cluster).await {
+        Ok(())
+    } else {
+        confirm(session, "let members on other computers become root on this one").await
+    }
+}
+
+/// Whether raptor has created the machines of all members on this computer.
+async fn is_all_here(executor: &MachineExecutor, cluster: &ClusterState) -> bool {
+    let mut scopes = BTreeMap::new();
+    for (name, entry) in &executor.config().compute_types {
+        if [LOCAL_DRIVER, "docker", "vagrant"].contains(&entry.driver.as_str())
+            && cluster.machines.values().any(|record| record.compute_type == *name)
+            && let Ok(driver) = executor.compute(name)
+            && let Ok(scope) = driver.scope().await
+        {
+            scopes.insert(name, scope);
+        }
+    }
+    cluster.members.keys().all(|node| {
+        cluster.machines.values().filter(|record| record.node == Some(*node)).any(|record| {
+            let here = scopes.get(&record.compute_type);
+            here.is_some() && here == record.lifecycle.driver_scope.as_ref()
+        })
+    })
+}

@@ -1,0 +1,300 @@
+//! Reads and changes the list of spare hosts, and rotates their SSH key (decision 54).
+//!
+//! Only `pool add` and `destroy` log in to a spare host from this computer. The members make all other visits.
+
+pub mod spawn;
+
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+use raptor_api::fleet::{ChangePoolKey, SpareReports, VisitPurpose, VisitSpareHosts};
+use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_machines::compute::pool::keyring::public_key;
+use raptor_machines::compute::pool::{PoolDriver, spare_hosts};
+use raptor_machines::config::Config;
+use raptor_machines::executor::machine_records::machines;
+use raptor_machines::ssh::resolved_destination;
+use raptor_model::pool::{NO_WORKERS, POOL, SpareHosts, SpareState, machine_on, spare_host_name};
+use raptor_model::secret::POOL_KEY;
+use raptor_model::{
+    ClusterId, EventKind, FieldChange, FieldPath, MachineAccess, MachineRecord, MachineRecords,
+    NodeId, RequestId, Role,
+};
+use raptor_planner::machines::spawn::SlaveTarget;
+use raptor_store::document::{CONFIG, MEMBERS, SECRETS};
+use raptor_sys::wait::announced;
+use serde_json::{Value, json};
+
+use crate::configuration::{self, trust};
+use crate::error::CommandError;
+use crate::journal::{self, AuditEvent};
+use crate::session::Session;
+
+pub const REMOVE_KEY_BY_HAND: &str = "delete the line with `raptor-pool` from its authorized_keys";
+
+/// The pool as one member's document shows it.
+pub struct Pool<'g> {
+    session: &'g Session,
+    client: ApiClient,
+    pub hosts: SpareHosts,
+    /// The current key as a line of `authorized_keys`. This is `None` before the pool's first use.
+    pub public_key: Option<String>,
+    machines: MachineRecords,
+    document: Value,
+}
+
+/// The path of a spare host in the configuration.
+pub fn host_path(name: &str) -> FieldPath {
+    FieldPath::root().join("compute_types").join(POOL).join("hosts").join(name)
+}
+
+impl<'g> Pool<'g> {
+    pub async fn read(session: &'g Session, client: &ApiClient) -> Result<Self, CommandError> {
+        let document = client.document().await?;
+        let mut hosts = spare_hosts(&configuration::as_written(session, Some(&document))?.config);
+        // The members do not know the hosts in this computer's own file.
+        hosts.retain(|name, _| host_path(name).find(&document[CONFIG]).is_some());
+
+        Ok(Self {
+            session,
+            client: client.clone(),
+            hosts,
+            public_key: public_key(&document),
+            machines: machines(&document),
+            document,
+        })
+    }
+
+    pub fn machine_on(&self, host: &str) -> Option<&MachineRecord> {
+        machine_on(&self.machines, host)
+    }
+
+    pub fn unused_hosts(&self) -> BTreeSet<String> {
+        self.hosts.keys().filter(|name| self.machine_on(name).is_none()).cloned().collect()
+    }
+
+    /// A machine that has only been requested is no member yet. Its host may still be off.
+    pub fn has_member(&self, host: &str) -> bool {
+        self.machine_on(host).is_some_and(|machine| machine.node.is_some())
+    }
+
+    pub fn hosts_without_member(&self) -> BTreeSet<String> {
+        self.hosts.keys().filter(|name| !self.has_member(name)).cloned().collect()
+    }
+
+    /// Returns the public key that is current after the change.
+    pub async fn change_key(&mut self, change: &ChangePoolKey) -> Result<String, CommandError> {
+        let key = self.client.call(change).await?;
+        self.public_key = Some(key.clone());
+        Ok(key)
+    }
+
+    /// A host is missing from the result if no member could try to visit it.
+    pub async fn visit(
+        &self,
+        hosts: BTreeSet<String>,
+        purpose: VisitPurpose,
+    ) -> Result<SpareReports, CommandError> {
+        let Some(public_key) = self.public_key.clone() else { return Ok(SpareReports::new()) };
+        let request = VisitSpareHosts { hosts, purpose, public_key, is_forwarded: false };
+        Ok(announced("the members to log in to the spare hosts", self.client.call(&request))
+            .await?)
+    }
+
+    /// Sets each path of the configuration to its value, or removes it. `event` describes that for the journal.
+    pub async fn write(
+        &self,
+        event: &str,
+        values: Vec<(FieldPath, Option<Value>)>,
+    ) -> Result<(), CommandError> {
+        if values.is_empty() {
+            return Ok(());
+        }
+
+        let mut in_config = Vec::new();
+        let mut changes = Vec::new();
+        for (path, value) in values {
+            let full_path = path.under(&FieldPath::root().join(CONFIG)).to_string();
+            if let Some(value) = value {
+                changes.push(DocumentChange::Set { path: full_path, value: value.clone() });
+                in_config.push(FieldChange::Set { path, value });
+            } else {
+                changes.push(DocumentChange::Unset { path: full_path });
+                in_config.push(FieldChange::Unset { path });
+            }
+        }
+        trust::remember_changes(self.session, &self.client.document().await?[CONFIG], &in_config)?;
+
+        let request = WriteRequest { note: event.to_owned(), changes };
+        let event = AuditEvent::new(EventKind::Machine, POOL, event);
+        Ok(journal::write_document(self.session, &self.client, &request, Some(event)).await?)
+    }
+
+    /// Replaces the pool's key. Returns the hosts that still have an old key, which is kept for them.
+    pub async fn rotate_key(&mut self) -> Result<BTreeSet<String>, CommandError> {
+        let current = self.change_key(&ChangePoolKey::Rotate { after_theft: false }).await?;
+        let reports = self.visit(self.hosts.keys().cloned().collect(), VisitPurpose::Check).await?;
+
+        // Another operator may have added a host with the old key meanwhile.
+        let mut pending: BTreeSet<String> =
+            Self::read(self.session, &self.client).await?.hosts.into_keys().collect();
+        pending.retain(|name| !was_inspected(&reports, name));
+        if pending.is_empty() {
+            self.change_key(&ChangePoolKey::ForgetOlder { current }).await?;
+        }
+        Ok(pending)
+    }
+
+    /// Replaces a stolen key, and returns the hosts that stay quarantined. A host for which `is_suspect` is true
+    /// gets the new key, but stays quarantined.
+    pub async fn lock_out(
+        &mut self,
+        is_suspect: impl Fn(&str) -> bool,
+    ) -> Result<BTreeSet<String>, CommandError> {
+        // All hosts are quarantined first, so that an interruption leaves none usable with the stolen key on it.
+        let flags = self.hosts.keys().map(|name| (quarantine_path(name), Some(json!(true))));
+        self.write("quarantined the spare hosts", flags.collect()).await?;
+        self.change_key(&ChangePoolKey::Rotate { after_theft: true }).await?;
+
+        let reports =
+            self.visit(self.hosts.keys().cloned().collect(), VisitPurpose::ReplaceKey).await?;
+
+        let mut quarantined = BTreeSet::new();
+        let mut cleared = Vec::new();
+        for (name, host) in &self.hosts {
+            // An installation that the pool has not made may be the stolen member itself.
+            let is_occupied =
+                reports.get(name).is_some_and(|report| report.state == SpareState::Occupied);
+            if was_inspected(&reports, name)
+                && !is_occupied
+                && !host.quarantined
+                && !is_suspect(name)
+            {
+                cleared.push((quarantine_path(name), None));
+            } else {
+                quarantined.insert(name.clone());
+            }
+        }
+        self.write("replaced the stolen key on the spare hosts", cleared).await?;
+        Ok(quarantined)
+    }
+
+    /// Quarantines the hosts on which the `stolen` members run or have run, and returns their names. They are
+    /// removed from [`Self::hosts`], so that they get no new key.
+    pub async fn quarantine_hosts_of(
+        &mut self,
+        stolen: &BTreeSet<NodeId>,
+    ) -> Result<BTreeSet<String>, CommandError> {
+        let mut names: BTreeSet<String> = self.hosts.keys().cloned().collect();
+        names.retain(|name| stolen.iter().any(|node| self.has_run_on(*node, name)));
+
+        let flags = names.iter().map(|name| (quarantine_path(name), Some(json!(true))));
+        self.write("quarantined the hosts of stolen members", flags.collect()).await?;
+        self.hosts.retain(|name, _| !names.contains(name));
+        Ok(names)
+    }
+
+    fn has_run_on(&self, node: NodeId, name: &str) -> bool {
+        // The member's own record outlasts that of its machine.
+        let request_id = self.document[MEMBERS][node.to_string()]["request_id"].as_str();
+        let request_id = request_id.and_then(|text| text.parse::<RequestId>().ok());
+        if request_id.is_some_and(|request_id| request_id.is_bound_to(name))
+            || self.machine_on(name).is_some_and(|machine| machine.node == Some(node))
+        {
+            return true;
+        }
+
+        self.machines.values().filter(|machine| machine.node == Some(node)).any(|machine| {
+            let Some(MachineAccess::Ssh { destination, host_keys, .. }) = &machine.access else {
+                return false;
+            };
+            spare_host_name(destination) == name
+                || host_keys.iter().any(|key| self.hosts[name].host_keys.contains(key))
+        })
+    }
+}
+
+fn quarantine_path(name: &str) -> FieldPath {
+    host_path(name).join("quarantined")
+}
+
+/// Rejects a listed spare host as a worker. The worker could uninstall itself, and be taken over as a full member.
+pub async fn reject_as_workers(
+    session: &Session,
+    config: &Config,
+    targets: &[SlaveTarget],
+) -> Result<(), CommandError> {
+    let hosts = spare_hosts(config);
+    if hosts.is_empty() {
+        return Ok(());
+    }
+
+    for target in targets.iter().filter(|target| target.role == Some(Role::Worker)) {
+        let login = config.ssh.target(target.destination.clone(), session.known_hosts());
+        let name = spare_host_name(&resolved_destination(&login).await);
+        if hosts.contains_key(&name) {
+            return Err(CommandError::user(NO_WORKERS)
+                .with_hint(format!("run `raptor pool rm {name}` first")));
+        }
+    }
+    Ok(())
+}
+
+/// Takes the key of a cluster that has ended away from its spare hosts. No member is left to do that.
+pub async fn remove_all_keys(
+    session: &Session,
+    driver: &PoolDriver,
+    cluster: ClusterId,
+    document: &Value,
+) {
+    let listed = document[CONFIG]["compute_types"][POOL]["hosts"].as_object();
+    let removals = listed.into_iter().flatten().map(|(name, _)| async move {
+        let finding = driver.visit(name, cluster, VisitPurpose::RemoveKey).await;
+        if finding.is_some_and(|finding| finding.state.was_inspected()) {
+            session.remark(&format!("{name}: the pool's SSH key is removed"));
+        } else {
+            session.alert(&format!(
+                "warning: {name} may still accept the pool's SSH key; {REMOVE_KEY_BY_HAND}"
+            ));
+        }
+    });
+    join_all(removals).await;
+}
+
+/// Returns `backup` with the pool of the `running` cluster. An older list would lift quarantines, and the hosts
+/// no longer accept an older key.
+pub fn with_current_pool(backup: &Value, running: &Value) -> Value {
+    let path = FieldPath::root().join(CONFIG).join("compute_types").join(POOL);
+    let hosts = match path.find(running) {
+        Some(value) => FieldChange::Set { value: value.clone(), path },
+        None => FieldChange::Unset { path },
+    };
+    let key = FieldChange::Unset { path: FieldPath::root().join(SECRETS).join(POOL_KEY) };
+
+    let mut document = backup.clone();
+    for change in [hosts, key] {
+        // This fails only for a section that is no object, and so has no pool.
+        let _ = change.apply(&mut document);
+    }
+    document
+}
+
+/// Returns `backup` with all its spare hosts quarantined. One of them may have been stolen since the backup was
+/// made, and it would still accept the backup's key.
+pub fn with_quarantined_pool(session: &Session, backup: &Value) -> Value {
+    let mut document = backup.clone();
+    let hosts = document.pointer_mut(&format!("/{CONFIG}/compute_types/{POOL}/hosts"));
+    for (name, host) in hosts.and_then(Value::as_object_mut).into_iter().flatten() {
+        if let Some(fields) = host.as_object_mut() {
+            fields.insert("quarantined".to_owned(), json!(true));
+            session.alert(&format!(
+                "the spare host {name} is not used until you confirm it with `raptor pool add`"
+            ));
+        }
+    }
+    document
+}
+
+fn was_inspected(reports: &SpareReports, host: &str) -> bool {
+    reports.get(host).is_some_and(|report| report.state.was_inspected())
+}

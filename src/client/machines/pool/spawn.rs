@@ -1,0 +1,192 @@
+//! `raptor spawn --compute-type pool`: asks members to take spare hosts over, and waits for them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raptor_api::fleet::VisitPurpose;
+use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_machines::executor::batch::machine_jobs;
+use raptor_machines::executor::machine_records::{self, tombstones};
+use raptor_model::pool::{NO_WORKERS, POOL};
+use raptor_model::{CreationLease, MachineRecords, Name, NodeId, Plan, RequestId};
+use raptor_planner::machines::spawn::{SpawnRequest, plan_spawn};
+use raptor_store::document::MACHINES;
+use raptor_sys::clock::wall_clock;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::error::{CommandError, check_known, user};
+use crate::interrupt::Interrupt;
+use crate::machines::addition::new_request_ids;
+use crate::machines::cluster_snapshot::ClusterSnapshot;
+use crate::machines::pool::Pool;
+use crate::machines::{self, MachineChange, MachineResult, RunReport};
+use crate::session::Session;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+const CONTINUES: &str =
+    "the members continue without this command; `raptor plan` shows their progress";
+
+/// Rejects a request that no member could carry out, and returns the client of a member.
+pub fn check<'k>(
+    known: &'k ClusterSnapshot,
+    request: &SpawnRequest,
+) -> Result<&'k ApiClient, CommandError> {
+    check_known("server type", &request.server_type, known.config.server_types.keys())?;
+    if request.role.is_worker() {
+        return Err(CommandError::usage(NO_WORKERS).with_hint(
+            "remove the host with `raptor pool rm`, and add it with `raptor slave --role worker`",
+        ));
+    }
+    if !request.join || !request.provision {
+        return Err(CommandError::usage(
+            "--no-join and --no-provision do not work with spare hosts",
+        ));
+    }
+    if known.config.fleet.paused {
+        let error =
+            CommandError::user("the members take no spare host over while the fleet is paused");
+        return Err(error.with_hint("`raptor config set fleet.paused false` resumes it"));
+    }
+
+    known.connection.as_ref().map(|connection| &connection.client).ok_or_else(|| {
+        CommandError::user("only the members of a running cluster take spare hosts over")
+            .with_hint("`raptor slave USER@HOST` creates a cluster")
+    })
+}
+
+pub async fn run<'g>(
+    session: &'g Session,
+    known: &ClusterSnapshot,
+    request: &SpawnRequest,
+    mut interrupt: Interrupt,
+) -> Result<MachineChange<'g>, CommandError> {
+    let client = check(known, request)?.clone();
+    let creators = assign_hosts(&Pool::read(session, &client).await?, request.count).await?;
+    let plan = plan_spawn(request, &known.world, &mut creators.keys().copied())
+        .map_err(|error| user(&error))?;
+    let timeout = Duration::from_millis(known.config.fleet.node_startup_timeout_ms);
+
+    Ok(machines::change(session, plan, async move |plan| {
+        machines::record_start(session, Some(&client), "add", &plan).await;
+        let requested = write_requests(&client, &plan, &creators).await?;
+        tokio::select! {
+            results = wait_for(session, &client, requested, timeout) => {
+                Ok(RunReport::from(results?).with_members(session, None).await)
+            }
+            () = interrupt.raised() => Err(CommandError::interrupted().with_hint(CONTINUES)),
+        }
+    }))
+}
+
+/// Binds a new request to each of `count` hosts, and returns a member that reaches the host of each request.
+async fn assign_hosts(
+    pool: &Pool<'_>,
+    count: usize,
+) -> Result<BTreeMap<RequestId, NodeId>, CommandError> {
+    let reports = pool.visit(pool.unused_hosts(), VisitPurpose::Check).await?;
+    let mut usable: Vec<_> = reports
+        .iter()
+        .filter(|(name, report)| {
+            pool.hosts.get(*name).is_some_and(|host| report.state.allows_claim(host))
+        })
+        .collect();
+    if usable.len() < count {
+        let message =
+            format!("not enough spare hosts are free: {count} needed, {} free", usable.len());
+        let hint = "`raptor pool ls` shows their state, and `raptor pool add USER@HOST` adds one";
+        return Err(CommandError::user(message).with_hint(hint));
+    }
+
+    // Running hosts come before those that must be woken.
+    usable.sort_by_key(|(_, report)| report.state);
+    let chosen = usable.into_iter().take(count).zip(new_request_ids());
+    Ok(chosen
+        .map(|((name, report), request_id)| (request_id.bound_to(name), report.member))
+        .collect())
+}
+
+async fn write_requests(
+    client: &ApiClient,
+    plan: &Plan,
+    creators: &BTreeMap<RequestId, NodeId>,
+) -> Result<BTreeMap<RequestId, Name>, CommandError> {
+    let now = wall_clock();
+    let mut requested = BTreeMap::new();
+    let mut changes = Vec::new();
+    for mut job in machine_jobs(plan, &MachineRecords::new(), now) {
+        let lifecycle = &mut job.record.lifecycle;
+        lifecycle.lease =
+            Some(CreationLease { holder: creators[&job.request_id], at: now, attempt: 0 });
+        lifecycle.driver_scope = Some(POOL.to_owned());
+
+        let path = format!("{MACHINES}.{}", job.request_id);
+        changes.push(DocumentChange::Set { path, value: json!(job.record) });
+        requested.insert(job.request_id, job.record.name);
+    }
+
+    client.write(&WriteRequest { note: "request spare hosts".to_owned(), changes }).await?;
+    Ok(requested)
+}
+
+async fn wait_for(
+    session: &Session,
+    client: &ApiClient,
+    requested: BTreeMap<RequestId, Name>,
+    timeout: Duration,
+) -> Result<Vec<MachineResult>, CommandError> {
+    let progress = session.ui.progress();
+    for name in requested.values() {
+        progress.stage(name.as_str(), "a member is taking a spare host over");
+    }
+
+    let deadline = Instant::now() + timeout;
+    let mut results = Vec::new();
+    for (request_id, name) in requested {
+        let error = failure_of(client, request_id, deadline)
+            .await
+            .map_err(|error| error.with_hint(CONTINUES))?;
+        let step = if error.is_some() {
+            progress.failed(name.as_str(), "not set up");
+            "take a spare host over"
+        } else {
+            progress.done(name.as_str(), "joined");
+            "joined"
+        };
+        results.push(MachineResult {
+            machine: name.to_string(),
+            step: step.to_owned(),
+            error,
+            ..MachineResult::default()
+        });
+    }
+    Ok(results)
+}
+
+/// Waits until the machine has joined, or returns why it has not.
+async fn failure_of(
+    client: &ApiClient,
+    request_id: RequestId,
+    deadline: Instant,
+) -> Result<Option<String>, CommandError> {
+    loop {
+        let document = client.document().await?;
+        if let Some(tombstone) = tombstones(&document).remove(&request_id) {
+            return Ok(Some(tombstone.reason));
+        }
+        if let Some(record) = machine_records::machines(&document).get(&request_id) {
+            if let Some(mark) = record.lifecycle.ending() {
+                return Ok(Some(mark.reason.clone()));
+            }
+            if record.node.is_some() && record.lifecycle.lease.is_none() {
+                return Ok(None);
+            }
+        }
+
+        if Instant::now() >= deadline {
+            return Ok(Some(format!("it has not joined in time; {CONTINUES}")));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,144 @@
+//! Copies moved data before its former owner leaves, and warns about data that only one computer has.
+
+use std::collections::BTreeSet;
+
+use raptor_api::ApiClient;
+use raptor_api::deploy::records;
+use raptor_api::snapshots::{GetComputers, ListSnapshots, PlanEvacuation, TakeSnapshot};
+use raptor_model::display::abridged_list;
+use raptor_model::snapshot::{CopyStatus, SnapshotKind};
+use raptor_model::{NodeId, Status, Timestamp};
+use raptor_planner::services::copies::{MissingCopy, missing_copies, unprotected_snapshots};
+use raptor_planner::services::volumes::app_volumes;
+use raptor_sys::wait::announced;
+
+use crate::apps::copies::{omissions, take};
+use crate::display::printable;
+use crate::error::CommandError;
+use crate::session::Session;
+
+const NAMES_MAX: usize = 5;
+
+/// Copies the volumes that came from the leaving members to a member that stays. A failed copy is only a
+/// warning. With `force`, each attempt times out after a minute.
+///
+/// # Errors
+/// Fails if the agent does not tell which copies exist.
+pub async fn copy_moved_volumes(
+    session: &Session,
+    client: &ApiClient,
+    removal: &PlanEvacuation,
+    force: bool,
+) -> Result<(), CommandError> {
+    for MissingCopy { group, candidates } in find_missing_copies(client, removal).await? {
+        let names = abridged_list(group.volumes.iter().map(|volume| &volume.name), NAMES_MAX);
+        let mut outcome = Err("no other member that stays can store a copy".to_owned());
+        for holder in candidates {
+            session.note(&format!("copy {names} to another member that stays"));
+            let request = TakeSnapshot {
+                holder: Some(holder),
+                ..TakeSnapshot::new(group.owner, &group.app, SnapshotKind::Scheduled, "")
+            };
+            outcome = if force {
+                take(client, &request).await
+            } else {
+                announced("the copy", client.call(&request))
+                    .await
+                    .map_err(|error| error.to_string())
+            };
+            if outcome.is_ok() {
+                break;
+            }
+        }
+
+        let warnings = match outcome {
+            Ok(receipt) => omissions(&group, &receipt),
+            Err(why) => {
+                vec![format!("only one member will have the current data of {names}: {why}")]
+            }
+        };
+        for warning in warnings {
+            session.note(&format!("warning: {}", printable(&warning)));
+        }
+    }
+    Ok(())
+}
+
+async fn find_missing_copies(
+    client: &ApiClient,
+    removal: &PlanEvacuation,
+) -> Result<Vec<MissingCopy>, CommandError> {
+    let apps = records(&client.document().await?);
+    let computers = client.call(&GetComputers).await?;
+    let mut leaving: BTreeSet<NodeId> = removal.leaving.keys().copied().collect();
+    for host in &removal.destroyed {
+        leaving.extend(computers.nested_in(*host));
+    }
+
+    // A listing waits for every member, and most removals have moved nothing.
+    if missing_copies(&apps, &[], &leaving, &BTreeSet::new(), &computers).is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let listed = client.call(&ListSnapshots).await?;
+    let mut reachable = BTreeSet::new();
+    let mut holders = BTreeSet::new();
+    for member in client.members().await? {
+        let is_alive = matches!(member.status, Status::Alive | Status::Suspect);
+        if !is_alive || listed.silent.contains(&member.name) {
+            continue;
+        }
+        reachable.insert(member.id);
+        if !member.role.is_worker() {
+            holders.insert(member.id);
+        }
+    }
+
+    let mut missing = missing_copies(&apps, &listed.stores, &leaving, &holders, &computers);
+    missing.retain(|copy| reachable.contains(&copy.group.owner));
+    Ok(missing)
+}
+
+/// Warns about the named snapshots of `volumes` that are only on the computer with the live data. `moved_to`
+/// is the new owner after a move, which the member behind `client` may not have heard of yet.
+pub async fn warn_of_unprotected_snapshots(
+    session: &Session,
+    client: &ApiClient,
+    volumes: &BTreeSet<String>,
+    moved_to: Option<NodeId>,
+) {
+    let responses = tokio::try_join!(
+        client.document(),
+        client.call(&ListSnapshots),
+        client.call(&GetComputers)
+    );
+    let (document, listed, computers) = match responses {
+        Ok(responses) => responses,
+        Err(error) => {
+            session.note(&format!("warning: cannot check where the named snapshots are: {error}"));
+            return;
+        }
+    };
+
+    for mut volume in app_volumes(&records(&document)) {
+        volume.node = moved_to.or(volume.node);
+        let names = unprotected_snapshots(&volume, &listed.stores, &computers);
+        if volumes.contains(&volume.name) && !names.is_empty() {
+            session.note(&format!(
+                "warning: these snapshots of {} are on the same computer as the volume, and on no other \
+                 reachable computer: {}",
+                volume.name,
+                printable(&abridged_list(&names, NAMES_MAX))
+            ));
+        }
+    }
+}
+
+/// Says how old the copy of a volume is that `service rm` keeps.
+pub fn last_copy_warning(copy: &CopyStatus, now: Timestamp) -> String {
+    let state = match copy.protected_at {
+        Some(at) => format!("its copy lacks the writes since {}", at.time_of_day(now)),
+        None => "no other reachable computer has a copy".to_owned(),
+    };
+    format!("warning: {} gets no more snapshots, and {state}", copy.volume)
+}

@@ -1,0 +1,693 @@
+//! Plans and performs `destroy` and `prune`. `prune` checks missing members without the others, so that it
+//! removes no healthy one. If no member answers `destroy --all`, raptor is uninstalled over SSH.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use raptor_api::error::chain;
+use raptor_api::snapshots::PlanEvacuation;
+use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_machines::compute::{SecretLookup, no_secrets};
+use raptor_machines::config::Home;
+use raptor_machines::executor::destroy::uninstall_on;
+use raptor_machines::executor::{DestroyContext, ExecutorSettings, PendingCluster, UninstallError};
+use raptor_machines::machine_file::MachineFile;
+use raptor_machines::needs::BASIC_MODULE;
+use raptor_machines::ssh::{Command, InstallPaths, SshTarget};
+use raptor_model::pool::POOL;
+use raptor_model::{
+    ClusterId, Genesis, MachineRecord, Name, NodeId, Plan, PlanAction, RequestId, Status, Timestamp,
+};
+use raptor_planner::machines::Checked;
+use raptor_planner::machines::remove::{self, DestroyRequest};
+use raptor_planner::services::evacuation::EvacuationPlan;
+use raptor_sys::clock::wall_clock;
+use serde::Serialize;
+
+use crate::change::PlannedChange;
+use crate::configuration::{self, trust};
+use crate::confirm::confirm;
+use crate::connect::agent::{self, Connection};
+use crate::connect::contexts::Context;
+use crate::connect::endpoint::{self, Endpoint, SshEndpoint};
+use crate::connect::reconnect_members::{others, warn_if_cut_off};
+use crate::error::{CommandError, ErrorKind, user};
+use crate::interrupt::Interrupt;
+use crate::machines::cluster_snapshot::{ClusterSnapshot, forget_names};
+use crate::machines::cordon::Cordon;
+use crate::machines::disk_checks::DiskChecks;
+use crate::machines::evacuation::Evacuation;
+use crate::machines::pool::remove_all_keys;
+use crate::machines::{self, DESTROY_CONCURRENT, MachineResult, RunReport, expiry};
+use crate::session::Session;
+use crate::volumes::with_lost_data;
+
+/// A machine that does not become a member within this time counts as failed.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// How long `destroy --all` waits to learn which stores are redundant.
+const STORES_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The cluster as it was read once, for the plan and for the run.
+pub struct Removal {
+    known: ClusterSnapshot,
+    /// `destroy` uninstalls raptor from machines that it cannot destroy; `prune` expects no answer from them.
+    uninstalls: bool,
+    is_all: bool,
+    /// True to forget the machines that cannot be destroyed.
+    force: bool,
+    /// None if no member leaves, or if the data is meant to end too: with `destroy --all` and `--ttl`.
+    evacuation: Option<Evacuation>,
+}
+
+/// What `--dry-run` prints.
+#[derive(Debug, Serialize)]
+pub struct RemovalPlan {
+    #[serde(flatten)]
+    pub machines: Plan,
+    #[serde(flatten)]
+    pub evacuation: Option<Evacuation>,
+}
+
+impl Removal {
+    /// Plans `destroy`, and warns of rules that replace the machines.
+    pub async fn destroy(
+        session: &Session,
+        request: &DestroyRequest,
+        force: bool,
+    ) -> Result<(Self, Plan), CommandError> {
+        let is_all = matches!(request, DestroyRequest::All);
+        let known = match agent::open_if_any(session).await {
+            Ok(connection) => read(session, connection).await?,
+            Err(error) if !is_all && !force && error.kind() == ErrorKind::Remote => {
+                return Err(error.with_detail(
+                    "only a member knows which data the machines have; --force destroys them unchecked",
+                ));
+            }
+            Err(error) => ClusterSnapshot::from_drivers(session).await?.ok_or(error)?,
+        };
+        let hint = "`raptor members` lists all members; `raptor service rm APP` removes an app";
+        let plan = remove::plan_destroy(request, &known.world)
+            .map_err(|error| user(&error).with_hint(hint))?;
+        remove::check_full_member_stays(&plan, &known.world).map_err(|error| user(&error))?;
+        let mut rules = known.config.rules.clone();
+        rules.retain(|_, rule| !rule.has_ended(wall_clock()));
+        for replacement in remove::replacements(&plan, &known.world, &rules) {
+            session.note(&replacement);
+        }
+        let has_modules = |name: &str| {
+            let server_type = known.config.server_types.get(name);
+            server_type.is_some_and(|it| it.modules.iter().any(|module| module != BASIC_MODULE))
+        };
+        for leftover in remove::leftovers(&plan, &known.world, has_modules) {
+            session.note(&leftover);
+        }
+        if let Some(connection) = known.connection.as_ref().filter(|_| !is_all) {
+            warn_if_cut_off(session, connection);
+        }
+        let evacuation =
+            if is_all { None } else { plan_evacuation(session, &known, &plan, force).await? };
+        Ok((Self { known, uninstalls: true, is_all, force, evacuation }, plan))
+    }
+
+    /// Plans the end of those `machines` that the cluster still has. Fails if no member answers.
+    pub async fn expired(
+        session: &Session,
+        machines: &[RequestId],
+    ) -> Result<(Self, Plan), CommandError> {
+        let known =
+            ClusterSnapshot::ask(session, agent::open(session).await?, trust::is_for_machines)
+                .await?;
+        let left = machines.iter().filter(|id| known.world.machines.contains_key(id));
+        let request = DestroyRequest::Named(left.map(ToString::to_string).collect());
+        let plan = remove::plan_destroy(&request, &known.world).map_err(|error| user(&error))?;
+        Ok((Self { known, uninstalls: true, is_all: false, force: false, evacuation: None }, plan))
+    }
+
+    pub fn is_throwaway(&self) -> bool {
+        self.known.is_throwaway()
+    }
+
+    /// Plans `prune`, and names what may return. Without `names`, it is about all that are dead.
+    pub async fn prune(
+        session: &Session,
+        names: Vec<String>,
+        force: bool,
+    ) -> Result<(Self, Plan), CommandError> {
+        let mut known = read(session, agent::open_if_any(session).await?).await?;
+        check_missing_members(session, &mut known).await;
+        let request = remove::PruneRequest {
+            names,
+            force,
+            dead_for: BOOT_TIMEOUT,
+            restart_timeout: Duration::from_millis(known.config.fleet.replace_stopped_after_ms),
+            now: wall_clock(),
+        };
+        let pruned = remove::plan_prune(&request, &known.world)
+            .map_err(|error| user(&error).with_hint(prune_hint(&error)))?;
+        for why in &pruned.kept {
+            session.note(why);
+        }
+        let evacuation = plan_evacuation(session, &known, &pruned.plan, force).await?;
+        let evacuation = evacuation.map(Evacuation::for_prune);
+        Ok((
+            Self { known, uninstalls: false, is_all: false, force: false, evacuation },
+            pruned.plan,
+        ))
+    }
+
+    /// Adds what happens to the data to the steps of `plan`.
+    pub fn report(&self, plan: &Plan) -> RemovalPlan {
+        RemovalPlan { machines: plan.clone(), evacuation: self.evacuation.clone() }
+    }
+
+    /// Moves data away, evicts members and destroys machines, after a confirmation.
+    pub async fn perform(
+        self,
+        session: &Session,
+        plan: &Plan,
+        interrupt: Interrupt,
+    ) -> Result<RunReport, CommandError> {
+        let known = &self.known;
+        if plan.steps.is_empty() {
+            session.note("nothing to do");
+            return Ok(Vec::new().into());
+        }
+        if let Some(evacuation) = &self.evacuation {
+            evacuation.check()?;
+        }
+        if !session.yes {
+            self.confirm(session, plan).await?;
+        }
+
+        let settings = ExecutorSettings {
+            concurrent: DESTROY_CONCURRENT,
+            force: self.force,
+            ..machines::settings(session, known)
+        };
+        let executor = machines::executor(session, known, settings, interrupt.clone())?;
+        let Some(cluster) = known.cluster_id else {
+            return Err(CommandError::user("there is no cluster to remove machines from"));
+        };
+        let other = known.other_member(session, plan).await;
+        let asked = other.as_ref().or(known.connection.as_ref());
+        let client = asked.map(|connection| connection.client.clone());
+        let data = match self.evacuation.clone().zip(client.as_ref()) {
+            Some((evacuation, client)) => evacuation.perform(session, client, &interrupt).await?,
+            None => plan_stores_only(known, plan).await,
+        };
+
+        // After an interrupted `destroy --all` the fleet is still paused.
+        let has_rules = !known.config.rules.is_empty() || known.config.fleet.paused;
+        if let Some(client) = client.as_ref().filter(|_| self.is_all && has_rules) {
+            end_rules(client).await?;
+        }
+        let context = DestroyContext {
+            plan,
+            known: &known.world.machines,
+            cluster,
+            executor: asked.map(|connection| connection.status.node),
+            ends_cluster: known.ends_with(plan),
+            has_rules,
+            uninstalls: self.uninstalls,
+            spares_owners: self
+                .evacuation
+                .as_ref()
+                .is_some_and(|evacuation| !evacuation.is_forced()),
+            own: known.own(session),
+            redundant_stores: data.redundant_stores,
+        };
+        let command = if self.uninstalls { "destroy" } else { "prune" };
+        // A journal ends with its cluster.
+        let recorder = client.clone().filter(|_| !context.ends_cluster);
+        machines::record_start(session, recorder.as_ref(), command, plan).await;
+        let cordon = Cordon::begin(known, plan, client.as_ref()).await;
+        let outcomes = executor.destroy_all(&context, client).await;
+        if let Some(cordon) = cordon {
+            cordon.end().await;
+        }
+        if context.ends_cluster
+            && outcomes.iter().all(|outcome| outcome.failure.is_none())
+            && let Some(document) = &known.document
+        {
+            remove_all_keys(session, &executor.pool(), cluster, document).await;
+        }
+        let unreached = known.forget(session, plan, &outcomes);
+        let verbs = if self.uninstalls { ["destroyed", "evicted"] } else { ["pruned"; 2] };
+        machines::record_outcomes(session, recorder.as_ref(), verbs, &outcomes).await;
+        for orphan in data.orphans {
+            session.note(&orphan.to_string());
+        }
+        let mut results: Vec<MachineResult> = outcomes.into_iter().map(Into::into).collect();
+        let forgets = self.force && self.is_all;
+        results.extend(
+            unreached.iter().map(|endpoint| unreached_host(endpoint).forgotten_if(forgets)),
+        );
+        if forgets && !unreached.is_empty() {
+            forget_cluster(session, &known.cluster)?;
+        }
+        Ok(results.into())
+    }
+
+    async fn confirm(&self, session: &Session, plan: &Plan) -> Result<(), CommandError> {
+        for line in self.evacuation.iter().flat_map(Evacuation::lines) {
+            session.alert(&line);
+        }
+        session.alert(plan.to_string().trim_end());
+        let question = match plan.steps.len() {
+            1 => "run this step".to_owned(),
+            count => format!("run these {count} steps"),
+        };
+        let question = match &self.evacuation {
+            Some(evacuation) => evacuation.question(question),
+            None => with_lost_data(question, &self.known.world.lost_data(plan)),
+        };
+        confirm(session, &question).await?;
+        // The answer may have taken hours. A machine that the plan lacks would be forgotten with its cluster,
+        // and a member that has died meanwhile could not record what is destroyed.
+        if self.known.has_grown(session).await? && self.known.ends_with(plan) {
+            return Err(CommandError::user(
+                "the cluster got another machine or rule meanwhile; nothing was changed",
+            )
+            .with_hint("run the command again for a new plan"));
+        }
+        Ok(())
+    }
+}
+
+/// Returns `None` if `plan` removes no member and destroys no machine.
+async fn plan_evacuation(
+    session: &Session,
+    known: &ClusterSnapshot,
+    plan: &Plan,
+    force: bool,
+) -> Result<Option<Evacuation>, CommandError> {
+    let mut request = evacuation_request(known, plan);
+    let mut unreachable = request.destroyed.clone();
+    unreachable
+        .retain(|node| known.world.members.get(node).is_some_and(|member| !member.is_alive()));
+    if !unreachable.is_empty() {
+        request.vanished = ask_drivers(session, known, &unreachable, has_vanished).await;
+    }
+
+    let disks = DiskChecks::of_plan(session, known, plan);
+    match &known.connection {
+        Some(connection) if !request.leaving.is_empty() || !disks.is_empty() => {
+            Ok(Some(Evacuation::plan(session, &connection.client, request, disks, force).await?))
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Finds the redundant stores for a removal that moves no data. If the cluster cannot tell, all stores stay.
+async fn plan_stores_only(known: &ClusterSnapshot, plan: &Plan) -> EvacuationPlan {
+    let request = evacuation_request(known, plan);
+    let has_added_machines = request.leaving.len() > request.destroyed.len();
+    if has_added_machines
+        && let Some(connection) = &known.connection
+        && let Ok(Ok(data)) =
+            tokio::time::timeout(STORES_TIMEOUT, connection.client.call(&request)).await
+    {
+        return EvacuationPlan {
+            redundant_stores: data.redundant_stores,
+            ..EvacuationPlan::default()
+        };
+    }
+    EvacuationPlan::default()
+}
+
+fn evacuation_request(known: &ClusterSnapshot, plan: &Plan) -> PlanEvacuation {
+    let mut request = PlanEvacuation::default();
+    for step in &plan.steps {
+        let (node, name) = match &step.action {
+            PlanAction::Evict { node, name } => (Some(*node), name),
+            PlanAction::Destroy { request_id, name, .. }
+            | PlanAction::Forget { request_id, name, .. } => {
+                (known.world.machines.get(request_id).and_then(|machine| machine.node), name)
+            }
+            _ => continue,
+        };
+        let Some(node) = node else { continue };
+        request.leaving.insert(node, name.clone());
+        if matches!(step.action, PlanAction::Destroy { .. }) {
+            request.destroyed.insert(node);
+        }
+    }
+    request
+}
+
+async fn read(
+    session: &Session,
+    connection: Option<Connection>,
+) -> Result<ClusterSnapshot, CommandError> {
+    match connection {
+        Some(connection) => ClusterSnapshot::ask(session, connection, trust::is_for_machines).await,
+        // The founding may have been interrupted: the machines exist, but no member knows them.
+        None => {
+            ClusterSnapshot::from_drivers(session).await?.ok_or_else(|| agent::none(session).into())
+        }
+    }
+}
+
+fn prune_hint(error: &remove::PruneError) -> String {
+    let remove::PruneError::MayBeCutOff { missed, .. } = error else {
+        return "`raptor members` lists all members".to_owned();
+    };
+    let names: Vec<&str> = missed.iter().map(Name::as_str).collect();
+    format!(
+        "`raptor --connect USER@HOST prune` asks another member; `raptor prune --force {}` removes them \
+         anyway, with any data that they have: if they run, this cluster goes on without them",
+        names.join(" ")
+    )
+}
+
+/// A host that may still be a member of a cluster that ended while no member answered.
+fn unreached_host(endpoint: &Endpoint) -> MachineResult {
+    MachineResult {
+        machine: endpoint.to_string(),
+        step: "tell it that the cluster ends".to_owned(),
+        error: Some(
+            "no member answers; it may still follow the rules and create machines".to_owned(),
+        ),
+        hint: Some(
+            "run `raptor destroy --all` again when it answers, or `sudo raptor clean` there; if it is gone \
+             for good, add --force".to_owned(),
+        ),
+        ..MachineResult::default()
+    }
+}
+
+impl MachineResult {
+    /// With `force`, a host that keeps raptor is a warning instead of an error.
+    fn forgotten_if(self, force: bool) -> Self {
+        let Some(why) = self.error.as_ref().filter(|_| force) else { return self };
+        let details = vec![format!("forgotten, but raptor may still run there ({why})")];
+        Self { machine: self.machine, step: "forgotten".to_owned(), details, ..Self::default() }
+    }
+}
+
+/// Removes the rules, so that no member replaces what `destroy --all` removes. The fleet is paused, too: a
+/// member that returns later may have changed a rule meanwhile.
+async fn end_rules(client: &ApiClient) -> Result<(), CommandError> {
+    let unset = |path: &str| DocumentChange::Unset { path: path.to_owned() };
+    let pause = DocumentChange::Set { path: "config.fleet.paused".to_owned(), value: true.into() };
+    let write = |changes| async move {
+        let note = "destroy --all: remove the rules".to_owned();
+        client.write(&WriteRequest { note, changes }).await
+    };
+    let mut written = write(vec![unset("config.rules"), pause.clone()]).await;
+    if written.as_ref().is_err_and(|error| !error.is_agent_gone()) {
+        // A value that is not an object would be in the way, and has no meaning.
+        written = write(vec![unset("config.rules"), unset("config.fleet"), pause]).await;
+    }
+    match written {
+        Err(error) if !error.is_agent_gone() => Err(user(&error)),
+        _ => Ok(()),
+    }
+}
+
+struct Listed {
+    /// Where it looked.
+    scope: String,
+    existing: BTreeSet<RequestId>,
+    running: BTreeSet<RequestId>,
+}
+
+/// Sets the result for each member that failed or left.
+pub async fn check_missing_members(session: &Session, known: &mut ClusterSnapshot) {
+    let is_gone = |node: &NodeId| {
+        let member = known.world.members.get(node);
+        member.is_some_and(|member| matches!(member.status, Status::Failed | Status::Left))
+    };
+    let gone: BTreeSet<NodeId> = known.world.members.keys().copied().filter(is_gone).collect();
+    let (Some(connection), false) = (&known.connection, gone.is_empty()) else { return };
+    let answering: BTreeSet<NodeId> =
+        others(session, connection).await.iter().map(|other| other.status.node).collect();
+    let stopped = ask_drivers(session, known, &gone, is_stopped).await;
+    for (node, member) in known.world.members.iter_mut().filter(|(node, _)| gone.contains(node)) {
+        if answering.contains(node) {
+            member.checked = Checked::Answers;
+        } else if stopped.contains(node) {
+            member.checked = Checked::NotRunning;
+        }
+    }
+}
+
+/// The members of `gone` whose machines meet `condition`, as their compute types say.
+async fn ask_drivers(
+    session: &Session,
+    known: &ClusterSnapshot,
+    gone: &BTreeSet<NodeId>,
+    condition: fn(&Listed, RequestId, &MachineRecord) -> bool,
+) -> BTreeSet<NodeId> {
+    let (Some(cluster), Ok(secrets)) = (known.cluster_id, known.secrets(session)) else {
+        return BTreeSet::new();
+    };
+    let machines = &known.world.machines;
+    let of_gone =
+        || machines.iter().filter(|(_, it)| it.node.is_some_and(|node| gone.contains(&node)));
+    let compute_types: BTreeSet<&str> =
+        of_gone().map(|(_, record)| record.compute_type.as_str()).collect();
+    let mut lists = BTreeMap::new();
+    for compute_type in compute_types {
+        let listed = list_running(session, known, compute_type, cluster, secrets.clone()).await;
+        lists.extend(listed.map(|listed| (compute_type, listed)));
+    }
+    let matching = of_gone().filter(|(request_id, record)| {
+        let listed = lists.get(record.compute_type.as_str());
+        listed.is_some_and(|listed| condition(listed, **request_id, record))
+    });
+    matching.filter_map(|(_, record)| record.node).collect()
+}
+
+/// True if the compute type sees the machine's place, and no running machine there.
+fn is_stopped(listed: &Listed, request_id: RequestId, record: &MachineRecord) -> bool {
+    record.lifecycle.driver_scope.as_ref() == Some(&listed.scope)
+        && !listed.running.contains(&request_id)
+}
+
+fn has_vanished(listed: &Listed, request_id: RequestId, record: &MachineRecord) -> bool {
+    is_stopped(listed, request_id, record) && !listed.existing.contains(&request_id)
+}
+
+async fn list_running(
+    session: &Session,
+    known: &ClusterSnapshot,
+    compute_type: &str,
+    cluster: ClusterId,
+    secrets: SecretLookup,
+) -> Option<Listed> {
+    // The pool leaves out unreachable hosts, so its list does not prove that a machine has stopped.
+    if compute_type == POOL {
+        return None;
+    }
+
+    let driver = configuration::open_driver(session, &known.config, compute_type, secrets).ok()?;
+    let (scope, machines) = (driver.scope().await.ok()?, driver.list(cluster).await.ok()?);
+    let existing = machines.iter().map(|machine| machine.request_id).collect();
+    let running = machines.into_iter().filter(|machine| machine.running);
+    Some(Listed { scope, existing, running: running.map(|machine| machine.request_id).collect() })
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum HostState {
+    /// The machine's file tells whether two endpoints lead to the same host.
+    Member(Box<MachineFile>),
+    /// Not a member of the cluster.
+    Nothing,
+    Unknown(String),
+}
+
+/// Completes `destroy --all`.
+/// Returns `failure` if no machine can be checked.
+pub async fn uninstall_remains(
+    session: &Session,
+    failure: CommandError,
+    force: bool,
+) -> Result<PlannedChange<'_, machines::TextPlan, RunReport>, CommandError> {
+    let contexts = agent::read_contexts(session)?;
+    let Some(name) = session.cluster.clone().or_else(|| contexts.current.clone()) else {
+        return Err(failure);
+    };
+    let context = contexts.contexts.get(&name);
+    let Some((genesis, endpoints)) = context.and_then(ssh_endpoints) else { return Err(failure) };
+    let checks = endpoints.into_iter().map(|endpoint| {
+        let genesis = &genesis;
+        async move { (check_host(session, &endpoint, genesis).await, endpoint) }
+    });
+    let checks = stream::iter(checks).buffer_unordered(DESTROY_CONCURRENT);
+    let found: Vec<(HostState, SshEndpoint)> = checks.collect().await;
+    if !force && found.iter().all(|(found, _)| matches!(found, HostState::Unknown(_))) {
+        return Err(
+            failure.with_detail("if its machines are gone for good, --force forgets the cluster")
+        );
+    }
+
+    // Later, these addresses may belong to other machines with other keys.
+    let host = |endpoint: &SshEndpoint| {
+        SshTarget::new(endpoint.destination.clone(), session.known_hosts()).key_name()
+    };
+    let hosts: Vec<String> = found.iter().map(|(_, endpoint)| host(endpoint)).collect();
+
+    let found = without_repeated_hosts(found);
+    let text = uninstall_steps(&found, &name);
+    let plan = machines::TextPlan { steps: text.lines().map(str::to_owned).collect() };
+    Ok(PlannedChange::new(plan, async move {
+        session.note(&format!("no member answers\n{}", text.trim_end()));
+        confirm(session, &format!("run these {} steps", text.lines().count())).await?;
+        let work =
+            found.into_iter().map(|(found, endpoint)| uninstall_host(session, found, endpoint));
+        let done = stream::iter(work).buffer_unordered(DESTROY_CONCURRENT);
+        let outcomes: Vec<MachineResult> =
+            done.map(|host| host.forgotten_if(force)).collect().await;
+        if force {
+            session.note("machines that no compute type could list may still exist and cost money");
+        }
+        if outcomes.iter().all(|outcome| outcome.error.is_none()) {
+            forget_names(session, hosts);
+            forget_cluster(session, &name)?;
+        }
+        Ok(RunReport::from(outcomes))
+    }))
+}
+
+/// True if this home knows nothing of the cluster, or only of machines that have ended by themselves or were
+/// never created. Call it after neither a member nor a compute type has named a machine.
+pub async fn is_nothing_left(session: &Session) -> Result<bool, CommandError> {
+    if !agent::means_listed_cluster(session) {
+        return Ok(false);
+    }
+    let config = configuration::loaded(session, None)?.config;
+    let name = session.cluster.clone().or(agent::read_contexts(session)?.current);
+    let name = name.unwrap_or_else(|| config.cluster.name.clone());
+    if session.yes {
+        expiry::end_until(session, &name, Timestamp::from_millis(u64::MAX)).await?;
+    }
+    let pending = PendingCluster::load(&Home::new(&session.home), &name)?;
+    for (request_id, record) in pending.into_iter().flat_map(|pending| pending.machines) {
+        let driver =
+            configuration::open_driver(session, &config, &record.compute_type, no_secrets());
+        let found = driver?.find(request_id).await;
+        if found.map_err(|error| user(&error).with_hint(error.hint()))?.is_some() {
+            return Ok(false);
+        }
+    }
+    Ok(!agent::read_contexts(session)?.contexts.contains_key(&name))
+}
+
+/// The cluster, and the SSH endpoints of its members.
+fn ssh_endpoints(context: &Context) -> Option<(Genesis, Vec<SshEndpoint>)> {
+    let known = context.connections.iter().chain(&context.endpoints);
+    let endpoints = known.filter_map(|endpoint| match endpoint {
+        Endpoint::Ssh(endpoint) => Some(endpoint.clone()),
+        _ => None,
+    });
+    Some((context.genesis.clone()?, endpoints.collect()))
+}
+
+async fn check_host(session: &Session, endpoint: &SshEndpoint, genesis: &Genesis) -> HostState {
+    let (host, sudo) = match endpoint::open_host(session, endpoint).await {
+        Ok(host) => host,
+        Err(why) => return HostState::Unknown(why),
+    };
+    let path = Home::new(InstallPaths::default().home()).machine_file().display().to_string();
+    let mut command = Command::new(["cat", path.as_str()]);
+    command.sudo = sudo;
+    match host.run(command).await {
+        Ok(output) if output.status == 0 => {
+            match serde_json::from_slice::<MachineFile>(&output.stdout) {
+                Ok(file) if file.genesis.as_ref() == Some(genesis) => {
+                    HostState::Member(Box::new(file))
+                }
+                _ => HostState::Nothing,
+            }
+        }
+        Ok(_) => HostState::Nothing,
+        Err(error) => HostState::Unknown(chain(&error.cause)),
+    }
+}
+
+/// Keeps one endpoint of each member, because two concurrent uninstalls on one host disturb each other.
+fn without_repeated_hosts(found: Vec<(HostState, SshEndpoint)>) -> Vec<(HostState, SshEndpoint)> {
+    let mut distinct: Vec<(HostState, SshEndpoint)> = Vec::new();
+    for (state, endpoint) in found {
+        let is_repeated = matches!(state, HostState::Member(_))
+            && distinct.iter().any(|(earlier, _)| *earlier == state);
+        if !is_repeated {
+            distinct.push((state, endpoint));
+        }
+    }
+    distinct
+}
+
+fn uninstall_steps(found: &[(HostState, SshEndpoint)], cluster: &Name) -> String {
+    let members = found.iter().filter(|(found, _)| matches!(found, HostState::Member(_)));
+    let steps =
+        members.map(|(_, endpoint)| format!("uninstall raptor from {}", endpoint.destination));
+    let last = format!("forget the cluster {cluster} on this computer\n");
+    steps.chain([last]).collect::<Vec<_>>().join("\n")
+}
+
+async fn uninstall_host(
+    session: &Session,
+    found: HostState,
+    endpoint: SshEndpoint,
+) -> MachineResult {
+    let mut details = Vec::new();
+    let why = match found {
+        HostState::Nothing => None,
+        HostState::Unknown(why) => Some(why),
+        HostState::Member(_) => match endpoint::open_host(session, &endpoint).await {
+            Ok((host, sudo)) => match uninstall_on(host.as_ref(), sudo, &BTreeSet::new()).await {
+                Ok(report) => {
+                    details = report.notes();
+                    None
+                }
+                Err(UninstallError::Raptor(why)) => Some(why),
+                Err(other @ UninstallError::OtherMachine) => Some(other.summary()),
+            },
+            Err(why) => Some(why),
+        },
+    };
+    let done = if details.is_empty() { "nothing is left" } else { "raptor uninstalled" };
+    let hint = "run `raptor destroy --all` again, or `sudo raptor clean` on that machine; --force forgets it";
+    MachineResult {
+        machine: endpoint.destination.to_string(),
+        step: if why.is_none() { done } else { "uninstall raptor" }.to_owned(),
+        hint: why.is_some().then(|| hint.to_owned()),
+        error: why,
+        details,
+        ..MachineResult::default()
+    }
+}
+
+fn forget_cluster(session: &Session, cluster: &Name) -> Result<(), CommandError> {
+    let mut contexts = agent::read_contexts(session)?;
+    contexts.remove(cluster);
+    PendingCluster::forget(&Home::new(&session.home), cluster);
+    contexts.save_cluster(&session.home, cluster).map_err(CommandError::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn machine_is_stopped_only_if_its_own_place_lists_no_running_one() {
+        let request_id = RequestId::from_bytes([1; 10]);
+        let record: MachineRecord = serde_json::from_value(serde_json::json!({
+            "name": "a", "compute_type": "docker", "server_type": "headless",
+            "created_at": "2026-11-21T07:30:00Z", "driver_scope": "here",
+        }))
+        .unwrap();
+        let listed = |scope: &str, running: &[RequestId]| Listed {
+            existing: running.iter().copied().collect(),
+            scope: scope.to_owned(),
+            running: running.iter().copied().collect(),
+        };
+        assert!(is_stopped(&listed("here", &[]), request_id, &record));
+        assert!(!is_stopped(&listed("here", &[request_id]), request_id, &record));
+        assert!(!is_stopped(&listed("elsewhere", &[]), request_id, &record));
+    }
+}

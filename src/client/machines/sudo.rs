@@ -1,0 +1,101 @@
+//! Offers a login access to the agent without a sudo password (decision 56).
+
+use raptor_api::error::chain;
+use raptor_machines::executor::MachineOutcome;
+use raptor_machines::ssh::shell::quote;
+use raptor_machines::ssh::{Command, Host, InstallPaths, Script};
+use raptor_model::MachineAccess;
+
+use crate::confirm::agrees;
+use crate::connect::endpoint;
+use crate::error::{CommandError, ExitStatus};
+use crate::machines::cluster_snapshot;
+use crate::session::Session;
+
+/// Offers agent access for each added full member whose login needs a sudo password.
+///
+/// # Errors
+/// Fails only if the operator interrupts it. The machines have joined, so other failures are warnings.
+pub async fn offer_agent_access(
+    session: &Session,
+    outcomes: &[MachineOutcome],
+) -> Result<(), CommandError> {
+    for outcome in outcomes {
+        if !outcome.is_adopted || outcome.failure.is_some() || outcome.role.is_worker() {
+            continue;
+        }
+        match offer_to(session, outcome).await {
+            Ok(()) => {}
+            Err(error) if error.exit_status() == ExitStatus::INTERRUPTED => return Err(error),
+            Err(error) => session.alert(&format!(
+                "warning: {}: later commands may need the sudo password: {}",
+                outcome.machine,
+                error.on_one_line()
+            )),
+        }
+    }
+    Ok(())
+}
+
+async fn offer_to(session: &Session, outcome: &MachineOutcome) -> Result<(), CommandError> {
+    let Some(MachineAccess::Ssh { destination, host_keys, .. }) = &outcome.access else {
+        return Ok(());
+    };
+    let Some(endpoint) = cluster_snapshot::endpoint(outcome) else { return Ok(()) };
+    if destination.is_root() || !session.sudo.has_password(&destination.to_string()) {
+        return Ok(());
+    }
+
+    let recorded = outcome.request_id.map(|id| (id, host_keys.as_slice()));
+    let (host, _) = endpoint::open_machine(session, &endpoint, recorded)
+        .await
+        .map_err(|cause| CommandError::remote(cause.why))?;
+    if has_agent_access(host.as_ref()).await {
+        return Ok(());
+    }
+
+    let paths = InstallPaths::default();
+    session.alert(&format!(
+        "{destination} needs its sudo password for each raptor command. A rule in {} can give that login lasting \
+         access to the agent instead. Such access equals root on every member",
+        paths.agent_access_rules()
+    ));
+    if !session.yes && !session.ui.can_confirm() {
+        session.alert("to add the rule, run this command again on a terminal, or with --yes");
+        return Ok(());
+    }
+    if agrees(session, &format!("give {destination} lasting access")).await? {
+        grant_agent_access(host.as_ref(), &paths).await?;
+        session
+            .alert(&format!("{destination} has lasting access now; delete that file to revoke it"));
+    }
+    Ok(())
+}
+
+async fn has_agent_access(host: &dyn Host) -> bool {
+    let binary = InstallPaths::default().program();
+    let output = host.run(Command::new(["sudo", "-k", "-n", &binary, "--version"])).await;
+    output.is_ok_and(|output| output.status == 0)
+}
+
+async fn grant_agent_access(host: &dyn Host, paths: &InstallPaths) -> Result<(), CommandError> {
+    let text = format!(
+        "rules={} marker={} binary={} connect={}\n{}",
+        paths.agent_access_rules(),
+        paths.agent_access_marker(),
+        paths.program(),
+        quote(&paths.agent_command("connect", true).argv.join(" ")),
+        include_str!("sudo/agent_access.sh")
+    );
+    let output =
+        host.script(Script { sudo: true, ..Script::new("adding the sudo rule", text) }).await;
+    let output = output.map_err(|error| CommandError::remote(chain(&error)))?;
+
+    if output.status != 0 {
+        return Err(CommandError::remote(output.stderr_summary()));
+    }
+    if !has_agent_access(host).await {
+        return Err(CommandError::remote(format!("sudo ignores {}", paths.agent_access_rules())));
+    }
+    Ok(())
+}

@@ -1,0 +1,83 @@
+//! A throwaway cluster has had only machines with a lifetime, and has made no backup. Its recovery key opens
+//! nothing after its end, and is deleted then.
+//!
+//! The mark is in the document, so that a backup on any member removes it. Without the mark the key stays.
+
+use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_machines::config::Home;
+use raptor_model::{ClusterId, MachineRecord};
+use raptor_planner::machines::ClusterState;
+use raptor_store::document::{BACKUPS, THROWAWAY};
+use serde_json::Value;
+
+use crate::error::CommandError;
+use crate::session::Session;
+
+pub fn is_throwaway(document: &Value, world: &ClusterState) -> bool {
+    let expires = |record: &MachineRecord| record.lifecycle.expires_at.is_some();
+    let has_record = |node| world.machines.values().any(|record| record.node == Some(node));
+    let has_any = |pointer: &str| {
+        document.pointer(pointer).and_then(Value::as_object).is_some_and(|all| !all.is_empty())
+    };
+    document.get(THROWAWAY).is_some()
+        && !has_any(&format!("/{BACKUPS}"))
+        && !has_any("/config/backup/targets")
+        && world.machines.values().all(expires)
+        && world.members.keys().copied().all(has_record)
+}
+
+/// Call it before anything is made that needs the key.
+pub async fn keep_key(
+    session: &Session,
+    client: &ApiClient,
+    document: &Value,
+    cluster: ClusterId,
+) -> Result<(), CommandError> {
+    if document.get(THROWAWAY).is_some() {
+        let changes = vec![DocumentChange::Unset { path: THROWAWAY.to_owned() }];
+        client.write(&WriteRequest { note: "keep the recovery key".to_owned(), changes }).await?;
+        print_key(session, cluster);
+    }
+    Ok(())
+}
+
+pub fn print_key(session: &Session, cluster: ClusterId) {
+    let path = Home::new(&session.home).recovery_file(cluster);
+    if path.exists() {
+        let path = path.display();
+        session.note(&format!(
+            "the recovery key is {path}: keep a private copy outside this computer"
+        ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::RequestId;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn key_stays_after_any_sign_of_a_backup_or_a_lasting_machine() {
+        let world = |expires_at: Value| {
+            let record = json!({
+                "name": "a", "compute_type": "local", "server_type": "headless",
+                "created_at": "2026-11-21T07:30:00Z", "expires_at": expires_at,
+            });
+            let machine: (_, MachineRecord) =
+                (RequestId::from_bytes([1; 10]), serde_json::from_value(record).unwrap());
+            ClusterState { machines: [machine].into(), ..ClusterState::default() }
+        };
+        let brief = world(json!("2026-11-21T08:30:00Z"));
+        assert!(is_throwaway(&json!({"throwaway": true}), &brief));
+        assert!(!is_throwaway(&json!({"throwaway": true}), &world(Value::Null)));
+        for document in [
+            json!({}),
+            json!({"throwaway": true, "backups": {"nas": {}}}),
+            json!({"throwaway": true, "config": {"backup": {"targets": {"nas": {}}}}}),
+        ] {
+            assert!(!is_throwaway(&document, &brief), "{document}");
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! TODO
+
+pub mod port_check;
+pub mod probe;

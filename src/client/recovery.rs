@@ -1,0 +1,4 @@
+//! TODO
+
+pub mod survivors;
+pub mod theft;
