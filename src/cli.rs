@@ -1,5 +1,5 @@
-//! The command line. `commands` has the arguments of each command beside its function, which returns an
-//! `Outcome`: a result, or a plan with the work that performs it. Longer work is in `operations`.
+//! The command line. A module of `commands` has the arguments of one command, calls `raptor_client`, and renders
+//! the result. It returns an `Outcome`: a result, or a plan with the work that performs it.
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -21,6 +21,7 @@ mod clone3_fallback;
 #[allow(clippy::doc_markdown)]
 pub(crate) mod commands;
 pub mod embedded;
+#[allow(clippy::doc_markdown)]
 pub(crate) mod global_options;
 mod help;
 pub mod internal;

@@ -10,10 +10,10 @@ pub mod machines;
 pub mod members;
 pub mod progress;
 mod table;
+pub mod volumes;
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
-use std::time::Duration;
 
 use clap::ValueEnum;
 use raptor_api::WriteRequest;
@@ -237,15 +237,6 @@ pub fn print_raw(text: &str) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Reads `90s`, `10m`, `2h`, `1day 3h`.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    match humantime::parse_duration(text) {
-        Ok(Duration::ZERO) => Err("the time must be longer than 0".to_owned()),
-        Ok(duration) => Ok(duration),
-        Err(error) => Err(format!("{error}; write it as 30s, 10m or 2h")),
-    }
-}
-
 /// Shows unsafe characters as `\u001b`. All that raptor prints passes here, since any text may quote a
 /// member. JSON keeps its meaning.
 pub fn clean(text: &str) -> String {
@@ -281,7 +272,10 @@ impl Write for CleanStderr {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use raptor_client::display::format_duration;
+    use raptor_client::display::parse_duration;
     use raptor_client::display::printable;
 
     use super::*;

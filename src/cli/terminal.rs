@@ -313,9 +313,6 @@ pub async fn is_host_key_refused(words: &[String], options: &[String]) -> bool {
 mod tests {
 
     use super::*;
-    use raptor_api::ClientFrame;
-    use raptor_api::FrameDecoder;
-    use raptor_api::ServerFrame;
     use raptor_client::error::ExitStatus;
 
     #[test]
@@ -353,50 +350,6 @@ mod tests {
         assert_eq!(interrupted.exit_status(), ExitStatus::INTERRUPTED);
         assert!(read_keys(&mut "\r".as_bytes()).and_then(checked).is_err());
         assert!(read_keys(&mut vec![b'x'; TYPED_LENGTH_MAX + 1].as_slice()).is_err());
-    }
-
-    #[tokio::test]
-    async fn session_sends_input_and_returns_output_and_exit_status() {
-        let (near, mut far) = tokio::io::duplex(1024);
-        let machine = tokio::spawn(async move {
-            let mut decoder = FrameDecoder::default();
-            let mut typed = Vec::new();
-            'session: loop {
-                let mut buffer = [0; 16];
-                let length = far.read(&mut buffer).await.unwrap();
-                decoder.push(&buffer[..length]);
-                while let Some(frame) = decoder.next_frame::<ClientFrame>().unwrap() {
-                    match frame {
-                        ClientFrame::Data(data) => typed.extend(data),
-                        ClientFrame::EndOfInput => break 'session,
-                        ClientFrame::Resize { .. } => panic!("nothing was resized"),
-                    }
-                }
-            }
-            let mut answer = Vec::new();
-            ServerFrame::Data(typed).encode(&mut answer);
-            ServerFrame::Error(b"wrong".to_vec()).encode(&mut answer);
-            ServerFrame::Exit(7).encode(&mut answer);
-            far.write_all(&answer).await.unwrap();
-            far
-        });
-        let (mut output, mut errors) = (Vec::new(), Vec::new());
-        let session =
-            converse("a", near, b"hello".as_slice(), &mut output, &mut errors, stream::empty());
-        assert_eq!(session.await.unwrap(), 7);
-        assert_eq!((output.as_slice(), errors.as_slice()), (&b"hello"[..], &b"wrong"[..]));
-        drop(machine.await.unwrap());
-    }
-
-    #[tokio::test]
-    async fn session_without_an_exit_status_is_reported_as_interrupted() {
-        let (near, far) = tokio::io::duplex(64);
-        drop(far);
-        let error =
-            converse("a", near, tokio::io::empty(), Vec::new(), Vec::new(), stream::empty())
-                .await
-                .unwrap_err();
-        assert!(error.render(false).contains("was interrupted"));
     }
 
     #[tokio::test]

@@ -18,6 +18,7 @@ pub mod project_folder;
 pub mod project_scan;
 pub mod project_upload;
 pub mod readiness;
+pub mod removal;
 pub mod secret_file;
 pub mod survey;
 pub mod unreachable;

@@ -1,4 +1,4 @@
-//! Formats values for messages.
+//! Converts between values and the text that users read and type.
 
 use std::time::Duration;
 
@@ -45,4 +45,13 @@ pub fn printable(text: &str) -> String {
         character => character,
     };
     text.trim_end().replace('\r', "").chars().map(shown).collect()
+}
+
+/// Reads `90s`, `10m`, `2h`, `1day 3h`.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    match humantime::parse_duration(text) {
+        Ok(Duration::ZERO) => Err("the time must be longer than 0".to_owned()),
+        Ok(duration) => Ok(duration),
+        Err(error) => Err(format!("{error}; write it as 30s, 10m or 2h")),
+    }
 }

@@ -5,6 +5,7 @@ pub mod cluster_snapshot;
 pub mod compute_types;
 pub mod cordon;
 pub mod disk_checks;
+pub mod drain;
 pub mod evacuation;
 pub mod eviction;
 pub mod expiry;
@@ -17,6 +18,7 @@ pub mod pool;
 pub mod protection;
 pub mod removal;
 pub mod replacements;
+pub mod start;
 pub mod sudo;
 pub mod throwaway;
 

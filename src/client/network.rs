@@ -1,4 +1,4 @@
-//! TODO
+//! Tests connections to members.
 
 pub mod port_check;
 pub mod probe;

@@ -120,3 +120,52 @@ async fn send(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn session_sends_input_and_returns_output_and_exit_status() {
+        let (near, mut far) = tokio::io::duplex(1024);
+        let machine = tokio::spawn(async move {
+            let mut decoder = FrameDecoder::default();
+            let mut typed = Vec::new();
+            'session: loop {
+                let mut buffer = [0; 16];
+                let length = far.read(&mut buffer).await.unwrap();
+                decoder.push(&buffer[..length]);
+                while let Some(frame) = decoder.next_frame::<ClientFrame>().unwrap() {
+                    match frame {
+                        ClientFrame::Data(data) => typed.extend(data),
+                        ClientFrame::EndOfInput => break 'session,
+                        ClientFrame::Resize { .. } => panic!("nothing was resized"),
+                    }
+                }
+            }
+            let mut answer = Vec::new();
+            ServerFrame::Data(typed).encode(&mut answer);
+            ServerFrame::Error(b"wrong".to_vec()).encode(&mut answer);
+            ServerFrame::Exit(7).encode(&mut answer);
+            far.write_all(&answer).await.unwrap();
+            far
+        });
+        let (mut output, mut errors) = (Vec::new(), Vec::new());
+        let session =
+            converse("a", near, b"hello".as_slice(), &mut output, &mut errors, stream::empty());
+        assert_eq!(session.await.unwrap(), 7);
+        assert_eq!((output.as_slice(), errors.as_slice()), (&b"hello"[..], &b"wrong"[..]));
+        drop(machine.await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn session_without_an_exit_status_is_reported_as_interrupted() {
+        let (near, far) = tokio::io::duplex(64);
+        drop(far);
+        let error =
+            converse("a", near, tokio::io::empty(), Vec::new(), Vec::new(), stream::empty())
+                .await
+                .unwrap_err();
+        assert!(error.render(false).contains("was interrupted"));
+    }
+}

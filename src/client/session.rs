@@ -121,6 +121,13 @@ impl Session {
         self.ui.message(MessageKind::Note, text);
     }
 
+    /// Shows each warning as a note.
+    pub fn warn_all(&self, warnings: &[impl fmt::Display]) {
+        for warning in warnings {
+            self.note(&format!("warning: {warning}"));
+        }
+    }
+
     /// Shows a [`MessageKind::Alert`].
     pub fn alert(&self, text: &str) {
         self.ui.message(MessageKind::Alert, text);

@@ -1,4 +1,13 @@
-//! Removes volumes, and tells the document which machines have data.
+//! Operations on volumes. This module has what they share: it records which machines have data.
+
+pub mod history;
+pub mod lifecycle;
+pub mod list;
+pub mod offsite;
+pub mod project;
+pub mod recovery;
+pub mod restore;
+pub mod snapshots;
 
 use std::collections::BTreeSet;
 
@@ -10,17 +19,24 @@ use raptor_api::{
     WriteRequest,
 };
 use raptor_machines::executor::machine_records::machines;
+use raptor_model::display::abridged_list;
 use raptor_model::shell::hint_argument;
 use raptor_model::volume_history::PendingDeletion;
 use raptor_model::{AppRecords, EventKind, MachineRecords, Member, Name, NodeId};
+use raptor_planner::services::copies::VolumeGroup;
 use raptor_planner::services::deletions::pending_deletions;
 use raptor_planner::services::volumes::{AppVolume, app_data, app_volumes, project_volume};
+use raptor_sys::wait::announced;
+use serde::Serialize;
 use serde_json::Value;
 
 use crate::display::bytes;
 use crate::error::CommandError;
+use crate::interrupt::Interrupt;
 use crate::journal::{self, AuditEvent};
 use crate::session::Session;
+use crate::volumes::history::NAMES_MAX;
+use crate::volumes::offsite::groups;
 
 /// The volumes that only `app` has, and that `docker compose down --volumes` would delete. Those whose member
 /// does not answer come last.
@@ -257,6 +273,55 @@ pub fn describe(volumes: &[VolumeReport]) -> String {
 /// How the apps of the document use the volume `name`.
 pub fn uses(apps: &AppRecords, name: &str) -> Vec<AppVolume> {
     app_volumes(apps).into_iter().filter(|volume| volume.name == name).collect()
+}
+
+#[derive(Debug, Serialize)]
+pub struct VolumePlan {
+    pub plan: &'static str,
+    pub volume: String,
+}
+
+/// Fails if there is none.
+pub fn groups_with(document: &Value, volume: &str) -> Result<Vec<VolumeGroup>, CommandError> {
+    let mut groups = groups(document);
+    groups.retain(|group| group.volumes.iter().any(|it| it.name == volume));
+    if groups.is_empty() {
+        return Err(CommandError::user(format!("raptor does not copy the volume {volume}")).with_hint(
+            "it copies those of deployed apps, unless they are external, have a driver, belong to a global \
+             service or say `copies: 0`",
+        ));
+    }
+    Ok(groups)
+}
+
+pub fn find_member<'a>(members: &'a [Member], name: &Name) -> Result<&'a Member, CommandError> {
+    members.iter().find(|member| member.name == *name).ok_or_else(|| {
+        let known = members.iter().map(|member| member.name.as_str());
+        CommandError::unknown("member", name.as_str(), known, "`raptor members` lists them")
+    })
+}
+
+/// Formats a project directory as `shop.project (./data)`, and any other volume as its name.
+fn name_with_paths(name: &str, keys: &BTreeSet<String>) -> String {
+    if keys.iter().any(|key| key.starts_with('.')) {
+        return format!("{name} ({})", abridged_list(keys, NAMES_MAX));
+    }
+    name.to_owned()
+}
+
+pub async fn until_interrupted<T>(
+    what: &str,
+    work: impl Future<Output = Result<T, raptor_api::ClientError>>,
+    interrupt: &Interrupt,
+) -> Result<T, CommandError> {
+    let mut interrupt = interrupt.clone();
+    tokio::select! {
+        done = announced(what, work) => Ok(done?),
+        () = interrupt.raised() => {
+            let hint = "the members go on; `raptor services` shows how far they are";
+            Err(CommandError::interrupted().with_hint(hint))
+        }
+    }
 }
 
 #[cfg(test)]

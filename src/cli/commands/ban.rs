@@ -8,7 +8,7 @@ use raptor_agent::bans::logins;
 use raptor_api::ApiClient;
 use raptor_api::bans::{AddBans, BanChange, BanOverview, ListBans, RemoveBans};
 use raptor_client::connect::agent;
-use raptor_client::display::{format_duration, printable};
+use raptor_client::display::{format_duration, parse_duration, printable};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::journal::{self, AuditEvent};
 use raptor_model::EventKind;
@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text, parse_duration};
+use crate::cli::output::{Report, Table, Text};
 
 /// Shut addresses out of all members for a while
 ///

@@ -11,7 +11,7 @@ use raptor_compose::{Request, read, to_yaml};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::cli::commands::deploy::{Refusal, warn};
+use crate::cli::commands::deploy::Refusal;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Text};
@@ -166,7 +166,7 @@ impl Report for Config {
 pub fn config<'a>(globals: &GlobalOptions, arguments: &ConfigArguments) -> CommandResult<'a> {
     let (request, _files) = arguments.compose.open(&[])?;
     let reading = read(&request, &Project);
-    warn(globals, &reading.warnings);
+    globals.warn_all(&reading.warnings);
     Ok(if !reading.refusals.is_empty() {
         Refusal::of(&reading).into()
     } else if arguments.services {

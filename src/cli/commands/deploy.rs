@@ -76,7 +76,7 @@ pub(super) async fn run_reading<'a>(
     detach: bool,
     interrupt: Interrupt,
 ) -> CommandResult<'a> {
-    warn(globals, &reading.warnings);
+    globals.warn_all(&reading.warnings);
     if !reading.refusals.is_empty() {
         return Ok(Refusal::of(&reading).into());
     }
@@ -95,7 +95,7 @@ pub(super) async fn run_reading<'a>(
     let mut deployment = Deployment::prepare(globals, connection, reading, only).await?;
     deployment.plan_ports(globals).await;
     let deployment = Rc::new(deployment);
-    warn(globals, &deployment.warnings);
+    globals.warn_all(&deployment.warnings);
     if let Some(deployed) = deployment.already_deployed().await? {
         if !globals.dry_run {
             deployment.repeat().await?;
@@ -127,12 +127,6 @@ pub(super) async fn run_reading<'a>(
         deployment.check_ports(globals, &deployed).await;
         Ok(deployed.into())
     }))
-}
-
-pub(super) fn warn(globals: &GlobalOptions, warnings: &[impl std::fmt::Display]) {
-    for warning in warnings {
-        globals.note(&format!("warning: {warning}"));
-    }
 }
 
 /// Everything that is wrong with the files.

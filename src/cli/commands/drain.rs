@@ -1,37 +1,14 @@
 //! `raptor drain`
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
 use clap::Args;
-use raptor_api::request::GetSshInfo;
-use raptor_api::snapshots::{DrainMember, GetComputers, Moved, PlanMoves};
-use raptor_api::{
-    AgentError, ApiClient, AppStatus, ReportedState, ServiceKind, ServiceReport, TaskReport,
-    WriteRequest,
-};
-use raptor_client::apps::check_tasks_known;
-use raptor_client::apps::deploy::{CHANGE_TIMEOUT, Waited, wait_until};
-use raptor_client::apps::moves::{DataMoves, SizedMove, list};
-use raptor_client::apps::readiness::keeps_crashing;
-use raptor_client::apps::unreachable::await_stop;
-use raptor_client::connect::agent;
+use raptor_client::apps::moves::list;
 use raptor_client::display::printable;
-use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::interrupt::Interrupt;
-use raptor_client::machines::cordon::{begin_drain, end_drain};
-use raptor_model::{Name, NodeId, Status};
-use raptor_sys::wait::announced;
-use serde::Serialize;
-use tokio::sync::watch;
-use tokio::time::sleep;
+use raptor_client::machines::drain::{DrainOptions, DrainPlan, Drained, plan_drain};
 
 use crate::cli::global_options::GlobalOptions;
-use crate::cli::outcome::{CommandResult, Outcome};
+use crate::cli::outcome::CommandResult;
 use crate::cli::output::{Report, Text};
-
-/// How often a drain asks whether the remaining services can still move.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Move the services of a member to others, such as before a reboot
 ///
@@ -60,16 +37,6 @@ pub struct DrainArguments {
     pub leave_data: bool,
 }
 
-#[derive(Debug, Serialize)]
-struct DrainPlan {
-    #[serde(flatten)]
-    request: WriteRequest,
-    moving: BTreeSet<String>,
-    staying: BTreeSet<String>,
-    #[serde(flatten)]
-    data: DataMoves,
-}
-
 impl Report for DrainPlan {
     const SORTS_KEYS: bool = true;
 
@@ -88,35 +55,6 @@ impl Report for DrainPlan {
         for service in &self.staying {
             let why = self.data.staying.get(service).map(|why| format!(": {why}"));
             text.line(format!("leave {service} where its data is{}", why.unwrap_or_default()));
-        }
-    }
-}
-
-#[derive(Debug, Clone, Serialize)]
-struct Drained {
-    moved: BTreeSet<String>,
-    node: Name,
-    staying: BTreeSet<String>,
-    #[serde(flatten)]
-    data: DataMoves,
-    #[serde(skip)]
-    is_undone: bool,
-    /// Its agent does not answer. That is no failure: the drain is stored, and holds when the agent is back.
-    #[serde(skip)]
-    is_silent: bool,
-}
-
-impl Drained {
-    fn summary(&self) -> String {
-        let node = &self.node;
-        if self.is_undone {
-            format!("{node} may run services again; replicas spread to it in a minute")
-        } else if self.is_silent {
-            format!("{node} gets no new services; what runs there goes on until its agent is back")
-        } else if self.moved.is_empty() {
-            format!("{node} has no services that could move")
-        } else {
-            format!("{node} is drained: {} moved to other members", list(&self.moved))
         }
     }
 }
@@ -141,347 +79,26 @@ impl Report for Drained {
     }
 }
 
-/// What a drain affects. Services are named `APP/SERVICE`.
-#[derive(Default)]
-struct DrainScope {
-    /// The member that the operator has named, and the members inside its machine.
-    members: BTreeMap<NodeId, Name>,
-    /// The services that have data on those members.
-    bound: BTreeSet<String>,
-}
-
-/// The services that have tasks on the drained members.
-#[derive(Default)]
-struct RemainingServices {
-    /// The coordinator moves these. The value is the service's number of ready tasks on all members.
-    movable: BTreeMap<String, u32>,
-    with_data: BTreeSet<String>,
-}
-
-impl DrainScope {
-    fn request(&self, leaves_data: bool) -> PlanMoves {
-        PlanMoves::Drain { sources: self.members.keys().copied().collect(), leaves_data }
-    }
-
-    /// The write that begins or ends the drain.
-    fn mark(&self, is_undone: bool) -> WriteRequest {
-        let names = list(&self.members.values().map(Name::to_string).collect());
-        let nodes = self.members.keys().copied();
-        if is_undone {
-            WriteRequest {
-                note: format!("end the drain of {names}"),
-                changes: nodes.map(end_drain).collect(),
-            }
-        } else {
-            WriteRequest {
-                note: format!("drain {names}"),
-                changes: nodes.map(begin_drain).collect(),
-            }
-        }
-    }
-
-    fn remaining(&self, apps: &[AppStatus]) -> RemainingServices {
-        let is_here = |task: &TaskReport| {
-            task.state != ReportedState::Ended
-                && self.members.values().any(|name| task.node.as_ref() == Some(name))
-        };
-
-        let mut remaining = RemainingServices::default();
-        for (name, service) in
-            services(apps).filter(|(_, service)| service.tasks.iter().any(is_here))
-        {
-            // A job that runs is waited for, wherever its data is.
-            if (service.kind == ServiceKind::Free && !self.bound.contains(&name))
-                || service.job.is_some()
-            {
-                remaining.movable.insert(name, service.ready);
-            } else {
-                remaining.with_data.insert(name);
-            }
-        }
-        remaining
-    }
-}
-
-/// Drains a member, and waits until its services have moved.
 pub async fn run(
     globals: &GlobalOptions,
     arguments: DrainArguments,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
-    let client = agent::open(globals).await?.client;
-    // The agent finds members by name, id or the beginning of an id.
-    let node = client.call(&GetSshInfo { node: arguments.node.clone() }).await?.name;
-    let members = client.members().await?;
-    let Some(member) = members.iter().find(|member| member.name == node) else {
-        return Err(CommandError::user(format!("{node} is not a member any more")));
+    let options = DrainOptions {
+        node: arguments.node,
+        undo: arguments.undo,
+        leave_data: arguments.leave_data,
     };
-    let is_silent = member.status != Status::Alive;
-    if is_silent && !arguments.undo {
-        warn_of_unreachable(globals, &node);
-    }
-
-    let mut scope = DrainScope::default();
-    let affected = client.call(&GetComputers).await?.with_guests([member.id]);
-    for member in members.iter().filter(|member| affected.contains(&member.id)) {
-        scope.members.insert(member.id, member.name.clone());
-    }
-    let request = scope.mark(arguments.undo);
-    let mut drained = Drained {
-        moved: BTreeSet::new(),
-        node,
-        staying: BTreeSet::new(),
-        data: DataMoves::default(),
-        is_undone: arguments.undo,
-        is_silent,
-    };
-
-    let mut ready_before = BTreeMap::new();
-    if !arguments.undo {
-        let mut data = DataMoves::plan(&client, &scope.request(arguments.leave_data)).await?;
-        scope.bound.extend(data.moves.iter().flat_map(SizedMove::services));
-        scope.bound.extend(data.staying.keys().cloned());
-
-        let apps = client.apps().await?;
-        apps.iter().try_for_each(check_tasks_known)?;
-        let remaining = scope.remaining(&apps);
-        drained.moved = remaining.movable.keys().cloned().collect();
-        drained.staying = remaining.with_data;
-        ready_before = remaining.movable;
-        if arguments.leave_data {
-            data.moves.clear();
-        }
-        drained
-            .staying
-            .retain(|service| data.moves.iter().all(|one| !one.services().contains(service)));
-        drained.data = data;
-        drained.omit_global_services();
-    }
-
-    let Drained { moved: mut moving, staying, data, .. } = drained.clone();
-    moving.retain(|service| !data.drain.immovable.contains_key(service));
-    // The command succeeds only if those services move after all.
-    drained.data.drain.immovable.clear();
-
-    Ok(Outcome::change(DrainPlan { request: request.clone(), moving, staying, data }, async move {
-        if drained.data.moves.is_empty() {
-            client.write(&request).await?;
-        } else {
-            let results = drained.move_data(globals, &client, request, &interrupt).await?;
-            drained.finish_moves(globals, &client, results, &interrupt).await?;
-        }
-        if !arguments.undo {
-            drained.wait_for_others(&client, &scope, &interrupt).await?;
-            wait_until_ready(&client, &drained.node, &ready_before, &interrupt).await?;
-            drained.confirm(globals, &client, &scope).await?;
-        }
-        drained.staying.retain(|service| !drained.moved.contains(service));
-        drained.omit_global_services();
-        Ok(drained.into())
-    }))
-}
-
-impl Drained {
-    /// Global services neither move nor stay, so they have their own list.
-    fn omit_global_services(&mut self) {
-        for service in &self.data.drain.stopping {
-            self.moved.remove(service);
-            self.staying.remove(service);
-        }
-    }
-
-    /// Waits until the coordinator has moved the services without data. Fails as soon as none of
-    /// the remaining services can move.
-    async fn wait_for_others(
-        &mut self,
-        client: &ApiClient,
-        scope: &DrainScope,
-        interrupt: &Interrupt,
-    ) -> Result<(), CommandError> {
-        let node = &self.node;
-        let remaining = watch::Sender::new(BTreeSet::new());
-        let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
-            let RemainingServices { movable, with_data } = scope.remaining(apps);
-            self.staying = with_data;
-            self.moved.extend(movable.keys().cloned());
-            remaining.send_replace(movable.into_keys().collect());
-            remaining.borrow().is_empty().then_some(())
-        });
-
-        let waited = tokio::select! {
-            waited = waiting => waited?,
-            reasons = wait_until_stuck(client, scope, remaining.subscribe()) => {
-                return Err(stuck(node, &reasons));
-            }
-        };
-        match waited {
-            Waited::Done(()) => Ok(()),
-            Waited::Interrupted => Err(interrupted(node)),
-            Waited::TimedOut => {
-                Err(CommandError::user(format!("{node} still runs {}", list(&remaining.borrow())))
-                    .with_hint("`raptor services` shows what each service waits for"))
-            }
-        }
-    }
-
-    /// Asks the drained members themselves. If the coordinator cannot reach a member, its tasks only seem to be gone.
-    async fn confirm(
-        &mut self,
-        globals: &GlobalOptions,
-        client: &ApiClient,
-        scope: &DrainScope,
-    ) -> Result<(), CommandError> {
-        // Members do not report until the cluster has an app.
-        if self.is_silent || client.apps().await?.is_empty() {
-            return Ok(());
-        }
-
-        let is_drained = |name: &Name| scope.members.values().any(|member| member == name);
-        let must_stop = |member: &Name, task: &TaskReport| {
-            is_drained(member)
-                && !self.staying.contains(&format!("{}/{}", task.id.app(), task.id.service()))
-        };
-        for member in await_stop(client, must_stop).await? {
-            if member.tasks.is_some() {
-                return Err(CommandError::user(format!("{} still runs tasks", member.name))
-                    .with_hint("the drain is stored; run the command again to wait for it"));
-            }
-            if is_drained(&member.name) {
-                warn_of_unreachable(globals, &member.name);
-                self.is_silent |= member.name == self.node;
-            }
-        }
-        Ok(())
-    }
-
-    /// Sends the mark and the moves in one request, so that a killed command leaves no half-drained member.
-    async fn move_data(
-        &self,
-        globals: &GlobalOptions,
-        client: &ApiClient,
-        mark: WriteRequest,
-        interrupt: &Interrupt,
-    ) -> Result<Vec<Result<Moved, AgentError>>, CommandError> {
-        let mut request = DrainMember { mark, moves: Vec::new() };
-        for planned in &self.data.moves {
-            globals.note(&planned.describe());
-            request.moves.push(planned.plan.clone());
-        }
-
-        let mut interrupt = interrupt.clone();
-        tokio::select! {
-            results = announced("the data to move", client.call(&request)) => Ok(results?),
-            () = interrupt.raised() => Err(interrupted(&self.node)),
-        }
-    }
-
-    /// Reports every move, even if an earlier move has failed.
-    async fn finish_moves(
-        &mut self,
-        globals: &GlobalOptions,
-        client: &ApiClient,
-        results: Vec<Result<Moved, AgentError>>,
-        interrupt: &Interrupt,
-    ) -> Result<(), CommandError> {
-        let mut failure = None;
-        for (one, result) in self.data.moves.iter_mut().zip(results) {
-            match one.finish(globals, client, result.map_err(Into::into), interrupt).await {
-                Ok(()) => self.moved.extend(one.services()),
-                Err(error) if error.exit_status() == ExitStatus::INTERRUPTED => return Err(error),
-                Err(error) => {
-                    if let Some(earlier) = failure.replace(error) {
-                        globals.note(&earlier.render(false));
-                    }
-                }
-            }
-        }
-        failure.map_or(Ok(()), Err)
-    }
-}
-
-/// Returns once none of the `remaining` services can move, with the reason for each.
-async fn wait_until_stuck(
-    client: &ApiClient,
-    scope: &DrainScope,
-    remaining: watch::Receiver<BTreeSet<String>>,
-) -> BTreeMap<String, String> {
-    loop {
-        sleep(RECHECK_INTERVAL).await;
-        // The coordinator may be changing. The caller notices if the agent itself is gone.
-        let Ok(plan) = client.call(&scope.request(true)).await else {
-            continue;
-        };
-
-        if !plan.drain.immovable.is_empty()
-            && remaining.borrow().iter().all(|service| plan.drain.immovable.contains_key(service))
-        {
-            return plan.drain.immovable;
-        }
-    }
-}
-
-fn warn_of_unreachable(globals: &GlobalOptions, node: &Name) {
-    globals.note(&format!("warning: the agent of {node} does not answer, so raptor can neither see nor stop what runs there"));
-}
-
-fn stuck(node: &Name, reasons: &BTreeMap<String, String>) -> CommandError {
-    let services: Vec<String> =
-        reasons.iter().map(|(service, why)| format!("{service} ({})", printable(why))).collect();
-    CommandError::user(format!("{node} still runs {}", services.join(", "))).with_hint(format!(
-        "each service moves as soon as another member can run it; `raptor drain {node} --undo` ends the drain"
-    ))
-}
-
-fn interrupted(node: &Name) -> CommandError {
-    CommandError::interrupted().with_hint(format!(
-        "the services continue to move; `raptor drain {node} --undo` ends the drain after the current move"
-    ))
-}
-
-/// Waits until the moved services have as many ready tasks as before. A task that stops first is gone before its
-/// successor has started.
-async fn wait_until_ready(
-    client: &ApiClient,
-    node: &Name,
-    ready_before: &BTreeMap<String, u32>,
-    interrupt: &Interrupt,
-) -> Result<(), CommandError> {
-    let mut unready = BTreeSet::new();
-    let waiting = wait_until(client, interrupt, CHANGE_TIMEOUT, |apps| {
-        unready.clear();
-        let mut is_settled = true;
-        for (name, service) in services(apps).filter(|(_, service)| service.job.is_none()) {
-            let Some(before) = ready_before.get(&name) else { continue };
-            if service.ready < service.replicas.min(*before) {
-                unready.insert(format!("{name} ({})", printable(&service.note)));
-                is_settled &= service.tasks.iter().any(keeps_crashing);
-            }
-        }
-        is_settled.then_some(())
-    });
-
-    if matches!(waiting.await?, Waited::Interrupted) {
-        return Err(interrupted(node));
-    }
-    if unready.is_empty() {
-        return Ok(());
-    }
-    Err(CommandError::user(format!(
-        "these services have left {node}, but are not ready: {}",
-        list(&unready)
-    ))
-    .with_hint(format!("`raptor drain {node} --undo` lets them run there again")))
-}
-
-/// All services, each with its name as `APP/SERVICE`.
-fn services(apps: &[AppStatus]) -> impl Iterator<Item = (String, &ServiceReport)> {
-    apps.iter().flat_map(|app| {
-        app.services.iter().map(|service| (format!("{}/{}", app.app, service.service), service))
-    })
+    Ok(plan_drain(globals, options, interrupt).await?.into())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use raptor_client::apps::moves::DataMoves;
+    use raptor_client::error::ExitStatus;
+
     use super::*;
 
     #[test]

@@ -10,6 +10,7 @@ use raptor_api::{ExecEvent, ExecRequest, JsonLines};
 use raptor_client::apps::current::is_deployed;
 use raptor_client::connect::agent::{self, Connection};
 use raptor_client::connect::login::{check_user, find_member, split_user};
+use raptor_client::display;
 use raptor_client::error::{CommandError, ErrorKind, ExitStatus};
 use raptor_client::journal::{AuditedCommand, program_name};
 use raptor_machines::config::error::nearest;
@@ -19,7 +20,7 @@ use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{self, ExecPrinter, OutputText, Report, Text, unless_closed};
+use crate::cli::output::{ExecPrinter, OutputText, Report, Text, unless_closed};
 
 /// Maximum length of standard input, in bytes: the API accepts requests of up to 4 MiB.
 const INPUT_LENGTH_MAX: usize = 2 * 1024 * 1024;
@@ -48,7 +49,7 @@ pub struct ExecArguments {
     pub on: Option<Selector>,
 
     /// Time limit for each run
-    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = output::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = display::parse_duration)]
     pub timeout: Duration,
 
     /// Pass standard input to each program; at most 2 MiB, read completely before the start

@@ -25,7 +25,7 @@ use crate::cli::commands::ring::RingArguments;
 use crate::cli::commands::simulate::SimulateArguments;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{self, Report, Table, Text, print_line, unless_closed};
+use crate::cli::output::{Report, Table, Text, print_line, unless_closed};
 
 /// Inspect and use the members' network: links, ping, trace, ring, simulate, forward, proxy, connect, relay,
 /// ban
@@ -182,14 +182,14 @@ pub struct PingArguments {
 }
 
 fn interval(text: &str) -> Result<Duration, String> {
-    let interval = output::parse_duration(text)?;
+    let interval = display::parse_duration(text)?;
     let shortest = INTERVAL_MIN.as_millis();
     let message = format!("expected at least {shortest}ms");
     if interval >= INTERVAL_MIN { Ok(interval) } else { Err(message) }
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {
-    let timeout = output::parse_duration(text)?;
+    let timeout = display::parse_duration(text)?;
     if timeout <= TIMEOUT_MAX { Ok(timeout) } else { Err("expected at most 1m".to_owned()) }
 }
 

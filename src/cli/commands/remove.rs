@@ -6,6 +6,7 @@ use clap::Args;
 use raptor_client::confirm::confirm;
 use raptor_client::connect::agent;
 use raptor_client::connect::reconnect_members::warn_if_cut_off;
+use raptor_client::display::parse_duration;
 use raptor_client::error::{CommandError, ErrorKind};
 use raptor_client::interrupt::Interrupt;
 use raptor_client::machines;
@@ -22,7 +23,7 @@ use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text, parse_duration, print_message};
+use crate::cli::output::{Report, Text, print_message};
 
 /// Remove a member from the cluster, but keep its machine
 ///

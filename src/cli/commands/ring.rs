@@ -6,6 +6,7 @@ use clap::Args;
 use raptor_api::ring::EVERY_MS_RANGE;
 use raptor_api::{ApiClient, ClientError, Lap, WatchRing};
 use raptor_client::connect::agent::{self, Connection};
+use raptor_client::display::parse_duration;
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::interrupt::Interrupt;
 use serde::Serialize;
@@ -14,7 +15,7 @@ use tokio::time::sleep;
 use crate::cli::commands::net::millis;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Table, Text, parse_duration, print_line};
+use crate::cli::output::{Report, Table, Text, print_line};
 
 /// A lap that is this late is worth a message.
 const OVERDUE: Duration = Duration::from_secs(30);

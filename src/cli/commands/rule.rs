@@ -23,7 +23,7 @@ use serde_json::json;
 use crate::cli::commands::config::{ConfigSource, write};
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{self, Report, Table, Text};
+use crate::cli::output::{Report, Table, Text};
 
 /// Manage rules: how many machines the cluster keeps running
 #[derive(Debug, Subcommand)]
@@ -79,7 +79,7 @@ pub struct RuleAddArguments {
     pub compute_types: Vec<String>,
 
     /// Minimum time between two decisions to create machines
-    #[arg(long, value_name = "TIME", value_parser = output::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = display::parse_duration)]
     pub cooldown: Option<Duration>,
 
     /// Maximum number of machines to create per hour
@@ -87,7 +87,7 @@ pub struct RuleAddArguments {
     pub max_creates_per_hour: Option<u32>,
 
     /// Lifetime of each machine
-    #[arg(long, value_name = "TIME", value_parser = output::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = display::parse_duration)]
     pub ttl: Option<Duration>,
 
     /// Note for people, such as the cost and who pays

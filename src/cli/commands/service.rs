@@ -3,39 +3,30 @@
 mod history;
 mod session;
 
-use std::collections::BTreeSet;
-
 use clap::{Args, Subcommand};
 use raptor_agent::ingress::certificates::ROOT_SECRET;
-use raptor_api::deploy::{app_path, records, records_with_removed, removal_changes};
-use raptor_api::request::{GetSshInfo, ListCertificates, ListVolumes};
+use raptor_api::deploy::app_path;
+use raptor_api::request::{GetSshInfo, ListCertificates};
 use raptor_api::snapshots::PlanMoves;
 use raptor_api::{
     ApiClient, AppState, AppStatus, CertificateStatus, DocumentChange, ServiceReport, TaskReport,
-    VolumeReport, WriteRequest,
+    WriteRequest,
 };
 use raptor_client::apps::change::{
-    Rollback, RolledBack, ServiceChanged, ServiceWrite, checked_replicas, interrupted, name_of,
-    restart, scale, start, stop,
+    Rollback, RolledBack, ServiceChanged, ServiceWrite, checked_replicas, name_of, restart, scale,
+    start, stop,
 };
-use raptor_client::apps::deploy::{CHANGE_TIMEOUT, Waited, wait_until};
 use raptor_client::apps::moves::DataMoves;
-use raptor_client::apps::unreachable::{Unconfirmed, suspend_failover};
+use raptor_client::apps::removal::{
+    AppRemoved, OwnVolumes, RemovalPlan, check_removable, plan_removal,
+};
 use raptor_client::apps::{CURRENT_APP, ServiceSelector, check_app, check_tasks_known};
-use raptor_client::confirm::confirm;
 use raptor_client::connect::agent;
 use raptor_client::display;
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::interrupt::Interrupt;
-use raptor_client::journal::{self, AuditEvent};
-use raptor_client::machines::protection::last_copy_warning;
-use raptor_client::secrets::only_of_app;
-use raptor_client::volumes::{
-    describe, kept_folders, leave_app_data, own_volumes, record_deletions, remove_volume,
-    undeleted_volumes,
-};
-use raptor_model::{AppRecords, EventKind, FieldPath, Name, Revision, SecretRecord, Timestamp};
-use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
+use raptor_client::volumes::describe;
+use raptor_model::{FieldPath, Name, Revision, SecretRecord, Timestamp};
 use raptor_store::document::{CERTIFICATES, DRAINED, SECRETS};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -48,9 +39,6 @@ use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::apps::describe_unconfirmed;
 use crate::cli::output::{AlwaysJson, Report, Table, Text, print};
-
-const LEFT_VOLUMES_HINT: &str =
-    "`raptor volume ls` lists what a removed app has left, and `raptor volume rm` deletes it";
 
 /// Inspect services and change them
 #[derive(Debug, Subcommand)]
@@ -275,7 +263,7 @@ pub async fn run(
         }
         ServiceCommand::Rm { app, volumes } => {
             check_removable(&changer.client, &apps, &app, volumes).await?;
-            changer.remove(globals, app, volumes).await
+            Ok(plan_removal(globals, changer.client, app, volumes, changer.interrupt).await?.into())
         }
         _ => Ok(Outcome::ENDED),
     }
@@ -359,27 +347,6 @@ impl Report for RolledBack {
     }
 }
 
-/// What becomes of the volumes that only a removed app has.
-#[derive(Debug, Clone, Serialize)]
-enum OwnVolumes {
-    #[serde(rename = "volumes", serialize_with = "volume_names")]
-    Kept(Vec<VolumeReport>),
-    #[serde(rename = "deleted_volumes", serialize_with = "volume_names")]
-    Deleted(Vec<VolumeReport>),
-}
-
-fn volume_names<S: serde::Serializer>(volumes: &[VolumeReport], to: S) -> Result<S::Ok, S::Error> {
-    to.collect_seq(volumes.iter().map(|volume| &volume.name))
-}
-
-#[derive(Debug, Serialize)]
-struct RemovalPlan {
-    #[serde(flatten)]
-    request: WriteRequest,
-    #[serde(flatten)]
-    volumes: OwnVolumes,
-}
-
 impl Report for RemovalPlan {
     const SORTS_KEYS: bool = true;
 
@@ -393,18 +360,6 @@ impl Report for RemovalPlan {
             text.line(format!("{verb} its data: {}", describe(volumes)));
         }
     }
-}
-
-#[derive(Debug, Serialize)]
-struct AppRemoved {
-    removed: String,
-    #[serde(flatten)]
-    volumes: OwnVolumes,
-    /// One of its volumes that has been copied.
-    #[serde(skip)]
-    copied: Option<String>,
-    #[serde(flatten)]
-    unconfirmed: Unconfirmed,
 }
 
 impl Report for AppRemoved {
@@ -512,171 +467,6 @@ impl Changer {
                 .into())
         }))
     }
-
-    async fn remove(
-        self,
-        globals: &GlobalOptions,
-        app: String,
-        with_volumes: bool,
-    ) -> CommandResult<'_> {
-        let Self { client, interrupt } = self;
-        let document = client.document().await?;
-        let listed = client.call(&ListVolumes).await?;
-        let members = client.members().await?;
-        let all_apps = records_with_removed(&document);
-
-        let mut own = own_volumes(&document, &app, &listed, &members);
-        own.extend(undeleted_volumes(&all_apps, &app, &listed, &members));
-        let (deleted, volumes) = if with_volumes {
-            (own.clone(), OwnVolumes::Deleted(own))
-        } else {
-            (Vec::new(), OwnVolumes::Kept(own))
-        };
-        let before = client.apps().await?.into_iter().find(|status| status.app == app);
-        let statuses = before.iter().flat_map(|status| status.volumes.clone());
-        let copied = statuses.filter(|it| it.copied_at.is_some()).map(|it| it.volume).min();
-        let mut changes = removal_changes(&app, &records(&document), &listed, wall_clock());
-        changes.extend(leave_app_data(&document, &app));
-        changes.extend(record_deletions(&all_apps, &app, &deleted, &members));
-        for sentence in kept_folders(&document, &app, &members) {
-            globals.note(&sentence);
-        }
-        if !with_volumes {
-            for copy in before.iter().flat_map(|status| &status.volumes) {
-                globals.note(&last_copy_warning(copy, wall_clock()));
-            }
-        }
-        for secret in only_of_app(&document, &app) {
-            changes.push(DocumentChange::Unset { path: secret.to_string() });
-        }
-        let request = WriteRequest { note: format!("remove app {app}"), changes };
-        let plan = RemovalPlan { request: request.clone(), volumes: volumes.clone() };
-        Ok(Outcome::change(plan, async move {
-            if !deleted.is_empty() {
-                let question = format!("remove {app} and delete its data: {}", describe(&deleted));
-                confirm(globals, &question).await?;
-            }
-            // Both steps read the document again, because the prompt and the release may take long.
-            suspend_failover(&client, &app).await?;
-            check_owners_unchanged(&client, &app, &all_apps).await?;
-
-            let data = if deleted.is_empty() { "" } else { " with its data" };
-            let event = AuditEvent::new(EventKind::Deploy, &app, &format!("removed {app}{data}"));
-            journal::write_document(globals, &client, &request, Some(event)).await?;
-            let mut warned = BTreeSet::new();
-            let is_gone = |apps: &[AppStatus]| {
-                let Some(left) = apps.iter().find(|known| known.app == app) else {
-                    return Some(());
-                };
-                for problem in left.services.iter().flat_map(|service| &service.engine_problems) {
-                    if warned.insert(problem.clone()) {
-                        globals.note(&format!("warning: {}", display::printable(problem)));
-                    }
-                }
-                None
-            };
-            let stopped = match wait_until(&client, &interrupt, CHANGE_TIMEOUT, is_gone).await {
-                Ok(Waited::Done(())) => Ok(()),
-                Ok(Waited::Interrupted) => Err(interrupted()),
-                Ok(Waited::TimedOut) => {
-                    Err(CommandError::user(format!("the tasks of {app} do not end"))
-                        .with_hint(format!("`raptor service tasks {app}` lists them")))
-                }
-                Err(error) => Err(error),
-            };
-            stopped.map_err(|error| with_left_volumes(error, &app, &deleted))?;
-
-            let services = before.as_ref().map_or(&[][..], |status| &status.services);
-            let unconfirmed = Unconfirmed::after_stop(&client, &app, services)
-                .await
-                .map_err(|error| with_left_volumes(error, &app, &deleted))?;
-
-            if unconfirmed.has_running_tasks() && !deleted.is_empty() {
-                let error = CommandError::remote(format!("some tasks of {app} are still running"));
-                return Err(with_left_volumes(error, &app, &deleted));
-            }
-            delete_volumes(globals, &client, &app, &deleted).await?;
-            Ok(AppRemoved { removed: app, volumes, copied, unconfirmed }.into())
-        }))
-    }
-}
-
-/// Fails if data of `app` has moved since its removal was planned, because the plan names the former owner.
-async fn check_owners_unchanged(
-    client: &ApiClient,
-    app: &str,
-    planned: &AppRecords,
-) -> Result<(), CommandError> {
-    let Some(planned) = planned.get(app) else { return Ok(()) };
-    let current = records_with_removed(&client.document().await?).remove(app).unwrap_or_default();
-
-    for (key, owner) in &current.volumes {
-        if planned.volumes.get(key).is_some_and(|former| former != owner) {
-            let message =
-                format!("{app} was not removed, because {key} has just moved to another member");
-            return Err(CommandError::remote(message).with_hint("run the command again"));
-        }
-    }
-    Ok(())
-}
-
-/// Fails if `service rm` has nothing to do for `app`.
-async fn check_removable(
-    client: &ApiClient,
-    apps: &[AppStatus],
-    app: &str,
-    with_volumes: bool,
-) -> Result<(), CommandError> {
-    let all_apps = records_with_removed(&client.document().await?);
-    if !pending_deletions(&all_apps, app).is_empty() {
-        return Ok(());
-    }
-    if !with_volumes {
-        return check_app(apps, app);
-    }
-
-    // An app is still listed while its last tasks stop, but its file no longer tells which volumes are its own.
-    if all_apps.get(app).is_some_and(|record| record.is_removed() && !record.volumes.is_empty()) {
-        return Err(
-            CommandError::user(format!("{app} is already removed")).with_hint(LEFT_VOLUMES_HINT)
-        );
-    }
-    check_app(apps, app).map_err(|error| error.with_hint(LEFT_VOLUMES_HINT))
-}
-
-/// Tries to delete every volume, so that one unreachable member does not block the others.
-async fn delete_volumes(
-    globals: &GlobalOptions,
-    client: &ApiClient,
-    app: &str,
-    volumes: &[VolumeReport],
-) -> Result<(), CommandError> {
-    let mut first_error = None;
-    let mut left = Vec::new();
-    for volume in volumes {
-        if let Err(error) = remove_volume(globals, client, volume).await {
-            first_error = first_error.or(Some(error));
-            left.push(volume.clone());
-        }
-    }
-
-    match first_error {
-        Some(error) => Err(with_left_volumes(error, app, &left)),
-        None => Ok(()),
-    }
-}
-
-/// Names the volumes that `service rm --volumes` has not deleted. The members never delete data by themselves.
-fn with_left_volumes(error: CommandError, app: &str, left: &[VolumeReport]) -> CommandError {
-    if left.is_empty() {
-        return error;
-    }
-    error
-        .with_detail(format!(
-            "{app} is removed, but these volumes were not deleted: {}",
-            describe(left)
-        ))
-        .with_hint(deletion_remedy(app))
 }
 
 #[derive(Debug, Args)]

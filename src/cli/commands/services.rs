@@ -11,7 +11,7 @@ use raptor_api::{
 use raptor_client::apps::unreachable::Unconfirmed;
 use raptor_client::apps::{CURRENT_APP, ServiceSelector, list_apps};
 use raptor_client::connect::agent;
-use raptor_client::display::printable;
+use raptor_client::display::{self, printable};
 use raptor_client::network::port_check::firewall_caveat;
 use raptor_model::exposure::OpenPorts;
 use raptor_model::{JobState, Name};
@@ -19,7 +19,7 @@ use serde::{Serialize, Serializer};
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{self, Report, Table, Text, print_line};
+use crate::cli::output::{Report, Table, Text, print_line};
 
 /// List the services of all apps
 ///
@@ -245,7 +245,7 @@ pub struct LogsArguments {
     pub tail: Option<usize>,
 
     /// Only lines of this time
-    #[arg(long, value_name = "TIME", value_parser = output::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = display::parse_duration)]
     pub since: Option<Duration>,
 }
 

@@ -97,7 +97,7 @@ pub async fn run(
     };
     let plan = addition.plan_slave(globals, &request).await?;
     Ok(machines::change(globals, plan, async move |plan| {
-        Ok(addition.perform(globals, &plan, request.join, interrupt).await?)
+        addition.perform(globals, &plan, request.join, interrupt).await
     })
     .into())
 }

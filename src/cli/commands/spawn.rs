@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use raptor_client::display;
 use raptor_client::error::CommandError;
 use raptor_client::interrupt::Interrupt;
 use raptor_client::machines::addition::Addition;
@@ -15,7 +16,6 @@ use raptor_planner::machines::spawn::SpawnRequest;
 use crate::cli::commands::compute;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output;
 
 /// Create machines and add them to the cluster
 ///
@@ -65,7 +65,7 @@ pub struct SpawnArguments {
 
     /// Lifetime of the machines; then they are destroyed with their data, also if this command is killed.
     /// A Docker machine is also removed when it is stopped
-    #[arg(long, value_name = "TIME", value_parser = output::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = display::parse_duration)]
     pub ttl: Option<Duration>,
 
     /// Only check whether the compute type can create machines

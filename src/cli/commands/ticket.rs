@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{self, Report, Table, Text};
+use crate::cli::output::{Report, Table, Text};
 
 /// Manage tickets: each lets machines join the cluster for a limited time
 #[derive(Debug, Subcommand)]
@@ -46,7 +46,7 @@ pub enum TicketCommand {
 #[derive(Debug, Args)]
 pub struct TicketCreateArguments {
     /// How long the ticket is valid, at most 7 days
-    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = output::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = display::parse_duration)]
     pub ttl: Duration,
 
     /// Number of machines that can join with it

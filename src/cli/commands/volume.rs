@@ -1,40 +1,25 @@
 //! `raptor volume`: the data of services.
 
-pub(super) mod offsite;
-mod snapshots;
-
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use raptor_api::deploy::{records, records_with_removed};
-use raptor_api::request::{CreateVolume, ListVolumes};
-use raptor_api::volume_history::{HistoryWriter, KeptVolume};
-use raptor_api::{VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
-use raptor_client::apps::check_readable;
-use raptor_client::confirm::confirm;
-use raptor_client::connect::agent::{self, Connection};
+use raptor_api::VolumeDriver;
+use raptor_client::connect::agent;
 use raptor_client::display::{bytes, format_duration};
-use raptor_client::error::CommandError;
 use raptor_client::interrupt::Interrupt;
 use raptor_client::machines::protection::warn_of_unprotected_snapshots;
-use raptor_client::volumes::{
-    describe, forget_absent, forget_path, leave, remove_volume, uses, write_forgetting,
-};
-use raptor_machines::executor::machine_records::machines;
+use raptor_client::volumes::lifecycle::{VolumeChanged, create, forget, remove};
+use raptor_client::volumes::list::{VolumeRow, list};
+use raptor_client::volumes::restore::RestoreOptions;
+use raptor_client::volumes::{VolumePlan, history, offsite, recovery, snapshots};
+use raptor_model::Name;
 use raptor_model::lease::FailoverStatus;
 use raptor_model::snapshot::CopyStatus;
-use raptor_model::volume_history::DataOrigin;
-use raptor_model::{AppRecords, Member, Name, NodeId, Status};
-use raptor_planner::services::forks::leftovers;
-use raptor_planner::services::volumes::{
-    AppVolume, UnusedData, data_name, is_working_volume, unused_data,
-};
+use raptor_planner::services::volumes::UnusedData;
 use raptor_sys::clock::wall_clock;
-use serde::Serialize;
 
-use crate::cli::commands::volume::snapshots::restore::RestoreOptions;
 use crate::cli::global_options::GlobalOptions;
 use crate::cli::outcome::{CommandResult, Outcome};
 use crate::cli::output::{Report, Table, Text};
@@ -249,10 +234,13 @@ pub enum DriverArgument {
     Folder,
 }
 
-#[derive(Debug, Serialize)]
-struct VolumePlan {
-    plan: &'static str,
-    volume: String,
+impl From<DriverArgument> for VolumeDriver {
+    fn from(driver: DriverArgument) -> Self {
+        match driver {
+            DriverArgument::Docker => Self::Docker,
+            DriverArgument::Folder => Self::Folder,
+        }
+    }
 }
 
 impl Report for VolumePlan {
@@ -261,36 +249,10 @@ impl Report for VolumePlan {
     }
 }
 
-#[derive(Debug, Serialize)]
-struct VolumeChanged {
-    #[serde(flatten)]
-    change: VolumeChange,
-    driver: VolumeDriver,
-    node: Option<Name>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "snake_case")]
-enum VolumeChange {
-    Created(String),
-    Deleted(String),
-    Forgotten(String),
-}
-
 impl Report for VolumeChanged {
     const SORTS_KEYS: bool = true;
 
     fn text(&self, _: &mut Text) {}
-}
-
-#[derive(Debug, Serialize)]
-struct VolumeRow {
-    #[serde(flatten)]
-    volume: VolumeReport,
-    /// None if it is not copied.
-    copy: Option<CopyStatus>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    unused: Option<UnusedData>,
 }
 
 impl Report for Vec<VolumeRow> {
@@ -308,7 +270,7 @@ pub async fn run(
     match command {
         VolumeCommand::Ls => Ok(list(&connection).await?.into()),
         VolumeCommand::History { name, from } => {
-            let rows = snapshots::history(globals, &connection, &name, from.as_ref()).await?;
+            let rows = history::history(globals, &connection, &name, from.as_ref()).await?;
             if from.is_none() {
                 let volumes = BTreeSet::from([name]);
                 warn_of_unprotected_snapshots(globals, &connection.client, &volumes, None).await;
@@ -316,30 +278,40 @@ pub async fn run(
             Ok(rows.into())
         }
         VolumeCommand::Snapshot { name, snapshot } => {
-            snapshots::take(globals, connection, name, snapshot).await
+            snapshots::take(globals, connection, name, snapshot).await.map(Outcome::from)
         }
         VolumeCommand::Recover { name, node, from } => {
             let Some(name) = name else {
                 let target = from.unwrap_or_default();
-                return offsite::recover_lost(globals, connection, (target, node), interrupt).await;
+                return offsite::recover_lost(globals, connection, target, node, interrupt)
+                    .await
+                    .map(Outcome::from);
             };
-            snapshots::recover(globals, connection, (name, node, from), interrupt).await
+            recovery::recover(globals, connection, name, node, from, interrupt)
+                .await
+                .map(Outcome::from)
         }
         VolumeCommand::Forget { name, snapshot } => {
-            snapshots::forget(globals, connection, name, snapshot).await
+            snapshots::forget(globals, connection, name, snapshot).await.map(Outcome::from)
         }
         VolumeCommand::Check { name, restic } => {
-            snapshots::check(globals, connection, name, restic).await
+            snapshots::check(globals, connection, name, restic).await.map(Outcome::from)
         }
-        VolumeCommand::Create(arguments) => create(globals, connection, arguments).await,
+        VolumeCommand::Create(CreateArguments { name, driver, node }) => {
+            create(globals, connection, name, driver.map(VolumeDriver::from), node)
+                .await
+                .map(Outcome::from)
+        }
         VolumeCommand::Rm { name, node } if name.starts_with('/') => {
             // The record has neither a trailing slash nor a doubled one.
             let path: PathBuf = Path::new(&name).components().collect();
-            forget(globals, connection, path.display().to_string(), node).await
+            forget(globals, connection, path.display().to_string(), node).await.map(Outcome::from)
         }
-        VolumeCommand::Rm { name, node } => remove(globals, connection, name, node).await,
+        VolumeCommand::Rm { name, node } => {
+            remove(globals, connection, name, node).await.map(Outcome::from)
+        }
         VolumeCommand::Backup { name, target } => {
-            offsite::back_up_volume(globals, connection, name, target).await
+            offsite::back_up_volume(globals, connection, name, target).await.map(Outcome::from)
         }
         VolumeCommand::Restore(RestoreArguments {
             name,
@@ -350,157 +322,11 @@ pub async fn run(
             node,
             from,
         }) => {
-            if let Some(new_name) = &new_name {
-                check_new_name(new_name)?;
-            }
+            let driver = driver.map(VolumeDriver::from);
             let options = RestoreOptions { volume: name, at, new_name, driver, all, node, from };
-            options.run(globals, connection, interrupt).await
+            options.plan(globals, connection, interrupt).await.map(Outcome::from)
         }
     }
-}
-
-fn check_new_name(name: &str) -> Result<(), CommandError> {
-    if is_working_volume(name) {
-        return Err(CommandError::usage(format!("a new volume cannot be called {name:?}"))
-            .with_hint(
-                "raptor reserves that suffix for its own working directories; choose another name",
-            ));
-    }
-    Ok(())
-}
-
-async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CommandError> {
-    let (volumes, apps) =
-        tokio::try_join!(connection.client.call(&ListVolumes), connection.client.apps())?;
-    let all_apps = records_with_removed(&connection.client.document().await?);
-    let members = connection.client.members().await?;
-
-    let row = |mut volume: VolumeReport| {
-        if volume.name.is_empty()
-            && let Some(node) = member_with(&members, &volume)
-            && let Some(error) = &mut volume.error
-        {
-            let kept = Vec::from_iter(kept_volumes(&all_apps, node)).join(", ");
-            if !kept.is_empty() {
-                *error = format!("{error}; kept there: {kept}");
-            }
-        }
-
-        let unused = classify(&all_apps, &members, &volume);
-        let mut copies =
-            apps.iter().filter(|it| volume.apps.contains(&it.app)).flat_map(|it| &it.volumes);
-        let copy =
-            copies.find(|copy| copy.volume == volume.name && copy.owner == volume.node).cloned();
-        VolumeRow { volume, copy, unused }
-    };
-    Ok(volumes.into_iter().map(row).collect())
-}
-
-fn member_with(members: &[Member], volume: &VolumeReport) -> Option<NodeId> {
-    let member = members.iter().find(|member| Some(&member.name) == volume.node.as_ref())?;
-    Some(member.id)
-}
-
-fn classify(apps: &AppRecords, members: &[Member], volume: &VolumeReport) -> Option<UnusedData> {
-    if !volume.apps.is_empty() {
-        return None;
-    }
-    unused_data(apps, &volume.name, member_with(members, volume)?)
-}
-
-/// Whether `volume` is on a former owner that has not yet saved its diverging writes as a fork.
-fn is_unchecked(apps: &AppRecords, members: &[Member], volume: &VolumeReport) -> bool {
-    let holder = member_with(members, volume);
-    let mut unchecked = apps.iter().flat_map(|(app, record)| leftovers(app, record));
-    unchecked
-        .any(|leftover| leftover.name == volume.name && Some(leftover.generation.owner) == holder)
-}
-
-/// The names of the volumes whose current data removed apps have left on `node`.
-fn kept_volumes(apps: &AppRecords, node: NodeId) -> BTreeSet<String> {
-    let mut names = BTreeSet::new();
-    for (app, record) in apps.iter().filter(|(_, record)| record.is_removed()) {
-        let owned = record.volumes.iter().filter(|(_, owner)| **owner == node);
-        names.extend(owned.map(|(key, _)| data_name(app, key)));
-    }
-    names
-}
-
-async fn remove(
-    globals: &GlobalOptions,
-    connection: Connection,
-    name: String,
-    node: Option<Name>,
-) -> CommandResult<'_> {
-    let client = &connection.client;
-    let volumes = client.call(&ListVolumes).await?;
-    let place = node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
-    let is_meant = |holder: Option<&Name>| node.is_none() || holder == node.as_ref();
-
-    // The document may remember a volume that was deleted by hand, or whose member has left.
-    if !volumes.iter().any(|volume| volume.name == name && is_meant(volume.node.as_ref())) {
-        // A row without a name stands for a member whose volumes are unknown.
-        let is_absent = |holder: Option<&Name>| {
-            is_meant(holder)
-                && !volumes.iter().any(|row| row.name.is_empty() && row.node.as_ref() == holder)
-        };
-        let members = client.members().await?;
-        let changes = forget_absent(&client.document().await?, &members, &name, is_absent);
-        if !changes.is_empty() {
-            let plan = VolumePlan { plan: "forget missing volume", volume: name.clone() };
-            return Ok(Outcome::change(plan, async move {
-                let question = format!(
-                    "forget the missing volume {name}{place}, and let its snapshots expire"
-                );
-                confirm(globals, &question).await?;
-                write_forgetting(globals, &connection.client, &name, changes).await?;
-                let change = VolumeChange::Forgotten(name);
-                Ok(VolumeChanged { change, driver: VolumeDriver::Folder, node }.into())
-            }));
-        }
-    }
-
-    let volume = find(&volumes, &name, node.as_ref())?.clone();
-    let apps = records_with_removed(&client.document().await?);
-    let members = client.members().await?;
-    if is_unchecked(&apps, &members, &volume) {
-        globals.note(&format!("warning: {name}{place} may have writes that exist nowhere else"));
-        if !globals.yes {
-            globals.note("hint: `raptor status` says how to keep them");
-        }
-    }
-    let remark = match classify(&apps, &members, &volume) {
-        Some(UnusedData::Kept) => ", which is the current data of its app",
-        Some(UnusedData::Outdated) => ", which is from before another member took the volume over",
-        None => "",
-    };
-    Ok(Outcome::change(VolumePlan { plan: "delete volume", volume: name }, async move {
-        let what = describe(std::slice::from_ref(&volume));
-        confirm(globals, &format!("delete the volume {what}{place} with its data{remark}")).await?;
-        remove_volume(globals, &connection.client, &volume).await?;
-        let VolumeReport { name, driver, node, .. } = volume;
-        Ok(VolumeChanged { change: VolumeChange::Deleted(name), driver, node }.into())
-    }))
-}
-
-/// Changes only the document: the files of an absolute path are the person's.
-async fn forget(
-    globals: &GlobalOptions,
-    connection: Connection,
-    path: String,
-    node: Option<Name>,
-) -> CommandResult<'_> {
-    let known = machines(&connection.client.document().await?);
-    let (node, change) = forget_path(&known, &path, node.as_ref())?;
-    Ok(Outcome::change(VolumePlan { plan: "forget path", volume: path.clone() }, async move {
-        let action = format!("forget {path} on {node}");
-        let question =
-            format!("{action} (its files stay, but a rule may remove the machine with them)");
-        confirm(globals, &question).await?;
-        connection.client.write(&WriteRequest { note: action, changes: vec![change] }).await?;
-        let (change, driver) = (VolumeChange::Forgotten(path), VolumeDriver::Folder);
-        Ok(VolumeChanged { change, driver, node: Some(node) }.into())
-    }))
 }
 
 /// Who has the copy, the time whose writes a recovery would lose, the last pause, the traffic, when it fails
@@ -591,196 +417,11 @@ fn table(volumes: &[VolumeRow]) -> String {
     table.render()
 }
 
-/// The volume of this name that a living member has.
-fn find<'v>(
-    volumes: &'v [VolumeReport],
-    name: &str,
-    node: Option<&Name>,
-) -> Result<&'v VolumeReport, CommandError> {
-    let is_there = |volume: &&VolumeReport| {
-        volume.name == name && node.is_none_or(|node| volume.node.as_ref() == Some(node))
-    };
-    let mut found = volumes.iter().filter(is_there);
-    match (found.next(), found.next()) {
-        (Some(VolumeReport { node, error: Some(error), .. }), None) => {
-            let place = node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
-            Err(CommandError::user(format!("the volume {name}{place}: {error}")).with_hint(
-                "`raptor volume recover` starts from its copy, and `raptor volume create --node NAME` empty",
-            ))
-        }
-        (Some(volume), None) => Ok(volume),
-        (Some(_), Some(_)) => {
-            Err(CommandError::usage(format!("several members have a volume {name}"))
-                .with_hint("name the member: --node NAME"))
-        }
-        (None, _) => {
-            let known = volumes.iter().map(|volume| volume.name.as_str());
-            let hint = "`raptor volume ls` lists them";
-            let mut error = match node {
-                Some(node) if known.clone().any(|other| other == name) => {
-                    CommandError::user(format!("{node} lists no volume {name}")).with_hint(hint)
-                }
-                _ => CommandError::unknown("volume", name, known, hint),
-            };
-            for unlisted in volumes.iter().filter(|volume| volume.name.is_empty()) {
-                if let (Some(member), Some(cause)) = (&unlisted.node, &unlisted.error) {
-                    error = error.with_detail(format!("the volume may be on {member}: {cause}"));
-                }
-            }
-            Err(error)
-        }
-    }
-}
-
-/// The members whose copy stays in use when another gets one. Where apps use several copies, as those of a
-/// project folder, each has data of its own, and only lost ones are replaced. A single copy moves.
-fn staying(volumes: &[VolumeReport], name: &str) -> Vec<Name> {
-    let used = volumes.iter().filter(|volume| volume.name == name && !volume.apps.is_empty());
-    let has_several = used.clone().count() > 1;
-    used.filter(|it| has_several && it.error.is_none()).filter_map(|it| it.node.clone()).collect()
-}
-
-async fn create(
-    globals: &GlobalOptions,
-    connection: Connection,
-    arguments: CreateArguments,
-) -> CommandResult<'_> {
-    let CreateArguments { name, driver, node } = arguments;
-    let document = connection.client.document().await?;
-    check_readable(&document, |_| true)?;
-    let mut uses = uses(&records(&document), &name);
-    let driver = match driver {
-        Some(DriverArgument::Docker) => VolumeDriver::Docker,
-        Some(DriverArgument::Folder) => VolumeDriver::Folder,
-        None => uses.first().map_or(VolumeDriver::Docker, VolumeDriver::of),
-    };
-    uses.retain(|volume| VolumeDriver::of(volume) == driver);
-    let mut copies =
-        if uses.is_empty() { Vec::new() } else { connection.client.call(&ListVolumes).await? };
-    copies.retain(|copy| copy.name == name && copy.driver == driver);
-    let node = node.or_else(|| copies.iter().find(|copy| copy.is_missing)?.node.clone());
-    let node = node.unwrap_or_else(|| connection.status.name.clone());
-    let is_here = |copy: &VolumeReport| copy.node.as_ref() == Some(&node);
-    let staying = staying(&copies, &name);
-    copies
-        .retain(|copy| is_here(copy) || copy.node.as_ref().is_none_or(|it| !staying.contains(it)));
-    let is_pinned = uses.iter().any(|volume| !volume.placed_by.is_empty());
-    let mut question =
-        match copies.iter().find(|copy| is_pinned && !copy.apps.is_empty() && !is_here(copy)) {
-            Some(VolumeReport { node: Some(owner), error: None, .. }) => {
-                return Err(CommandError::user(format!(
-                    "the volume {name} exists on {owner}, and is in use"
-                ))
-                .with_hint("`raptor service move APP/SERVICE NAME` takes it along"));
-            }
-            Some(VolumeReport { error: Some(error), .. }) => {
-                let copy = if copies.iter().any(is_here) { "the copy" } else { "an empty one" };
-                Some(format!(
-                    "give up the volume {name} ({error}), and let its apps use {copy} on {node}"
-                ))
-            }
-            _ => None,
-        };
-
-    let members = connection.client.members().await?;
-    let new_owner = snapshots::find_member(&members, &node)?.id;
-    let apps = records_with_removed(&document);
-    let mut kept = KeptVolume::find(&apps, &name);
-    if uses.is_empty() && kept.is_empty() {
-        check_new_name(&name)?;
-    }
-
-    // If several members have data under this name, only the data of lost members is replaced.
-    if kept.windows(2).any(|pair| pair[0].owner != pair[1].owner) {
-        let alive = members.iter().filter(|member| member.status == Status::Alive);
-        kept.retain(|kept| alive.clone().all(|member| kept.owner != Some(member.id)));
-    }
-    if kept.iter().any(|kept| kept.owner == Some(new_owner)) {
-        check_single_driver(&connection.client.call(&ListVolumes).await?, &name, driver, &node)?;
-    }
-    let gives_up_data = kept.iter().any(|kept| kept.owner.is_some_and(|owner| owner != new_owner));
-    let changes = kept
-        .iter()
-        .filter_map(|kept| kept.give_to(new_owner, DataOrigin::Unrelated))
-        .collect::<Vec<_>>();
-    if gives_up_data {
-        question = Some(format!(
-            "let the next deploy use {name} on {node}, without the data on its last owner"
-        ));
-    }
-
-    Ok(Outcome::change(VolumePlan { plan: "create volume", volume: name.clone() }, async move {
-        if let Some(question) = question {
-            confirm(globals, &question).await?;
-        }
-        let request = VolumeRequest { name: name.clone(), driver, node: Some(node.clone()) };
-        connection.client.call(&CreateVolume(request)).await?;
-        record_member(globals, &connection, &node, &uses, &staying).await?;
-        if !changes.is_empty() {
-            let summary = format!("the volume {name} is on {node}");
-            connection.client.write(&WriteRequest { note: summary, changes }).await?;
-        }
-        Ok(VolumeChanged { change: VolumeChange::Created(name), driver, node: Some(node) }.into())
-    }))
-}
-
-/// Rejects a second volume called `name` on `node`, because both would share one history.
-fn check_single_driver(
-    volumes: &[VolumeReport],
-    name: &str,
-    driver: VolumeDriver,
-    node: &Name,
-) -> Result<(), CommandError> {
-    let has_other_driver = volumes.iter().any(|volume| {
-        volume.name == name && volume.node.as_ref() == Some(node) && volume.driver != driver
-    });
-    if has_other_driver {
-        return Err(CommandError::user(format!(
-            "{node} has the volume {name} with another driver"
-        ))
-        .with_hint("choose another name, or delete its data with `raptor volume rm`"));
-    }
-    Ok(())
-}
-
-/// Writes that the member `node` has a volume. Its services follow, and the copy that they had stays.
-async fn record_member(
-    globals: &GlobalOptions,
-    connection: &Connection,
-    node: &Name,
-    uses: &[AppVolume],
-    staying: &[Name],
-) -> Result<(), CommandError> {
-    let (members, document) =
-        (connection.client.members().await?, connection.client.document().await?);
-    let Some(new) = members.iter().find(|member| member.name == *node) else { return Ok(()) };
-    let (apps, mut summary, mut changes) = (records(&document), String::new(), Vec::new());
-    let stays = |volume: &AppVolume| {
-        let owner = members.iter().find(|member| Some(member.id) == volume.node);
-        owner.is_some_and(|owner| owner.id == new.id || staying.contains(&owner.name))
-    };
-    for volume in uses.iter().filter(|it| !stays(it) && !it.placed_by.is_empty()) {
-        let AppVolume { app, name, .. } = volume;
-        let Some(record) = apps.get(app) else { continue };
-        changes.extend(
-            volume
-                .placed_by
-                .iter()
-                .filter_map(|key| HistoryWriter { app, record }.set_owner(key, new.id)),
-        );
-        changes.extend(volume.node.and_then(|old| leave(&document, old, name, app)));
-        summary = format!("the volume {name} is on {node}");
-    }
-    if !changes.is_empty() {
-        let request = WriteRequest { note: summary, changes };
-        connection.client.write(&request).await?;
-        globals.note(&request.note);
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
+    use raptor_api::VolumeReport;
+    use raptor_client::volumes::lifecycle::staying;
+
     use super::*;
 
     #[test]

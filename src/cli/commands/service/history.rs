@@ -14,7 +14,7 @@ use crate::cli::output::{Report, Table, Text};
 struct HistoryRow {
     attempt: Attempt,
     revision: String,
-    at: Timestamp,
+    pub(crate) at: Timestamp,
     by: String,
     state: &'static str,
     error: Option<String>,

@@ -1,19 +1,13 @@
-//! `raptor volume restore`: chooses a snapshot and a member, and lets that member unpack the snapshot.
+//! Chooses a snapshot and a member, and lets that member unpack the snapshot.
 
 use std::collections::BTreeSet;
 
+use raptor_api::VolumeDriver;
 use raptor_api::deploy::records_with_removed;
 use raptor_api::snapshots::{
     RestoreMode, RestoreSnapshots, RestoreVolumes, Restored, VolumeRestore,
 };
 use raptor_api::volume_history::KeptVolume;
-use raptor_client::apps::readiness::unready_services;
-use raptor_client::confirm::confirm;
-use raptor_client::connect::agent::Connection;
-use raptor_client::error::{CommandError, ExitStatus};
-use raptor_client::interrupt::Interrupt;
-use raptor_client::journal::{self, AuditEvent};
-use raptor_client::volumes::uses;
 use raptor_model::display::abridged_list;
 use raptor_model::snapshot::{DataName, REPLACED, Snapshot, SnapshotKind};
 use raptor_model::{AppRecords, EventKind, Member, Name, NodeId, Status, Timestamp};
@@ -22,50 +16,58 @@ use raptor_planner::services::volumes::AppVolume;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
 
-use crate::cli::commands::deploy::warn;
-use crate::cli::commands::volume::snapshots::project::Project;
-use crate::cli::commands::volume::snapshots::{
-    HistoryRow, NAMES_MAX, check_single_fork, check_unique_name, choose, find_member, history,
-    name_with_paths, no_snapshot, until_interrupted,
+use crate::apps::readiness::unready_services;
+use crate::change::PlannedChange;
+use crate::confirm::confirm;
+use crate::connect::agent::Connection;
+use crate::error::CommandError;
+use crate::interrupt::Interrupt;
+use crate::journal::{self, AuditEvent};
+use crate::session::Session;
+use crate::volumes::history::{
+    HistoryRow, NAMES_MAX, check_single_fork, check_unique_name, choose, history, no_snapshot,
 };
-use crate::cli::commands::volume::{DriverArgument, VolumePlan};
-use crate::cli::global_options::GlobalOptions;
-use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text};
+use crate::volumes::lifecycle::check_new_name;
+use crate::volumes::project::Project;
+use crate::volumes::{VolumePlan, find_member, name_with_paths, until_interrupted, uses};
 
 /// What `volume restore --at` is asked for.
 pub struct RestoreOptions {
     pub volume: String,
     pub at: String,
     pub new_name: Option<String>,
-    pub driver: Option<DriverArgument>,
+    pub driver: Option<VolumeDriver>,
     pub all: bool,
     pub node: Option<Name>,
     pub from: Option<String>,
 }
 
 impl RestoreOptions {
-    pub async fn run(
+    pub async fn plan(
         self,
-        globals: &GlobalOptions,
+        session: &Session,
         connection: Connection,
         interrupt: Interrupt,
-    ) -> CommandResult<'_> {
+    ) -> Result<PlannedChange<'_, VolumePlan, SnapshotRestored>, CommandError> {
+        if let Some(new_name) = &self.new_name {
+            check_new_name(new_name)?;
+        }
+
         let apps = records_with_removed(&connection.client.document().await?);
         let members = connection.client.members().await?;
-        let rows = history(globals, &connection, &self.volume, self.from.as_ref()).await?;
+        let rows = history(session, &connection, &self.volume, self.from.as_ref()).await?;
 
-        let restore = self.plan(globals, &apps, &members, &rows)?;
+        let restore = self.choose(session, &apps, &members, &rows)?;
         let plan = VolumePlan { plan: "restore volume", volume: restore.what.clone() };
-        Ok(Outcome::change(plan, async move {
-            Ok(restore.perform(globals, &connection, &interrupt).await?.into())
+        Ok(PlannedChange::new(plan, async move {
+            restore.perform(session, &connection, &interrupt).await
         }))
     }
 
     /// Decides what is restored where, and prints the warnings. `rows` are all snapshots of the volume.
-    fn plan(
+    fn choose(
         &self,
-        globals: &GlobalOptions,
+        session: &Session,
         apps: &AppRecords,
         members: &[Member],
         rows: &[HistoryRow],
@@ -81,7 +83,7 @@ impl RestoreOptions {
             let Some(project) = self.project(apps, &volume.name) else { continue };
             project.limit(volume, &row, target)?;
             let left = project.other_paths(&volume.keys, self, rows, members, now);
-            warn(globals, &left.warnings);
+            session.warn_all(&left.warnings);
             remaining.extend(left.commands);
         }
 
@@ -92,7 +94,7 @@ impl RestoreOptions {
             mode: if self.new_name.is_some() { RestoreMode::Create } else { RestoreMode::Replace },
             from: self.from.clone(),
         };
-        self.print_caveats(globals, apps, &request, &row);
+        self.show_caveats(session, apps, &request, &row);
 
         Ok(PlannedRestore {
             what: describe(&request.volumes, &target.name, &row.snapshot, now),
@@ -225,9 +227,9 @@ impl RestoreOptions {
     }
 
     /// Tells the user how the snapshot differs from what they may expect to get back.
-    fn print_caveats(
+    fn show_caveats(
         &self,
-        globals: &GlobalOptions,
+        session: &Session,
         apps: &AppRecords,
         request: &RestoreSnapshots,
         row: &HistoryRow,
@@ -235,9 +237,9 @@ impl RestoreOptions {
         let others =
             abridged_list(row.volumes.iter().filter(|name| **name != self.volume), NAMES_MAX);
         if !others.is_empty() && self.new_name.is_some() {
-            globals.note(&format!("the snapshot also has {others}, which --as does not unpack"));
+            session.note(&format!("the snapshot also has {others}, which --as does not unpack"));
         } else if !others.is_empty() && !self.all {
-            globals.note(&format!("the snapshot also has {others}; --all restores them together"));
+            session.note(&format!("the snapshot also has {others}; --all restores them together"));
         }
 
         let mut wanted: BTreeSet<String> =
@@ -248,10 +250,10 @@ impl RestoreOptions {
         {
             wanted.extend(group.volumes.into_iter().map(|volume| volume.name));
         }
-        warn(globals, &missing_data(&row.snapshot, &wanted));
+        session.warn_all(&missing_data(&row.snapshot, &wanted));
 
         if row.kind == SnapshotKind::Fork || row.name.starts_with(REPLACED) {
-            globals
+            session
                 .note("warning: this snapshot's data may be much older than the time it was saved");
         }
     }
@@ -296,7 +298,7 @@ impl RestoreOptions {
     /// other driver, which the app would not see.
     fn is_for_container(&self, apps: &AppRecords, snapshot: &Snapshot, source: &str) -> bool {
         if let Some(driver) = self.driver {
-            return driver == DriverArgument::Docker;
+            return driver == VolumeDriver::Docker;
         }
 
         let was_container = snapshot.volumes.get(source).is_some_and(|taken| taken.is_container);
@@ -374,7 +376,7 @@ struct PlannedRestore {
 impl PlannedRestore {
     async fn perform(
         self,
-        globals: &GlobalOptions,
+        session: &Session,
         connection: &Connection,
         interrupt: &Interrupt,
     ) -> Result<SnapshotRestored, CommandError> {
@@ -388,7 +390,7 @@ impl PlannedRestore {
             let restarts =
                 services.iter().map(|(app, service)| format!("; {app}/{service} restarts"));
             let restarts = restarts.collect::<Vec<_>>().concat();
-            confirm(globals, &format!("restore {what} (what is there is saved first{restarts})"))
+            confirm(session, &format!("restore {what} (what is there is saved first{restarts})"))
                 .await?;
         }
 
@@ -396,10 +398,11 @@ impl PlannedRestore {
         let unpacking = connection.client.call(&request);
         let Restored { saved_as, warnings, .. } =
             until_interrupted("the snapshot to be unpacked", unpacking, interrupt).await?;
-        warn(globals, &warnings);
+        session.warn_all(&warnings);
         let event = AuditEvent::new(EventKind::Volume, &name, &format!("restored {what}"));
-        journal::record(globals, &connection.client, vec![event]).await;
-        warn(globals, &unready_services(&connection.client, (&services, &node), interrupt).await?);
+        journal::record(session, &connection.client, vec![event]).await;
+        session
+            .warn_all(&unready_services(&connection.client, (&services, &node), interrupt).await?);
 
         let at = snapshot.at;
         let snapshot = snapshot.label().to_owned();
@@ -409,52 +412,18 @@ impl PlannedRestore {
 }
 
 #[derive(Debug, Serialize)]
-struct SnapshotRestored {
-    restored: String,
+pub struct SnapshotRestored {
+    pub restored: String,
     /// With `--all`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    others: Vec<String>,
-    node: Name,
-    snapshot: String,
-    at: Timestamp,
-    saved_as: Option<DataName>,
+    pub others: Vec<String>,
+    pub node: Name,
+    pub snapshot: String,
+    pub at: Timestamp,
+    pub saved_as: Option<DataName>,
     /// The commands that restore the paths of a project directory which are in other snapshots.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    remaining: BTreeSet<String>,
-}
-
-impl Report for SnapshotRestored {
-    fn text(&self, text: &mut Text) {
-        let Self { restored, others, node, snapshot, at, .. } = self;
-        for volume in [restored].into_iter().chain(others) {
-            text.line(format!(
-                "{volume} on {node} has the data of the snapshot {snapshot}, saved at {}",
-                at.time_of_day(wall_clock())
-            ));
-        }
-        if [restored].into_iter().chain(others).any(|volume| volume.ends_with(".project")) {
-            text.note(
-                "files that you deploy follow the app's current revision; `raptor service rollback` brings \
-                 back earlier versions of them",
-            );
-        }
-        if let Some(name) = &self.saved_as {
-            let all = if others.is_empty() { "" } else { " --all" };
-            text.note(format!(
-                "`raptor volume restore {restored} --at {name}{all}` brings back what was there"
-            ));
-        }
-    }
-
-    fn remarks(&self, text: &mut Text) {
-        for command in &self.remaining {
-            text.message(format!("warning: some paths are not restored yet; run `{command}`"));
-        }
-    }
-
-    fn exit_status(&self) -> ExitStatus {
-        if self.remaining.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
-    }
+    pub remaining: BTreeSet<String>,
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Sends volumes to backup targets, and recovers all that is lost from there.
+//! Writes volumes to backup targets, and recovers them from there.
 
 use std::collections::BTreeSet;
 
@@ -7,29 +7,24 @@ use raptor_api::deploy::records;
 use raptor_api::snapshots::{
     BackUpVolumes, FetchAppFiles, RecoverVolume, Recovery, TakeSnapshot, VolumesBackedUp,
 };
-use raptor_client::apps::copies::{omissions, take};
-use raptor_client::confirm::confirm;
-use raptor_client::connect::agent::Connection;
-use raptor_client::display::{bytes, printable};
-use raptor_client::error::{CommandError, ExitStatus};
-use raptor_client::interrupt::Interrupt;
-use raptor_client::machines::throwaway;
 use raptor_machines::config::usable::of_document;
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::{Name, NodeId};
 use raptor_planner::services::copies::{VolumeGroup, volume_groups};
 use raptor_store::document::CONFIG;
-use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announced;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::cli::commands::deploy::warn;
-use crate::cli::commands::volume::VolumePlan;
-use crate::cli::commands::volume::snapshots::{describe, find_member, until_interrupted};
-use crate::cli::global_options::GlobalOptions;
-use crate::cli::outcome::{CommandResult, Outcome};
-use crate::cli::output::{Report, Text};
+use crate::apps::copies::{omissions, take};
+use crate::change::PlannedChange;
+use crate::confirm::confirm;
+use crate::connect::agent::Connection;
+use crate::error::CommandError;
+use crate::interrupt::Interrupt;
+use crate::machines::throwaway;
+use crate::session::Session;
+use crate::volumes::{VolumePlan, find_member, groups_with, until_interrupted};
 
 /// The names and addresses of the backup targets that take volumes. Only the shared configuration counts,
 /// because the members write to them.
@@ -44,40 +39,14 @@ pub fn groups(document: &Value) -> Vec<VolumeGroup> {
 
 #[derive(Debug, Serialize)]
 pub struct VolumeBackup {
-    target: String,
+    pub target: String,
     #[serde(flatten)]
-    result: VolumesBackedUp,
+    pub result: VolumesBackedUp,
 }
 
 impl VolumeBackup {
     pub fn has_failed(&self) -> bool {
         !self.result.errors.is_empty()
-    }
-}
-
-impl Report for Vec<VolumeBackup> {
-    fn text(&self, text: &mut Text) {
-        for VolumeBackup { target, result } in self {
-            for (volume, at) in &result.volumes {
-                text.line(format!("{target}: {volume} of {}", at.time_of_day(wall_clock())));
-            }
-        }
-    }
-
-    fn remarks(&self, text: &mut Text) {
-        for VolumeBackup { target, result } in self {
-            text.note(format!("{target}: sent {} of volumes and apps", bytes(result.sent_bytes)));
-            for error in &result.errors {
-                text.message(format!("error: {target}: {}", printable(error)));
-            }
-            if let Some(why) = &result.left {
-                text.message(format!("{target}: old files are left: {}", printable(why)));
-            }
-        }
-    }
-
-    fn exit_status(&self) -> ExitStatus {
-        ExitStatus::of_failures(self.iter().filter(|it| it.has_failed()).count(), self.len())
     }
 }
 
@@ -121,12 +90,12 @@ pub async fn back_up(
     backups
 }
 
-pub(super) async fn back_up_volume(
-    globals: &GlobalOptions,
+pub async fn back_up_volume(
+    session: &Session,
     connection: Connection,
     volume: String,
     target: Option<String>,
-) -> CommandResult<'_> {
+) -> Result<PlannedChange<'_, VolumePlan, Vec<VolumeBackup>>, CommandError> {
     let document = connection.client.document().await?;
     let mut targets: Vec<String> = volume_targets(&document).into_iter().map(|it| it.0).collect();
     targets.retain(|name| target.as_ref().is_none_or(|wanted| wanted == name));
@@ -136,36 +105,21 @@ pub(super) async fn back_up_volume(
             r#"`raptor config set backup.targets.nas '{"url": "sftp://me@nas/backups", "volumes": true}'`"#,
         ));
     }
-    let groups = super::snapshots::groups_with(&document, &volume)?;
-    Ok(Outcome::change(VolumePlan { plan: "back up volume", volume: volume.clone() }, async move {
-        let (client, cluster) = (&connection.client, connection.status.cluster_id);
-        throwaway::keep_key(globals, client, &document, cluster).await?;
-        Ok(back_up(client, &groups, Some(&volume), targets).await.into())
-    }))
+    let groups = groups_with(&document, &volume)?;
+    Ok(PlannedChange::new(
+        VolumePlan { plan: "back up volume", volume: volume.clone() },
+        async move {
+            let (client, cluster) = (&connection.client, connection.status.cluster_id);
+            throwaway::keep_key(session, client, &document, cluster).await?;
+            Ok(back_up(client, &groups, Some(&volume), targets).await)
+        },
+    ))
 }
 
 #[derive(Debug, Default, Serialize)]
 pub struct Recoveries {
-    recovered: Vec<Recovery>,
-    errors: Vec<String>,
-}
-
-impl Report for Recoveries {
-    fn text(&self, text: &mut Text) {
-        for line in self.recovered.iter().flat_map(|it| describe(&it.plan, None)) {
-            text.note(line);
-        }
-    }
-
-    fn remarks(&self, text: &mut Text) {
-        for error in &self.errors {
-            text.message(format!("error: {}", printable(error)));
-        }
-    }
-
-    fn exit_status(&self) -> ExitStatus {
-        if self.errors.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
-    }
+    pub recovered: Vec<Recovery>,
+    pub errors: Vec<String>,
 }
 
 /// A volume of each group whose owner is no member.
@@ -182,7 +136,7 @@ async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
 
 /// Brings back the project folders, local images and volumes that no member has.
 pub async fn recover_all(
-    (globals, client): (&GlobalOptions, &ApiClient),
+    (session, client): (&Session, &ApiClient),
     (from, target): (String, Option<NodeId>),
     interrupt: &Interrupt,
 ) -> Result<Recoveries, CommandError> {
@@ -196,7 +150,7 @@ pub async fn recover_all(
         match until_interrupted(&what, async { Ok(client.call(&request).await) }, interrupt).await?
         {
             Ok(recovery) => {
-                warn(globals, &recovery.restored.warnings);
+                session.warn_all(&recovery.restored.warnings);
                 all.recovered.push(recovery);
             }
             Err(error) => all.errors.push(format!("{volume} is not recovered: {error}")),
@@ -205,20 +159,21 @@ pub async fn recover_all(
     Ok(all)
 }
 
-pub(super) async fn recover_lost(
-    globals: &GlobalOptions,
+pub async fn recover_lost(
+    session: &Session,
     connection: Connection,
-    (from, node): (String, Option<Name>),
+    from: String,
+    node: Option<Name>,
     interrupt: Interrupt,
-) -> CommandResult<'_> {
+) -> Result<PlannedChange<'_, VolumePlan, Recoveries>, CommandError> {
     let (members, lost) =
         (connection.client.members().await?, lost_volumes(&connection.client).await?);
     let target = node.map(|name| find_member(&members, &name).map(|it| it.id)).transpose()?;
     let what =
         [lost.as_slice(), &["missing project folders and images".to_owned()]].concat().join(", ");
     let volume = format!("{what} from {from}");
-    Ok(Outcome::change(VolumePlan { plan: "recover", volume: volume.clone() }, async move {
-        confirm(globals, &format!("recover {volume}")).await?;
-        Ok(recover_all((globals, &connection.client), (from, target), &interrupt).await?.into())
+    Ok(PlannedChange::new(VolumePlan { plan: "recover", volume: volume.clone() }, async move {
+        confirm(session, &format!("recover {volume}")).await?;
+        recover_all((session, &connection.client), (from, target), &interrupt).await
     }))
 }

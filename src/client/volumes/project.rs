@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use raptor_api::snapshots::VolumeRestore;
-use raptor_client::error::CommandError;
 use raptor_model::shell::hint_argument;
 use raptor_model::{AppRecord, AppRecords, Member, NodeId, Timestamp};
 use raptor_planner::services::copies::{authored_paths, paths_on};
 use raptor_planner::services::volumes::{histories_of, project_volume, volumes_of};
 
-use crate::cli::commands::volume::snapshots::restore::RestoreOptions;
-use crate::cli::commands::volume::snapshots::{HistoryRow, choose};
+use crate::error::CommandError;
+use crate::volumes::history::{HistoryRow, choose};
+use crate::volumes::restore::RestoreOptions;
 
 /// A project directory whose paths have recorded owners.
-pub(super) struct Project<'a> {
+pub struct Project<'a> {
     name: String,
     record: &'a AppRecord,
     /// The paths that the deployed app writes.
@@ -22,15 +22,15 @@ pub(super) struct Project<'a> {
 
 /// The paths that a restore leaves as they are.
 #[derive(Default)]
-pub(super) struct OtherPaths {
-    pub(super) warnings: Vec<String>,
+pub struct OtherPaths {
+    pub warnings: Vec<String>,
     /// The commands that restore them from other snapshots of the requested name or time.
-    pub(super) commands: BTreeSet<String>,
+    pub commands: BTreeSet<String>,
 }
 
 impl<'a> Project<'a> {
     /// Returns `None` if the volume `name` is restored as a whole. `apps` includes the removed apps.
-    pub(super) fn find(apps: &'a AppRecords, name: &str) -> Option<Self> {
+    pub fn find(apps: &'a AppRecords, name: &str) -> Option<Self> {
         let (app, record) = apps.iter().find(|(app, _)| project_volume(app) == name)?;
         histories_of(app, record, name).next()?;
 
@@ -40,7 +40,7 @@ impl<'a> Project<'a> {
     }
 
     /// Returns the paths that the snapshot of `row` may replace on `node`.
-    pub(super) fn paths(&self, row: &HistoryRow, node: NodeId) -> BTreeSet<String> {
+    pub fn paths(&self, row: &HistoryRow, node: NodeId) -> BTreeSet<String> {
         let mut paths = authored_paths(self.record, &row.store, &row.snapshot);
 
         // A directory that no app uses can be restored on any member, which then owns the paths.
@@ -51,7 +51,7 @@ impl<'a> Project<'a> {
     }
 
     /// Limits `volume` to the paths that the snapshot of `row` may replace. Fails if there are none.
-    pub(super) fn limit(
+    pub fn limit(
         &self,
         volume: &mut VolumeRestore,
         row: &HistoryRow,
@@ -71,7 +71,7 @@ impl<'a> Project<'a> {
     }
 
     /// Describes the paths other than `restored`. `rows` are all snapshots of the requested volume.
-    pub(super) fn other_paths(
+    pub fn other_paths(
         &self,
         restored: &BTreeSet<String>,
         options: &RestoreOptions,

@@ -1,0 +1,182 @@
+//! Prints the results of operations on snapshots and backups of volumes.
+
+use raptor_api::snapshots::StoreCheck;
+use raptor_client::display::{bytes, printable};
+use raptor_client::error::{CommandError, ExitStatus};
+use raptor_client::volumes::history::HistoryRow;
+use raptor_client::volumes::offsite::{Recoveries, VolumeBackup};
+use raptor_client::volumes::recovery::{RecoveryReport, describe};
+use raptor_client::volumes::restore::SnapshotRestored;
+use raptor_client::volumes::snapshots::{Checked, CheckedStore, Forgotten, SnapshotTaken};
+use raptor_model::Name;
+use raptor_model::shell::hint_argument;
+use raptor_sys::clock::wall_clock;
+
+use crate::cli::output::{Report, Table, Text};
+
+impl Report for Vec<HistoryRow> {
+    fn text(&self, text: &mut Text) {
+        let mut table = Table::new(["Time (UTC)", "Snapshot", "Size", "Owner", "Copy on", "Name"]);
+        let name = |name: &Option<Name>| name.as_ref().map(Name::to_string).unwrap_or_default();
+        for row in self {
+            let damaged = if row.is_damaged { " (damaged)" } else { "" };
+            let incomplete = if row.is_incomplete { " (incomplete)" } else { "" };
+            table.push([
+                &row.at.date_and_time(),
+                row.id.get(..8).unwrap_or(&row.id),
+                &bytes(row.size_bytes),
+                &name(&row.owner),
+                row.holder.as_deref().unwrap_or_default(),
+                format!("{}{damaged}{incomplete}", row.name).trim(),
+            ]);
+        }
+        text.push(table.render());
+    }
+}
+
+impl Report for SnapshotTaken {
+    fn text(&self, text: &mut Text) {
+        let holders: Vec<&str> = self.holders.iter().map(Name::as_str).collect();
+        text.line(format!(
+            "{}: the snapshot {} is on {}",
+            self.volume,
+            self.snapshot,
+            holders.join(", ")
+        ));
+    }
+}
+
+impl Report for Forgotten {
+    fn text(&self, text: &mut Text) {
+        text.note(format!(
+            "deleted the snapshot {} of {}",
+            self.forgotten,
+            self.volumes.join(", ")
+        ));
+        for member in &self.unreachable {
+            text.message(format!(
+                "warning: {member} may still have it; repeat this when it is back"
+            ));
+        }
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        if self.unreachable.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
+    }
+}
+
+impl Report for Checked {
+    fn text(&self, text: &mut Text) {
+        for CheckedStore { holder, owner, check } in &self.stores {
+            let StoreCheck { repository, password_file, damaged } = check;
+            text.line(if self.is_for_restic {
+                let store = format!(
+                    "-r {} --password-file {}",
+                    hint_argument(repository),
+                    hint_argument(password_file)
+                );
+                format!("on {holder}, from {owner}: restic --no-lock {store} snapshots")
+            } else if damaged.is_empty() {
+                format!("{holder}: all snapshots of {} from {owner} are whole", self.volume)
+            } else {
+                format!("{holder}: damaged snapshots: {}", damaged.join(", "))
+            });
+        }
+        if self.exit_status() != ExitStatus::DONE {
+            text.fail(CommandError::user(format!("snapshots of {} are damaged", self.volume)).with_hint(
+                "the damaged data is removed, and the next snapshot sends it again; check that member's disk",
+            ));
+        }
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        let is_whole = self.stores.iter().all(|store| store.check.damaged.is_empty());
+        if is_whole || self.is_for_restic { ExitStatus::DONE } else { ExitStatus::FAILED }
+    }
+}
+
+impl Report for RecoveryReport {
+    fn text(&self, text: &mut Text) {
+        for line in &self.lines {
+            text.line(line);
+        }
+    }
+}
+
+impl Report for SnapshotRestored {
+    fn text(&self, text: &mut Text) {
+        let Self { restored, others, node, snapshot, at, .. } = self;
+        for volume in [restored].into_iter().chain(others) {
+            text.line(format!(
+                "{volume} on {node} has the data of the snapshot {snapshot}, saved at {}",
+                at.time_of_day(wall_clock())
+            ));
+        }
+        if [restored].into_iter().chain(others).any(|volume| volume.ends_with(".project")) {
+            text.note(
+                "files that you deploy follow the app's current revision; `raptor service rollback` brings \
+                 back earlier versions of them",
+            );
+        }
+        if let Some(name) = &self.saved_as {
+            let all = if others.is_empty() { "" } else { " --all" };
+            text.note(format!(
+                "`raptor volume restore {restored} --at {name}{all}` brings back what was there"
+            ));
+        }
+    }
+
+    fn remarks(&self, text: &mut Text) {
+        for command in &self.remaining {
+            text.message(format!("warning: some paths are not restored yet; run `{command}`"));
+        }
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        if self.remaining.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
+    }
+}
+
+impl Report for Vec<VolumeBackup> {
+    fn text(&self, text: &mut Text) {
+        for VolumeBackup { target, result } in self {
+            for (volume, at) in &result.volumes {
+                text.line(format!("{target}: {volume} of {}", at.time_of_day(wall_clock())));
+            }
+        }
+    }
+
+    fn remarks(&self, text: &mut Text) {
+        for VolumeBackup { target, result } in self {
+            text.note(format!("{target}: sent {} of volumes and apps", bytes(result.sent_bytes)));
+            for error in &result.errors {
+                text.message(format!("error: {target}: {}", printable(error)));
+            }
+            if let Some(why) = &result.left {
+                text.message(format!("{target}: old files are left: {}", printable(why)));
+            }
+        }
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::of_failures(self.iter().filter(|it| it.has_failed()).count(), self.len())
+    }
+}
+
+impl Report for Recoveries {
+    fn text(&self, text: &mut Text) {
+        for line in self.recovered.iter().flat_map(|it| describe(&it.plan, None)) {
+            text.note(line);
+        }
+    }
+
+    fn remarks(&self, text: &mut Text) {
+        for error in &self.errors {
+            text.message(format!("error: {}", printable(error)));
+        }
+    }
+
+    fn exit_status(&self) -> ExitStatus {
+        if self.errors.is_empty() { ExitStatus::DONE } else { ExitStatus::PARTIAL }
+    }
+}

@@ -1,0 +1,235 @@
+//! Removes an app, and deletes its volumes on request.
+
+use std::collections::BTreeSet;
+
+use raptor_api::deploy::{records, records_with_removed, removal_changes};
+use raptor_api::request::ListVolumes;
+use raptor_api::{ApiClient, AppStatus, DocumentChange, VolumeReport, WriteRequest};
+use raptor_model::{AppRecords, EventKind};
+use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
+use raptor_sys::clock::wall_clock;
+use serde::Serialize;
+
+use crate::apps::change::interrupted;
+use crate::apps::check_app;
+use crate::apps::deploy::{CHANGE_TIMEOUT, Waited, wait_until};
+use crate::apps::unreachable::{Unconfirmed, suspend_failover};
+use crate::change::PlannedChange;
+use crate::confirm::confirm;
+use crate::display;
+use crate::error::CommandError;
+use crate::interrupt::Interrupt;
+use crate::journal::{self, AuditEvent};
+use crate::machines::protection::last_copy_warning;
+use crate::secrets::only_of_app;
+use crate::session::Session;
+use crate::volumes::{
+    describe, kept_folders, leave_app_data, own_volumes, record_deletions, remove_volume,
+    undeleted_volumes,
+};
+
+const LEFT_VOLUMES_HINT: &str =
+    "`raptor volume ls` lists what a removed app has left, and `raptor volume rm` deletes it";
+
+/// What becomes of the volumes that only a removed app has.
+#[derive(Debug, Clone, Serialize)]
+pub enum OwnVolumes {
+    #[serde(rename = "volumes", serialize_with = "volume_names")]
+    Kept(Vec<VolumeReport>),
+    #[serde(rename = "deleted_volumes", serialize_with = "volume_names")]
+    Deleted(Vec<VolumeReport>),
+}
+
+fn volume_names<S: serde::Serializer>(volumes: &[VolumeReport], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(volumes.iter().map(|volume| &volume.name))
+}
+
+#[derive(Debug, Serialize)]
+pub struct RemovalPlan {
+    #[serde(flatten)]
+    pub request: WriteRequest,
+    #[serde(flatten)]
+    pub volumes: OwnVolumes,
+}
+
+#[derive(Debug, Serialize)]
+pub struct AppRemoved {
+    pub removed: String,
+    #[serde(flatten)]
+    pub volumes: OwnVolumes,
+    /// One of its volumes that has been copied.
+    #[serde(skip)]
+    pub copied: Option<String>,
+    #[serde(flatten)]
+    pub unconfirmed: Unconfirmed,
+}
+
+/// Plans the removal of an app that has passed [`check_removable`]. Performing it waits until the tasks have stopped.
+///
+/// # Errors
+///
+/// Fails if the agent does not respond.
+pub async fn plan_removal(
+    session: &Session,
+    client: ApiClient,
+    app: String,
+    with_volumes: bool,
+    interrupt: Interrupt,
+) -> Result<PlannedChange<'_, RemovalPlan, AppRemoved>, CommandError> {
+    let document = client.document().await?;
+    let listed = client.call(&ListVolumes).await?;
+    let members = client.members().await?;
+    let all_apps = records_with_removed(&document);
+
+    let mut own = own_volumes(&document, &app, &listed, &members);
+    own.extend(undeleted_volumes(&all_apps, &app, &listed, &members));
+    let (deleted, volumes) = if with_volumes {
+        (own.clone(), OwnVolumes::Deleted(own))
+    } else {
+        (Vec::new(), OwnVolumes::Kept(own))
+    };
+    let before = client.apps().await?.into_iter().find(|status| status.app == app);
+    let statuses = before.iter().flat_map(|status| status.volumes.clone());
+    let copied = statuses.filter(|it| it.copied_at.is_some()).map(|it| it.volume).min();
+    let mut changes = removal_changes(&app, &records(&document), &listed, wall_clock());
+    changes.extend(leave_app_data(&document, &app));
+    changes.extend(record_deletions(&all_apps, &app, &deleted, &members));
+    for sentence in kept_folders(&document, &app, &members) {
+        session.note(&sentence);
+    }
+    if !with_volumes {
+        for copy in before.iter().flat_map(|status| &status.volumes) {
+            session.note(&last_copy_warning(copy, wall_clock()));
+        }
+    }
+    for secret in only_of_app(&document, &app) {
+        changes.push(DocumentChange::Unset { path: secret.to_string() });
+    }
+    let request = WriteRequest { note: format!("remove app {app}"), changes };
+    let plan = RemovalPlan { request: request.clone(), volumes: volumes.clone() };
+    Ok(PlannedChange::new(plan, async move {
+        if !deleted.is_empty() {
+            let question = format!("remove {app} and delete its data: {}", describe(&deleted));
+            confirm(session, &question).await?;
+        }
+        // Both steps read the document again, because the prompt and the release may take long.
+        suspend_failover(&client, &app).await?;
+        check_owners_unchanged(&client, &app, &all_apps).await?;
+
+        let data = if deleted.is_empty() { "" } else { " with its data" };
+        let event = AuditEvent::new(EventKind::Deploy, &app, &format!("removed {app}{data}"));
+        journal::write_document(session, &client, &request, Some(event)).await?;
+        let mut warned = BTreeSet::new();
+        let is_gone = |apps: &[AppStatus]| {
+            let Some(left) = apps.iter().find(|known| known.app == app) else {
+                return Some(());
+            };
+            for problem in left.services.iter().flat_map(|service| &service.engine_problems) {
+                if warned.insert(problem.clone()) {
+                    session.note(&format!("warning: {}", display::printable(problem)));
+                }
+            }
+            None
+        };
+        let stopped = match wait_until(&client, &interrupt, CHANGE_TIMEOUT, is_gone).await {
+            Ok(Waited::Done(())) => Ok(()),
+            Ok(Waited::Interrupted) => Err(interrupted()),
+            Ok(Waited::TimedOut) => {
+                Err(CommandError::user(format!("the tasks of {app} do not end"))
+                    .with_hint(format!("`raptor service tasks {app}` lists them")))
+            }
+            Err(error) => Err(error),
+        };
+        stopped.map_err(|error| with_left_volumes(error, &app, &deleted))?;
+
+        let services = before.as_ref().map_or(&[][..], |status| &status.services);
+        let unconfirmed = Unconfirmed::after_stop(&client, &app, services)
+            .await
+            .map_err(|error| with_left_volumes(error, &app, &deleted))?;
+
+        if unconfirmed.has_running_tasks() && !deleted.is_empty() {
+            let error = CommandError::remote(format!("some tasks of {app} are still running"));
+            return Err(with_left_volumes(error, &app, &deleted));
+        }
+        delete_volumes(session, &client, &app, &deleted).await?;
+        Ok(AppRemoved { removed: app, volumes, copied, unconfirmed })
+    }))
+}
+
+/// Fails if data of `app` has moved since its removal was planned, because the plan names the former owner.
+async fn check_owners_unchanged(
+    client: &ApiClient,
+    app: &str,
+    planned: &AppRecords,
+) -> Result<(), CommandError> {
+    let Some(planned) = planned.get(app) else { return Ok(()) };
+    let current = records_with_removed(&client.document().await?).remove(app).unwrap_or_default();
+
+    for (key, owner) in &current.volumes {
+        if planned.volumes.get(key).is_some_and(|former| former != owner) {
+            let message =
+                format!("{app} was not removed, because {key} has just moved to another member");
+            return Err(CommandError::remote(message).with_hint("run the command again"));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if `service rm` has nothing to do for `app`.
+pub async fn check_removable(
+    client: &ApiClient,
+    apps: &[AppStatus],
+    app: &str,
+    with_volumes: bool,
+) -> Result<(), CommandError> {
+    let all_apps = records_with_removed(&client.document().await?);
+    if !pending_deletions(&all_apps, app).is_empty() {
+        return Ok(());
+    }
+    if !with_volumes {
+        return check_app(apps, app);
+    }
+
+    // An app is still listed while its last tasks stop, but its file no longer tells which volumes are its own.
+    if all_apps.get(app).is_some_and(|record| record.is_removed() && !record.volumes.is_empty()) {
+        return Err(
+            CommandError::user(format!("{app} is already removed")).with_hint(LEFT_VOLUMES_HINT)
+        );
+    }
+    check_app(apps, app).map_err(|error| error.with_hint(LEFT_VOLUMES_HINT))
+}
+
+/// Tries to delete every volume, so that one unreachable member does not block the others.
+async fn delete_volumes(
+    session: &Session,
+    client: &ApiClient,
+    app: &str,
+    volumes: &[VolumeReport],
+) -> Result<(), CommandError> {
+    let mut first_error = None;
+    let mut left = Vec::new();
+    for volume in volumes {
+        if let Err(error) = remove_volume(session, client, volume).await {
+            first_error = first_error.or(Some(error));
+            left.push(volume.clone());
+        }
+    }
+
+    match first_error {
+        Some(error) => Err(with_left_volumes(error, app, &left)),
+        None => Ok(()),
+    }
+}
+
+/// Names the volumes that `service rm --volumes` has not deleted. The members never delete data by themselves.
+fn with_left_volumes(error: CommandError, app: &str, left: &[VolumeReport]) -> CommandError {
+    if left.is_empty() {
+        return error;
+    }
+    error
+        .with_detail(format!(
+            "{app} is removed, but these volumes were not deleted: {}",
+            describe(left)
+        ))
+        .with_hint(deletion_remedy(app))
+}

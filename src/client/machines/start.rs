@@ -1,0 +1,393 @@
+//! Starts the stopped agents and machines of a cluster.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use raptor_api::ApiClient;
+use raptor_machines::compute::{self, Driver, SecretLookup, local};
+use raptor_machines::config::{Home, LoadedConfig};
+use raptor_machines::executor::create;
+use raptor_machines::executor::machine_records::machines;
+use raptor_machines::initialise;
+use raptor_machines::provision::service::restart_script;
+use raptor_machines::ssh::InstallPaths;
+use raptor_model::{ClusterId, Genesis, Machine, MachineRecords, Member, Name, Status};
+use raptor_sys::files::subdirectories;
+use raptor_sys::wait::announced;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::configuration::{self, trust};
+use crate::connect::agent::{self, Connection};
+use crate::connect::contexts::Context;
+use crate::connect::endpoint::{Endpoint, SshEndpoint};
+use crate::error::{CommandError, with_causes};
+use crate::machines::addition;
+use crate::secrets;
+use crate::session::Session;
+
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long started agents may take to find each other.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
+
+const START_INTERVAL: Duration = Duration::from_millis(100);
+
+/// An agent that is not running, and how to start it.
+#[derive(Clone)]
+enum StoppedAgent {
+    /// The init system of this machine starts it.
+    Service(PathBuf),
+    /// raptor's own supervisor starts it in this home.
+    Supervised(PathBuf),
+    Remote(SshEndpoint),
+    Machine(StoppedMachine),
+}
+
+#[derive(Debug, Serialize)]
+pub struct StartResult {
+    agent: String,
+    pub error: Option<String>,
+}
+
+impl StoppedAgent {
+    fn agent(&self) -> String {
+        match self {
+            Self::Service(home) | Self::Supervised(home) => home.display().to_string(),
+            Self::Remote(ssh) => ssh.destination.to_string(),
+            Self::Machine(off) => off.title(),
+        }
+    }
+
+    async fn start(&self, session: &Session) -> Result<(), String> {
+        match self {
+            Self::Service(home) => {
+                start_service().await?;
+                wait_until_ready(&Home::new(home), None).await
+            }
+            Self::Supervised(home) => {
+                let home = Home::new(home);
+                let log_start = create::start_local(&home);
+                let log_start = log_start.map_err(|error| format!("{error:#}"))?;
+                wait_until_ready(&home, Some(log_start)).await
+            }
+            Self::Remote(ssh) => addition::start_agent(session, ssh).await,
+            Self::Machine(off) => off.start().await,
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub struct StartPlan {
+    pub start: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Started {
+    pub started: Vec<StartResult>,
+    /// The members afterwards, or why none answers.
+    #[serde(skip)]
+    pub members: Result<Vec<Member>, CommandError>,
+    /// The members that should run now, and do not.
+    pub down: Vec<Name>,
+}
+
+/// All that may have to be started. The run leaves out what an earlier step makes needless.
+pub async fn plan(session: &Session, context: Option<Context>) -> Result<StartPlan, CommandError> {
+    let mut stopped = stopped_here(session, context.as_ref());
+    let connection = agent::open_if_any(session).await.ok().flatten();
+    let off = stopped_machines(session, context.as_ref(), connection.as_ref()).await?;
+    stopped.extend(off.into_iter().map(StoppedAgent::Machine));
+    stopped.extend(remote(context.as_ref()));
+    Ok(StartPlan { start: stopped.iter().map(StoppedAgent::agent).collect() })
+}
+
+pub async fn perform(session: &Session, context: Option<Context>) -> Result<Started, CommandError> {
+    let context = context.as_ref();
+    let mut started = start_all(session, &stopped_here(session, context)).await;
+    let mut connection = agent::open_if_any(session).await;
+    let member = connection.as_ref().ok().and_then(Option::as_ref);
+    let off = stopped_machines(session, context, member).await?;
+    if !off.is_empty() {
+        let machines: Vec<_> = off.iter().cloned().map(StoppedAgent::Machine).collect();
+        let these = start_all(session, &machines).await;
+        let back = off.iter().zip(&these).filter(|(_, started)| started.error.is_none());
+        let names = back.map(|(off, _)| off.machine.name.clone()).collect();
+        connection = wait_for_members(session, &names).await;
+        started.extend(these);
+    }
+    let remote = remote(context);
+    if !matches!(connection, Ok(Some(_))) && !remote.is_empty() {
+        started.extend(start_all(session, &remote).await);
+        connection = agent::open_if_any(session).await;
+    }
+    // On a machine that is only a member, its own agent is all that was asked for.
+    let is_own_only = context.is_none() && !started.is_empty();
+    let is_awaited = !is_own_only && started.iter().any(|one| one.error.is_none());
+    let patience = if is_awaited { SETTLE_TIMEOUT } else { Duration::ZERO };
+    let members = match connection {
+        Ok(Some(connection)) => settled_members(&connection, patience).await,
+        Ok(None) => Err(agent::none(session).into()),
+        Err(error) => Err(error),
+    };
+    let down =
+        members.iter().flatten().filter(|member| !is_own_only && member.status != Status::Alive);
+    let down = down.map(|member| member.name.clone()).collect();
+    Ok(Started { started, members, down })
+}
+
+/// The members, as soon as all are alive, or after `patience`.
+async fn settled_members(
+    connection: &Connection,
+    patience: Duration,
+) -> Result<Vec<Member>, CommandError> {
+    let deadline = Instant::now() + patience;
+    loop {
+        let members = connection.client.members().await?;
+        if members.iter().all(|member| member.status == Status::Alive) || Instant::now() >= deadline
+        {
+            return Ok(members);
+        }
+        tokio::time::sleep(START_INTERVAL).await;
+    }
+}
+
+async fn start_all(session: &Session, stopped: &[StoppedAgent]) -> Vec<StartResult> {
+    let each = stopped.iter().map(|one| async move {
+        let agent = one.agent();
+        let what = if matches!(one, StoppedAgent::Machine(_)) { "it" } else { "its agent" };
+        session.note(&format!("{agent}: starting {what}"));
+        let error = announced(&format!("{agent} to start"), one.start(session)).await.err();
+        if let Some(error) = &error {
+            session.note(&format!("{agent}: cannot start {what}: {error}"));
+        }
+        StartResult { agent, error }
+    });
+    join_all(each).await
+}
+
+/// The agents of this home and of its `local` machines that are not running.
+fn stopped_here(session: &Session, context: Option<&Context>) -> Vec<StoppedAgent> {
+    let home = Home::new(&session.home);
+    let is_stopped = |home: &Home| {
+        let member = match initialise::load(home) {
+            Ok((_, machine)) if machine.evicted || machine.copied => None,
+            Ok((_, machine)) => machine.genesis,
+            // The agent reports what is damaged.
+            Err(_) => return home.identity_file().exists() && !local::is_running(home.root()),
+        };
+        let is_meant = match (&session.cluster, member) {
+            (_, None) => false,
+            (None, Some(_)) => true,
+            (Some(name), Some(genesis)) => genesis.name == *name,
+        };
+        is_meant && !local::is_running(home.root()) && !is_locked(home)
+    };
+    let mut stopped = Vec::new();
+    if is_stopped(&home) {
+        let layout = InstallPaths::default();
+        let is_installed = home.root() == Path::new(&layout.home())
+            && Path::new(&layout.library()).symlink_metadata().is_ok();
+        let path = home.root().to_owned();
+        stopped.push(if is_installed {
+            StoppedAgent::Service(path)
+        } else {
+            StoppedAgent::Supervised(path)
+        });
+    }
+    let wanted = session.cluster.as_ref().and(context);
+    let wanted = wanted.and_then(|context| context.genesis.as_ref());
+    let clusters = match wanted {
+        Some(genesis) => vec![home.machines_folder().join(genesis.cluster_id().to_string())],
+        None => folders(&home.machines_folder()),
+    };
+    let machines = clusters.iter().flat_map(|cluster| folders(cluster)).map(Home::new);
+    let machines = machines.filter(is_stopped);
+    stopped.extend(machines.map(|machine| StoppedAgent::Supervised(machine.root().to_owned())));
+    stopped
+}
+
+/// True if an agent without a supervisor runs in the home, as with `raptor agent run`.
+fn is_locked(home: &Home) -> bool {
+    std::os::unix::net::UnixStream::connect(home.socket_file()).is_ok()
+}
+
+/// The folders in `path`, without hidden ones: those are no machines.
+fn folders(path: &Path) -> Vec<PathBuf> {
+    let mut folders = subdirectories(path).unwrap_or_default();
+    folders.retain(|folder| {
+        folder.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b"."))
+    });
+    folders
+}
+
+fn remote(context: Option<&Context>) -> Vec<StoppedAgent> {
+    let known = context.into_iter().flat_map(|context| &context.connections);
+    let endpoints = known.filter_map(|endpoint| match endpoint {
+        Endpoint::Ssh(ssh) => Some(StoppedAgent::Remote(ssh.clone())),
+        Endpoint::Unix(_) | Endpoint::Spawned { .. } => None,
+    });
+    endpoints.collect()
+}
+
+async fn start_service() -> Result<(), String> {
+    let mut shell = tokio::process::Command::new("sh");
+    shell.args(["-c", &restart_script(&InstallPaths::default())]).stdin(Stdio::null());
+    let output = shell.output().await.map_err(|error| format!("sh: {error}"))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let words = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
+    let hint =
+        if rustix::process::geteuid().is_root() { "" } else { " (try `sudo raptor agent start`)" };
+    Err(format!("{words}{hint}"))
+}
+
+/// Waits until the agent of `home` answers. If it ends, the error is the reason in its log, read from
+/// `log_start` on.
+async fn wait_until_ready(home: &Home, log_start: Option<u64>) -> Result<(), String> {
+    let client = ApiClient::new(&home.socket_file()).map_err(|error| error.to_string())?;
+    let deadline = Instant::now() + START_TIMEOUT;
+    while Instant::now() < deadline {
+        if client.status().await.is_ok() {
+            return Ok(());
+        }
+        let fault = log_start.and_then(|start| create::startup_error_in(&home.log_file(), start));
+        if let Some(fault) = fault {
+            return Err(fault);
+        }
+        tokio::time::sleep(START_INTERVAL).await;
+    }
+    let seconds = START_TIMEOUT.as_secs();
+    Err(format!("it does not answer after {seconds} s; see its log: {}", home.log_file().display()))
+}
+
+/// How long a compute type may take to list its machines.
+const LIST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a started machine may take until the members see it.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(30);
+
+const RETURN_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Machines of this compute type are processes: `start` starts their agents instead.
+const LOCAL: &str = "local";
+
+#[derive(Clone)]
+struct StoppedMachine {
+    driver: Arc<dyn Driver>,
+    machine: Machine,
+}
+
+impl StoppedMachine {
+    fn title(&self) -> String {
+        format!("{} on {}", self.machine.name, self.driver.name())
+    }
+
+    async fn start(&self) -> Result<(), String> {
+        match self.driver.power_on(&self.machine).await {
+            Ok(true) => Ok(()),
+            Ok(false) => {
+                let (name, id) = (self.driver.name(), &self.machine.id);
+                Err(format!("raptor cannot start machines on {name}: start {id} there"))
+            }
+            Err(error) => Err(with_causes(&error)),
+        }
+    }
+}
+
+/// The cluster's stopped machines. If a member answers, its document says which machines to look for.
+async fn stopped_machines(
+    session: &Session,
+    context: Option<&Context>,
+    connection: Option<&Connection>,
+) -> Result<Vec<StoppedMachine>, CommandError> {
+    let known = context.and_then(|context| context.genesis.as_ref());
+    let cluster = connection.map(|connection| connection.status.cluster_id);
+    let Some(cluster) = cluster.or_else(|| known.map(Genesis::cluster_id)) else {
+        return Ok(Vec::new());
+    };
+    let (mut records, mut secrets, mut document) = (None, compute::no_secrets(), None);
+    if let Some(connection) = connection {
+        let current = connection.client.document().await?;
+        // Also those of members that count as alive: the others notice a stop only after some seconds.
+        let mut wanted = machines(&current);
+        wanted.retain(|_, record| record.lifecycle.ending().is_none() && record.node.is_some());
+        if wanted.is_empty() {
+            return Ok(Vec::new());
+        }
+        secrets = secrets::open(session, &current, cluster)?;
+        (records, document) = (Some(wanted), Some(current));
+    }
+    let loaded = trust::confirmed(session, document.as_ref(), |it| {
+        trust::is_for_drivers(it)
+            && document.as_ref().is_some_and(|all| trust::is_for_machines(all, it))
+    });
+    let loaded = loaded.await?;
+    let is_meant = |compute_type: &String| {
+        let has_machines = |records: &MachineRecords| {
+            records.values().any(|record| record.compute_type == *compute_type)
+        };
+        compute_type != LOCAL && records.as_ref().is_none_or(has_machines)
+    };
+    let compute_types = loaded.config.compute_types.keys().filter(|name| is_meant(name));
+    let lists = compute_types
+        .map(|name| stopped_of_compute_type(session, &loaded, name, &secrets, cluster));
+    let listed = join_all(lists).await.into_iter().flatten();
+    let is_wanted = |off: &StoppedMachine| {
+        records.as_ref().is_none_or(|records| records.contains_key(&off.machine.request_id))
+    };
+    Ok(listed.filter(is_wanted).collect())
+}
+
+/// The stopped machines of one compute type; none if it cannot list them.
+async fn stopped_of_compute_type(
+    session: &Session,
+    loaded: &LoadedConfig,
+    compute_type: &str,
+    secrets: &SecretLookup,
+    cluster: ClusterId,
+) -> Vec<StoppedMachine> {
+    let opened =
+        configuration::open_driver(session, &loaded.config, compute_type, Arc::clone(secrets));
+    let Ok(driver) = opened else { return Vec::new() };
+    let machines = match timeout(LIST_TIMEOUT, driver.list(cluster)).await {
+        Ok(Ok(machines)) => machines,
+        Ok(Err(error)) => {
+            session.detail(&format!("{compute_type}: {}", with_causes(&error)));
+            return Vec::new();
+        }
+        Err(_) => {
+            let seconds = LIST_TIMEOUT.as_secs();
+            session.detail(&format!("{compute_type}: no answer within {seconds} s"));
+            return Vec::new();
+        }
+    };
+    let off = machines.into_iter().filter(|machine| !machine.running);
+    off.map(|machine| StoppedMachine { driver: Arc::clone(&driver), machine }).collect()
+}
+
+/// Waits until these machines are alive members again, but not for ever. Returns a connection to a member.
+async fn wait_for_members(
+    session: &Session,
+    names: &BTreeSet<Name>,
+) -> Result<Option<Connection>, CommandError> {
+    let deadline = Instant::now() + RETURN_TIMEOUT;
+    loop {
+        let opened = agent::open_if_any(session).await;
+        let members = match &opened {
+            Ok(Some(connection)) => connection.client.members().await.unwrap_or_default(),
+            _ => Vec::new(),
+        };
+        let back = members.iter().filter(|member| member.status == Status::Alive);
+        let count = back.filter(|member| names.contains(&member.name)).count();
+        if count == names.len() || Instant::now() >= deadline {
+            return opened;
+        }
+        tokio::time::sleep(RETURN_INTERVAL).await;
+    }
+}

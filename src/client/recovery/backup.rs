@@ -1,0 +1,233 @@
+//! Writes backups of the cluster's document and volumes.
+
+use std::path::PathBuf;
+
+use futures_util::StreamExt;
+use raptor_agent::backups;
+use raptor_api::error::chain;
+use raptor_api::{AgentStatus, ApiClient, DocumentChange, WriteRequest};
+use raptor_machines::compute::SecretLookup;
+use raptor_machines::config::trust::Setting;
+use raptor_machines::config::{Config, Home, identity_file};
+use raptor_machines::recovery_key;
+use raptor_model::FieldPath;
+use raptor_store::backup::{BackupLocation, Credentials, StoreAccess, catalog, store};
+use raptor_store::document::BACKUPS;
+use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
+use raptor_sys::clock::wall_clock;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::change::PlannedChange;
+use crate::configuration::trust;
+use crate::connect::agent;
+use crate::doctor::MANUAL_BACKUP;
+use crate::error::{CommandError, ErrorKind};
+use crate::machines::throwaway;
+use crate::secrets;
+use crate::session::Session;
+use crate::volumes::offsite::{VolumeBackup, back_up, groups, volume_targets};
+
+const CONCURRENT: usize = 4;
+
+#[derive(Debug, Clone)]
+pub struct BackupOptions {
+    /// Where to write the backup; may be repeated.
+    pub targets: Vec<String>,
+
+    /// Number of this cluster's backups to keep in a folder. Default: backup.keep.
+    pub keep: Option<u32>,
+
+    /// Secret of the cluster with the credentials: USER:PASSWORD, a token, or for S3 ID and SECRET.
+    pub secret: Option<String>,
+
+    /// File with the credentials, mode 0600.
+    pub credentials_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct BackupOutcome {
+    pub target: String,
+    pub name: Option<String>,
+    pub bytes: Option<usize>,
+    removed: Vec<String>,
+    /// Why old backups could not be removed.
+    pub left: Option<String>,
+    pub error: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct BackupPlan {
+    pub write_backup_to: Vec<String>,
+}
+
+/// Plans a backup to the given targets, or else to the configured targets.
+///
+/// # Errors
+///
+/// Fails if there is no target, or if the credentials of a target cannot be read.
+pub async fn plan_backup(
+    session: &Session,
+    options: BackupOptions,
+) -> Result<PlannedChange<'_, BackupPlan, Backups>, CommandError> {
+    let connection = agent::open(session).await?;
+    let document = connection.client.document().await?;
+    let is_used = |setting: &Setting| match (setting.section(), setting.name()) {
+        ("backup", Some("targets")) => options.targets.is_empty(),
+        ("backup", Some("keep")) => options.keep.is_none(),
+        (section, _) => ["backup", "ssh"].contains(&section),
+    };
+    let config = trust::confirmed(session, Some(&document), is_used).await?.config;
+    let secrets = secrets::open(session, &document, connection.status.cluster_id)?;
+    let targets = targets(session, &options, &config, &secrets)?;
+    let plan =
+        BackupPlan { write_backup_to: targets.iter().map(|target| target.title.clone()).collect() };
+    let keep = options.keep.unwrap_or(config.backup.keep);
+    Ok(PlannedChange::new(plan, async move {
+        if let Some(name) = &options.secret {
+            secrets::record_read(session, &connection, name, None).await;
+        }
+        let cluster = connection.status.cluster_id;
+        throwaway::keep_key(session, &connection.client, &document, cluster).await?;
+        let outcomes =
+            write(session, &connection.status, &document, &secrets, &targets, keep).await?;
+        if outcomes.iter().any(|outcome| outcome.error.is_none()) {
+            record(session, &connection.client).await;
+        }
+        let targets = volume_targets(&document).into_iter().map(|(name, _)| name);
+        let targets = targets.filter(|_| options.targets.is_empty()).collect();
+        let volumes = back_up(&connection.client, &groups(&document), None, targets).await;
+        Ok(Backups { archives: outcomes, volumes })
+    }))
+}
+
+#[derive(Debug)]
+pub struct Backups {
+    pub archives: Vec<BackupOutcome>,
+    pub volumes: Vec<VolumeBackup>,
+}
+
+/// One list, with the archives first.
+impl Serialize for Backups {
+    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let archives = self.archives.iter().map(|it| json!(it));
+        to.collect_seq(archives.chain(self.volumes.iter().map(|it| json!(it))))
+    }
+}
+
+/// For `raptor doctor`. The backup is good without it.
+async fn record(session: &Session, client: &ApiClient) {
+    let path = FieldPath::root().join(BACKUPS).join(MANUAL_BACKUP).to_string();
+    let changes = vec![DocumentChange::Set { path, value: json!({ "at": wall_clock() }) }];
+    if let Err(error) = client.write(&WriteRequest { note: "backup".to_owned(), changes }).await {
+        session.note(&format!("the cluster could not record the time of this backup: {error}"));
+    }
+}
+
+pub async fn write(
+    session: &Session,
+    status: &AgentStatus,
+    document: &Value,
+    secrets: &SecretLookup,
+    targets: &[BackupLocation],
+    keep: u32,
+) -> Result<Vec<BackupOutcome>, CommandError> {
+    let home = Home::new(&session.home);
+    let user = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
+    let recovery = recovery_key::load(&home.recovery_file(status.cluster_id));
+    let proof = match recovery.map_err(|error| user(&error))? {
+        Some(key) => Some(BackupMacKey::of(&key)),
+        None => secrets(PROOF_SECRET).ok().and_then(|text| BackupMacKey::from_text(&text)),
+    };
+    if proof.is_none() {
+        session.note(
+            "no key here can prove that this cluster made the backup; restoring it needs \
+             --allow-unverified",
+        );
+    }
+    let made = backups::create(document, status, &home, proof.as_ref());
+    let (head, archive) = made.map_err(|error| {
+        CommandError::caused(ErrorKind::User, &error)
+            .with_hint("`raptor secret recovery --new` creates one")
+    })?;
+    let writing = targets.iter().map(|target| async {
+        let written = catalog::write(target, &head, &archive, keep).await;
+        let target = target.title.clone();
+        match written {
+            Ok(written) => BackupOutcome {
+                target,
+                name: Some(written.name),
+                bytes: Some(written.bytes),
+                removed: written.removed,
+                left: written.left.map(|error| chain(&error)),
+                error: None,
+            },
+            Err(error) => BackupOutcome {
+                target,
+                name: None,
+                bytes: None,
+                removed: Vec::new(),
+                left: None,
+                error: Some(chain(&error)),
+            },
+        }
+    });
+    Ok(futures_util::stream::iter(writing).buffered(CONCURRENT).collect().await)
+}
+
+pub fn targets(
+    session: &Session,
+    options: &BackupOptions,
+    config: &Config,
+    secrets: &SecretLookup,
+) -> Result<Vec<BackupLocation>, CommandError> {
+    let given = options.targets.iter().map(|url| (url, options.secret.as_ref()));
+    let configured =
+        config.backup.targets.values().map(|target| (&target.url, target.secret.as_ref()));
+    let wanted: Vec<_> =
+        if options.targets.is_empty() { configured.collect() } else { given.collect() };
+    if wanted.is_empty() {
+        return Err(CommandError::usage("name a place for the backup")
+            .with_hint("for example `raptor backup /mnt/backups`, or set backup.targets"));
+    }
+    let from_file = credentials(options.credentials_file.as_ref())?;
+    let mut targets = Vec::new();
+    for (url, secret) in wanted {
+        let credentials = match secret {
+            Some(name) => {
+                let text = secrets(name).map_err(|why| {
+                    CommandError::user(format!("the secret {name:?} cannot be used: {why}"))
+                        .with_hint("`raptor secret ls` lists the secrets")
+                })?;
+                Some(Credentials::new(&text))
+            }
+            None => from_file.clone(),
+        };
+        let access = access(session, config, credentials);
+        targets.push(
+            store::open(url, access)
+                .map_err(|error| CommandError::caused(ErrorKind::User, &error))?,
+        );
+    }
+    Ok(targets)
+}
+
+/// What is needed to open a target.
+pub fn access(session: &Session, config: &Config, credentials: Option<Credentials>) -> StoreAccess {
+    StoreAccess {
+        credentials,
+        known_hosts: session.known_hosts(),
+        identity_file: config.ssh.identity_file.clone(),
+    }
+}
+
+/// Reads credentials from a file; refuses it if other users can read it.
+pub fn credentials(file: Option<&PathBuf>) -> Result<Option<Credentials>, CommandError> {
+    let Some(path) = file else { return Ok(None) };
+    let content = identity_file::read_private(path)
+        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?
+        .ok_or_else(|| CommandError::user(format!("there is no file {}", path.display())))?;
+    let text = std::str::from_utf8(&content)
+        .map_err(|_| CommandError::user(format!("{} is not a text file", path.display())))?;
+    Ok(Some(Credentials::new(text)))
+}

@@ -1,0 +1,785 @@
+//! Restores a backup: into the running cluster, or into a new cluster if the old cluster is gone or given up.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use data_encoding::BASE64;
+use futures_util::StreamExt;
+use raptor_agent::backups::{self, UnfinishedRestore, install_modules};
+use raptor_api::deploy::records;
+use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_machines::compute::Driver;
+use raptor_machines::config::trust::Setting;
+use raptor_machines::config::{Config, Home};
+use raptor_machines::executor::PendingCluster;
+use raptor_machines::recovery_key;
+use raptor_machines::ssh::shell::quote;
+use raptor_model::pool::POOL;
+use raptor_model::shell::hint_argument;
+use raptor_model::{ClusterId, Machine, Member, Name, Status, Timestamp};
+use raptor_store::backup::{Archive, ArchiveError, ArchiveHeader, FoundArchive, catalog, store};
+use raptor_store::document::{CONFIG, RESTORING};
+use raptor_store::secrets::AgeIdentity;
+use raptor_sys::clock::wall_clock;
+use raptor_sys::file_lock::FileLock;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::change::PlannedChange;
+use crate::configuration::{self, trust};
+use crate::confirm::confirm;
+use crate::connect::agent::{self, Connection};
+use crate::display;
+use crate::error::{CommandError, ErrorKind, ExitStatus, with_causes};
+use crate::interrupt::Interrupt;
+use crate::machines::RunReport;
+use crate::machines::addition::{Addition, lock_folder};
+use crate::machines::pool::{with_current_pool, with_quarantined_pool};
+use crate::recovery::backup::{access, credentials};
+use crate::recovery::survivors;
+use crate::session::Session;
+use crate::volumes::offsite::{Recoveries, groups, recover_all, volume_targets};
+
+#[derive(Debug, Clone)]
+#[allow(clippy::struct_excessive_bools, reason = "the options are independent")]
+pub struct RestoreOptions {
+    /// Folder or URL with backups, of which the latest is used, or a single backup.
+    pub target: String,
+
+    /// Recovery key. Default: the one in this home.
+    pub key: Option<PathBuf>,
+
+    /// Compute type of the first machine. Default: from the backup; with --drill `local`, on a Mac `docker`.
+    pub compute_type: Option<String>,
+
+    /// File with the credentials for TARGET, mode 0600.
+    pub credentials_file: Option<PathBuf>,
+
+    /// Private SSH key for sftp.
+    pub identity: Option<PathBuf>,
+
+    /// Restore a backup even if nothing proves that a member of the cluster made it.
+    pub allow_unverified: bool,
+
+    /// Restore even if the old cluster still exists; changes after the backup are lost.
+    pub force: bool,
+
+    /// Destroy the old machines that the compute types still list, after the new cluster is created.
+    pub destroy_old: bool,
+
+    /// Test the backup: create a separate cluster named CLUSTER-drill that does nothing by itself.
+    pub drill: bool,
+}
+
+/// Receives the result for the first machine of a new cluster, long before the restore has finished.
+pub type ShowMachine = dyn Fn(&RunReport) -> Result<(), CommandError>;
+
+#[derive(Debug)]
+pub enum RestoreOutcome {
+    Restored(Restored),
+    /// The first machine was not created. [`ShowMachine`] has received the reason.
+    NoMachine(ExitStatus),
+}
+
+#[derive(Debug, Serialize)]
+pub struct RestorePlan {
+    cluster: Name,
+    document_updates: u64,
+    from: String,
+    made_at: Timestamp,
+    pub restore: RestoreKind,
+    restored_from: ClusterId,
+    #[serde(skip)]
+    pub summary: String,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RestoreKind {
+    WriteDocument,
+    CreateCluster,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Restored {
+    pub members: Vec<Member>,
+    /// Machines of the old cluster that could not be destroyed.
+    pub left: usize,
+    /// What to do next with a drill.
+    pub drill: Option<String>,
+    pub apps: Recoveries,
+}
+
+/// Reads a backup, and plans its restore. The change holds a lock that excludes other restores in this home.
+///
+/// # Errors
+///
+/// Fails if the backup cannot be read or verified, or if the old cluster still exists and `force` is not set.
+pub async fn plan_restore(
+    session: &Session,
+    options: RestoreOptions,
+    show_machine: Box<ShowMachine>,
+    interrupt: Interrupt,
+) -> Result<PlannedChange<'_, RestorePlan, RestoreOutcome>, CommandError> {
+    let backup = read_backup(session, &options).await?;
+    let Archive { head, content } = &backup.archive;
+    let cluster = if options.drill { drill_name(&head.cluster) } else { head.cluster.clone() };
+    let mut session = session.clone();
+    session.cluster = Some(cluster.clone());
+    // A second restore in the same home must see the cluster of the first.
+    let lock = if session.dry_run { None } else { Some(RestoreLock::take(&session).await?) };
+    let place = find_destination(&session, &backup, &options).await?;
+    let plan = RestorePlan {
+        cluster,
+        document_updates: content.document_updates,
+        from: backup.name.clone(),
+        made_at: head.created_at,
+        restore: if place.living.is_some() {
+            RestoreKind::WriteDocument
+        } else {
+            RestoreKind::CreateCluster
+        },
+        restored_from: head.cluster_id,
+        summary: summary(&backup),
+    };
+    Ok(PlannedChange::new(plan, async move {
+        let _lock = lock;
+        Box::pin(perform(session, &options, backup, place, &*show_machine, interrupt)).await
+    }))
+}
+
+async fn perform(
+    mut session: Session,
+    options: &RestoreOptions,
+    mut backup: Backup,
+    place: RestoreDestination,
+    show_machine: &ShowMachine,
+    interrupt: Interrupt,
+) -> Result<RestoreOutcome, CommandError> {
+    if options.drill {
+        disable_automation(&session, &mut backup.archive.content.document)?;
+    }
+    confirm_backup(&session, &backup.archive, place.living.is_none()).await?;
+    place.give_up_old(&session, &backup.archive.head.cluster, options.destroy_old).await?;
+    if let Some(unfinished) = &place.unfinished {
+        session.note(&format!(
+            "continuing the interrupted restore of {}",
+            display::printable(&unfinished.backup)
+        ));
+        if options.destroy_old {
+            session.note(
+                "warning: a continued restore destroys no old machines; check whether any are left",
+            );
+        }
+    } else {
+        session.note(&format!("restoring {}", summary(&backup)));
+    }
+    install_modules(&backup.archive.content.modules, &Home::new(&session.home))
+        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    let is_founded = place.living.is_none() || place.unfinished.is_some();
+    let connection = match place.living {
+        Some(connection) => connection,
+        None => {
+            match create_cluster(&mut session, options, &backup, show_machine, interrupt.clone())
+                .await?
+            {
+                Ok(connection) => connection,
+                Err(status) => return Ok(RestoreOutcome::NoMachine(status)),
+            }
+        }
+    };
+    // Writing the document again would undo the recoveries that have finished.
+    if place.unfinished.is_none_or(|unfinished| !unfinished.has_document) {
+        write(&session, &connection, &backup, is_founded).await?;
+    }
+    let left =
+        if options.destroy_old { destroy_old_machines(&session, place.old).await } else { 0 };
+    let mut apps = Recoveries::default();
+    if is_founded && !options.drill {
+        let document = &backup.archive.content.document;
+        apps = recover_apps(&session, &connection.client, document, options, &interrupt).await?;
+    }
+    mark_finished(&connection.client).await?;
+
+    let members = connection.client.members().await?;
+    Ok(RestoreOutcome::Restored(Restored {
+        members,
+        left,
+        apps,
+        drill: options.drill.then(|| drill_next_steps(&session)),
+    }))
+}
+
+async fn mark_finished(client: &ApiClient) -> Result<(), CommandError> {
+    if UnfinishedRestore::of(&client.document().await?).is_some() {
+        let changes = vec![DocumentChange::Unset { path: RESTORING.to_owned() }];
+        client.write(&WriteRequest { note: "finish the restore".to_owned(), changes }).await?;
+    }
+    Ok(())
+}
+
+/// Returns the interrupted restore that `backup` can finish in the cluster of `connection`.
+async fn find_unfinished(
+    connection: &Connection,
+    backup: &Backup,
+) -> Result<Option<UnfinishedRestore>, CommandError> {
+    let document = connection.client.document().await?;
+    let Some(unfinished) = UnfinishedRestore::of(&document) else { return Ok(None) };
+    let is_same_backup = unfinished.backup == backup.name;
+
+    let can_continue = if unfinished.has_document {
+        // The new cluster may have added a backup of its own to the target, which is now the latest.
+        is_same_backup || backup.archive.head.cluster_id == connection.status.cluster_id
+    } else {
+        // Only --force may overwrite what somebody has deployed or recovered in the meantime.
+        let members = connection.client.members().await?;
+        let has_data = groups(&document)
+            .iter()
+            .any(|group| members.iter().any(|member| member.id == group.owner));
+        let backed_up = records(&backup.archive.content.document);
+        let has_new_apps = records(&document).keys().any(|app| !backed_up.contains_key(app));
+        is_same_backup && !has_data && !has_new_apps
+    };
+    Ok(can_continue.then_some(unfinished))
+}
+
+/// Uses the target from which the archive came, if that has volumes.
+async fn recover_apps(
+    session: &Session,
+    client: &ApiClient,
+    document: &Value,
+    options: &RestoreOptions,
+    interrupt: &Interrupt,
+) -> Result<Recoveries, CommandError> {
+    let targets = volume_targets(document).into_iter();
+    let Some((target, _)) = targets.min_by_key(|(_, url)| !options.target.starts_with(url)) else {
+        if !groups(document).is_empty() {
+            session
+                .note("warning: no target of the backup takes volumes, so the apps have no data");
+        }
+        return Ok(Recoveries::default());
+    };
+    let hint = format!(
+        "the cluster is restored; `raptor volume recover --from {}` tries the apps again",
+        hint_argument(&target)
+    );
+    let recovered = recover_all((session, client), (target, None), interrupt).await;
+    let recovered =
+        recovered.map_err(|error| error.with_hint("the same command continues the restore"))?;
+    if !recovered.errors.is_empty() {
+        session.note(&hint);
+    }
+    Ok(recovered)
+}
+
+/// Any full member can make a backup, so it is trusted no more than the document.
+async fn confirm_backup(
+    session: &Session,
+    Archive { content, .. }: &Archive,
+    adds_machine: bool,
+) -> Result<(), CommandError> {
+    trust::confirmed(session, Some(&content.document), |it| {
+        adds_machine && trust::is_for_adding(it)
+    })
+    .await?;
+    let folder = Home::new(&session.home).modules_folder();
+    let new = content.modules.iter().filter(|(name, _)| !folder.join(name).exists());
+    let files = new.map(|(name, encoded)| {
+        let text = BASE64.decode(encoded.as_bytes()).ok().and_then(|it| String::from_utf8(it).ok());
+        let value = text.map_or_else(|| json!({"base64": encoded}), Value::from);
+        Setting::new(&["module_files", name], value)
+    });
+    trust::ask(session, files.collect()).await
+}
+
+/// Lock of a home: one restore at a time.
+struct RestoreLock {
+    _lock: FileLock,
+    home: Home,
+}
+
+impl RestoreLock {
+    async fn take(session: &Session) -> Result<Self, CommandError> {
+        let home = Home::new(&session.home);
+        let lock = lock_folder(home.recovery_folder()).await?;
+        Ok(Self { _lock: lock, home })
+    }
+}
+
+impl Drop for RestoreLock {
+    /// A refused restore leaves nothing behind. Folders with files stay.
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir(self.home.recovery_folder());
+        let _ = std::fs::remove_dir(self.home.root());
+    }
+}
+
+/// Creates the first machine of the new cluster, which gets a new id.
+async fn create_cluster(
+    session: &mut Session,
+    options: &RestoreOptions,
+    backup: &Backup,
+    show_machine: &ShowMachine,
+    interrupt: Interrupt,
+) -> Result<Result<Connection, ExitStatus>, CommandError> {
+    let document = &backup.archive.content.document;
+    session.assumed_document = Some(Arc::new(document.clone()));
+    // Check the configuration before anything is created: it may need what this computer lacks.
+    configuration::loaded(session, Some(document))?;
+    let home = Home::new(&session.home);
+    let name = session.cluster.clone().unwrap_or_else(|| backup.archive.head.cluster.clone());
+    // Continue an interrupted restore: it may have created its machine.
+    let earlier = PendingCluster::load(&home, &name)?;
+    let mut founding = match earlier {
+        Some(earlier) => earlier,
+        None => PendingCluster::new(name.clone())?,
+    };
+    founding.recovery = Some(backup.key.recipient().to_string());
+    founding.save(&home)?;
+    recovery_key::keep(&home, founding.cluster_id(), &name, &backup.key)
+        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    let for_drill = options.drill.then(|| DRILL_COMPUTE_TYPE.to_owned());
+    let mut addition = Addition::for_spawn(session).await?;
+    let unfinished = UnfinishedRestore { backup: backup.name.clone(), has_document: false };
+    addition.first_write = Some(WriteRequest {
+        note: "record the start of the restore".to_owned(),
+        changes: vec![unfinished.to_change()],
+    });
+    let request = addition.spawn_request(options.compute_type.clone().or(for_drill), None);
+    let plan = addition.plan_spawn(session, &request)?;
+    let report = addition.perform(session, &plan, false, interrupt).await?;
+    show_machine(&report)?;
+    let status = report.overall_status();
+    if status == ExitStatus::DONE {
+        return agent::open(session).await.map(Ok);
+    }
+    if PendingCluster::load(&home, &name).is_ok_and(|left| left.is_none()) {
+        recovery_key::forget_copy(&home, founding.cluster_id());
+    }
+    Ok(Err(status))
+}
+
+/// Writes the backup's document. The parts that create machines come last.
+pub async fn write(
+    session: &Session,
+    connection: &Connection,
+    backup: &Backup,
+    is_founded: bool,
+) -> Result<(), CommandError> {
+    let (head, now) = (&backup.archive.head, wall_clock());
+    let writer = connection.status.node;
+    let members = connection.client.members().await?;
+    let ancestors = is_founded.then(|| {
+        let mut ancestors = head.ancestors.clone();
+        ancestors.insert(head.cluster_id, now);
+        ancestors
+    });
+    let members = members.into_iter().map(|member| member.id).chain([writer]).collect();
+    let place = backups::RestoreTarget { writer, members, ancestors };
+    let saved = &backup.archive.content.document;
+    let document = if is_founded {
+        with_quarantined_pool(session, saved)
+    } else {
+        with_current_pool(saved, &connection.client.document().await?)
+    };
+    let mut restored = backups::restored(&document, &backup.key, &place, now)
+        .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
+    if is_founded && let Some(last) = restored.batches.last_mut() {
+        last.push(
+            UnfinishedRestore { backup: backup.name.clone(), has_document: true }.to_change(),
+        );
+    }
+    for changes in restored.batches {
+        let note = format!("restore the backup of {}", head.created_at);
+        connection.client.write(&WriteRequest { note, changes }).await?;
+    }
+    for name in restored.lost {
+        session.note(&format!("the secret {name} is encrypted for another key: set it again"));
+    }
+    Ok(())
+}
+
+const DRILL_COMPUTE_TYPE: &str = raptor_model::Platform::OWN.default_compute_type();
+
+const DRILL_SUFFIX: &str = "-drill";
+
+/// Longest part of the original name that leaves room for the suffix.
+const STEM_LENGTH_MAX: usize = 57;
+
+fn drill_name(cluster: &Name) -> Name {
+    let stem: String = cluster.as_str().chars().take(STEM_LENGTH_MAX).collect();
+    Name::from_hostname(&format!("{stem}{DRILL_SUFFIX}"))
+}
+
+/// Turns off in `document` everything that members do by themselves: pauses the rules, removes hooks
+/// and backup targets, and orders no certificates from others.
+fn disable_automation(session: &Session, document: &mut Value) -> Result<(), CommandError> {
+    // Hooks in this home's own file would run, too.
+    let own = configuration::loaded(session, None)?.config.hooks;
+    disable_in_document(document, own.keys());
+    Ok(())
+}
+
+fn disable_in_document<'h>(document: &mut Value, own_hooks: impl Iterator<Item = &'h String>) {
+    let config = object(document, CONFIG);
+    if let Some(config) = config.as_object_mut() {
+        config.remove("backup");
+    }
+    // The spare hosts belong to the real cluster.
+    if let Some(compute_types) = config.get_mut("compute_types").and_then(Value::as_object_mut) {
+        compute_types.remove(POOL);
+    }
+    // The real cluster orders the certificates of public names.
+    object(config, "certificates")["issuer"] = json!("internal");
+    config["hooks"] = own_hooks.map(|name| (name.clone(), Value::Null)).collect();
+    object(config, "fleet")["paused"] = json!(true);
+}
+
+/// The object at `key`; replaces any other value there.
+fn object<'v>(value: &'v mut Value, key: &str) -> &'v mut Value {
+    let slot = &mut value[key];
+    if !slot.is_object() {
+        *slot = json!({});
+    }
+    slot
+}
+
+/// Explains the drill, and how to remove it.
+fn drill_next_steps(session: &Session) -> String {
+    let command = drill_command(session);
+    format!(
+        "this is a drill: its rules are paused, its hooks and scheduled backups are off\n\
+         `{command} status` shows its status\n`{}` removes it",
+        drill_removal(session)
+    )
+}
+
+fn drill_removal(session: &Session) -> String {
+    format!("{} destroy --all --yes", drill_command(session))
+}
+
+/// Start of a command for the drill.
+fn drill_command(session: &Session) -> String {
+    let home = quote(&session.home.display().to_string());
+    let cluster = session.cluster.as_ref().map(Name::as_str).unwrap_or_default();
+    format!("raptor --home {home} -c {cluster}")
+}
+
+/// Maximum number of lines to print of each kind.
+const LINES_MAX: usize = 10;
+
+/// Old machines destroyed in parallel.
+const DESTROYED_AT_ONCE: usize = 8;
+
+#[derive(Default)]
+struct RestoreDestination {
+    /// A member of the running cluster; none if a new cluster is to be created.
+    living: Option<Connection>,
+    /// Set if this command continues the restore that has created the running cluster.
+    unfinished: Option<UnfinishedRestore>,
+    /// Machines of the old cluster that compute types still list.
+    old: Vec<(Arc<dyn Driver>, Machine)>,
+    /// True if this home knows the old cluster, and must forget it.
+    is_known: bool,
+}
+
+impl RestoreDestination {
+    /// Gives the old cluster up, after a confirmation if its machines are to be destroyed.
+    async fn give_up_old(
+        &self,
+        session: &Session,
+        cluster: &Name,
+        destroys: bool,
+    ) -> Result<(), CommandError> {
+        if destroys && !self.old.is_empty() {
+            confirm(session, &format!("destroy {} machines of the old cluster", self.old.len()))
+                .await?;
+        }
+        if self.is_known {
+            let mut contexts = agent::read_contexts(session)?;
+            contexts.remove(cluster);
+            contexts.save(&session.home)?;
+        }
+        Ok(())
+    }
+}
+
+/// Looks for the old cluster. Refuses if anything is left of it, unless the user gives it up.
+async fn find_destination(
+    session: &Session,
+    backup: &Backup,
+    options: &RestoreOptions,
+) -> Result<RestoreDestination, CommandError> {
+    let head = &backup.archive.head;
+    let known = agent::open_if_known(session).await;
+    if let Ok(Some(connection)) = &known
+        && let Some(unfinished) = find_unfinished(connection, backup).await?
+    {
+        return Ok(RestoreDestination {
+            living: known?,
+            unfinished: Some(unfinished),
+            ..RestoreDestination::default()
+        });
+    }
+    if options.drill {
+        return match known {
+            Ok(None) => Ok(RestoreDestination::default()),
+            _ => Err(CommandError::user("there is a drill of this cluster already")
+                .with_hint(format!("`{}` removes it", drill_removal(session)))),
+        };
+    }
+    if let Ok(Some(connection)) = known {
+        let updates = backup.archive.content.document_updates;
+        check_living(&connection, head, updates, options.force).await?;
+        return Ok(RestoreDestination {
+            living: Some(connection),
+            ..RestoreDestination::default()
+        });
+    }
+    let document = Some(&backup.archive.content.document);
+    trust::confirmed(session, document, |it| trust::is_for_drivers(it) || it.section() == "ssh")
+        .await?;
+    session.detail("looking for machines of the old cluster");
+    let survivors = survivors::find(session, &backup.archive, &backup.key).await;
+    let (cluster, made_at) = (&head.cluster, head.created_at);
+    if !options.force {
+        for why in shortened(&survivors.unchecked) {
+            session.note(&format!("could not check {why}"));
+        }
+        if !survivors.found.is_empty() {
+            let count = survivors.found.len();
+            let error =
+                CommandError::user(format!("cluster {cluster} still exists: {count} found"));
+            let found = shortened(&survivors.found);
+            let is_stopped = survivors.found.iter().any(|machine| machine.contains(" is stopped "));
+            let start = if is_stopped { "`raptor agent start` may start it; " } else { "" };
+            return Err(found.into_iter().fold(error, CommandError::with_detail).with_hint(format!(
+                "{start}--drill tries the backup and leaves the cluster alone; --force creates a new \
+                 cluster without these machines and without what they wrote after {made_at}"
+            )));
+        }
+        if let Err(error) = known {
+            return Err(error
+                .with_detail(format!(
+                    "this home knows cluster {cluster}: members that are only switched off may have \
+                     newer data than the backup"
+                ))
+                .with_hint("--force restores anyway, without these members"));
+        }
+        return Ok(RestoreDestination::default());
+    }
+    if known.is_err() || !survivors.found.is_empty() || !survivors.unchecked.is_empty() {
+        session.note(&format!("lost: what cluster {cluster} wrote after {made_at}"));
+    }
+    let fate = |machine: &String| {
+        let is_listed = survivors.machines.iter().any(|(_, it)| machine.contains(&it.id));
+        if options.destroy_old && is_listed { "to be destroyed" } else { "left as it is" }
+    };
+    for machine in &survivors.found {
+        session.note(&format!("old machine, {}: {machine}", fate(machine)));
+    }
+    for why in shortened(&survivors.unchecked) {
+        session.note(&format!("ignored, because it could not be checked: {why}"));
+    }
+    Ok(RestoreDestination {
+        living: None,
+        unfinished: None,
+        old: survivors.machines,
+        is_known: known.is_err(),
+    })
+}
+
+fn shortened(lines: &[String]) -> Vec<String> {
+    let mut shown: Vec<String> = lines.iter().take(LINES_MAX).cloned().collect();
+    let more = lines.len().saturating_sub(LINES_MAX);
+    if more > 0 {
+        shown.push(format!("{more} more"));
+    }
+    shown
+}
+
+/// Refuses to overwrite a running cluster without --force.
+async fn check_living(
+    connection: &Connection,
+    head: &ArchiveHeader,
+    updates: u64,
+    force: bool,
+) -> Result<(), CommandError> {
+    let status = &connection.status;
+    let document = connection.client.document().await?;
+    let is_related = status.cluster_id == head.cluster_id
+        || UnfinishedRestore::of(&document).is_some_and(|unfinished| !unfinished.has_document)
+        || head.ancestors.contains_key(&status.cluster_id)
+        || backups::ancestors(&document).contains_key(&head.cluster_id);
+    if !is_related {
+        return Err(CommandError::user(format!(
+            "this home folder already has another cluster named {} (id {})",
+            status.cluster, status.cluster_id
+        ))
+        .with_hint("use another home folder: --home DIR"));
+    }
+    if force {
+        return Ok(());
+    }
+    let members = connection.client.members().await?;
+    let alive = members.iter().filter(|member| member.status == Status::Alive).count();
+    Err(CommandError::user(format!(
+        "cluster {} is running: {alive} of {} members answer; its document has {} updates, \
+         the backup has {updates}",
+        status.cluster,
+        members.len(),
+        status.document_updates,
+    ))
+    .with_hint(
+        "--drill tries the backup and leaves the cluster alone; --force replaces its document with the \
+         backup's",
+    ))
+}
+
+/// Destroys the machines of the old cluster. Returns how many are left.
+async fn destroy_old_machines(session: &Session, old: Vec<(Arc<dyn Driver>, Machine)>) -> usize {
+    let destroying = old.iter().map(|(driver, machine)| async {
+        let failed = driver.destroy(machine).await.err()?;
+        Some(format!("cannot destroy {}: {}", machine.name, with_causes(&failed)))
+    });
+    let left: Vec<_> =
+        futures_util::stream::iter(destroying).buffer_unordered(DESTROYED_AT_ONCE).collect().await;
+    let left: Vec<String> = left.into_iter().flatten().collect();
+    for why in &left {
+        session.alert(why);
+    }
+    session.note(&format!("destroyed {} old machines", old.len() - left.len()));
+    left.len()
+}
+
+pub struct Backup {
+    name: String,
+    archive: Archive,
+    key: AgeIdentity,
+}
+
+async fn read_backup(session: &Session, options: &RestoreOptions) -> Result<Backup, CommandError> {
+    let credentials = credentials(options.credentials_file.as_ref())?;
+    let mut access = access(session, &Config::default(), credentials);
+    access.identity_file.clone_from(&options.identity);
+    let user = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
+    let target = store::open(&options.target, access).map_err(|error| user(&error))?;
+    let found = catalog::read(&target, session.cluster.as_ref()).await;
+    let FoundArchive { name, bytes, older, passed_over } = found.map_err(|error| user(&error))?;
+    for other in passed_over {
+        let other = hint_argument(within(&options.target, &other));
+        session.note(&format!(
+            "restoring the backup {name} of the cluster that was restored before. The original cluster went \
+             on with backups: `raptor restore {other}` takes its newest one"
+        ));
+    }
+    let refuse = |error: &ArchiveError| {
+        let refused = CommandError::user(format!("{name}: {}", with_causes(error)));
+        match older.first() {
+            Some(older) if *error != ArchiveError::WrongKey => {
+                let older = hint_argument(within(&options.target, older));
+                refused.with_hint(format!("`raptor restore {older}` uses the one before it"))
+            }
+            _ => refused,
+        }
+    };
+    let head = ArchiveHeader::read(&bytes).map_err(|error| refuse(&error))?;
+    let keys = keys(session, options, &head)?;
+    let mut opened = Err(ArchiveError::WrongKey);
+    let mut fitting = None;
+    for key in keys {
+        opened = Archive::open(&bytes, &key);
+        fitting = Some(key);
+        if opened != Err(ArchiveError::WrongKey) {
+            break;
+        }
+    }
+    let (archive, is_proven) = opened.map_err(|error| refuse(&error))?;
+    let Some(key) = fitting else { return Err(refuse(&ArchiveError::WrongKey)) };
+    if !is_proven && !options.allow_unverified {
+        let error = format!(
+            "{name}: nothing proves that a member of {} made it: anybody who knows the public half \
+             of the recovery key can write such a backup",
+            archive.head.cluster
+        );
+        return Err(CommandError::user(error).with_hint("--allow-unverified restores it anyway"));
+    }
+    Ok(Backup { name, archive, key })
+}
+
+/// The URL of a backup in a folder.
+fn within(place: &str, name: &str) -> String {
+    let (place, query) = match place.split_once('?') {
+        Some((folder, query)) if place.contains("://") => (folder, format!("?{query}")),
+        _ => (place, String::new()),
+    };
+    format!("{}/{name}{query}", place.trim_end_matches('/'))
+}
+
+/// The key that the user named. Otherwise the keys of this home, the cluster's own first.
+fn keys(
+    session: &Session,
+    options: &RestoreOptions,
+    head: &ArchiveHeader,
+) -> Result<Vec<AgeIdentity>, CommandError> {
+    let user = |error: &dyn std::error::Error| CommandError::caused(ErrorKind::User, error);
+    let home = Home::new(&session.home);
+    let path = options.key.clone().unwrap_or_else(|| home.recovery_file(head.cluster_id));
+    let mut keys: Vec<_> =
+        recovery_key::load(&path).map_err(|error| user(&error))?.into_iter().collect();
+    if options.key.is_none() {
+        keys.extend(recovery_key::kept(&home).into_iter().map(|kept| kept.key));
+    }
+    if keys.is_empty() {
+        return Err(CommandError::user(format!("there is no recovery key at {}", path.display()))
+            .with_hint("name it with --key FILE; raptor created it together with the cluster"));
+    }
+    Ok(keys)
+}
+
+fn summary(backup: &Backup) -> String {
+    let Archive { head, content } = &backup.archive;
+    let age = display::format_duration(wall_clock().since(head.created_at));
+    let maker = content.document.pointer(&format!("/members/{}/name", content.written_by));
+    let maker = maker.and_then(|name| name.as_str()?.parse::<Name>().ok());
+    let maker = maker.map_or_else(|| content.written_by.short(), |name| name.to_string());
+    format!(
+        "cluster {} ({}) from {}, made {age} ago by {maker} ({} updates)",
+        head.cluster, head.cluster_id, backup.name, content.document_updates
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restore_drill_pauses_the_fleet_and_disables_hooks_and_backups() {
+        let mut document = json!({"later": 1, "config": {
+            "hooks": {"dns": {"command": "x"}}, "backup": {"every_ms": 5}, "rules": {"r": {"min": 3}},
+            "fleet": {"max": 9},
+        }});
+        disable_in_document(&mut document, ["mine".to_owned()].iter());
+        let expected = json!({"later": 1, "config": {
+            "hooks": {"mine": null}, "rules": {"r": {"min": 3}}, "fleet": {"max": 9, "paused": true},
+            "certificates": {"issuer": "internal"},
+        }});
+        assert_eq!(document, expected);
+        let mut bare = json!({});
+        disable_in_document(&mut bare, [].iter());
+        assert_eq!(bare["config"]["fleet"]["paused"], true);
+    }
+
+    #[test]
+    fn restore_drill_uses_another_cluster_name() {
+        let name = |text: &str| drill_name(&text.parse().unwrap()).to_string();
+        assert_eq!(name("default"), "default-drill");
+        assert!(name(&"a".repeat(63)).ends_with("a-drill"));
+    }
+
+    #[test]
+    fn backup_name_is_inserted_before_the_query_of_the_address() {
+        assert_eq!(within("/mnt/b/", "x.raptor"), "/mnt/b/x.raptor");
+        assert_eq!(within("s3://b/f?region=r", "x.raptor"), "s3://b/f/x.raptor?region=r");
+    }
+}

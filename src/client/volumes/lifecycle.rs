@@ -1,0 +1,273 @@
+//! Creates and deletes volumes.
+
+use raptor_api::deploy::{records, records_with_removed};
+use raptor_api::request::{CreateVolume, ListVolumes};
+use raptor_api::volume_history::{HistoryWriter, KeptVolume};
+use raptor_api::{VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
+use raptor_machines::executor::machine_records::machines;
+use raptor_model::volume_history::DataOrigin;
+use raptor_model::{Name, Status};
+use raptor_planner::services::volumes::{AppVolume, UnusedData, is_working_volume};
+use serde::Serialize;
+
+use crate::apps::check_readable;
+use crate::change::PlannedChange;
+use crate::confirm::confirm;
+use crate::connect::agent::Connection;
+use crate::error::CommandError;
+use crate::session::Session;
+use crate::volumes::list::{classify, find, is_unchecked};
+use crate::volumes::{
+    self, VolumePlan, describe, forget_absent, forget_path, leave, remove_volume, uses,
+    write_forgetting,
+};
+
+#[derive(Debug, Serialize)]
+pub struct VolumeChanged {
+    #[serde(flatten)]
+    change: VolumeChange,
+    driver: VolumeDriver,
+    node: Option<Name>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum VolumeChange {
+    Created(String),
+    Deleted(String),
+    Forgotten(String),
+}
+
+pub fn check_new_name(name: &str) -> Result<(), CommandError> {
+    if is_working_volume(name) {
+        return Err(CommandError::usage(format!("a new volume cannot be called {name:?}"))
+            .with_hint(
+                "raptor reserves that suffix for its own working directories; choose another name",
+            ));
+    }
+    Ok(())
+}
+
+pub async fn remove(
+    session: &Session,
+    connection: Connection,
+    name: String,
+    node: Option<Name>,
+) -> Result<PlannedChange<'_, VolumePlan, VolumeChanged>, CommandError> {
+    let client = &connection.client;
+    let volumes = client.call(&ListVolumes).await?;
+    let place = node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+    let is_meant = |holder: Option<&Name>| node.is_none() || holder == node.as_ref();
+
+    // The document may remember a volume that was deleted by hand, or whose member has left.
+    if !volumes.iter().any(|volume| volume.name == name && is_meant(volume.node.as_ref())) {
+        // A row without a name stands for a member whose volumes are unknown.
+        let is_absent = |holder: Option<&Name>| {
+            is_meant(holder)
+                && !volumes.iter().any(|row| row.name.is_empty() && row.node.as_ref() == holder)
+        };
+        let members = client.members().await?;
+        let changes = forget_absent(&client.document().await?, &members, &name, is_absent);
+        if !changes.is_empty() {
+            let plan = VolumePlan { plan: "forget missing volume", volume: name.clone() };
+            return Ok(PlannedChange::new(plan, async move {
+                let question = format!(
+                    "forget the missing volume {name}{place}, and let its snapshots expire"
+                );
+                confirm(session, &question).await?;
+                write_forgetting(session, &connection.client, &name, changes).await?;
+                let change = VolumeChange::Forgotten(name);
+                Ok(VolumeChanged { change, driver: VolumeDriver::Folder, node })
+            }));
+        }
+    }
+
+    let volume = find(&volumes, &name, node.as_ref())?.clone();
+    let apps = records_with_removed(&client.document().await?);
+    let members = client.members().await?;
+    if is_unchecked(&apps, &members, &volume) {
+        session.note(&format!("warning: {name}{place} may have writes that exist nowhere else"));
+        if !session.yes {
+            session.note("hint: `raptor status` says how to keep them");
+        }
+    }
+    let remark = match classify(&apps, &members, &volume) {
+        Some(UnusedData::Kept) => ", which is the current data of its app",
+        Some(UnusedData::Outdated) => ", which is from before another member took the volume over",
+        None => "",
+    };
+    Ok(PlannedChange::new(VolumePlan { plan: "delete volume", volume: name }, async move {
+        let what = describe(std::slice::from_ref(&volume));
+        confirm(session, &format!("delete the volume {what}{place} with its data{remark}")).await?;
+        remove_volume(session, &connection.client, &volume).await?;
+        let VolumeReport { name, driver, node, .. } = volume;
+        Ok(VolumeChanged { change: VolumeChange::Deleted(name), driver, node })
+    }))
+}
+
+/// Changes only the document: the files of an absolute path are the person's.
+pub async fn forget(
+    session: &Session,
+    connection: Connection,
+    path: String,
+    node: Option<Name>,
+) -> Result<PlannedChange<'_, VolumePlan, VolumeChanged>, CommandError> {
+    let known = machines(&connection.client.document().await?);
+    let (node, change) = forget_path(&known, &path, node.as_ref())?;
+    Ok(PlannedChange::new(VolumePlan { plan: "forget path", volume: path.clone() }, async move {
+        let action = format!("forget {path} on {node}");
+        let question =
+            format!("{action} (its files stay, but a rule may remove the machine with them)");
+        confirm(session, &question).await?;
+        connection.client.write(&WriteRequest { note: action, changes: vec![change] }).await?;
+        let (change, driver) = (VolumeChange::Forgotten(path), VolumeDriver::Folder);
+        Ok(VolumeChanged { change, driver, node: Some(node) })
+    }))
+}
+
+/// The members whose copy stays in use when another gets one. Where apps use several copies, as those of a
+/// project folder, each has data of its own, and only lost ones are replaced. A single copy moves.
+pub fn staying(volumes: &[VolumeReport], name: &str) -> Vec<Name> {
+    let used = volumes.iter().filter(|volume| volume.name == name && !volume.apps.is_empty());
+    let has_several = used.clone().count() > 1;
+    used.filter(|it| has_several && it.error.is_none()).filter_map(|it| it.node.clone()).collect()
+}
+
+pub async fn create(
+    session: &Session,
+    connection: Connection,
+    name: String,
+    driver: Option<VolumeDriver>,
+    node: Option<Name>,
+) -> Result<PlannedChange<'_, VolumePlan, VolumeChanged>, CommandError> {
+    let document = connection.client.document().await?;
+    check_readable(&document, |_| true)?;
+    let mut uses = uses(&records(&document), &name);
+    let driver = match driver {
+        Some(driver) => driver,
+        None => uses.first().map_or(VolumeDriver::Docker, VolumeDriver::of),
+    };
+    uses.retain(|volume| VolumeDriver::of(volume) == driver);
+    let mut copies =
+        if uses.is_empty() { Vec::new() } else { connection.client.call(&ListVolumes).await? };
+    copies.retain(|copy| copy.name == name && copy.driver == driver);
+    let node = node.or_else(|| copies.iter().find(|copy| copy.is_missing)?.node.clone());
+    let node = node.unwrap_or_else(|| connection.status.name.clone());
+    let is_here = |copy: &VolumeReport| copy.node.as_ref() == Some(&node);
+    let staying = staying(&copies, &name);
+    copies
+        .retain(|copy| is_here(copy) || copy.node.as_ref().is_none_or(|it| !staying.contains(it)));
+    let is_pinned = uses.iter().any(|volume| !volume.placed_by.is_empty());
+    let mut question =
+        match copies.iter().find(|copy| is_pinned && !copy.apps.is_empty() && !is_here(copy)) {
+            Some(VolumeReport { node: Some(owner), error: None, .. }) => {
+                return Err(CommandError::user(format!(
+                    "the volume {name} exists on {owner}, and is in use"
+                ))
+                .with_hint("`raptor service move APP/SERVICE NAME` takes it along"));
+            }
+            Some(VolumeReport { error: Some(error), .. }) => {
+                let copy = if copies.iter().any(is_here) { "the copy" } else { "an empty one" };
+                Some(format!(
+                    "give up the volume {name} ({error}), and let its apps use {copy} on {node}"
+                ))
+            }
+            _ => None,
+        };
+
+    let members = connection.client.members().await?;
+    let new_owner = volumes::find_member(&members, &node)?.id;
+    let apps = records_with_removed(&document);
+    let mut kept = KeptVolume::find(&apps, &name);
+    if uses.is_empty() && kept.is_empty() {
+        check_new_name(&name)?;
+    }
+
+    // If several members have data under this name, only the data of lost members is replaced.
+    if kept.windows(2).any(|pair| pair[0].owner != pair[1].owner) {
+        let alive = members.iter().filter(|member| member.status == Status::Alive);
+        kept.retain(|kept| alive.clone().all(|member| kept.owner != Some(member.id)));
+    }
+    if kept.iter().any(|kept| kept.owner == Some(new_owner)) {
+        check_single_driver(&connection.client.call(&ListVolumes).await?, &name, driver, &node)?;
+    }
+    let gives_up_data = kept.iter().any(|kept| kept.owner.is_some_and(|owner| owner != new_owner));
+    let changes = kept
+        .iter()
+        .filter_map(|kept| kept.give_to(new_owner, DataOrigin::Unrelated))
+        .collect::<Vec<_>>();
+    if gives_up_data {
+        question = Some(format!(
+            "let the next deploy use {name} on {node}, without the data on its last owner"
+        ));
+    }
+
+    Ok(PlannedChange::new(VolumePlan { plan: "create volume", volume: name.clone() }, async move {
+        if let Some(question) = question {
+            confirm(session, &question).await?;
+        }
+        let request = VolumeRequest { name: name.clone(), driver, node: Some(node.clone()) };
+        connection.client.call(&CreateVolume(request)).await?;
+        record_member(session, &connection, &node, &uses, &staying).await?;
+        if !changes.is_empty() {
+            let summary = format!("the volume {name} is on {node}");
+            connection.client.write(&WriteRequest { note: summary, changes }).await?;
+        }
+        Ok(VolumeChanged { change: VolumeChange::Created(name), driver, node: Some(node) })
+    }))
+}
+
+/// Rejects a second volume called `name` on `node`, because both would share one history.
+fn check_single_driver(
+    volumes: &[VolumeReport],
+    name: &str,
+    driver: VolumeDriver,
+    node: &Name,
+) -> Result<(), CommandError> {
+    let has_other_driver = volumes.iter().any(|volume| {
+        volume.name == name && volume.node.as_ref() == Some(node) && volume.driver != driver
+    });
+    if has_other_driver {
+        return Err(CommandError::user(format!(
+            "{node} has the volume {name} with another driver"
+        ))
+        .with_hint("choose another name, or delete its data with `raptor volume rm`"));
+    }
+    Ok(())
+}
+
+/// Writes that the member `node` has a volume. Its services follow, and the copy that they had stays.
+async fn record_member(
+    session: &Session,
+    connection: &Connection,
+    node: &Name,
+    uses: &[AppVolume],
+    staying: &[Name],
+) -> Result<(), CommandError> {
+    let (members, document) =
+        (connection.client.members().await?, connection.client.document().await?);
+    let Some(new) = members.iter().find(|member| member.name == *node) else { return Ok(()) };
+    let (apps, mut summary, mut changes) = (records(&document), String::new(), Vec::new());
+    let stays = |volume: &AppVolume| {
+        let owner = members.iter().find(|member| Some(member.id) == volume.node);
+        owner.is_some_and(|owner| owner.id == new.id || staying.contains(&owner.name))
+    };
+    for volume in uses.iter().filter(|it| !stays(it) && !it.placed_by.is_empty()) {
+        let AppVolume { app, name, .. } = volume;
+        let Some(record) = apps.get(app) else { continue };
+        changes.extend(
+            volume
+                .placed_by
+                .iter()
+                .filter_map(|key| HistoryWriter { app, record }.set_owner(key, new.id)),
+        );
+        changes.extend(volume.node.and_then(|old| leave(&document, old, name, app)));
+        summary = format!("the volume {name} is on {node}");
+    }
+    if !changes.is_empty() {
+        let request = WriteRequest { note: summary, changes };
+        connection.client.write(&request).await?;
+        session.note(&request.note);
+    }
+    Ok(())
+}

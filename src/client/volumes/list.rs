@@ -1,0 +1,127 @@
+//! Lists the volumes of all members.
+
+use std::collections::BTreeSet;
+
+use raptor_api::VolumeReport;
+use raptor_api::deploy::records_with_removed;
+use raptor_api::request::ListVolumes;
+use raptor_model::snapshot::CopyStatus;
+use raptor_model::{AppRecords, Member, Name, NodeId};
+use raptor_planner::services::forks::leftovers;
+use raptor_planner::services::volumes::{UnusedData, data_name, unused_data};
+use serde::Serialize;
+
+use crate::connect::agent::Connection;
+use crate::error::CommandError;
+
+#[derive(Debug, Serialize)]
+pub struct VolumeRow {
+    #[serde(flatten)]
+    pub volume: VolumeReport,
+    /// None if it is not copied.
+    pub copy: Option<CopyStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unused: Option<UnusedData>,
+}
+
+pub async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CommandError> {
+    let (volumes, apps) =
+        tokio::try_join!(connection.client.call(&ListVolumes), connection.client.apps())?;
+    let all_apps = records_with_removed(&connection.client.document().await?);
+    let members = connection.client.members().await?;
+
+    let row = |mut volume: VolumeReport| {
+        if volume.name.is_empty()
+            && let Some(node) = member_with(&members, &volume)
+            && let Some(error) = &mut volume.error
+        {
+            let kept = Vec::from_iter(kept_volumes(&all_apps, node)).join(", ");
+            if !kept.is_empty() {
+                *error = format!("{error}; kept there: {kept}");
+            }
+        }
+
+        let unused = classify(&all_apps, &members, &volume);
+        let mut copies =
+            apps.iter().filter(|it| volume.apps.contains(&it.app)).flat_map(|it| &it.volumes);
+        let copy =
+            copies.find(|copy| copy.volume == volume.name && copy.owner == volume.node).cloned();
+        VolumeRow { volume, copy, unused }
+    };
+    Ok(volumes.into_iter().map(row).collect())
+}
+
+fn member_with(members: &[Member], volume: &VolumeReport) -> Option<NodeId> {
+    let member = members.iter().find(|member| Some(&member.name) == volume.node.as_ref())?;
+    Some(member.id)
+}
+
+pub fn classify(
+    apps: &AppRecords,
+    members: &[Member],
+    volume: &VolumeReport,
+) -> Option<UnusedData> {
+    if !volume.apps.is_empty() {
+        return None;
+    }
+    unused_data(apps, &volume.name, member_with(members, volume)?)
+}
+
+/// Whether `volume` is on a former owner that has not yet saved its diverging writes as a fork.
+pub fn is_unchecked(apps: &AppRecords, members: &[Member], volume: &VolumeReport) -> bool {
+    let holder = member_with(members, volume);
+    let mut unchecked = apps.iter().flat_map(|(app, record)| leftovers(app, record));
+    unchecked
+        .any(|leftover| leftover.name == volume.name && Some(leftover.generation.owner) == holder)
+}
+
+/// The names of the volumes whose current data removed apps have left on `node`.
+fn kept_volumes(apps: &AppRecords, node: NodeId) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for (app, record) in apps.iter().filter(|(_, record)| record.is_removed()) {
+        let owned = record.volumes.iter().filter(|(_, owner)| **owner == node);
+        names.extend(owned.map(|(key, _)| data_name(app, key)));
+    }
+    names
+}
+
+/// The volume of this name that a living member has.
+pub fn find<'v>(
+    volumes: &'v [VolumeReport],
+    name: &str,
+    node: Option<&Name>,
+) -> Result<&'v VolumeReport, CommandError> {
+    let is_there = |volume: &&VolumeReport| {
+        volume.name == name && node.is_none_or(|node| volume.node.as_ref() == Some(node))
+    };
+    let mut found = volumes.iter().filter(is_there);
+    match (found.next(), found.next()) {
+        (Some(VolumeReport { node, error: Some(error), .. }), None) => {
+            let place = node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+            Err(CommandError::user(format!("the volume {name}{place}: {error}")).with_hint(
+                "`raptor volume recover` starts from its copy, and `raptor volume create --node NAME` empty",
+            ))
+        }
+        (Some(volume), None) => Ok(volume),
+        (Some(_), Some(_)) => {
+            Err(CommandError::usage(format!("several members have a volume {name}"))
+                .with_hint("name the member: --node NAME"))
+        }
+        (None, _) => {
+            let known = volumes.iter().map(|volume| volume.name.as_str());
+            let hint = "`raptor volume ls` lists them";
+            let mut error = match node {
+                Some(node) if known.clone().any(|other| other == name) => {
+                    CommandError::user(format!("{node} lists no volume {name}")).with_hint(hint)
+                }
+                _ => CommandError::unknown("volume", name, known, hint),
+            };
+            for unlisted in volumes.iter().filter(|volume| volume.name.is_empty()) {
+                if let (Some(member), Some(cause)) = (&unlisted.node, &unlisted.error) {
+                    error = error.with_detail(format!("the volume may be on {member}: {cause}"));
+                }
+            }
+            Err(error)
+        }
+    }
+}

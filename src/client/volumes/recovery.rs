@@ -1,0 +1,215 @@
+//! Recovers the volumes of a dead member from their copies.
+
+use raptor_api::AppImage;
+use raptor_api::request::ListImages;
+use raptor_api::snapshots::{FetchAppFiles, RecoverVolume, Recovery};
+use raptor_model::display::abridged_list;
+use raptor_model::snapshot::CopyStatus;
+use raptor_model::{Member, Name, Status};
+use raptor_planner::services::copies::RecoveryPlan;
+use raptor_sys::clock::wall_clock;
+use raptor_sys::wait::announced;
+use serde::Serialize;
+
+use crate::apps::readiness::unready_services;
+use crate::change::PlannedChange;
+use crate::confirm::confirm;
+use crate::connect::agent::Connection;
+use crate::error::CommandError;
+use crate::interrupt::Interrupt;
+use crate::session::Session;
+use crate::volumes::history::NAMES_MAX;
+use crate::volumes::{find_member, name_with_paths, until_interrupted};
+
+/// What a recovery does, as sentences.
+pub fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
+    let RecoveryPlan { app, owner_name, .. } = plan;
+    let services: Vec<String> = plan.services.iter().map(|name| format!("{app}/{name}")).collect();
+    let verb = if services.len() == 1 { "starts" } else { "start" };
+    let mut lines = vec![format!("{} {verb} on {owner_name}", services.join(", "))];
+    if plan.is_resumption {
+        lines.push(format!("{owner_name} keeps its data, and gives up its lease"));
+        lines.extend(previous.map(|_| {
+            "Standby and witness may fail over until they hear of this. Then both sides write until they meet, and the standby's writes become a fork".to_owned()
+        }));
+        return lines;
+    }
+    for volume in &plan.volumes {
+        lines.push(match &volume.copy {
+            Some((.., snapshot)) => {
+                let part = if snapshot.is_damaged {
+                    "what is left of the damaged copy"
+                } else if snapshot
+                    .volumes
+                    .get(&volume.name)
+                    .is_some_and(|taken| taken.is_incomplete)
+                {
+                    "the incomplete copy"
+                } else {
+                    "the data"
+                };
+                format!(
+                    "{} gets {part} of {}",
+                    name_with_paths(&volume.name, &volume.keys),
+                    snapshot.current_at.time_of_day(wall_clock())
+                )
+            }
+            None if volume.in_use.is_some() => format!("{} is in use there already", volume.name),
+            None => {
+                format!(
+                    "{} has `copies: 0`: it begins empty, or as {owner_name} left it",
+                    volume.name
+                )
+            }
+        });
+    }
+    lines.extend(
+        plan.stranded.iter().map(|it| format!("{it} has no copy, so what uses it stays down")),
+    );
+    if !plan.fits_placement {
+        lines.push(format!("The file places services elsewhere than on {owner_name}"));
+    }
+    if let Some(previous) = previous.filter(|_| plan.owner != plan.previous_owner) {
+        lines.push(format!(
+            "If {previous} still runs, both write until they meet; then its newer writes are kept as a fork"
+        ));
+    }
+    lines
+}
+
+/// Reasons to bring a member back instead.
+pub fn caveats(plan: &RecoveryPlan, members: &[Member], images: &[AppImage]) -> Vec<String> {
+    let silent =
+        members.iter().filter(|it| it.id != plan.previous_owner && it.status == Status::Failed);
+    let silent = abridged_list(silent.map(|member| &member.name), NAMES_MAX);
+    let missing = images.iter().filter(|it| it.nodes.is_empty() && it.apps.contains(&plan.app));
+    let missing = abridged_list(missing.filter_map(|it| it.image.split('@').next()), NAMES_MAX);
+    let mut lines = Vec::new();
+    if !plan.fits_placement {
+        lines.push(format!(
+            "the placement of {} excludes {}, which will run the services with whatever their last member wrote",
+            plan.app, plan.owner_name
+        ));
+    }
+    if !silent.is_empty() && !plan.is_resumption {
+        lines.push(format!("members that do not answer may have a newer copy: {silent}"));
+    }
+    if !missing.is_empty() {
+        lines.push(format!(
+            "no member that answers has the image {missing}; unless a registry has it, run `raptor deploy` \
+             afterwards"
+        ));
+    }
+    lines
+}
+
+#[derive(Debug, Serialize)]
+pub struct RecoveryReport {
+    #[serde(flatten)]
+    recovery: Recovery,
+    #[serde(skip)]
+    pub lines: Vec<String>,
+}
+
+pub async fn recover(
+    session: &Session,
+    connection: Connection,
+    volume: String,
+    node: Option<Name>,
+    from: Option<String>,
+    interrupt: Interrupt,
+) -> Result<PlannedChange<'_, RecoveryReport, RecoveryReport>, CommandError> {
+    let members = connection.client.members().await?;
+    let target = node.map(|name| find_member(&members, &name).map(|it| it.id)).transpose()?;
+    let mut request = RecoverVolume { volume, target, is_dry_run: true, from };
+    let planned =
+        announced("the members to list their copies", connection.client.call(&request)).await?;
+    let previous = members.iter().find(|member| member.id == planned.plan.previous_owner);
+    let lines = describe(&planned.plan, previous.map(|member| &member.name));
+    // A recovery must work whatever else does not.
+    let mut images = connection.client.call(&ListImages).await.unwrap_or_default();
+    images.retain(|_| request.from.is_none());
+    session.warn_all(&caveats(&planned.plan, &members, &images));
+    let apps = if request.from.is_none() { connection.client.apps().await.ok() } else { None };
+    let copies = apps.iter().flatten().flat_map(|app| &app.volumes);
+    if let Some((target, at)) =
+        copies.filter(|it| it.volume == request.volume).find_map(CopyStatus::newer_backup)
+    {
+        let time = at.time_of_day(wall_clock());
+        session.note(&format!(
+            "warning: {target} has a newer copy, from {time}; `--from {target}` uses it"
+        ));
+    }
+    (request.target, request.is_dry_run) = (Some(planned.plan.owner), false);
+    Ok(PlannedChange::new(RecoveryReport { recovery: planned, lines: lines.clone() }, async move {
+        confirm(session, &format!("{}. Go on", lines.join(". "))).await?;
+        if let Some(target) = request.from.clone() {
+            let request = FetchAppFiles { target };
+            let fetching = connection.client.call(&request);
+            session.warn_all(
+                &until_interrupted("project folders and images", fetching, &interrupt).await?,
+            );
+        }
+        let recovering = connection.client.call(&request);
+        let recovery = until_interrupted("the copy to be unpacked", recovering, &interrupt).await?;
+        let Recovery { plan, restored } = &recovery;
+        session.warn_all(&restored.warnings);
+        let awaited = plan.services.iter().filter(|_| plan.stranded.is_empty());
+        let services: Vec<_> = awaited.map(|name| (plan.app.clone(), name.clone())).collect();
+        let awaited = (services.as_slice(), &plan.owner_name);
+        session.warn_all(&unready_services(&connection.client, awaited, &interrupt).await?);
+        let mut unpacked = plan.clone();
+        unpacked.volumes.retain(|volume| !restored.shared.contains(&volume.name));
+        let mut lines = describe(&unpacked, None);
+        lines.extend(
+            restored
+                .shared
+                .iter()
+                .map(|it| format!("{it} is on the same engine, and keeps its data")),
+        );
+        lines[0] = format!("{} is recovered on {}", plan.app, plan.owner_name);
+        lines.extend(
+            restored.saved_as.iter().map(|name| format!("What was there is kept as {name}")),
+        );
+        Ok(RecoveryReport { recovery, lines })
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::identity::testing::key;
+
+    use super::*;
+
+    #[test]
+    fn recovery_names_an_image_of_its_app_that_no_member_has() {
+        let (node, name): (_, Name) = (key(1).node_id(), "b".parse().unwrap());
+        let plan = RecoveryPlan {
+            app: "shop".to_owned(),
+            previous_owner: node,
+            owner: node,
+            owner_name: name.clone(),
+            services: [].into(),
+            volumes: Vec::new(),
+            stranded: [].into(),
+            fits_placement: true,
+            is_resumption: false,
+        };
+        let image = |image: &str, app: &str, nodes| AppImage {
+            image: format!("{image}@sha256:0a"),
+            apps: vec![app.to_owned()],
+            nodes,
+            size_bytes: None,
+        };
+        let images = [
+            image("db", "shop", vec![]),
+            image("web", "shop", vec![name]),
+            image("x", "blog", vec![]),
+        ];
+        let [line] = &caveats(&plan, &[], &images)[..] else { panic!() };
+        assert!(line.contains("has the image db; "), "{line}");
+
+        let excluded = RecoveryPlan { fits_placement: false, ..plan };
+        assert!(caveats(&excluded, &[], &[])[0].starts_with("the placement of shop excludes"));
+    }
+}

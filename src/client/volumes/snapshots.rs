@@ -1,0 +1,194 @@
+//! Takes, deletes and checks snapshots.
+
+use std::collections::BTreeSet;
+
+use raptor_api::deploy::records_with_removed;
+use raptor_api::snapshots::{CheckStore, ForgetSnapshot, GetComputers, StoreCheck, TakeSnapshot};
+use raptor_model::snapshot::{BEFORE_RESTORE, REPLACED, SnapshotKind, is_plain_name};
+use raptor_model::{EventKind, Name, NodeId};
+use raptor_sys::clock::wall_clock;
+use raptor_sys::wait::announced;
+use serde::Serialize;
+
+use crate::apps::copies::omissions;
+use crate::change::PlannedChange;
+use crate::confirm::confirm;
+use crate::connect::agent::Connection;
+use crate::error::CommandError;
+use crate::journal::{self, AuditEvent};
+use crate::session::Session;
+use crate::volumes::history::{
+    FORK, History, HistoryRow, LATEST, check_unique_name, history, is_named, no_snapshot,
+    parse_time, read_history,
+};
+use crate::volumes::{VolumePlan, groups_with};
+
+const NAME_LENGTH_MAX: usize = 64;
+
+/// The names that raptor gives begin so. Each also stands for the latest of its kind.
+pub const OWN_NAMES: [&str; 4] = ["before-deploy", BEFORE_RESTORE, REPLACED, FORK];
+
+#[derive(Debug, Serialize)]
+pub struct SnapshotTaken {
+    pub volume: String,
+    pub snapshot: String,
+    pub holders: Vec<Name>,
+}
+
+pub async fn take(
+    session: &Session,
+    connection: Connection,
+    volume: String,
+    name: Option<String>,
+) -> Result<PlannedChange<'_, VolumePlan, SnapshotTaken>, CommandError> {
+    let name = name.unwrap_or_else(|| format!("manual-{}", wall_clock().compact()));
+    let is_reserved = name == LATEST
+        || OWN_NAMES.iter().any(|own| name.starts_with(own))
+        || parse_time(&name, wall_clock()).is_some();
+    if is_reserved || !(1..=NAME_LENGTH_MAX).contains(&name.len()) || !is_plain_name(&name) {
+        return Err(CommandError::usage(format!("a snapshot cannot be called {name:?}")).with_hint(format!(
+            "use up to {NAME_LENGTH_MAX} letters, digits, '_', '.' and '-'; `--at` has its own meaning for \
+             times, `latest`, and names that begin with {}",
+            OWN_NAMES.join(", ")
+        )));
+    }
+    if history(session, &connection, &volume, None).await?.iter().any(|row| row.name == name) {
+        return Err(CommandError::user(format!("{volume} has a snapshot {name} already"))
+            .with_hint(format!("`raptor volume forget {volume} {name}` deletes it")));
+    }
+    let groups = groups_with(&connection.client.document().await?, &volume)?;
+    Ok(PlannedChange::new(
+        VolumePlan { plan: "take a snapshot of", volume: volume.clone() },
+        async move {
+            let (members, mut holders) = (connection.client.members().await?, Vec::new());
+            let computers = connection.client.call(&GetComputers).await?;
+            for group in groups {
+                let request = TakeSnapshot {
+                    required: Some(volume.clone()),
+                    ..TakeSnapshot::new(group.owner, &group.app, SnapshotKind::Manual, &name)
+                };
+                let receipt = announced("the snapshot", connection.client.call(&request)).await?;
+                session.warn_all(&omissions(&group, &receipt));
+
+                let kept = receipt.holders;
+                if kept.iter().all(|holder| computers.is_shared(*holder, group.owner)) {
+                    session.note(
+                        "warning: no other computer has the snapshot; `raptor status` says why",
+                    );
+                }
+                holders.extend(
+                    members.iter().filter(|it| kept.contains(&it.id)).map(|it| it.name.clone()),
+                );
+            }
+            Ok(SnapshotTaken { volume, snapshot: name, holders })
+        },
+    ))
+}
+
+#[derive(Debug, Serialize)]
+pub struct Forgotten {
+    pub forgotten: String,
+    pub volumes: Vec<String>,
+    /// The members that may still have the snapshot.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreachable: Vec<Name>,
+}
+
+pub async fn forget(
+    session: &Session,
+    connection: Connection,
+    volume: String,
+    name: String,
+) -> Result<PlannedChange<'_, VolumePlan, Forgotten>, CommandError> {
+    let History { mut rows, mut unreachable } =
+        read_history(session, &connection, &volume, None).await?;
+    rows.retain(|row| is_named(row, &name));
+    check_unique_name(&rows, &volume, &name)?;
+
+    // An id stands for one snapshot on one member. A name may also be on any other holder.
+    let apps = records_with_removed(&connection.client.document().await?);
+    let mut holders = BTreeSet::<NodeId>::new();
+    for row in rows.iter().filter(|row| row.name == name) {
+        if let Some(record) = apps.get(&row.store.app) {
+            holders.extend(&record.snapshot_holders);
+            holders.extend(record.standbys.get(&row.store.owner).into_iter().flatten());
+        }
+    }
+    let members = connection.client.members().await?;
+    unreachable.retain(|missing| {
+        members.iter().any(|member| member.name == *missing && holders.contains(&member.id))
+    });
+
+    let volumes = rows.first().ok_or_else(|| no_snapshot(&volume, &name, None))?.volumes.clone();
+    let what = format!("{name} of {}", volumes.join(", "));
+    Ok(PlannedChange::new(
+        VolumePlan { plan: "delete the snapshot", volume: what.clone() },
+        async move {
+            confirm(session, &format!("delete the snapshot {what}")).await?;
+            for HistoryRow { id, store, holder_id: node, .. } in rows {
+                connection.client.call(&ForgetSnapshot { node, store, id }).await?;
+            }
+            let event = AuditEvent::new(
+                EventKind::Volume,
+                &volume,
+                &format!("deleted the snapshot {what}"),
+            );
+            journal::record(session, &connection.client, vec![event]).await;
+            Ok(Forgotten { forgotten: name, volumes, unreachable })
+        },
+    ))
+}
+
+#[derive(Debug, Serialize)]
+pub struct Checked {
+    pub volume: String,
+    pub stores: Vec<CheckedStore>,
+    #[serde(skip)]
+    pub is_for_restic: bool,
+}
+
+#[derive(Debug, Serialize)]
+pub struct CheckedStore {
+    pub holder: String,
+    /// The member that took its snapshots.
+    pub owner: String,
+    #[serde(flatten)]
+    pub check: StoreCheck,
+}
+
+pub async fn check(
+    session: &Session,
+    connection: Connection,
+    volume: String,
+    only_locates: bool,
+) -> Result<PlannedChange<'_, VolumePlan, Checked>, CommandError> {
+    let rows = history(session, &connection, &volume, None).await?;
+    if rows.is_empty() {
+        return Err(no_snapshot(&volume, LATEST, None));
+    }
+    let places: BTreeSet<_> =
+        rows.into_iter().map(|row| (row.holder, row.owner, row.holder_id, row.store)).collect();
+    Ok(PlannedChange::new(
+        VolumePlan { plan: "check the snapshots of", volume: volume.clone() },
+        async move {
+            let mut stores = Vec::new();
+            for (holder, owner, node, store) in places {
+                let owner = match owner {
+                    Some(name) => name.to_string(),
+                    None => format!("the former member {}", store.owner.short()),
+                };
+                let holder = holder.unwrap_or_default();
+                let (what, request) = (
+                    format!("{holder} to read its store"),
+                    CheckStore { node, store, only_locates },
+                );
+                stores.push(CheckedStore {
+                    check: announced(&what, connection.client.call(&request)).await?,
+                    holder,
+                    owner,
+                });
+            }
+            Ok(Checked { volume, stores, is_for_restic: only_locates })
+        },
+    ))
+}
