@@ -24,13 +24,13 @@ pub mod embedded;
 #[allow(clippy::doc_markdown)]
 pub(crate) mod global_options;
 mod help;
-pub mod internal;
+mod internal;
 pub(crate) mod outcome;
 pub(crate) mod output;
 mod platform;
 pub(crate) mod terminal;
 pub(crate) mod tunnel;
-pub mod web;
+mod web;
 
 /// Parses the arguments, runs the command, and returns its exit code. Errors are printed only here.
 pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {

@@ -4,7 +4,7 @@
 //! A new cluster gets its own id and none of the old machines. If the old cluster still exists, neither of
 //! the two ever contacts or destroys machines of the other.
 
-pub mod scheduler;
+pub(crate) mod scheduler;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

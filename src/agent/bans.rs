@@ -2,9 +2,9 @@
 //!
 //! [`raptor_store::bans`] makes the decisions. While the list is not in use, everything here sleeps.
 
-pub mod exchange;
+mod exchange;
 pub mod logins;
-pub mod requests;
+pub(crate) mod requests;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -308,7 +308,7 @@ fn not_enforced(error: &io::Error) -> String {
 }
 
 /// One sentence for each problem, with the members that have it.
-pub(crate) fn warnings(problems: impl IntoIterator<Item = (Name, String)>) -> Vec<String> {
+fn warnings(problems: impl IntoIterator<Item = (Name, String)>) -> Vec<String> {
     let mut members = BTreeMap::<String, Vec<Name>>::new();
     for (name, problem) in problems {
         members.entry(problem).or_default().push(name);

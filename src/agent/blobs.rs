@@ -1,5 +1,5 @@
 //! Large files that members download from each other: artefacts, project files and images.
 
-pub mod artefact_fetcher;
-pub mod images;
-pub mod project_fetcher;
+pub(crate) mod artefact_fetcher;
+pub(crate) mod images;
+pub(crate) mod project_fetcher;

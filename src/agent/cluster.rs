@@ -3,14 +3,14 @@
 //! The event loop publishes a [`ClusterView`] after each write that reaches the disk. Features read that view
 //! without waiting, and send their own writes through [`Cluster`].
 
-pub mod backups;
+pub(crate) mod backups;
 pub mod configuration_problems;
-pub mod controller_driver;
-pub mod document;
-pub mod facts;
-pub mod handle;
-pub mod observations;
-pub mod view;
+pub(crate) mod controller_driver;
+pub(crate) mod document;
+pub(crate) mod facts;
+pub(crate) mod handle;
+pub(crate) mod observations;
+pub(crate) mod view;
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! Starts an agent from its home, runs it and stops it.
 
-pub mod apps;
+mod apps;
 pub mod boot_firewall;
 pub mod file_jobs;
 pub mod system;

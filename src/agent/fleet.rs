@@ -2,12 +2,12 @@
 //!
 //! [`raptor_planner::machines`] makes the decisions, [`raptor_machines::executor`] performs them.
 
-pub mod fingerprint;
-pub mod hooks;
-pub mod observer;
-pub mod spare_hosts;
-pub mod step_events;
-pub mod step_runner;
+mod fingerprint;
+mod hooks;
+pub(crate) mod observer;
+mod spare_hosts;
+mod step_events;
+mod step_runner;
 
 use std::sync::Arc;
 use std::time::Duration;

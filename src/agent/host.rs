@@ -4,7 +4,7 @@
 //! and disks are replaced one level lower, by [`raptor_sys::simulation`].
 
 pub mod copier;
-pub mod disk_space;
+pub(crate) mod disk_space;
 pub mod gateway;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,10 +1,10 @@
 //! Brings traffic to tasks: routes for the gateway, service discovery, and certificates.
 
 pub mod certificates;
-pub mod cloud_metadata;
-pub mod firewall;
-pub mod gateway;
-pub mod hosts_file;
-pub mod publish;
-pub mod published_ports;
-pub mod service_names;
+pub(crate) mod cloud_metadata;
+pub(crate) mod firewall;
+pub(crate) mod gateway;
+pub(crate) mod hosts_file;
+pub(crate) mod publish;
+pub(crate) mod published_ports;
+pub(crate) mod service_names;

@@ -2,8 +2,8 @@
 //!
 //! It has no thread and no timer. The file is used on a thread of the blocking pool, by one caller at a time.
 
-pub mod hooks;
-pub mod replication;
+pub(crate) mod hooks;
+pub(crate) mod replication;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;

@@ -6,20 +6,20 @@
 
 pub mod backups;
 pub mod bans;
-pub mod blobs;
+mod blobs;
 pub mod cluster;
 pub mod daemon;
-pub mod fleet;
+mod fleet;
 pub mod host;
 pub mod ingress;
-pub mod journal;
+mod journal;
 pub mod monitors;
 pub mod net;
 pub mod node;
 pub mod peers;
 pub mod process;
-pub mod ring;
-pub mod scheduler;
+mod ring;
+mod scheduler;
 pub mod secrets;
 pub mod server;
 pub mod tasks;

@@ -1,5 +1,5 @@
 //! Watches this member's disks, modules and panics, and announces their problems.
 
-pub mod disks;
-pub mod modules;
+pub(crate) mod disks;
+pub(crate) mod modules;
 pub mod panics;

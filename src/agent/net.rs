@@ -3,6 +3,6 @@
 pub mod dns;
 pub mod interface;
 pub mod link_policy;
-pub mod port_mapping;
+pub(crate) mod port_mapping;
 pub mod tcp_forward;
-pub mod udp_over_stream;
+pub(crate) mod udp_over_stream;

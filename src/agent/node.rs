@@ -2,30 +2,30 @@
 //!
 //! This file has the state and its timers. The modules beside it add the methods for one subject each.
 
-pub mod bans;
-pub mod commands;
-pub mod computers;
-pub mod diagnostics;
-pub mod document;
-pub mod endpoints;
-pub mod event_loop;
-pub mod eviction_notice;
-pub mod fleet;
-pub mod initial_sync;
-pub mod ipv4;
+mod bans;
+mod commands;
+mod computers;
+mod diagnostics;
+mod document;
+pub(crate) mod endpoints;
+pub(crate) mod event_loop;
+mod eviction_notice;
+mod fleet;
+mod initial_sync;
+mod ipv4;
 pub mod join;
-pub mod journal;
-pub mod membership;
-pub mod modules;
-pub mod packet_dispatch;
-pub mod problems;
-pub mod secret_recipients;
-pub mod storage;
-pub mod suspension;
-pub mod theft;
-pub mod versions;
-pub mod view;
-pub mod workers;
+mod journal;
+pub(crate) mod membership;
+mod modules;
+mod packet_dispatch;
+mod problems;
+mod secret_recipients;
+pub(crate) mod storage;
+mod suspension;
+mod theft;
+mod versions;
+mod view;
+pub(crate) mod workers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;

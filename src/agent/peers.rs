@@ -3,11 +3,11 @@
 //! Each request is one bidirectional stream: a JSON header frame, then what the kind of request defines. The
 //! stream's handshake has checked the peer's key before.
 
-pub mod api;
-pub mod caller;
-pub mod client;
-pub mod table;
-pub mod worker_responses;
+pub(crate) mod api;
+pub(crate) mod caller;
+pub(crate) mod client;
+pub(crate) mod table;
+mod worker_responses;
 
 use bytes::Bytes;
 use raptor_api::{ExecStream, TerminalRequest};

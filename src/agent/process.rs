@@ -1,7 +1,7 @@
 //! Child processes: programs and terminals for users, hooks, file jobs, and the supervisor of the agent.
 
-pub mod file_job;
+pub(crate) mod file_job;
 pub mod hooks;
 pub mod program;
 pub mod supervisor;
-pub mod terminal;
+pub(crate) mod terminal;

@@ -1,20 +1,22 @@
 //! Decides where the tasks of all apps run. Every agent has a [`coordinator`], but only the elected one is active.
 
-pub mod app_status;
-pub mod coordinator;
-pub mod copy_records;
-pub mod data_records;
-pub mod deploy_arrivals;
-pub mod forecast;
-pub mod handle;
-pub mod jobs;
-pub mod member_link;
-pub mod member_trouble;
-pub mod membership;
-pub mod spare_images;
-pub mod stamps;
+mod app_status;
+pub(crate) mod coordinator;
+mod copy_records;
+mod data_records;
+mod decisions;
+mod deploy_arrivals;
+pub(crate) mod forecast;
+pub(crate) mod handle;
+mod jobs;
+pub(crate) mod member_link;
+mod member_trouble;
+pub(crate) mod membership;
+mod spare_images;
+mod stamps;
+mod term;
 #[cfg(test)]
-pub mod testing;
+pub(crate) mod testing;
 #[cfg(test)]
-pub mod tests;
-pub mod worker_reports;
+mod tests;
+mod worker_reports;

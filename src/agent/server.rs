@@ -1,17 +1,17 @@
 //! Serves the agent's API on its unix socket, and the streams that other members open.
 
-pub mod access;
-pub mod app_logs;
-pub mod apps;
-pub mod bans;
+mod access;
+mod app_logs;
+mod apps;
+mod bans;
 pub mod context;
-pub mod evacuation;
-pub mod exec;
-pub mod files;
-pub mod fleet;
-pub mod peer_streams;
-pub mod presence;
+mod evacuation;
+mod exec;
+mod files;
+mod fleet;
+pub(crate) mod peer_streams;
+mod presence;
 pub mod routes;
-pub mod snapshots;
-pub mod volumes;
-pub mod watch;
+mod snapshots;
+mod volumes;
+mod watch;

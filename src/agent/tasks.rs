@@ -3,31 +3,31 @@
 //! No loop here awaits Docker, the gateway or a hook. Each of these is called from a future that has an owner
 //! and ends with it. The tasks themselves outlive the agent.
 
-pub mod boot_marker;
-pub mod data_directories;
-pub mod data_guard;
-pub mod fetches;
-pub mod foreign_containers;
-pub mod gate;
-pub mod handle;
-pub mod held_tasks;
-pub mod hidden_home;
-pub mod hooks;
-pub mod known_app;
-pub mod known_task;
-pub mod logs;
-pub mod manager;
-pub mod nested_mounts;
-pub mod one_off;
-pub mod project_folder;
-pub mod project_merge;
-pub mod restarts;
-pub mod retirement;
-pub mod runner;
-pub mod runtime_watch;
-pub mod takeover;
+pub(crate) mod boot_marker;
+pub(crate) mod data_directories;
+pub(crate) mod data_guard;
+mod fetches;
+pub(crate) mod foreign_containers;
+pub(crate) mod gate;
+pub(crate) mod handle;
+mod held_tasks;
+mod hidden_home;
+pub(crate) mod hooks;
+pub(crate) mod known_app;
+pub(crate) mod known_task;
+pub(crate) mod logs;
+pub(crate) mod manager;
+pub(crate) mod nested_mounts;
+mod one_off;
+pub(crate) mod project_folder;
+mod project_merge;
+mod restarts;
+pub(crate) mod retirement;
+pub(crate) mod runner;
+mod runtime_watch;
+pub(crate) mod takeover;
 pub mod task_directories;
-pub mod task_spec;
+pub(crate) mod task_spec;
 
 use raptor_machines::config::Home;
 use raptor_model::NodeId;

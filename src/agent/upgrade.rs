@@ -4,8 +4,8 @@
 //! it has been healthy for a while ([`launcher`]); then it starts for good and replaces the gateway.
 
 pub mod launcher;
-pub mod library;
-pub mod state;
+pub(crate) mod library;
+mod state;
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -7,7 +7,7 @@ use raptor_model::gateway::ListenerError;
 use raptor_model::service::Replicas;
 use raptor_model::{
     Acceptance, AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, MachineRecords, Name,
-    NodeId, RequestId, Revision, Timestamp,
+    NodeId, RequestId, Revision, StoredSpec, Timestamp,
 };
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::{data_name, outlives_app};
@@ -16,6 +16,7 @@ use raptor_store::secrets::AppKey;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::app_fields::{DataFields, DesiredFields, ObservedFields, record_of};
 use crate::volume_history::HistoryWriter;
 use crate::{AppState, AppStatus, DocumentChange, UnpublishedPort, VolumeReport};
 
@@ -43,12 +44,6 @@ pub fn records_with_removed(document: &Value) -> AppRecords {
         objects.map(|(name, value)| (name.clone(), value.to_string()))
     };
     AppRecord::read_all(objects_in(APPS), objects_in(VOLUMES))
-}
-
-/// The path of a part of an app's record.
-pub fn app_path(app: &str, keys: &[&str]) -> String {
-    let root = FieldPath::root().join(APPS).join(app);
-    keys.iter().fold(root, |path, key| path.join(*key)).to_string()
 }
 
 /// The name of another attempt: the revision, or `REVISION.N` if it has failed before.
@@ -109,10 +104,13 @@ pub fn desire(
     let replaces = deploy.replaces.clone().filter(|old| old != attempt.revision());
     let deploy = Deploy { replaces, ..deploy.clone() };
     let mut changes = vec![
-        set(app, &["revisions", attempt.revision()], json!(json)),
-        set(app, &["deploys", attempt], json!(deploy)),
-        unset(app, &["failed", attempt]),
-        set(app, &["desired"], json!(attempt)),
+        DesiredFields(app)
+            .revisions()
+            .entry(attempt.revision())
+            .set(&StoredSpec::from(json.to_owned())),
+        DesiredFields(app).deploys().entry(attempt).set(&deploy),
+        ObservedFields(app).failed().entry(attempt).unset(),
+        DesiredFields(app).desired().set(attempt),
     ];
     let Some(record) = record else { return changes };
     changes.extend(reaccept(app, record, attempt.revision(), now));
@@ -123,7 +121,7 @@ pub fn desire(
             if replaced.discarded_scale.contains_key(&service)
                 && !deploy.discarded_scale.contains_key(&service)
             {
-                changes.push(set(app, &["scale", &service], json!(count)));
+                changes.push(DesiredFields(app).scale().entry(&service).set(&count));
             }
         }
     }
@@ -145,13 +143,13 @@ pub fn deploy_changes(
 
     let mut changes = desire(app, record, &attempt, &spec.to_canonical_json(), &deploy, deploy.at);
     if record.is_none_or(|record| record.node != Some(node)) {
-        changes.push(set(app, &["node"], json!(node)));
+        changes.push(DesiredFields(app).node().set(&node));
     }
     if record.is_none() {
-        changes.push(set(app, &["created_at"], json!(deploy.at)));
+        changes.push(DesiredFields(app).created_at().set(&deploy.at));
     }
     if record.is_some_and(|record| !record.moved.is_empty() && record.desired != attempt) {
-        changes.push(DocumentChange::Unset { path: app_path(app, &["moved"]) });
+        changes.push(DesiredFields(app).moved().unset());
     }
     changes.extend(scale_changes(record, spec));
     (attempt, changes)
@@ -181,7 +179,7 @@ pub fn repeated_deploy_changes(
 /// deploys.
 pub fn accept(app: &str, record: &AppRecord, revision: &Revision) -> DocumentChange {
     let asked_at = record.deploys.get(&record.desired).map(|deploy| deploy.at).unwrap_or_default();
-    set(app, &["accepted", &acceptance_time(record, asked_at).to_string()], json!(revision))
+    ObservedFields(app).accepted().entry(&acceptance_time(record, asked_at)).set(revision)
 }
 
 /// Like [`accept`], for a command that asks for the last good revision, which no coordinator accepts again. Returns
@@ -196,7 +194,7 @@ fn reaccept(
         return None;
     }
     let acceptance = Acceptance { at: acceptance_time(record, now), revision: revision.clone() };
-    Some(set(app, &["reaccepted"], json!(acceptance)))
+    Some(ObservedFields(app).reaccepted().set(&acceptance))
 }
 
 /// A new acceptance follows all known ones, even if the command's clock is wrong.
@@ -216,7 +214,10 @@ fn scale_changes(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<DocumentChan
     let mut services: BTreeSet<&String> = spec.services.keys().collect();
     services.extend(record.into_iter().flat_map(|record| record.scale.keys()));
     services.retain(|service| resets_scale(spec, service));
-    services.into_iter().map(|service| unset(&spec.name, &["scale", service])).collect()
+    services
+        .into_iter()
+        .map(|service| DesiredFields(&spec.name).scale().entry(service).unset())
+        .collect()
 }
 
 /// The changes that delete the oldest revisions to make room for `new`.
@@ -238,14 +239,14 @@ pub fn prune_revisions(app: &str, record: &AppRecord, new: &Revision) -> Vec<Doc
 
     let mut changes = Vec::new();
     for revision in record.revisions.keys().filter(|revision| !kept.contains(revision)) {
-        changes.push(unset(app, &["revisions", revision]));
+        changes.push(DesiredFields(app).revisions().entry(revision).unset());
     }
     for (at, _) in record.accepted.iter().filter(|(_, revision)| !kept.contains(revision)) {
-        changes.push(unset(app, &["accepted", &at.to_string()]));
+        changes.push(ObservedFields(app).accepted().entry(at).unset());
     }
     for attempt in record.deploys.keys().filter(|attempt| !kept.contains(attempt.revision())) {
-        changes.push(unset(app, &["deploys", attempt]));
-        changes.push(unset(app, &["failed", attempt]));
+        changes.push(DesiredFields(app).deploys().entry(attempt).unset());
+        changes.push(ObservedFields(app).failed().entry(attempt).unset());
     }
     changes
 }
@@ -259,7 +260,7 @@ pub fn removal_changes(
 ) -> Vec<DocumentChange> {
     let Some(record) = apps.get(app) else { return Vec::new() };
     let history = HistoryWriter { app, record };
-    let mut changes = vec![unset(app, &[]), history.set_removed_at(now)];
+    let mut changes = vec![record_of(app).unset(), history.set_removed_at(now)];
     changes.extend(history.keep_snapshots());
 
     for key in record.volumes.keys() {
@@ -270,16 +271,6 @@ pub fn removal_changes(
         }
     }
     changes
-}
-
-/// The change that sets a part of an app's record.
-pub fn set(app: &str, keys: &[&str], value: Value) -> DocumentChange {
-    DocumentChange::Set { path: app_path(app, keys), value }
-}
-
-/// The change that deletes a part of an app's record.
-pub fn unset(app: &str, keys: &[&str]) -> DocumentChange {
-    DocumentChange::Unset { path: app_path(app, keys) }
 }
 
 /// The change that keeps rules from removing a machine with data that no app uses. None for a member without
@@ -336,9 +327,7 @@ pub fn data_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> Vec<Docum
     }
     for (path, state) in &plan.host_paths {
         if record.host_paths.get(path).cloned().unwrap_or_default() != *state {
-            // Objects are merged, so a default value must be written, too.
-            let value = json!({"lacking": state.lacking, "is_new": state.is_new});
-            changes.push(set(app, &["host_paths", path], value));
+            changes.push(DataFields(app).host_paths().entry(path).set_all(state));
         }
     }
     for (name, volume) in &plan.unnamed_volumes {
@@ -346,12 +335,13 @@ pub fn data_changes(app: &str, record: &AppRecord, plan: &DataPlan) -> Vec<Docum
         for (old, _) in
             record.unnamed_volumes.iter().filter(|(old, it)| *old != name && *it == volume)
         {
-            changes.push(unset(app, &["unnamed_volumes", old]));
+            changes.push(DataFields(app).unnamed_volumes().entry(old).unset());
             changes.extend(history.end(old));
         }
-        changes.push(set(app, &["unnamed_volumes", name], json!(volume)));
+        changes.push(DataFields(app).unnamed_volumes().entry(name).set(volume));
     }
-    changes.extend(plan.takeover.iter().map(|takeover| set(app, &["takeover"], json!(takeover))));
+    changes
+        .extend(plan.takeover.iter().map(|takeover| DesiredFields(app).takeover().set(takeover)));
     changes
 }
 
@@ -454,6 +444,7 @@ mod merge_tests;
 
 #[cfg(test)]
 mod tests {
+    use raptor_model::HostPathRecord;
     use raptor_model::identity::testing::key;
 
     use super::*;
@@ -484,7 +475,7 @@ mod tests {
         let plan = |is_new| DataPlan { host_paths: path(is_new), ..DataPlan::default() };
         assert_eq!(data_changes("shop", &record, &plan(true)), []);
         let cleared =
-            set("shop", &["host_paths", "/srv/a.b"], json!({"lacking": [], "is_new": false}));
+            DataFields("shop").host_paths().entry("/srv/a.b").set_all(&HostPathRecord::default());
         assert_eq!(data_changes("shop", &record, &plan(false)), [cleared]);
     }
 
@@ -565,7 +556,7 @@ mod tests {
         let unset = |spec: &AppSpec| {
             let deploy = Deploy::new(String::new(), raptor_model::Timestamp::default(), None);
             let (_, changes) = deploy_changes(Some(&record), spec, node, &deploy);
-            changes.contains(&unset("shop", &["scale", "web"]))
+            changes.contains(&DesiredFields("shop").scale().entry("web").unset())
         };
         assert!(!unset(&spec));
         spec.services.get_mut("web").unwrap().replicas = Replicas::Count(2);

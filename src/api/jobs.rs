@@ -5,10 +5,9 @@ use std::collections::BTreeSet;
 use raptor_model::{AppRecord, AppSpec, Attempt, JobTrigger, Revision, Timestamp};
 use raptor_planner::services::desired::{is_pre_start, job_kind, with_jobs};
 use raptor_planner::services::plan::JobKind;
-use serde_json::json;
 
 use crate::DocumentChange;
-use crate::deploy::{app_path, set};
+use crate::app_fields::DesiredFields;
 
 /// What a person has asked a deploy for.
 #[derive(Debug, Clone, Copy)]
@@ -59,8 +58,8 @@ pub fn due_jobs(
 pub fn trigger(app: &str, job: &str, revision: &Revision, at: Timestamp) -> [DocumentChange; 2] {
     let trigger = JobTrigger { at, revision: revision.clone(), is_scheduled: false };
     [
-        set(app, &["job_triggers", job], json!(trigger)),
-        DocumentChange::Unset { path: app_path(app, &["stopped", job]) },
+        DesiredFields(app).job_triggers().entry(job).set(&trigger),
+        DesiredFields(app).stopped().entry(job).unset(),
     ]
 }
 

@@ -3,6 +3,7 @@
 //! [`request`] has the table of all routes. This crate does not answer requests, and knows neither SSH nor
 //! the streams between members: those are [`Transport`]s of the crates above.
 
+pub mod app_fields;
 pub mod apps;
 pub mod bans;
 pub mod client;

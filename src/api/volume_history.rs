@@ -15,6 +15,7 @@ use raptor_store::document::VOLUMES;
 use serde_json::{Value, json};
 
 use crate::DocumentChange;
+use crate::app_fields::DataFields;
 use crate::deploy::{self, left_data_path};
 use crate::snapshots::{RestoreMode, RestoreVolumes};
 
@@ -318,7 +319,7 @@ impl DeletedVolume<'_> {
             for (key, owner) in &record.volumes {
                 if *owner == node && data_name(app, key) == name {
                     changes.extend(writer.end(key));
-                    changes.push(deploy::unset(app, &["unnamed_volumes", key]));
+                    changes.push(DataFields(app).unnamed_volumes().entry(key).unset());
                 }
             }
 
@@ -330,8 +331,9 @@ impl DeletedVolume<'_> {
 
             for (key, owners) in &record.global_volumes {
                 if owners.contains(&node) && data_name(app, key) == name {
-                    let others = owners.iter().filter(|owner| **owner != node).collect::<Vec<_>>();
-                    changes.push(deploy::set(app, &["global_volumes", key], json!(others)));
+                    let mut others = owners.clone();
+                    others.remove(&node);
+                    changes.push(DataFields(app).global_volumes().entry(key).set(&others));
                 }
             }
         }

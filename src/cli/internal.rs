@@ -1,4 +1,4 @@
 //! Entry points that raptor calls itself: the agent, and the two ends of `raptor cp`.
 
-pub mod agent_process;
-pub mod copy_archive;
+pub(crate) mod agent_process;
+pub(crate) mod copy_archive;

@@ -1,16 +1,16 @@
 //! Prints results on standard output, and everything else on standard error; formats tables and durations.
 
-pub mod apps;
-pub mod capture;
-pub mod colour;
-pub mod events;
-pub mod exec;
+pub(crate) mod apps;
+pub(crate) mod capture;
+pub(crate) mod colour;
+mod events;
+mod exec;
 mod forecast;
-pub mod machines;
-pub mod members;
-pub mod progress;
+mod machines;
+pub(crate) mod members;
+pub(crate) mod progress;
 mod table;
-pub mod volumes;
+mod volumes;
 
 use std::fmt::Write as _;
 use std::io::{self, Write};

@@ -1,9 +1,9 @@
 //! The user's terminal: raw mode, which is always reset, hidden input, and sessions on other machines,
 //! through their agents or the user's `ssh`.
 
-pub mod line_editor;
-pub mod sudo;
-pub mod ui;
+pub(crate) mod line_editor;
+pub(crate) mod sudo;
+pub(crate) mod ui;
 
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::process::Stdio;

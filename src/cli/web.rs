@@ -6,10 +6,10 @@
 
 mod actions;
 mod board;
-pub mod browser;
+pub(crate) mod browser;
 mod error_response;
 mod guard;
-pub mod listener;
+pub(crate) mod listener;
 pub(crate) mod login;
 mod overview;
 mod relay;

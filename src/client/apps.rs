@@ -3,24 +3,24 @@
 //! A service is named `APP/SERVICE` on the command line, or by one of both if that is unique. A service of
 //! the current folder's app goes before all others.
 
-pub mod app_secrets;
+mod app_secrets;
 pub mod change;
-pub mod copies;
+pub(crate) mod copies;
 pub mod current;
 pub mod deploy;
-pub mod effects;
-pub mod exposure;
-pub mod failover;
+mod effects;
+mod exposure;
+mod failover;
 pub mod images;
-pub mod jobs;
+mod jobs;
 pub mod moves;
-pub mod project_folder;
-pub mod project_scan;
-pub mod project_upload;
-pub mod readiness;
+mod project_folder;
+mod project_scan;
+mod project_upload;
+pub(crate) mod readiness;
 pub mod removal;
-pub mod secret_file;
-pub mod survey;
+mod secret_file;
+mod survey;
 pub mod unreachable;
 
 use std::str::FromStr;
@@ -34,7 +34,7 @@ use crate::error::CommandError;
 
 /// Refuses to go on if a newer version has written an app that `is_meant`: this one would take the secrets
 /// and volumes of revisions that it cannot read for unused.
-pub fn check_readable(
+pub(crate) fn check_readable(
     document: &Value,
     is_meant: impl Fn(&str) -> bool,
 ) -> Result<(), CommandError> {

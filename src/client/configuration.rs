@@ -1,6 +1,6 @@
 //! Loads the configuration for commands: its layers, merged and validated.
 
-pub mod initial_settings;
+pub(crate) mod initial_settings;
 pub mod pending_edits;
 pub mod trust;
 
@@ -67,7 +67,7 @@ pub fn load(session: &Session, document: Option<&Value>) -> Result<Value, Comman
 }
 
 /// Like [`load`], but without this computer's file.
-pub fn load_without_file(session: &Session, document: &Value) -> Result<Value, CommandError> {
+fn load_without_file(session: &Session, document: &Value) -> Result<Value, CommandError> {
     let loaded = load::load_without_file(&Home::new(&session.home), document.get(DOCUMENT_KEY));
     to_json(&loaded.map_err(|error| folded(&error))?)
 }

@@ -44,7 +44,7 @@ pub async fn confirm_unless_no(session: &Session, question: &str) -> Result<(), 
 }
 
 /// [`confirm_unless_no`] for a question that comes up during the work; none without a terminal.
-pub fn callback(session: &Session) -> Option<Confirm> {
+pub(crate) fn callback(session: &Session) -> Option<Confirm> {
     if !session.ui.is_interactive() {
         return None;
     }

@@ -9,7 +9,7 @@ pub mod ci_job;
 pub mod cluster_watch;
 pub mod contexts;
 pub mod endpoint;
-pub mod endpoint_cache;
+pub(crate) mod endpoint_cache;
 pub mod login;
 pub mod reconnect_members;
 pub mod reconnecting_client;

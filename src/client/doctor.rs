@@ -2,7 +2,7 @@
 
 pub mod bundle;
 pub mod diagnosis;
-pub mod firewall;
+mod firewall;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,7 +48,7 @@ const LOGS: [(&str, &str); 2] =
     [("agent.log", "agent_log 5000"), ("modules.log", include_str!("doctor/module_logs.sh"))];
 
 /// Key in the document's `backups` for the last `raptor backup`. The others are names of targets.
-pub const MANUAL_BACKUP: &str = "by hand";
+pub(crate) const MANUAL_BACKUP: &str = "by hand";
 
 /// Key in the document: the public half of the recovery key that somebody has saved. It is not in the key's
 /// own record, where a late write would bring a replaced key back.

@@ -351,7 +351,7 @@ impl From<ExitStatus> for ExitCode {
 }
 
 /// Refuses an unknown name before anything is started.
-pub fn check_known<'k>(
+pub(crate) fn check_known<'k>(
     noun: &str,
     name: &str,
     known: impl IntoIterator<Item = &'k String>,

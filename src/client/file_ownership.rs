@@ -81,7 +81,7 @@ impl HomeOwner {
 
 /// A command that gives a file back to this user, if it is in the user's folder but belongs to somebody
 /// else. None if it belongs to somebody else rightly.
-pub fn chown_hint(path: &Path) -> Option<String> {
+pub(crate) fn chown_hint(path: &Path) -> Option<String> {
     let user = rustix::process::geteuid();
     let is_own =
         |path: &&Path| fs::metadata(path).is_ok_and(|metadata| metadata.uid() == user.as_raw());

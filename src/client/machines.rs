@@ -3,8 +3,8 @@
 pub mod addition;
 pub mod cluster_snapshot;
 pub mod compute_types;
-pub mod cordon;
-pub mod disk_checks;
+mod cordon;
+mod disk_checks;
 pub mod drain;
 pub mod evacuation;
 pub mod eviction;
@@ -19,8 +19,8 @@ pub mod protection;
 pub mod removal;
 pub mod replacements;
 pub mod start;
-pub mod sudo;
-pub mod throwaway;
+mod sudo;
+pub(crate) mod throwaway;
 
 use std::sync::Arc;
 
@@ -59,12 +59,7 @@ pub fn change<'a>(
 }
 
 /// Records a plan before it runs, so that a command that is killed leaves a trace.
-pub async fn record_start(
-    session: &Session,
-    client: Option<&ApiClient>,
-    command: &str,
-    plan: &Plan,
-) {
+async fn record_start(session: &Session, client: Option<&ApiClient>, command: &str, plan: &Plan) {
     let Some(client) = client else { return };
     let steps: Vec<String> = plan.steps.iter().map(|step| step.action.to_string()).collect();
     let text = format!("started to {command} machines: {}", steps.join(", "));
@@ -72,7 +67,7 @@ pub async fn record_start(
 }
 
 /// Records for each machine what was done. `verbs` are for one that raptor creates, and for an existing one.
-pub async fn record_outcomes(
+async fn record_outcomes(
     session: &Session,
     client: Option<&ApiClient>,
     verbs: [&str; 2],

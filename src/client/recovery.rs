@@ -2,5 +2,5 @@
 
 pub mod backup;
 pub mod restore;
-pub mod survivors;
+mod survivors;
 pub mod theft;

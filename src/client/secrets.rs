@@ -124,7 +124,7 @@ pub fn users_of(document: &Value, name: &Name) -> Vec<String> {
 }
 
 /// The paths of the secrets that deploys of `app` have stored, and that nothing else needs.
-pub fn only_of_app(document: &Value, app: &str) -> Vec<FieldPath> {
+pub(crate) fn only_of_app(document: &Value, app: &str) -> Vec<FieldPath> {
     let (note, user) = (format!("{APP_NOTE}{app}"), format!("the app {app}"));
     let secrets = document.get(SECRETS).and_then(Value::as_object).into_iter().flatten();
     let own = secrets.filter(|(_, record)| record["note"] == note);
@@ -169,7 +169,7 @@ pub async fn read(
     Ok(value)
 }
 
-pub async fn record_read(
+pub(crate) async fn record_read(
     session: &Session,
     connection: &Connection,
     name: &str,

@@ -144,7 +144,7 @@ pub fn own_default_home() -> Option<PathBuf> {
 
 /// Default folder for raptor's state: the state folder of the XDG base directory specification. For
 /// root, it is the folder of a machine's own agent.
-pub fn default_home(root: bool, variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
+fn default_home(root: bool, variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
     let absolute = |path: &PathBuf| path.is_absolute();
     if let Some(state) = variable("XDG_STATE_HOME").filter(absolute) {
         return Some(state.join("raptor"));

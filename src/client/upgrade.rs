@@ -1,6 +1,6 @@
 //! Starts, follows and cancels an upgrade of raptor on all members.
 
-pub mod target;
+mod target;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;

@@ -4,7 +4,7 @@ pub mod history;
 pub mod lifecycle;
 pub mod list;
 pub mod offsite;
-pub mod project;
+mod project;
 pub mod recovery;
 pub mod restore;
 pub mod snapshots;
@@ -40,7 +40,7 @@ use crate::volumes::offsite::groups;
 
 /// The volumes that only `app` has, and that `docker compose down --volumes` would delete. Those whose member
 /// does not answer come last.
-pub fn own_volumes(
+pub(crate) fn own_volumes(
     document: &Value,
     app: &str,
     known: &[VolumeReport],
@@ -66,7 +66,7 @@ pub fn own_volumes(
 
 /// The change that records which `volumes` the removal of `app` is going to delete. Every removal writes it, so
 /// that a removal without `--volumes` cancels an earlier deletion. Returns `None` for an unknown app.
-pub fn record_deletions(
+pub(crate) fn record_deletions(
     apps: &AppRecords,
     app: &str,
     volumes: &[VolumeReport],
@@ -90,7 +90,7 @@ pub fn record_deletions(
 }
 
 /// The volumes that an interrupted `service rm --volumes` has left of `app`. `apps` includes the removed apps.
-pub fn undeleted_volumes(
+pub(crate) fn undeleted_volumes(
     apps: &AppRecords,
     app: &str,
     known: &[VolumeReport],
@@ -117,7 +117,7 @@ pub fn undeleted_volumes(
 }
 
 /// What even `service rm --volumes` leaves of an app, as sentences.
-pub fn kept_folders(document: &Value, app: &str, members: &[Member]) -> Vec<String> {
+pub(crate) fn kept_folders(document: &Value, app: &str, members: &[Member]) -> Vec<String> {
     let sentence = |(id, name): (NodeId, String)| {
         let node = &members.iter().find(|member| member.id == id)?.name;
         if name.starts_with('/') {
@@ -147,7 +147,7 @@ pub fn kept_folders(document: &Value, app: &str, members: &[Member]) -> Vec<Stri
 }
 
 /// The changes that keep rules from removing the machines with the data of an app whose record goes.
-pub fn leave_app_data(document: &Value, app: &str) -> Vec<DocumentChange> {
+pub(crate) fn leave_app_data(document: &Value, app: &str) -> Vec<DocumentChange> {
     let data = records(document).get(app).map(|record| app_data(app, record));
     data.into_iter()
         .flatten()
@@ -161,7 +161,7 @@ pub fn leave(document: &Value, node: NodeId, name: &str, app: &str) -> Option<Do
 }
 
 /// The machine on which a removed app has left an absolute path, and the change that forgets that.
-pub fn forget_path(
+fn forget_path(
     machines: &MachineRecords,
     path: &str,
     node: Option<&Name>,
@@ -187,7 +187,7 @@ pub fn forget_path(
 }
 
 /// Deletes a volume with its data, and what the document says about it.
-pub async fn remove_volume(
+pub(crate) async fn remove_volume(
     session: &Session,
     client: &ApiClient,
     volume: &VolumeReport,
@@ -210,7 +210,7 @@ pub async fn remove_volume(
 
 /// The changes that forget the volume `name` wherever it no longer exists. `is_absent` gets the name of
 /// each member, and `None` for the members that have left.
-pub fn forget_absent(
+fn forget_absent(
     document: &Value,
     members: &[Member],
     name: &str,
@@ -233,7 +233,7 @@ pub fn forget_absent(
 }
 
 /// Writes the result of [`forget_absent`], and records it in the journal.
-pub async fn write_forgetting(
+async fn write_forgetting(
     session: &Session,
     client: &ApiClient,
     name: &str,
@@ -282,7 +282,7 @@ pub struct VolumePlan {
 }
 
 /// Fails if there is none.
-pub fn groups_with(document: &Value, volume: &str) -> Result<Vec<VolumeGroup>, CommandError> {
+fn groups_with(document: &Value, volume: &str) -> Result<Vec<VolumeGroup>, CommandError> {
     let mut groups = groups(document);
     groups.retain(|group| group.volumes.iter().any(|it| it.name == volume));
     if groups.is_empty() {
@@ -309,7 +309,7 @@ fn name_with_paths(name: &str, keys: &BTreeSet<String>) -> String {
     name.to_owned()
 }
 
-pub async fn until_interrupted<T>(
+async fn until_interrupted<T>(
     what: &str,
     work: impl Future<Output = Result<T, raptor_api::ClientError>>,
     interrupt: &Interrupt,

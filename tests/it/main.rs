@@ -17,6 +17,7 @@ mod compose;
 mod dependencies;
 mod e2e;
 mod firewall_guard;
+mod layers;
 mod purity;
 mod source;
 mod style;

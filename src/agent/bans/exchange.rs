@@ -20,7 +20,7 @@ const PAGE: usize = 400;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) async fn run(agent: &BanContext) {
+pub(super) async fn run(agent: &BanContext) {
     // The members that have got all changes since they were compared.
     let mut in_step = BTreeSet::<NodeId>::new();
     // Members start at different places, so that they do not all ask the same one.

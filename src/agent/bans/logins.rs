@@ -69,7 +69,7 @@ pub fn record_client(home: &Home) {
 /// Records that an operator is here from `address`. Each address is an empty file, so that this needs neither
 /// a lock nor a running agent. The command must work even if this fails; a member that cannot write refuses
 /// to add bans.
-pub(crate) fn record(home: &Home, address: IpAddr) {
+pub(super) fn record(home: &Home, address: IpAddr) {
     let (folder, now) = (folder(home), wall_clock());
     let path = folder.join(address.to_string());
     let is_recent = |at: Timestamp| at <= now && now.since(at) < LOGIN_RENEWAL;
@@ -101,13 +101,13 @@ fn recorded(home: &Home) -> Logins {
 }
 
 /// Brings the logins up to now into the list. Returns a problem if that takes long.
-pub(crate) async fn refresh(bans: &Bans) -> Option<String> {
+pub(super) async fn refresh(bans: &Bans) -> Option<String> {
     let problem = "sshd's log is still being read, so an operator may be shut out for a while";
     (!bans.logins.run(LOGINS_WAIT).await).then(|| problem.to_owned())
 }
 
 /// Reads logins whenever somebody asks, and each time only the new part of the logs.
-pub(crate) async fn run(agent: &BanContext) {
+pub(super) async fn run(agent: &BanContext) {
     let bans = &agent.bans;
     let (mut journal_read_at, mut offsets) = (Timestamp::default(), BTreeMap::new());
     loop {

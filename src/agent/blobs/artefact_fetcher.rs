@@ -117,7 +117,7 @@ impl ArtefactFetcher {
 }
 
 /// The other living full members, starting after this one, so that the load is spread.
-pub(crate) async fn other_members(cluster: &Cluster) -> Vec<NodeId> {
+pub(super) async fn other_members(cluster: &Cluster) -> Vec<NodeId> {
     let Ok(fleet) = cluster.observe().await else { return Vec::new() };
     let living =
         fleet.members.iter().filter(|(_, it)| it.status == Status::Alive && !it.role.is_worker());

@@ -68,10 +68,7 @@ pub fn release_firewall(home: &Home) -> Result<usize, AgentFailure> {
     Ok(open)
 }
 
-pub(crate) fn members(
-    home: &Home,
-    introducers: impl Iterator<Item = Ipv6Addr>,
-) -> BTreeSet<IpAddr> {
+fn members(home: &Home, introducers: impl Iterator<Item = Ipv6Addr>) -> BTreeSet<IpAddr> {
     let ipv6 =
         storage::load_peers(home).into_iter().map(|peer| peer.id.address()).chain(introducers);
     ipv6.map(IpAddr::V6)
@@ -91,7 +88,7 @@ fn connections(sockets: &str, addresses: &BTreeSet<IpAddr>) -> usize {
 }
 
 /// Parses an address as the kernel prints it: four words in the machine's byte order, and the port.
-pub(crate) fn address(text: &str) -> Option<IpAddr> {
+fn address(text: &str) -> Option<IpAddr> {
     let (digits, _) = text.split_once(':')?;
     let number = u128::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 32)?;
     let mut octets = [0; 16];

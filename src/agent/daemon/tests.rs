@@ -19,10 +19,10 @@ use crate::daemon::system::System;
 use crate::node::join::{Ticket, check_ticket, join_with_ticket};
 use crate::server::routes;
 
-pub mod eviction;
-pub mod overload;
-pub mod view;
-pub mod workers;
+mod eviction;
+mod overload;
+mod view;
+mod workers;
 
 /// Much longer than anything here takes.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -393,4 +393,4 @@ async fn watch_waits_for_a_change_of_the_apps_on_the_coordinator_and_on_other_me
     }
 }
 
-pub mod journal;
+mod journal;

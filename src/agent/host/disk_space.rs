@@ -13,7 +13,7 @@ pub(crate) async fn space(path: &Path) -> Option<(u64, u64)> {
     spawn_blocking(move || read_space(&path)).await.ok()?
 }
 
-pub(crate) fn read_space(path: &Path) -> Option<(u64, u64)> {
+fn read_space(path: &Path) -> Option<(u64, u64)> {
     let disk = raptor_sys::disk::space(path)?;
     let has_no_files_left = disk.free_files.is_some_and(|files| files < FREE_FILES_MIN);
     let free = if has_no_files_left { 0 } else { disk.free_bytes };
@@ -34,4 +34,4 @@ impl FileJob for MeasureSpace {
 }
 
 /// With fewer, a change of the document cannot be written.
-pub(crate) const FREE_FILES_MIN: u64 = 16;
+const FREE_FILES_MIN: u64 = 16;

@@ -3,11 +3,11 @@
 //!
 //! This file has what both controllers read from the document, and what users are shown.
 
-pub mod acme;
-pub mod authority;
-pub mod delivery;
-pub mod orders;
-pub mod probe;
+mod acme;
+mod authority;
+pub(crate) mod delivery;
+pub(crate) mod orders;
+mod probe;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

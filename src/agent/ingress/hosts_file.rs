@@ -22,7 +22,7 @@ pub(crate) type Hosts = BTreeMap<String, IpAddr>;
 /// The container can write the file, too.
 const FILE_SIZE_MAX: u64 = 1024 * 1024;
 
-pub(crate) async fn update(docker: Arc<dyn TaskRuntime>, task: TaskId, hosts: Hosts) {
+pub(super) async fn update(docker: Arc<dyn TaskRuntime>, task: TaskId, hosts: Hosts) {
     let updating = async {
         let found = docker.hosts_file(&task).await.map_err(|error| chain(&error))?;
         let Some(path) = found else { return Ok(()) };
@@ -40,7 +40,7 @@ pub(crate) async fn update(docker: Arc<dyn TaskRuntime>, task: TaskId, hosts: Ho
 }
 
 /// In place, because the file is mounted.
-pub(crate) fn write(path: &Path, hosts: &Hosts) -> Result<(), FileError> {
+fn write(path: &Path, hosts: &Hosts) -> Result<(), FileError> {
     let Some(text) = changed(path, hosts)? else { return Ok(()) };
     let written = OpenOptions::new().write(true).open(path).and_then(|file| {
         file.write_all_at(text.as_bytes(), 0)?;

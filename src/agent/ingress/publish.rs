@@ -243,7 +243,7 @@ pub(crate) fn add_logins(listeners: &mut [Listener], vault: &Vault) {
 
 /// The ports on which containers reach a service by its name. A process shares the machine's ports, and has
 /// only those in the file.
-pub(crate) fn name_ports(service: &ServiceSpec) -> BTreeSet<(u16, Protocol)> {
+pub(super) fn name_ports(service: &ServiceSpec) -> BTreeSet<(u16, Protocol)> {
     if service.network_mode != NetworkMode::App {
         return BTreeSet::new();
     }
@@ -407,7 +407,7 @@ fn internal(key: ListenerKey<'_>, protocol: Protocol, route: Route) -> Listener 
     }
 }
 
-pub(crate) fn usual_port(http: &HttpRoute) -> Option<u16> {
+pub(super) fn usual_port(http: &HttpRoute) -> Option<u16> {
     (!http.options.is_exact_port).then_some(if http.https { HTTPS_PORT } else { HTTP_PORT })
 }
 

@@ -2,8 +2,8 @@
 //! agent's start to its end, and keeps the system's resolver configured.
 
 pub mod answer;
-pub mod server;
-pub mod system_resolver;
+mod server;
+pub(crate) mod system_resolver;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};

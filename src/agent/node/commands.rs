@@ -453,7 +453,7 @@ fn is_login(name: &str) -> bool {
     (1..=32).contains(&name.len()) && !name.starts_with('-') && name.bytes().all(is_allowed)
 }
 
-pub(crate) fn ticket_path(id: &str) -> FieldPath {
+pub(super) fn ticket_path(id: &str) -> FieldPath {
     FieldPath::root().join(TICKETS).join(id)
 }
 

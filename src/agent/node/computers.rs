@@ -14,7 +14,7 @@ use crate::node::fleet::drives_of;
 /// Key in the facts: see [`Location::root`].
 const ROOT: &str = "root";
 
-pub(crate) fn root_fact() -> (String, Value) {
+pub(super) fn root_fact() -> (String, Value) {
     (ROOT.to_owned(), json!(file_id(Path::new("/"))))
 }
 

@@ -33,10 +33,10 @@ const RESCAN_DELAY: Duration = Duration::from_millis(230);
 
 /// Limit of endpoints sent through the API or SSH. It covers all machines of one batch, so that the new
 /// member can reach at least one of them.
-pub(crate) const BOOTSTRAP_PEERS_MAX: usize = 100;
+pub(super) const BOOTSTRAP_PEERS_MAX: usize = 100;
 
 /// Limit of endpoints in the single packet that answers a join request.
-pub(crate) const JOIN_PEERS_MAX: usize = 5;
+pub(super) const JOIN_PEERS_MAX: usize = 5;
 
 /// How long introduced members are trusted before the document lists them.
 const INTRODUCED_FOR: Duration = Duration::from_secs(60);

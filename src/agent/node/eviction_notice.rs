@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::node::{Core, StopReason};
 
 /// The field of a member's record that holds the signer and the signature of its eviction.
-pub(crate) const EVICTION_PROOF: &str = "eviction_proof";
+pub(super) const EVICTION_PROOF: &str = "eviction_proof";
 
 /// One admission of a key to a cluster.
 #[derive(Debug, Clone, Copy)]
@@ -75,7 +75,7 @@ fn encode_notice(added_at: Timestamp, proof: Option<&Value>) -> Vec<u8> {
 }
 
 /// Returns the notice for each evicted member.
-pub(crate) fn notices(evicted: &BTreeMap<NodeId, MemberRecord>) -> BTreeMap<NodeId, Vec<u8>> {
+pub(super) fn notices(evicted: &BTreeMap<NodeId, MemberRecord>) -> BTreeMap<NodeId, Vec<u8>> {
     evicted
         .iter()
         .map(|(node, record)| {

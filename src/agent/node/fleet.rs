@@ -356,12 +356,12 @@ fn members_running_jobs(app: &AppRecord) -> impl Iterator<Item = NodeId> {
     runs.filter(|run| run.state.is_active()).map(|run| run.node)
 }
 
-pub(crate) fn is_restarting(facts: &Facts) -> bool {
+pub(super) fn is_restarting(facts: &Facts) -> bool {
     facts.rest.get(IS_RESTARTING) == Some(&Value::Bool(true)) || is_switching(facts)
 }
 
 /// Guests may use half of the memory, so that the other half is left for the member's own tasks.
-pub(crate) fn initial_capacity() -> Capacity {
+pub(super) fn initial_capacity() -> Capacity {
     Capacity {
         guest_memory_bytes: total_memory().map_or(0, |bytes| bytes / 2),
         ..Capacity::default()
@@ -373,7 +373,7 @@ fn capacity_of(facts: &Facts) -> Option<Capacity> {
 }
 
 /// The compute types in a member's facts. Invalid facts count as none.
-pub(crate) fn drives_of(facts: &Facts) -> Option<BTreeMap<String, String>> {
+pub(super) fn drives_of(facts: &Facts) -> Option<BTreeMap<String, String>> {
     let drives = facts.rest.get(DRIVES)?.as_object()?;
     let pair = |(name, scope): (&String, &Value)| Some((name.clone(), scope.as_str()?.to_owned()));
     Some(drives.iter().filter_map(pair).collect())

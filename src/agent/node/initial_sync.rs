@@ -9,7 +9,7 @@ use raptor_planner::machines::SeenMember;
 use crate::cluster::observations::INITIAL_SYNC_MAX;
 
 /// Minimum wait, so that the document is up to date.
-pub(crate) const INITIAL_SYNC_MIN: Duration = Duration::from_secs(3);
+const INITIAL_SYNC_MIN: Duration = Duration::from_secs(3);
 
 /// The first sync with the other members. It is complete when all members were alive at the same time, so
 /// that a member that is missing later has really gone.

@@ -13,7 +13,7 @@ use crate::node::Core;
 const WITHOUT: &str = "without";
 
 /// The remedy for a range that does not fit.
-pub(crate) const CHANGE_RANGE: &str =
+pub(super) const CHANGE_RANGE: &str =
     "choose another range with `raptor config set mesh.ipv4_range NETWORK`";
 
 impl Core {

@@ -51,7 +51,7 @@ const LEASE_RELEASE_TIME: Duration = Duration::from_secs(7);
 
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(crate) const INSTANCE: &str = "instance";
+pub(super) const INSTANCE: &str = "instance";
 
 impl Core {
     /// Updates mesh, gossip and streams with the members and their facts.

@@ -20,7 +20,7 @@ use crate::node::Core;
 use crate::node::ipv4::CHANGE_RANGE;
 
 /// Key in the facts: a sentence for each [`Subsystem`] that has a problem.
-pub(crate) const PROBLEMS: &str = "problems";
+pub(super) const PROBLEMS: &str = "problems";
 
 /// Characters of each of them, so that the facts stay within their size.
 const SENTENCE_LENGTH_MAX: usize = 600;
@@ -104,7 +104,7 @@ impl Subsystem {
 }
 
 /// People paste the commands of a remedy. `told` is the text from which the problem was made.
-pub(crate) fn mark_advice(mut problem: Problem, told: &str, is_of_worker: bool) -> Problem {
+pub(super) fn mark_advice(mut problem: Problem, told: &str, is_of_worker: bool) -> Problem {
     if is_of_worker && told.contains("; ") {
         problem.remedy = format!("{WORKER_MARK}{}", problem.remedy);
     }

@@ -24,7 +24,7 @@ use crate::net::interface::ProtectedIpv4;
 const VERSION: u32 = 1;
 
 /// Limit of saved members. Some of so many will still have their old address.
-pub(crate) const PEERS_MAX: usize = 1_000;
+pub(super) const PEERS_MAX: usize = 1_000;
 
 const SIZE_MAX: u64 = 4 * 1024 * 1024;
 
@@ -66,7 +66,7 @@ pub(crate) fn peers_written_at(home: &Home) -> Option<Timestamp> {
     written.ok().map(Timestamp::from)
 }
 
-pub(crate) fn save_peers(
+fn save_peers(
     home: &Home,
     peers: Vec<BootstrapPeer>,
     ipv4: ProtectedIpv4,

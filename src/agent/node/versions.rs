@@ -160,7 +160,7 @@ fn progress_of(facts: &Facts) -> Option<UpgradeProgress> {
     Some(UpgradeProgress { reason: shown(&progress.reason), ..progress })
 }
 
-pub(crate) fn is_switching(facts: &Facts) -> bool {
+pub(super) fn is_switching(facts: &Facts) -> bool {
     progress_of(facts).is_some_and(|progress| progress.phase.is_switching())
 }
 

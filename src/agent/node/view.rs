@@ -128,7 +128,7 @@ fn affects_membership(old: &DocumentView, new: &DocumentView) -> bool {
 }
 
 /// Returns whether secrets may need other readers, apart from a change of the members.
-pub(crate) fn affects_secret_readers(old: &DocumentView, new: &DocumentView) -> bool {
+pub(super) fn affects_secret_readers(old: &DocumentView, new: &DocumentView) -> bool {
     old.secrets != new.secrets
         || old.grants != new.grants
         || old.recovery_keys != new.recovery_keys

@@ -107,7 +107,7 @@ pub(crate) fn worker_refusal(name: &impl std::fmt::Display) -> AgentError {
     AgentError::Forbidden(format!("{name} is a worker; only full members may do that"))
 }
 
-pub(crate) fn accept_of(facts: &Facts) -> AcceptConfig {
+pub(super) fn accept_of(facts: &Facts) -> AcceptConfig {
     // Key by key: a newer version may have more.
     let accepts = |key: &str| facts.rest.get(ACCEPT).is_none_or(|accept| accept[key] != false);
     let [commands, hooks, tasks, upgrades] =

@@ -306,7 +306,7 @@ fn bind_inventory(worker: &Worker, asked: &Survey, inventory: &mut Inventory) {
 }
 
 /// Binds a view of the mesh, which arrives on its own stream instead of through the API.
-pub(crate) fn bind_mesh_view(worker: &Worker, view: &mut MeshView) {
+pub(super) fn bind_mesh_view(worker: &Worker, view: &mut MeshView) {
     view.node = worker.member.name.clone();
     view.id = worker.member.id;
     view.address = worker.member.id.address();

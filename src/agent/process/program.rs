@@ -48,7 +48,7 @@ pub enum ProcessEvent {
 
 /// How long to wait for more output after the program has ended, if a background process still has its output
 /// open.
-pub(crate) const LINGER: Duration = Duration::from_millis(500);
+const LINGER: Duration = Duration::from_millis(500);
 
 /// Runs `argv` in its own process group with `input` on standard input, and sends its events to `events`. The
 /// whole group is killed after `limit`, when nobody receives the events, and when this future is dropped.
@@ -145,11 +145,7 @@ pub(crate) async fn output(
     ended.map(|status| (status, String::from_utf8_lossy(&output).into_owned()))
 }
 
-pub(crate) fn spawn(
-    argv: &[String],
-    input: Stdio,
-    variables: Variables,
-) -> Result<RunningProgram, String> {
+fn spawn(argv: &[String], input: Stdio, variables: Variables) -> Result<RunningProgram, String> {
     let program = argv.first().ok_or("no program was given")?;
     RunningProgram::spawn(argv, |command| {
         command.envs(variables).stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -195,7 +191,7 @@ async fn forward(
 
 /// Reads output. Returns `None` at its end, or when the program has ended and its background processes write
 /// nothing.
-pub(crate) async fn read_until_gone(
+pub(super) async fn read_until_gone(
     reader: &mut (impl AsyncRead + Unpin),
     buffer: &mut [u8],
     is_gone: &mut watch::Receiver<bool>,
@@ -281,7 +277,7 @@ impl Drop for RunningProgram {
 }
 
 /// Environment variables for raptor itself. They are for the user who started the agent.
-pub(crate) fn own_settings() -> impl Iterator<Item = OsString> {
+pub(super) fn own_settings() -> impl Iterator<Item = OsString> {
     let names = std::env::vars_os().map(|(name, _)| name);
     names.filter(|name| name.to_str().is_some_and(|name| name.starts_with("RAPTOR_")))
 }
@@ -290,7 +286,7 @@ type Variables = Vec<(&'static str, OsString)>;
 
 /// The environment variables with which a `raptor` command finds the member in `home`. An installed member needs
 /// none, and they would mislead the commands of other users there.
-pub(crate) fn member_variables(home: &Home) -> Variables {
+pub(super) fn member_variables(home: &Home) -> Variables {
     if home.root() == Path::new(&InstallPaths::default().home()) {
         return Variables::new();
     }
@@ -302,7 +298,7 @@ pub(crate) fn member_variables(home: &Home) -> Variables {
 
 /// Returns `PATH` with the directory of this binary appended, which is needed after `cargo run`.
 /// Returns `None` if `PATH` has raptor already, or if everybody may write to that directory.
-pub(crate) fn path_with_raptor() -> Option<OsString> {
+pub(super) fn path_with_raptor() -> Option<OsString> {
     let binary = installed_program(Path::new(OWN_PROGRAM)).ok()?;
     let directory = binary.parent()?;
     if is_installed("raptor") || directory.metadata().ok()?.mode() & 0o002 != 0 {
@@ -351,7 +347,7 @@ pub(crate) fn is_systemd_unit() -> bool {
 }
 
 /// How to start `argv` here.
-pub(crate) fn user_program(
+pub(super) fn user_program(
     argv: &[String],
     channel: UnitStdio<'_>,
 ) -> std::io::Result<TransientUnit> {
@@ -405,7 +401,7 @@ fn through_systemd(argv: &[String], channel: UnitStdio<'_>, unit: &str) -> Vec<S
 }
 
 /// Sends a signal to all processes of a unit, without waiting.
-pub(crate) fn signal_unit(unit: &str, signal: Signal) {
+fn signal_unit(unit: &str, signal: Signal) {
     // Without a runtime the agent is stopping, and nobody can wait for the result.
     let Ok(runtime) = Handle::try_current() else { return };
     let mut command = Command::new("systemctl");

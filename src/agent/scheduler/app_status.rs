@@ -280,7 +280,7 @@ fn fetches_of(app: &str, members: &KnownReports) -> Vec<FetchView> {
     fetches
 }
 
-pub(crate) fn apps_with_tasks(members: &KnownReports) -> BTreeSet<&str> {
+pub(super) fn apps_with_tasks(members: &KnownReports) -> BTreeSet<&str> {
     let tasks = members.values().flat_map(|member| &member.report.tasks);
     tasks.map(|task| task.report.id.app()).collect()
 }
@@ -294,7 +294,7 @@ fn aged(state: TaskState, age: Duration) -> TaskState {
 }
 
 /// An app that was removed from the document, and still has tasks.
-pub(crate) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
+pub(super) fn removed_app(app: &str, members: &KnownReports) -> AppReport {
     let tasks = AppTasks::new(app, members);
     let report = |service: &str| ServiceReport {
         service: service.to_owned(),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raptor_api::DocumentChange;
-use raptor_api::deploy::{app_path, set};
+use raptor_api::app_fields::DataFields;
 use raptor_api::volume_history::HistoryWriter;
 use raptor_model::lease::Grantors;
 use raptor_model::snapshot::CopyStatus;
@@ -13,7 +13,6 @@ use raptor_planner::services::AppView;
 use raptor_planner::services::copies::{self, CopyMember, may_fail_over, volume_groups};
 use raptor_planner::services::forks::leftovers;
 use raptor_planner::services::plan::{MemberViews, choose_grantors, choose_standbys};
-use serde_json::json;
 
 use crate::scheduler::app_status::KnownReports;
 use crate::scheduler::membership::{ClusterMember, Membership};
@@ -28,7 +27,7 @@ const NEWS_TIMEOUT: Duration = Duration::from_secs(60);
 /// A member answers a moment before its changes of the document arrive.
 const SYNC_TIME: Duration = Duration::from_secs(3);
 
-pub(crate) fn changed_standbys(
+pub(super) fn changed_standbys(
     (record, view): (&AppRecord, &AppView),
     members: &MemberViews,
     seen: &Membership,
@@ -61,8 +60,7 @@ pub(crate) fn changed_standbys(
     }
     for owner in record.standbys.keys().filter(|owner| groups.iter().all(|it| it.owner != **owner))
     {
-        changes
-            .push(DocumentChange::Unset { path: app_path(app, &["standbys", &owner.to_string()]) });
+        changes.push(DataFields(app).standbys().entry(owner).unset());
     }
     let mut grantors = BTreeMap::new();
     let mut outgoing = BTreeMap::new();
@@ -79,7 +77,7 @@ pub(crate) fn changed_standbys(
         let chosen = choose_standbys((group, &current), view, members, &unfit);
         // An empty set is recorded too, because `status` warns only once the choice has been made.
         if record.standbys.get(&group.owner) != Some(&chosen) {
-            changes.push(set(app, &["standbys", &group.owner.to_string()], json!(chosen)));
+            changes.push(DataFields(app).standbys().entry(&group.owner).set(&chosen));
         }
 
         if may_fail_over(record) {
@@ -96,13 +94,9 @@ pub(crate) fn changed_standbys(
         }
     }
 
-    changes.extend(changed_grantors(app, "grantors", &record.grantors, &grantors));
-    changes.extend(changed_grantors(
-        app,
-        "outgoing_grantors",
-        &record.outgoing_grantors,
-        &outgoing,
-    ));
+    changes.extend(DataFields(app).grantors().update(&record.grantors, &grantors));
+    changes
+        .extend(DataFields(app).outgoing_grantors().update(&record.outgoing_grantors, &outgoing));
     changes
 }
 
@@ -127,25 +121,6 @@ fn grantors_of_lease(
     let is_trusted = seen.members.get(&owner).is_some_and(|member| !member.role.is_worker());
     let is_recorded = record.possible_grantors().any(|recorded| recorded == (owner, reported));
     (is_trusted || is_recorded).then_some(reported)
-}
-
-/// Returns the changes that turn `old`, which is the value of `field`, into `new`.
-fn changed_grantors(
-    app: &str,
-    field: &str,
-    old: &BTreeMap<NodeId, Grantors>,
-    new: &BTreeMap<NodeId, Grantors>,
-) -> Vec<DocumentChange> {
-    let mut changes = Vec::new();
-    for owner in old.keys().filter(|owner| !new.contains_key(owner)) {
-        changes.push(DocumentChange::Unset { path: app_path(app, &[field, &owner.to_string()]) });
-    }
-    for (owner, grantors) in new {
-        if old.get(owner) != Some(grantors) {
-            changes.push(set(app, &[field, &owner.to_string()], json!(grantors)));
-        }
-    }
-    changes
 }
 
 fn changed_holders(
@@ -175,11 +150,11 @@ fn changed_holders(
         }
     }
 
-    (holders != record.snapshot_holders).then(|| set(app, &["snapshot_holders"], json!(holders)))
+    (holders != record.snapshot_holders).then(|| DataFields(app).snapshot_holders().set(&holders))
 }
 
 /// Records the leftovers that their members have checked. Each member speaks only for its own files.
-pub(crate) fn checked_leftovers(
+pub(super) fn checked_leftovers(
     app: &str,
     record: &AppRecord,
     reports: &KnownReports,
@@ -202,7 +177,7 @@ pub(crate) fn checked_leftovers(
 }
 
 /// See [`NEWS_TIMEOUT`]. `uptime` is that of the coordinator `me`.
-pub(crate) fn awaits_news(
+pub(super) fn awaits_news(
     record: &AppRecord,
     (me, uptime): (NodeId, Duration),
     seen: &Membership,
@@ -214,7 +189,7 @@ pub(crate) fn awaits_news(
 }
 
 /// `silent_since` keeps its times from round to round, so that no message changes by a second.
-pub(crate) fn assess(
+pub(super) fn assess(
     (app, record): (&str, &AppRecord),
     (seen, reports): (&Membership, &KnownReports),
     silent_since: &BTreeMap<NodeId, Timestamp>,

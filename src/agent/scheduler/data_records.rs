@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raptor_api::deploy::{app_path, set};
+use raptor_api::app_fields::{DataFields, ObservedFields};
 use raptor_api::volume_history::HistoryWriter;
 use raptor_api::{DocumentChange, MemberTask};
 use raptor_model::service::Replicas;
@@ -12,7 +12,6 @@ use raptor_model::{NodeId, UnnamedVolume};
 use raptor_planner::services::TaskState;
 use raptor_planner::services::desired::command_hash;
 use raptor_planner::services::volumes::data_keys;
-use serde_json::json;
 
 use crate::scheduler::app_status::KnownReports;
 use crate::tasks::known_app::KnownApp;
@@ -20,7 +19,7 @@ use crate::tasks::known_app::KnownApp;
 /// A task that listens at this age is a server. A job may start one for a moment, to fill a database.
 const SERVER_AGE: Duration = Duration::from_secs(10);
 
-pub(crate) fn changed_data(
+pub(super) fn changed_data(
     app: &str,
     known: &KnownApp,
     reports: &KnownReports,
@@ -51,8 +50,8 @@ fn server_changes(
     }
     servers.retain(|name, hash| known.record.servers.get(*name) != Some(hash));
     let changes = |(name, hash): (&str, String)| {
-        let is_no_job = DocumentChange::Unset { path: app_path(app, &["observed_jobs", name]) };
-        [set(app, &["servers", name], json!(hash)), is_no_job]
+        let is_no_job = ObservedFields(app).observed_jobs().entry(name).unset();
+        [ObservedFields(app).servers().entry(name).set(&hash), is_no_job]
     };
     servers.into_iter().flat_map(changes).collect()
 }
@@ -69,7 +68,7 @@ fn unnamed_changes(
         for (name, volume) in &task.unnamed_volumes {
             if !recorded.contains(&volume) {
                 recorded.push(volume);
-                changes.push(set(app, &["unnamed_volumes", name], json!(volume)));
+                changes.push(DataFields(app).unnamed_volumes().entry(name).set(volume));
                 if volume.slot != 0 && !record.volumes.contains_key(name) {
                     changes.extend(HistoryWriter { app, record }.set_owner(name, *node));
                 }
@@ -90,7 +89,7 @@ fn unnamed_changes(
         });
         // Its history stays until `volume rm`, so that no rule removes the machine.
         if is_settled && !tasks.iter().any(|(_, task)| task.unnamed_volumes.contains_key(name)) {
-            changes.push(DocumentChange::Unset { path: app_path(app, &["unnamed_volumes", name]) });
+            changes.push(DataFields(app).unnamed_volumes().entry(name).unset());
         }
     }
     changes
@@ -118,7 +117,7 @@ fn global_changes(
         let recorded = known.record.global_volumes.get(&key);
         nodes.extend(recorded.into_iter().flatten());
         if recorded != Some(&nodes) {
-            changes.push(set(app, &["global_volumes", &key], json!(nodes)));
+            changes.push(DataFields(app).global_volumes().entry(&key).set(&nodes));
         }
     }
     changes

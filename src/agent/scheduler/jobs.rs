@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raptor_api::deploy::set;
+use raptor_api::app_fields::{DesiredFields, ObservedFields};
 use raptor_api::{DocumentChange, JobReport};
 use raptor_model::{AppRecord, JobState, JobTrigger, NodeId, ServiceSpec, Timestamp};
 use raptor_planner::services::plan::JobRuns;
 use raptor_planner::services::{AppView, ServicePlan};
-use serde_json::json;
 
 use crate::scheduler::app_status::KnownReports;
 use crate::tasks::known_app::KnownApp;
@@ -16,13 +15,13 @@ use crate::tasks::known_app::KnownApp;
 /// A scheduled run that has not begun within this time is skipped.
 const SCHEDULE_WINDOW: Duration = Duration::from_secs(60);
 
-pub(crate) fn triggers(record: &AppRecord, now: Timestamp) -> BTreeMap<String, JobTrigger> {
+pub(super) fn triggers(record: &AppRecord, now: Timestamp) -> BTreeMap<String, JobTrigger> {
     let mut triggers = record.job_triggers.clone();
     triggers.retain(|_, trigger| !trigger.is_scheduled || now.since(trigger.at) < SCHEDULE_WINDOW);
     triggers
 }
 
-pub(crate) fn runs(record: &AppRecord) -> JobRuns {
+pub(super) fn runs(record: &AppRecord) -> JobRuns {
     let mut runs = JobRuns::new();
     for (service, slots) in &record.job_runs {
         let slots = slots.iter().filter_map(|(slot, run)| Some((slot.parse().ok()?, *run)));
@@ -32,7 +31,7 @@ pub(crate) fn runs(record: &AppRecord) -> JobRuns {
 }
 
 /// What a plan has decided about jobs, and the triggers of those whose time has come.
-pub(crate) fn changes(
+pub(super) fn changes(
     app: &KnownApp,
     view: &AppView,
     plan: &ServicePlan,
@@ -42,7 +41,7 @@ pub(crate) fn changes(
     let (name, record) = (&view.name, &app.record);
     let mut changes = changed_runs(record, view, plan, coordinator);
     for service in &plan.observed_jobs {
-        changes.push(set(name, &["observed_jobs", service], json!(true)));
+        changes.push(ObservedFields(name).observed_jobs().entry(service).set(&true));
     }
     // A revision that is on its way, or has never been ready, may lack what its jobs need.
     let accepted = app.target_spec().filter(|_| view.last_good.as_ref() == Some(view.target()));
@@ -52,7 +51,7 @@ pub(crate) fn changes(
             && !view.stopped.contains(service)
         {
             let trigger = JobTrigger { at, revision: view.target().clone(), is_scheduled: true };
-            changes.push(set(name, &["job_triggers", service], json!(trigger)));
+            changes.push(DesiredFields(name).job_triggers().entry(service).set(&trigger));
         }
     }
     changes
@@ -75,15 +74,15 @@ fn changed_runs(
         let recorded = record.recorded_runs.get(&service).and_then(|slots| slots.get(&slot));
         let recorded = recorded.cloned().unwrap_or_default();
         if recorded.latest() != Some(run) {
-            let keys = ["recorded_runs", &service, &slot, &coordinator.to_string()];
-            changes.push(set(&view.name, &keys, json!(recorded.entry_for(run))));
+            let runs = ObservedFields(&view.name).recorded_runs().entry(&service).entry(&slot);
+            changes.push(runs.of_coordinator(coordinator).set(&recorded.entry_for(run)));
         }
     }
     changes
 }
 
 /// The last run of a job. Of several replicas, the one that needs most attention speaks for all.
-pub(crate) fn report(
+pub(super) fn report(
     record: &AppRecord,
     (service, spec): (&str, &ServiceSpec),
     plan: &ServicePlan,

@@ -13,7 +13,7 @@ use crate::scheduler::app_status::{KnownReport, KnownReports};
 use crate::scheduler::membership::Membership;
 
 /// The report of the member `name`, whose tasks do not know where they run.
-pub(crate) fn name_member(report: &MemberReport, name: &Name) -> MemberReport {
+pub(super) fn name_member(report: &MemberReport, name: &Name) -> MemberReport {
     let mut named = report.clone();
     for MemberTask { report: task, .. } in &mut named.tasks {
         let is_waiting = task.is_container && task.state == ReportedState::Starting;
@@ -27,7 +27,7 @@ pub(crate) fn name_member(report: &MemberReport, name: &Name) -> MemberReport {
 }
 
 /// Names the members on which each service was last seen, and which do not report their tasks now.
-pub(crate) fn note_unreachable_members(
+pub(super) fn note_unreachable_members(
     report: &mut AppReport,
     record: &AppRecord,
     seen: &Membership,
@@ -49,7 +49,7 @@ pub(crate) fn note_unreachable_members(
     }
 }
 
-pub(crate) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
+pub(super) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
     let (name, why) = (&member.name, member.report.gateway_problem.as_ref()?);
     let remedy = "end the process `raptor agent gateway` there with `kill -9`, and raptor starts another; \
                   if none runs, that command shows why";
@@ -61,7 +61,7 @@ pub(crate) fn gateway_problem(member: &KnownReport) -> Option<Problem> {
 }
 
 /// Reports that `member` has process tasks of `app`, but does not know their state.
-pub(crate) fn process_runtime_problem(app: &str, member: &KnownReport) -> Option<Problem> {
+pub(super) fn process_runtime_problem(app: &str, member: &KnownReport) -> Option<Problem> {
     let mut tasks = member.report.tasks.iter().map(|task| &task.report);
     let has_processes = tasks.any(|task| task.id.app() == app && !task.is_container);
     if !has_processes {
@@ -79,7 +79,7 @@ pub(crate) fn process_runtime_problem(app: &str, member: &KnownReport) -> Option
     ))
 }
 
-pub(crate) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Problem> {
+pub(super) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Problem> {
     let blocked = member.report.blocked_ports.iter();
     let own = blocked.filter(|it| it.service.split('/').next() == Some(&app.name));
     let ports: BTreeSet<_> = own.map(|it| format!("{}/{}", it.port, it.protocol)).collect();
@@ -93,7 +93,7 @@ pub(crate) fn firewall_warning(app: &AppSpec, member: &KnownReport) -> Option<Pr
 }
 
 /// Warns of members that lack the runtime plug-in of a service, although they run it or are its standby.
-pub(crate) fn plugin_warnings(
+pub(super) fn plugin_warnings(
     app: &AppSpec,
     record: &AppRecord,
     members: &KnownReports,
@@ -129,7 +129,7 @@ pub(crate) fn plugin_warnings(
 }
 
 /// The protections that `member` could not set up. Its services work without them.
-pub(crate) fn protection_warnings(member: &KnownReport) -> Vec<Problem> {
+pub(super) fn protection_warnings(member: &KnownReport) -> Vec<Problem> {
     let KnownReport { name, report, .. } = member;
     let root = report.is_gateway_root.then(|| {
         warning(
@@ -152,7 +152,7 @@ fn warning(message: String, remedy: &str) -> Problem {
 
 /// What the tasks of `app` lack on a member without root. A `local` member has no clients from outside, and
 /// all tasks beside it.
-pub(crate) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Problem> {
+pub(super) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Problem> {
     let (name, report) = (&member.name, &member.report);
     if !report.is_unprivileged || report.network.is_local {
         return Vec::new();
@@ -187,7 +187,7 @@ pub(crate) fn privilege_warnings(app: &AppSpec, member: &KnownReport) -> Vec<Pro
 }
 
 /// A member that cannot store a revision ignores the order to start it, and so has no task that could tell.
-pub(crate) fn note_full_members(report: &mut AppReport, plan: &ServicePlan, seen: &Membership) {
+pub(super) fn note_full_members(report: &mut AppReport, plan: &ServicePlan, seen: &Membership) {
     for step in &plan.steps {
         if let Step::Start { service, node, .. } = step
             && let Some(member) = seen.members.get(node).filter(|member| member.is_full)

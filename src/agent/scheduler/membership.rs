@@ -15,7 +15,7 @@ use crate::cluster::observations::{FleetObservation, PauseHistory};
 const SUBJECT: &str = "apps";
 
 /// How long to wait for the first report of a reachable member, unless this member is overloaded.
-pub(crate) const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Elects the coordinator among the reachable full members that can store changes.
 ///
@@ -145,10 +145,6 @@ impl Membership {
             .values()
             .filter(|member| member.is_suspect || member.status == Status::Failed);
         lost.map(|member| member.status_for).collect()
-    }
-
-    pub(crate) fn is_suspect(&self, node: NodeId) -> bool {
-        self.members.get(&node).is_some_and(|member| member.is_suspect)
     }
 
     /// The members before any has reported what it runs. They may have Docker.

@@ -309,7 +309,7 @@ impl TaskRuntime for FakeRuntime {
     }
 }
 
-pub(crate) fn exited(code: i32) -> TaskPhase {
+pub(super) fn exited(code: i32) -> TaskPhase {
     TaskPhase::Exited { exit: TaskExit { code: Some(code), ..TaskExit::default() } }
 }
 

@@ -20,9 +20,9 @@ use crate::tasks::handle::Orders;
 use crate::tasks::logs::LogEvent;
 use crate::tasks::nested_mounts::claims::MountClaims;
 
-pub mod problems;
-pub mod updates;
-pub mod workers;
+mod problems;
+mod updates;
+mod workers;
 
 const NONE: [&str; 0] = [];
 

@@ -6,14 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_api::deploy::{app_path, set};
+use raptor_api::app_fields::ObservedFields;
 use raptor_api::{DocumentChange, MemberReport, MemberTask};
 use raptor_model::{AppRecord, AppRecords, ClusterId, NodeId, TaskId};
 use raptor_planner::services::desired::owning_service;
 use raptor_planner::services::volumes::unnamed_volume_name;
 use raptor_planner::services::{Step, Traffic};
 use raptor_planner::workers::{Grant, Grants};
-use serde_json::json;
 
 use crate::scheduler::app_status::KnownReports;
 
@@ -68,7 +67,7 @@ fn keep_own_volumes(cluster: ClusterId, record: &AppRecord, task: &mut MemberTas
 
 /// The changes that give workers the slots of the tasks that `steps` start, and take back the empty ones.
 /// A silent worker keeps its slots, because its tasks may still run. So does one with a newer document.
-pub(crate) fn changed_slots(
+pub(super) fn changed_slots(
     (app, record): (&str, &AppRecord),
     steps: &[Step],
     grants: &Grants,
@@ -89,12 +88,5 @@ pub(crate) fn changed_slots(
         let services: &mut BTreeMap<_, _> = wanted.entry(node).or_default();
         services.entry(service.to_owned()).or_default().insert(slot);
     }
-    let gone = record.worker_slots.keys().filter(|node| !wanted.contains_key(node));
-    let gone = gone.map(|node| app_path(app, &["worker_slots", &node.to_string()]));
-    let gone = gone.map(|path| DocumentChange::Unset { path });
-    let new = wanted.iter().filter(|(node, slots)| record.worker_slots.get(node) != Some(slots));
-    gone.chain(
-        new.map(|(node, slots)| set(app, &["worker_slots", &node.to_string()], json!(slots))),
-    )
-    .collect()
+    ObservedFields(app).worker_slots().update(&record.worker_slots, &wanted)
 }

@@ -98,7 +98,7 @@ static FOR_TASKS: RouteList = routes_of![
     PrefetchImage,
 ];
 
-pub(crate) fn check(agent: &AgentContext, method: &Method, path: &str) -> Result<(), AgentError> {
+pub(super) fn check(agent: &AgentContext, method: &Method, path: &str) -> Result<(), AgentError> {
     let has = |list: RouteList| list.iter().any(|route| route.0 == method && route.1 == path);
     match agent.caller() {
         Caller::Owner => Ok(()),
@@ -115,14 +115,14 @@ pub(crate) fn check(agent: &AgentContext, method: &Method, path: &str) -> Result
 }
 
 /// False if the caller is a worker, and none of its services has this image.
-pub(crate) fn may_have_image(agent: &AgentContext, image: &str) -> bool {
+pub(super) fn may_have_image(agent: &AgentContext, image: &str) -> bool {
     let Caller::Worker(node) = agent.caller() else { return true };
     agent.cluster().document().grants.get(&node).is_some_and(|grant| grant.images.contains(image))
 }
 
 /// Whether a file belongs to an upgrade, a project folder or an image that `worker` needs. Its SHA-256 is no
 /// proof: the document names many.
-pub(crate) async fn may_download(agent: &AgentContext, worker: NodeId, sha256: &str) -> bool {
+pub(super) async fn may_download(agent: &AgentContext, worker: NodeId, sha256: &str) -> bool {
     let Some(grant) = agent.cluster().document().grants.get(&worker).cloned() else { return false };
     let upgrade = agent.cluster().document().upgrade.clone();
     if upgrade.is_some_and(|it| it.programs.values().any(|program| program.sha256 == sha256)) {

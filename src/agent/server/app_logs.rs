@@ -28,14 +28,14 @@ const SORTING_INTERVAL: Duration = Duration::from_millis(25);
 const SORTED_MAX: usize = 100_000;
 
 /// The answer to [`GetOwnLogs`].
-pub(crate) fn own(events: mpsc::Receiver<LogEvent>) -> impl Stream<Item = Option<LogRecord>> {
+pub(super) fn own(events: mpsc::Receiver<LogEvent>) -> impl Stream<Item = Option<LogRecord>> {
     stream_of(events).map(|event| match event {
         LogEvent::Line(record) => Some(record),
         LogEvent::Past => None,
     })
 }
 
-pub(crate) fn merged(
+pub(super) fn merged(
     agent: AgentContext,
     query: LogsRequest,
     nodes: BTreeSet<NodeId>,

@@ -1,6 +1,6 @@
 //! Apps: their states, plans, tasks and logs. The coordinator knows all of them; other members ask it.
 
-pub mod one_off;
+mod one_off;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -63,7 +63,7 @@ const PICK_UP_TIME: Duration = Duration::from_secs(10);
 /// The states of all apps by name, as the coordinator reports them.
 type Reports = BTreeMap<String, AppReport>;
 
-pub(crate) fn routes(routes: Routes) -> Routes {
+pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .json(list)
         .json(watch)
@@ -161,7 +161,7 @@ async fn watch(
 }
 
 /// The state of all apps: at once, and after each change. While no coordinator answers, they are unreachable.
-pub(crate) fn follow(agent: AgentContext) -> impl Stream<Item = Vec<AppStatus>> + Send {
+pub(super) fn follow(agent: AgentContext) -> impl Stream<Item = Vec<AppStatus>> + Send {
     unfold((agent, None, None), |(agent, mut reports, sent)| async move {
         loop {
             let is_idle = agent.cluster().apps().is_empty() && !agent.scheduler().has_had_apps();
@@ -267,7 +267,7 @@ async fn within<T>(
     timeout(limit, answer).await.unwrap_or_else(late)
 }
 
-pub(crate) async fn plan_moves(
+pub(super) async fn plan_moves(
     agent: AgentContext,
     request: PlanMoves,
 ) -> Result<MovePlan, AgentError> {

@@ -4,7 +4,7 @@ use crate::bans::BanContext;
 use crate::bans::requests::{add, check, compare, list, push, remove};
 use crate::server::routes::Routes;
 
-pub(crate) fn routes(routes: Routes<BanContext>) -> Routes<BanContext> {
+pub(super) fn routes(routes: Routes<BanContext>) -> Routes<BanContext> {
     routes
         .json(list)
         .json(add)

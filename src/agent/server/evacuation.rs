@@ -26,7 +26,7 @@ use crate::volumes::refusal::{REFUSAL_TIME, refuse_data};
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) fn routes(routes: Routes) -> Routes {
+pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .json(plan)
         .json(evict).json(evict_self)

@@ -20,7 +20,7 @@ use raptor_sys::task::{spawn, spawn_blocking};
 use crate::server::access::may_have_image;
 use crate::server::routes::Routes;
 
-pub(crate) fn routes(routes: Routes) -> Routes {
+pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .raw(|agent, GetArtefact { digest }, _| async move { send(agent.artefacts(), &digest).await })
         .raw(|agent, PutArtefact { digest }, http| async move {
@@ -64,7 +64,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 }
 
 /// Goes on when the caller hangs up: somebody else may need the image.
-pub(crate) async fn detached<T: Send + 'static>(
+pub(super) async fn detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, AgentError>> + Send + 'static,
 ) -> Result<T, AgentError> {
     spawn(work).await.map_err(|error| AgentError::Bug(error.to_string()))?

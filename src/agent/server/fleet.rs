@@ -32,7 +32,7 @@ const VISIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long another member may take to destroy a machine.
 const DESTROY_TIMEOUT: Duration = Duration::from_secs(660);
 
-pub(crate) fn routes(routes: Routes) -> Routes {
+pub(super) fn routes(routes: Routes) -> Routes {
     routes.json(change_key).json(visit).json(destroy)
 }
 

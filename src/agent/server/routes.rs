@@ -95,7 +95,7 @@ pub async fn serve(
 }
 
 /// Serves one connection of another member. `agent` names it as its caller.
-pub(crate) async fn serve_peer(
+pub(super) async fn serve_peer(
     agent: AgentContext,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> hyper::Result<()> {
@@ -108,7 +108,7 @@ pub(crate) async fn serve_peer(
 }
 
 /// Handles a request from this process. There is no connection that could be upgraded.
-pub(crate) async fn dispatch(
+pub(super) async fn dispatch(
     agent: AgentContext,
     request: RawRequest,
 ) -> Result<RawResponse, ClientError> {
@@ -264,11 +264,11 @@ fn invalid(part: &str, error: &dyn std::fmt::Display) -> AgentError {
     AgentError::Invalid(format!("the request's {part}: {error}"))
 }
 
-pub(crate) fn error_response(error: AgentError) -> Response {
+pub(super) fn error_response(error: AgentError) -> Response {
     (error.status(), Json(error)).into_response()
 }
 
-pub(crate) fn stream_of<T: Send>(mut items: mpsc::Receiver<T>) -> impl Stream<Item = T> + Send {
+pub(super) fn stream_of<T: Send>(mut items: mpsc::Receiver<T>) -> impl Stream<Item = T> + Send {
     futures_util::stream::poll_fn(move |context| items.poll_recv(context))
 }
 

@@ -31,7 +31,7 @@ use crate::volumes::{VolumeContext, blocking};
 const PIECE_SIZE: usize = 64 * 1024;
 
 /// What changes data goes on when its caller hangs up: half a restore helps nobody.
-pub(crate) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
+pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     lease_routes(backup_routes(store_routes(routes)))
         .json(|agent, ListSnapshots| async move { list_all(&agent).await })
         .json(|agent, ListOwnSnapshots| async move {

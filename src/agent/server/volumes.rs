@@ -24,7 +24,7 @@ use crate::volumes::{VolumeContext, survey};
 /// Time limit for another member's volumes. The caller of [`ListVolumes`] must wait longer.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
+pub(super) fn routes(routes: Routes<VolumeContext>) -> Routes<VolumeContext> {
     routes
         .json(survey::ask_all)
         .json(survey::answer)

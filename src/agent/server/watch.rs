@@ -28,7 +28,7 @@ const READ_PAUSE: Duration = Duration::from_millis(50);
 const MEASUREMENT_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const MEASUREMENT_BYTES_PER_SECOND: u64 = 200;
 
-pub(crate) fn routes(routes: Routes) -> Routes {
+pub(super) fn routes(routes: Routes) -> Routes {
     routes.lines(|agent, request: WatchRequest| async move { Ok(updates(&agent, &request)) })
 }
 

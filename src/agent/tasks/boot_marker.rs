@@ -23,7 +23,7 @@ use crate::process::program::is_systemd_unit;
 
 /// The option of `docker create` that makes a container wait at a boot. None if it needs not wait, or if
 /// the file cannot be made.
-pub(crate) async fn option(spec: &TaskSpec, is_job: bool) -> Option<String> {
+pub(super) async fn option(spec: &TaskSpec, is_job: bool) -> Option<String> {
     let service = &spec.service;
     // With an SELinux label, the engine would replace a missing pin with an empty directory.
     let has_pins = spec.carried.values().any(|path| path.starts_with(PINS_DIRECTORY));
@@ -38,7 +38,7 @@ pub(crate) async fn option(spec: &TaskSpec, is_job: bool) -> Option<String> {
 }
 
 /// In its sandbox the agent sees `/run`, but cannot write there.
-pub(crate) async fn ensure() -> Option<PathBuf> {
+pub(super) async fn ensure() -> Option<PathBuf> {
     if !is_systemd_unit() || path_in(Path::new("/run")).exists() {
         return create();
     }
@@ -53,7 +53,7 @@ fn path_in(folder: &Path) -> PathBuf {
 }
 
 /// All members of a user share the file. `/run` comes first, because other users cannot write there.
-pub(crate) fn create() -> Option<PathBuf> {
+fn create() -> Option<PathBuf> {
     let user = geteuid().as_raw();
     let in_memory = ["/run", "/dev/shm"].into_iter().map(Path::new).filter(|it| is_tmpfs(it));
     in_memory.map(path_in).find(|path| {

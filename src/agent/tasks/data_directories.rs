@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::process::file_job::{FileJob, LONG_TIMEOUT};
 
 /// False if there is none.
-pub(crate) fn remove_folder(folder: &Path) -> Result<bool, FileError> {
+fn remove_folder(folder: &Path) -> Result<bool, FileError> {
     match remove_tree(folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         removed => removed.map(|()| true).map_err(FileError::new("remove", folder)),
@@ -25,7 +25,7 @@ pub(crate) fn remove_folder(folder: &Path) -> Result<bool, FileError> {
 
 /// Puts `new` on the disk, and exchanges the folders in one step. False if the agent cannot reach them, or
 /// their file system cannot do that.
-pub(crate) fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
+fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
     refuse_mounts_in(old)?;
     let Ok(folder) = File::open(new) else { return Ok(false) };
     flush(&folder, Flush::FileSystem).map_err(FileError::new("write", new))?;
@@ -37,7 +37,7 @@ pub(crate) fn exchange(old: &Path, new: &Path) -> Result<bool, FileError> {
 }
 
 /// A file system that is mounted inside a folder would move with it, and be emptied with the old data.
-pub(crate) fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
+pub(super) fn refuse_mounts_in(folder: &Path) -> Result<(), FileError> {
     let Ok(folder) = folder.canonicalize() else { return Ok(()) };
     let inside = MountTable::read()
         .mount_points()
@@ -58,7 +58,7 @@ pub(crate) fn obstructs(mount_point: &Path, old: &Path, new: &Path) -> bool {
 }
 
 /// Like [`exchange`] in three steps, for a file system that has no other way.
-pub(crate) fn replace(old: &Path, new: &Path) -> Result<(), FileError> {
+pub(super) fn replace(old: &Path, new: &Path) -> Result<(), FileError> {
     refuse_mounts_in(old)?;
     let aside = new.with_added_extension("old");
     let rename =

@@ -335,14 +335,14 @@ async fn missing_paths(spec: &TaskSpec) -> Result<BTreeSet<String>, String> {
 }
 
 /// What this user may not look at counts as there: the engine may have more rights.
-pub(crate) fn missing(mut paths: BTreeSet<String>) -> BTreeSet<String> {
+fn missing(mut paths: BTreeSet<String>) -> BTreeSet<String> {
     paths.retain(|path| {
         fs::metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     });
     paths
 }
 
-pub(crate) fn create_as_docker(folder: &Path) -> Result<(), FileError> {
+fn create_as_docker(folder: &Path) -> Result<(), FileError> {
     let new: Vec<&Path> = folder.ancestors().take_while(|path| !path.exists()).collect();
     fs::create_dir_all(folder).map_err(FileError::new("create", folder))?;
     for path in new {

@@ -18,7 +18,7 @@ use crate::tasks::known_task::KnownTask;
 use crate::tasks::runner::TaskRunner;
 
 /// The serial in the id of a fetch. Those of real tasks begin at 1.
-pub(crate) const FETCH_SERIAL: u64 = 0;
+pub(super) const FETCH_SERIAL: u64 = 0;
 
 /// The fetches of this member, at most one for each slot.
 #[derive(Default)]

@@ -14,7 +14,7 @@ use crate::tasks::known_task::KnownTask;
 /// A coordinator asks for a member's report more often than this.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(45);
 
-pub(crate) fn is_held(task: &KnownTask, now: Moment) -> bool {
+pub(super) fn is_held(task: &KnownTask, now: Moment) -> bool {
     !task.is_job
         && !task.must_resume
         && task.state(now) == TaskState::Held
@@ -22,7 +22,7 @@ pub(crate) fn is_held(task: &KnownTask, now: Moment) -> bool {
 }
 
 /// `asked_at` is when a coordinator asked last. Without one, only the dependencies on this member count.
-pub(crate) fn to_resume(tasks: &[KnownTask], now: Moment, asked_at: Moment) -> Vec<TaskId> {
+pub(super) fn to_resume(tasks: &[KnownTask], now: Moment, asked_at: Moment) -> Vec<TaskId> {
     let may_run = |task: &&KnownTask| {
         let Some(service) = task.service() else { return false };
         // Its engine would have started it, if the files of its secrets had been there.

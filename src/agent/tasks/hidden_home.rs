@@ -10,7 +10,7 @@ use raptor_model::service::{Mount, MountSource, Runtime, ServiceSpec};
 use raptor_sys::files::outermost_home;
 
 /// Hides the home, and the stores of snapshots if they are linked to another disk. Blocks.
-pub(crate) fn hide_with_stores(own_home: &Path, app: &AppSpec, service: &mut ServiceSpec) {
+pub(super) fn hide_with_stores(own_home: &Path, app: &AppSpec, service: &mut ServiceSpec) {
     let outermost = outermost_home(own_home);
     hide(outermost, app, service);
 

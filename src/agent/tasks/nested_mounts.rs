@@ -4,8 +4,8 @@
 //! finds its mounts. No directory may be claimed in both ways. A mount that [`raptor_sys::pinned_mounts`] has pinned
 //! needs no claim, because the engine does not resolve its path.
 
-pub mod claims;
-pub mod request;
+pub(crate) mod claims;
+pub(crate) mod request;
 #[cfg(test)]
 mod tests;
 
@@ -24,7 +24,7 @@ use crate::tasks::task_directories::TaskDirectories;
 
 /// Creates the pins that the claim of a task names. The task must not be running. Returns the path of each pin by
 /// the target of its mount. The error is for people.
-pub(crate) async fn pin(home: &Home, task: &TaskId) -> Result<BTreeMap<String, PathBuf>, String> {
+pub(super) async fn pin(home: &Home, task: &TaskId) -> Result<BTreeMap<String, PathBuf>, String> {
     let pinned = match MountClaims::of(home).get(task).map_err(|error| error.to_string())? {
         Some(claim) if !claim.pinned.is_empty() => claim.pinned,
         _ => return Ok(BTreeMap::new()),
@@ -41,7 +41,7 @@ pub(crate) async fn pin(home: &Home, task: &TaskId) -> Result<BTreeMap<String, P
 }
 
 /// The part of [`pin`] that runs outside the agent's sandbox.
-pub(crate) fn create_pins(home: &Path, pins: &MountPins, sources: &[PathBuf]) -> io::Result<()> {
+fn create_pins(home: &Path, pins: &MountPins, sources: &[PathBuf]) -> io::Result<()> {
     let known = TaskDirectories::load(home)?;
     let mut real_paths = Vec::new();
     for source in sources {
@@ -51,12 +51,12 @@ pub(crate) fn create_pins(home: &Path, pins: &MountPins, sources: &[PathBuf]) ->
 }
 
 /// Removes the claim and the pins of a task that is gone.
-pub(crate) async fn release(home: &Home, task: &TaskId) {
+pub(super) async fn release(home: &Home, task: &TaskId) {
     MountClaims::of(home).remove(task);
     unpin(MountPins::of_task(home.root(), &task.to_string())).await;
 }
 
-pub(crate) async fn unpin(pins: MountPins) {
+pub(super) async fn unpin(pins: MountPins) {
     if pins.exist()
         && let Err(error) = UnpinMounts(pins.clone()).run().await
     {

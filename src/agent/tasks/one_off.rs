@@ -107,7 +107,7 @@ fn engine_options(
 }
 
 /// The command for `service exec`. `exec` makes the one without options.
-pub(crate) fn exec_with_options(
+pub(super) fn exec_with_options(
     kind: RuntimeKind,
     CommandRequest { argv, options, .. }: &CommandRequest,
     exec: impl FnOnce(&[String]) -> Vec<String>,

@@ -3,7 +3,7 @@
 //! A path that nobody writes is a copy that never changes, so an old task keeps its files during an update.
 //! The written paths of an app are in the volume `APP.project`, into which each start merges the manifest.
 
-pub mod parts;
+pub(crate) mod parts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -530,7 +530,7 @@ fn is_kept(copy: &fs::DirEntry, kept: &BTreeSet<String>) -> bool {
     copy.file_name().to_str().is_some_and(|name| kept.contains(name))
 }
 
-pub(crate) fn remove_copies(folder: &Path, kept: &BTreeSet<String>) -> io::Result<()> {
+fn remove_copies(folder: &Path, kept: &BTreeSet<String>) -> io::Result<()> {
     let _alone = wait_for_folder(folder).map_err(io::Error::other)?;
     let old = folder.join(".old");
     // An agent that died may have left one.

@@ -31,7 +31,7 @@ const FEW_CHANGES: usize = 64;
 pub(crate) type Changes = BTreeMap<String, Option<Entry>>;
 
 /// What the person has changed within `top`.
-pub(crate) fn changes(applied: &Tree, new: &Tree, top: &str) -> Changes {
+pub(super) fn changes(applied: &Tree, new: &Tree, top: &str) -> Changes {
     let gone = subtree(applied, top).filter(|(path, _)| !new.contains_key(*path));
     subtree(new, top)
         .filter(|(path, entry)| !applied.get(*path).is_some_and(|old| old.is_same(entry)))
@@ -311,7 +311,7 @@ fn decide(old: Option<&Entry>, new: &Entry, found: Option<&Handle>) -> io::Resul
 }
 
 /// Only root can give files away. Without that they are the agent's, which must be able to fill its folders.
-pub(crate) fn set_attributes(path: &Path, mode: u32, (uid, gid): (u32, u32)) -> io::Result<()> {
+pub(super) fn set_attributes(path: &Path, mode: u32, (uid, gid): (u32, u32)) -> io::Result<()> {
     let mut mode = mode & if chown(path, Some(uid), Some(gid)).is_ok() { 0o7777 } else { 0o1777 };
     if !rustix::process::geteuid().is_root() && path.is_dir() {
         mode |= 0o700;

@@ -4,8 +4,8 @@
 //! reported for as long as the future lives, and the future ends only when nothing of the task can run any
 //! more. The planner relies on this when it gives a volume to a successor.
 
-pub mod mounts;
-pub mod one_off;
+mod mounts;
+mod one_off;
 
 use std::future::pending;
 use std::path::PathBuf;

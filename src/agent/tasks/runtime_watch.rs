@@ -33,7 +33,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(8);
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The time between two listings without an event, unless somebody sets a shorter one.
-pub(crate) const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The last word about a runtime's tasks.
 #[derive(Debug, Clone, Default)]
@@ -245,12 +245,12 @@ impl RuntimeWatch {
 }
 
 /// The file in the `services` directory that keeps a runtime's last listing.
-pub(crate) fn listing_file(services: &Path, kind: RuntimeKind) -> PathBuf {
+pub(super) fn listing_file(services: &Path, kind: RuntimeKind) -> PathBuf {
     services.join(format!("listing-{kind:?}.json").to_lowercase())
 }
 
 /// Keeps `plugins` equal to the runtime plug-ins in `home`, and wakes the manager after a change.
-pub(crate) async fn watch_plugins(
+pub(super) async fn watch_plugins(
     home: PathBuf,
     plugins: watch::Sender<BTreeSet<Name>>,
     wake: Arc<Notify>,
@@ -268,7 +268,7 @@ pub(crate) async fn watch_plugins(
 }
 
 /// Returns whether the listing in `file` has any task.
-pub(crate) fn had_tasks(file: &Path) -> bool {
+pub(super) fn had_tasks(file: &Path) -> bool {
     !read(file).is_empty()
 }
 
@@ -296,7 +296,7 @@ fn write(file: &Path, tasks: &[TaskStatus]) {
 }
 
 /// An error with its causes and its hint.
-pub(crate) fn explain(error: &TaskError) -> String {
+pub(super) fn explain(error: &TaskError) -> String {
     let (text, hint) = (chain(error), error.hint());
     if hint.is_empty() { text } else { format!("{text}; {hint}") }
 }

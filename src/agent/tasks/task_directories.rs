@@ -102,7 +102,7 @@ impl TaskDirectories {
 
 /// Recognizes volumes and the files of tasks by the layout of their path. Asking the engine would miss other
 /// engines, and fail while it is down.
-pub(crate) fn is_made_for_tasks(directory: &Path) -> bool {
+pub(super) fn is_made_for_tasks(directory: &Path) -> bool {
     let names: Vec<&str> = directory.iter().map(|name| name.to_str().unwrap_or("?")).collect();
     let is_in_home = |levels: usize| {
         let home = directory.ancestors().nth(levels);
@@ -125,7 +125,7 @@ fn list_file(home: &Path) -> PathBuf {
 }
 
 /// Reads what all past and present tasks on the host of the member in `home` could write.
-pub(crate) fn remembered_access(home: &Path) -> io::Result<WriteAccess> {
+pub(super) fn remembered_access(home: &Path) -> io::Result<WriteAccess> {
     Ok(read_json(&list_file(home))?.unwrap_or_default())
 }
 
@@ -139,7 +139,7 @@ pub fn remember_access(home: &Path, access: &WriteAccess) -> io::Result<()> {
 }
 
 /// Returns `None` if the file does not exist. An error names the file.
-pub(crate) fn read_json<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
+pub(super) fn read_json<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
     let value = match fs::read(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),

@@ -277,7 +277,7 @@ impl TaskPreparer {
 }
 
 /// Gives the secrets of a prepared task their owners and modes. The error is for people.
-pub(crate) async fn protect_secrets(spec: &TaskSpec) -> Result<(), String> {
+pub(super) async fn protect_secrets(spec: &TaskSpec) -> Result<(), String> {
     let Some(folder) = spec.secrets.clone() else { return Ok(()) };
     protect_folder(folder, &spec.service).await
 }
@@ -292,7 +292,7 @@ async fn protect_folder(folder: PathBuf, service: &ServiceSpec) -> Result<(), St
     GiveSecrets { folder, service }.run_with_rights(needs_rights).await
 }
 
-pub(crate) fn give_secrets(folder: &Path, service: &ServiceSpec) -> Result<(), FileError> {
+fn give_secrets(folder: &Path, service: &ServiceSpec) -> Result<(), FileError> {
     let (user, group) = user_of(service);
     for (name, mount) in service.secret_files() {
         let path = folder.join(name);

@@ -94,7 +94,7 @@ impl Library {
 }
 
 /// The real path of this program; empty if it is unknown.
-pub(crate) fn own_program() -> PathBuf {
+pub(super) fn own_program() -> PathBuf {
     installed_program(Path::new(OWN_PROGRAM)).unwrap_or_default()
 }
 

@@ -3,13 +3,13 @@
 //! standby.
 
 pub mod fence;
-pub mod grantor;
-pub mod holder;
+pub(crate) mod grantor;
+pub(crate) mod holder;
 
 use crate::volumes::VolumeContext;
 
 /// Runs as long as the agent.
-pub(crate) async fn run(agent: &VolumeContext) {
+pub(super) async fn run(agent: &VolumeContext) {
     let driver = &agent.driver;
     tokio::join!(
         driver.run(holder::LeaseKeepers::new(agent)),

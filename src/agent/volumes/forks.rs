@@ -26,7 +26,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The leftovers that the member `me` must check.
-pub(crate) fn own_leftovers<'a>(
+pub(super) fn own_leftovers<'a>(
     app: &'a str,
     record: &'a AppRecord,
     me: NodeId,
@@ -76,7 +76,7 @@ struct SavedFork {
 
 /// Compares this member's leftovers with the current data, and saves a fork if they differ. Returns the
 /// checks for the coordinator. They are also kept on disk, so that a restart saves no second fork.
-pub(crate) async fn check_leftovers(
+pub(super) async fn check_leftovers(
     agent: &VolumeContext,
     app: &str,
     record: &AppRecord,
@@ -123,7 +123,7 @@ pub(crate) async fn check_leftovers(
 }
 
 /// Returns the name of a fork that `member` saves now.
-pub(crate) fn fork_name(member: &Name) -> String {
+pub(super) fn fork_name(member: &Name) -> String {
     format!("fork-{member}-{}", wall_clock().compact())
 }
 
@@ -178,7 +178,7 @@ async fn save_fork(
 
 /// Fails if a volume that exists cannot be part of the fork. A volume that lacks only some paths passes,
 /// because another attempt would lack them too. Its check is partial, which protects the old volume.
-pub(crate) fn check_complete(left_out: &BTreeMap<String, LeftOut>) -> Result<(), AgentError> {
+pub(super) fn check_complete(left_out: &BTreeMap<String, LeftOut>) -> Result<(), AgentError> {
     let is_final =
         |reason: &LeftOut| matches!(reason, LeftOut::NotCreated | LeftOut::Incomplete { .. });
     match left_out.iter().find(|(_, reason)| !is_final(reason)) {
@@ -188,7 +188,7 @@ pub(crate) fn check_complete(left_out: &BTreeMap<String, LeftOut>) -> Result<(),
 }
 
 /// Describes the first fork in `stores` whose app is not among `deployed`, with a remedy after a semicolon.
-pub(crate) fn fork_of_removed_app(stores: &[StoreReport], deployed: &AppRecords) -> Option<String> {
+pub(super) fn fork_of_removed_app(stores: &[StoreReport], deployed: &AppRecords) -> Option<String> {
     let stores = stores.iter().filter(|store| !deployed.contains_key(&store.id.app));
     let mut snapshots = stores.flat_map(|store| &store.snapshots);
     let fork = snapshots.find(|snapshot| snapshot.kind == SnapshotKind::Fork)?;

@@ -38,7 +38,7 @@ pub(crate) struct WriterList {
 }
 
 /// All that runs and can write one of `sources`, also containers that are no tasks.
-pub(crate) async fn find_writers(
+pub(super) async fn find_writers(
     agent: &VolumeContext,
     sources: &[SourceVolume],
 ) -> Result<WriterList, AgentError> {
@@ -80,7 +80,7 @@ pub(crate) async fn find_writers(
     })
 }
 
-pub(crate) async fn check_unwritten(
+pub(super) async fn check_unwritten(
     agent: &VolumeContext,
     sources: &[SourceVolume],
 ) -> Result<(), AgentError> {
@@ -103,7 +103,7 @@ struct PauseRequest {
     note: PathBuf,
 }
 
-pub(crate) fn note_in(scratch: &Path) -> PathBuf {
+pub(super) fn note_in(scratch: &Path) -> PathBuf {
     scratch.join("paused.json")
 }
 
@@ -272,7 +272,7 @@ impl Halt {
     }
 }
 
-pub(crate) fn signal(pids: &BTreeSet<i32>, signal: Signal) {
+pub(super) fn signal(pids: &BTreeSet<i32>, signal: Signal) {
     for pid in pids.iter().filter_map(|pid| Pid::from_raw(*pid)) {
         // It may have ended.
         let _ = kill_process(pid, signal);

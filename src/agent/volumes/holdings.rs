@@ -18,7 +18,7 @@ use serde_json::json;
 use crate::volumes::{VolumeContext, blocking};
 
 /// Call this after the stores were published. After a failure, the next upkeep tries again.
-pub(crate) async fn record(agent: &VolumeContext) {
+pub(super) async fn record(agent: &VolumeContext) {
     if let Err(error) = write_changes(agent).await {
         tracing::debug!(%error, "cannot record what this member holds");
     }
@@ -60,7 +60,7 @@ async fn write_changes(agent: &VolumeContext) -> Result<(), AgentError> {
 }
 
 /// Updates the data notes for this member's `stores`.
-pub(crate) async fn note_snapshots(
+pub(super) async fn note_snapshots(
     agent: &VolumeContext,
     stores: &[StoreReport],
 ) -> Result<(), AgentError> {

@@ -459,7 +459,7 @@ pub(crate) struct Measurement {
     is_empty: bool,
 }
 
-pub(crate) fn measure(folder: &Path) -> Measurement {
+fn measure(folder: &Path) -> Measurement {
     let size_bytes = size(folder);
     // Links, empty files and files that are stored in their inodes have no size, but they are data.
     let mut entries = walkdir::WalkDir::new(folder).into_iter();
@@ -470,7 +470,7 @@ pub(crate) fn measure(folder: &Path) -> Measurement {
 
 /// The bytes of all files in a folder, without holes and with hard links counted once. None if they cannot
 /// be read, or are too many to count.
-pub(crate) fn size(folder: &Path) -> Option<u64> {
+fn size(folder: &Path) -> Option<u64> {
     let mut size = 0;
     let mut inodes = BTreeSet::new();
     for (count, entry) in walkdir::WalkDir::new(folder).into_iter().enumerate() {
@@ -486,7 +486,7 @@ pub(crate) fn size(folder: &Path) -> Option<u64> {
 }
 
 /// The same names as Docker's.
-pub(crate) fn check_name(name: &str) -> Result<(), AgentError> {
+pub(super) fn check_name(name: &str) -> Result<(), AgentError> {
     let is_sound = (1..=NAME_LENGTH_MAX).contains(&name.len())
         && name.as_bytes()[0].is_ascii_alphanumeric()
         && is_plain_name(name);

@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// earlier, the kernel kills this process first.
 ///
 /// A job that pauses tasks must not call this, because its guard would be killed first as well.
-pub(crate) fn enforce() -> io::Result<()> {
+pub(super) fn enforce() -> io::Result<()> {
     // Only Linux has these files.
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
     let Some(total_bytes) = total_memory() else { return Ok(()) };

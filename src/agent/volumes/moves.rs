@@ -416,7 +416,7 @@ async fn failure_of_target(agent: &VolumeContext, plan: &DataMove) -> AgentError
 }
 
 /// Lets open requests end first. The gateways hold the new ones.
-pub(crate) async fn drain_and_stop(
+pub(super) async fn drain_and_stop(
     agent: &VolumeContext,
     volumes: &[AppVolume],
 ) -> Result<(), AgentError> {

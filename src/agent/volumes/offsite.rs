@@ -2,10 +2,10 @@
 //! standbys' stores as they are, so each is a restic repository there, too. A [`catalog`] lists them, because
 //! some targets cannot. A restore reads what it needs from there, and [`download`]s nothing else.
 
-pub mod catalog;
-pub mod download;
-pub mod folder;
-pub mod upload;
+mod catalog;
+pub(crate) mod download;
+mod folder;
+mod upload;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -330,7 +330,7 @@ fn keeps_failing(report: &OwnerReport, holder: NodeId) -> bool {
 }
 
 /// See [`Snapshot::computer`].
-pub(crate) fn computer() -> Option<String> {
+pub(super) fn computer() -> Option<String> {
     file_id("/".as_ref())
 }
 
@@ -338,7 +338,7 @@ fn is_unreadable(folder: &std::path::Path) -> bool {
     !rustix::process::geteuid().is_root() && File::open(folder).is_err()
 }
 
-pub(crate) fn standbys(agent: &VolumeContext, record: &AppRecord) -> Vec<NodeId> {
+pub(super) fn standbys(agent: &VolumeContext, record: &AppRecord) -> Vec<NodeId> {
     record.standbys.get(&agent.cluster.me()).into_iter().flatten().copied().collect()
 }
 
@@ -401,7 +401,7 @@ pub(crate) async fn take_now(
 }
 
 /// Cleans up after the previous agent, and then takes snapshots for as long as the agent runs.
-pub(crate) async fn run(agent: &VolumeContext) {
+pub(super) async fn run(agent: &VolumeContext) {
     join_all(apps_with_scratch(agent).iter().map(|app| resume_writers(agent, app))).await;
     agent.cluster.view().wait_for(|view| view.has_document).await;
 

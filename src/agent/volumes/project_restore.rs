@@ -26,7 +26,7 @@ fn has_paths(volume: &VolumeRestore) -> bool {
 }
 
 /// Renames all parts of a project directory but the first, so that each is unpacked into its own volume.
-pub(crate) fn with_distinct_names(request: &RestoreSnapshots) -> RestoreSnapshots {
+pub(super) fn with_distinct_names(request: &RestoreSnapshots) -> RestoreSnapshots {
     let mut renamed = request.clone();
     let mut names = BTreeSet::new();
     for (index, volume) in renamed.volumes.iter_mut().enumerate() {
@@ -40,7 +40,7 @@ pub(crate) fn with_distinct_names(request: &RestoreSnapshots) -> RestoreSnapshot
 /// Moves the `unpacked` parts of a project directory into the first part, and returns a request that names the
 /// directory once. If each part replaced its paths separately, tasks would start and snapshots would be taken
 /// while the other paths are missing. `unpacked` comes from [`with_distinct_names`].
-pub(crate) async fn join_parts(
+pub(super) async fn join_parts(
     own: &OwnVolumes,
     request: &RestoreSnapshots,
     unpacked: &[VolumeRestore],
@@ -80,7 +80,7 @@ async fn prune(
 
 /// Deletes the paths that `volume` must not provide from its unpacked snapshot. Returns
 /// the paths to exchange, or `None` if the whole volume can be exchanged in one step.
-pub(crate) async fn select_paths(
+pub(super) async fn select_paths(
     own: &OwnVolumes,
     request: &RestoreSnapshots,
     volume: &VolumeRestore,

@@ -68,7 +68,7 @@ pub(crate) struct PreparedRecovery {
     seen: FleetObservation,
 }
 
-pub(crate) async fn prepare(
+pub(super) async fn prepare(
     agent: &VolumeContext,
     request: &RecoverVolume,
 ) -> Result<PreparedRecovery, AgentError> {
@@ -101,7 +101,7 @@ pub(crate) async fn prepare(
 }
 
 /// Writes the new generations. Until then, nothing of a recovery counts.
-pub(crate) async fn commit(
+pub(super) async fn commit(
     agent: &VolumeContext,
     PreparedRecovery { plan, tenure, seen }: PreparedRecovery,
     restored: Restored,
@@ -207,7 +207,7 @@ async fn missing_plugin(
     needed.pop_first()
 }
 
-pub(crate) async fn unpack(
+pub(super) async fn unpack(
     agent: &VolumeContext,
     plan: &RecoveryPlan,
     from: Option<String>,

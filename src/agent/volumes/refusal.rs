@@ -60,7 +60,7 @@ async fn check_is_unreachable(
 }
 
 /// Fails while this member refuses data.
-pub(crate) fn check_accepts_data(agent: &VolumeContext) -> Result<(), AgentError> {
+pub(super) fn check_accepts_data(agent: &VolumeContext) -> Result<(), AgentError> {
     if agent.tasks.gates.end_of_refusal().is_some() {
         let why =
             "the target is being removed from the cluster; if it stays, try again in a minute";

@@ -75,7 +75,7 @@ fn driver(volume: &VolumeRestore) -> VolumeDriver {
 }
 
 /// The volume into which a snapshot is unpacked.
-pub(crate) fn staged(volume: &VolumeRestore) -> String {
+pub(super) fn staged(volume: &VolumeRestore) -> String {
     format!("{}.raptor-unpacking", volume.name)
 }
 
@@ -102,7 +102,7 @@ async fn remove_staged(own: &OwnVolumes, list: &Path) -> bool {
 }
 
 /// Removes what a restore has left when the last agent was killed, or a move when its source was.
-pub(crate) async fn clean_up(agent: VolumeContext, app: String) {
+pub(super) async fn clean_up(agent: VolumeContext, app: String) {
     let list = staged_list(&agent, &app);
     for _ in (0..CLEAN_UP_TRIES).take_while(|_| list.exists()) {
         let alone = agent.copies.work.lock(&app).await;
@@ -240,7 +240,7 @@ async fn expire(agent: VolumeContext, app: String) {
 }
 
 /// Also true for a project folder with a path that only an earlier revision writes: a rollback needs it.
-pub(crate) fn is_needed_here(
+pub(super) fn is_needed_here(
     own: &OwnVolumes,
     app: &str,
     driver: VolumeDriver,
@@ -484,7 +484,7 @@ async fn restage_permanently(
 }
 
 /// This member's tasks of the services that use these volumes.
-pub(crate) fn tasks_with(agent: &VolumeContext, uses: &[AppVolume]) -> Vec<TaskId> {
+pub(super) fn tasks_with(agent: &VolumeContext, uses: &[AppVolume]) -> Vec<TaskId> {
     let is_user = |id: &&TaskId| {
         let service = owning_service(id.service());
         uses.iter().any(|it| it.app == id.app() && it.services.iter().any(|name| name == service))
@@ -493,7 +493,7 @@ pub(crate) fn tasks_with(agent: &VolumeContext, uses: &[AppVolume]) -> Vec<TaskI
 }
 
 /// The coordinator orders new ones at once, which wait at the gate.
-pub(crate) async fn stop_tasks(
+pub(super) async fn stop_tasks(
     agent: &VolumeContext,
     uses: &[AppVolume],
 ) -> Result<(), AgentError> {

@@ -237,7 +237,7 @@ impl CopierHandler for Session<'_> {
 }
 
 /// Lets the tasks of an app go on, if a guard was killed while they were paused.
-pub(crate) async fn resume_writers(agent: &VolumeContext, app: &str) {
+pub(super) async fn resume_writers(agent: &VolumeContext, app: &str) {
     let scratch = agent.copies.scratch(app);
     if note_in(&scratch).exists()
         && let Err(error) =

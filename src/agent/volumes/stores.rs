@@ -4,9 +4,9 @@
 //! Only the snapshots in the catalog count, so a draft or an interrupted upload is never offered. Nothing is
 //! deleted from a repository while a session is open, and a session that has ended cannot add to the catalog.
 
-pub mod isolation;
-pub mod rekey;
-pub mod shares;
+mod isolation;
+pub(crate) mod rekey;
+mod shares;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;

@@ -11,7 +11,7 @@ use crate::peers::caller::Caller;
 use crate::volumes::VolumeContext;
 
 /// Checks that the caller may open `store`. Every session begins here, including this member's own sessions.
-pub(crate) fn check_open(
+pub(super) fn check_open(
     agent: &VolumeContext,
     store: &StoreId,
     writes: bool,
@@ -25,7 +25,7 @@ pub(crate) fn check_open(
 }
 
 /// Checks and corrects what a worker reports at the end of a session. `known` is the store's catalog.
-pub(crate) fn check_outcome(
+pub(super) fn check_outcome(
     agent: &VolumeContext,
     store: &StoreId,
     known: &[Snapshot],

@@ -1,5 +1,6 @@
 //! Runs commands on two copies of a real document, as on both sides of a network partition, and merges.
 
+use Command::{Accept, Fail, Move, Recover, Remove, Rollback, Scale, Start, Stop};
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{FieldChange, SecretKey};
 use raptor_planner::services::forks::leftovers;
@@ -7,6 +8,7 @@ use raptor_store::document::testing::{self, at, key};
 use raptor_store::document::{Document, Records};
 
 use super::*;
+use crate::app_fields::{DesiredFields, ObservedFields};
 
 const APP: &str = "shop";
 const VOLUME: &str = "shop_db";
@@ -28,8 +30,6 @@ enum Command {
     /// The coordinator gives the desired revision up.
     Fail,
 }
-
-use Command::{Accept, Fail, Move, Recover, Remove, Rollback, Scale, Start, Stop};
 
 /// The values of the secrets by name. These tests do not encrypt them.
 type Secrets = BTreeMap<String, String>;
@@ -88,9 +88,9 @@ fn writes(
             let json = &record.revisions[oldest.revision()];
             desire(APP, Some(record), &attempt, json, &deploy, deploy.at)
         }
-        Stop => vec![set(APP, &["stopped", "db"], json!(true))],
-        Start => vec![unset(APP, &["stopped", "db"])],
-        Scale(count) => vec![set(APP, &["scale", "db"], json!(count))],
+        Stop => vec![DesiredFields(APP).stopped().entry("db").set(&true)],
+        Start => vec![DesiredFields(APP).stopped().entry("db").unset()],
+        Scale(count) => vec![DesiredFields(APP).scale().entry("db").set(&u32::from(count))],
         Remove => {
             let volume = VolumeReport::named(VOLUME, crate::VolumeDriver::Docker);
             let apps = AppRecords::from([(APP.to_owned(), record.clone().into())]);
@@ -117,7 +117,7 @@ fn writes(
             changes.extend(history.set_owner(VOLUME, *owner.unwrap_or(&me)));
             changes
         }
-        Fail => vec![set(APP, &["failed", &record.desired], json!("it exits"))],
+        Fail => vec![ObservedFields(APP).failed().entry(&record.desired).set("it exits")],
     };
     vec![changes]
 }
@@ -337,7 +337,7 @@ fn failed_deploy_has_a_revision_to_return_to_after_a_concurrent_rollback() {
 #[test]
 fn write_that_was_planned_before_a_removal_does_not_reach_the_next_app() {
     let mut partition = Partition::after(&[Command::Deploy(0), Accept, Remove]);
-    partition.write(0, vec![set(APP, &["stopped", "db"], json!(true))]);
+    partition.write(0, vec![DesiredFields(APP).stopped().entry("db").set(&true)]);
     partition.run(0, Command::Deploy(0));
 
     let record = partition.heal();

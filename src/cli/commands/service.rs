@@ -5,7 +5,7 @@ mod session;
 
 use clap::{Args, Subcommand};
 use raptor_agent::ingress::certificates::ROOT_SECRET;
-use raptor_api::deploy::app_path;
+use raptor_api::app_fields::DesiredFields;
 use raptor_api::request::{GetSshInfo, ListCertificates};
 use raptor_api::snapshots::PlanMoves;
 use raptor_api::{
@@ -437,13 +437,15 @@ impl Changer {
         }
         let rest = format!(" to {}", member.name);
         let words = (["move", "moved"], rest.as_str());
-        let mut write =
-            ServiceWrite::new(target, words, ("moves", Some(json!(member.node))), move |now| {
-                now.ready >= now.replicas
-                    && now.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
-            });
-        let moved = app_path(&app.app, &["moved", &service.service]);
-        write.request.changes.push(DocumentChange::Set { path: moved, value: json!(member.node) });
+        let change = DesiredFields(&app.app).moves().entry(&service.service).set(&member.node);
+        let mut write = ServiceWrite::new(target, words, change, move |now| {
+            now.ready >= now.replicas
+                && now.tasks.iter().all(|task| task.node.as_ref() == Some(&member.name))
+        });
+        write
+            .request
+            .changes
+            .push(DesiredFields(&app.app).moved().entry(&service.service).set(&member.node));
         Ok(Outcome::change(write.request.clone(), async move {
             Ok(write
                 .perform_move(globals, &self.client, member.node, &self.interrupt)

@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raptor_api::deploy::{self, DeployResult, app_path};
+use raptor_api::app_fields::{DesiredFields, ObservedFields};
+use raptor_api::deploy::{self, DeployResult};
 use raptor_api::jobs::trigger;
 use raptor_api::{ApiClient, AppStatus, DocumentChange, ServiceReport, WriteRequest};
 use raptor_model::{
@@ -14,7 +15,6 @@ use raptor_model::{
 };
 use raptor_sys::clock::{self, wall_clock};
 use serde::Serialize;
-use serde_json::{Value, json};
 
 use crate::apps::deploy::{CHANGE_TIMEOUT, Waited, follow, wait_until};
 use crate::apps::unreachable::Unconfirmed;
@@ -49,19 +49,13 @@ pub struct ServiceWrite {
 }
 
 impl ServiceWrite {
-    /// Sets the service's entry in `section` of the app's record, or removes it. `verbs` are for the plan
-    /// and for the journal; `rest` follows the service's name in both.
+    /// `verb` is for the plan, and `past` for the journal. `rest` follows the service's name in both.
     pub fn new(
         (app, service): AppService<'_>,
         ([verb, past], rest): ([&str; 2], &str),
-        (section, value): (&str, Option<Value>),
+        change: DocumentChange,
         is_done: impl Fn(&ServiceReport) -> bool + Send + Sync + 'static,
     ) -> Self {
-        let path = app_path(&app.app, &[section, &service.service]);
-        let change = match value {
-            Some(value) => DocumentChange::Set { path, value },
-            None => DocumentChange::Unset { path },
-        };
         let name = name_of((app, service));
         let request = WriteRequest { note: format!("{verb} {name}{rest}"), changes: vec![change] };
         Self {
@@ -206,62 +200,64 @@ impl ServiceWrite {
 /// Runs a job once more, and waits for its end.
 fn run_again(target @ (app, service): AppService<'_>) -> ServiceWrite {
     let at = wall_clock();
-    let mut write =
-        ServiceWrite::new(target, (["run", "ran"], ""), ("stopped", None), move |now| {
-            jobs::outcome(now, at).is_some()
-        });
+    let change = DesiredFields(&app.app).stopped().entry(&service.service).unset();
+    let mut write = ServiceWrite::new(target, (["run", "ran"], ""), change, move |now| {
+        jobs::outcome(now, at).is_some()
+    });
     write.request.changes = trigger(&app.app, &service.service, &app.revision, at).into();
     // The person has decided not to wait for a member that may still run it.
     if service.job.as_ref().is_some_and(|job| job.state == Some(JobState::Unknown)) {
-        let path = app_path(&app.app, &["recorded_runs", &service.service]);
-        write.request.changes.push(DocumentChange::Unset { path });
+        write
+            .request
+            .changes
+            .push(ObservedFields(&app.app).recorded_runs().entry(&service.service).unset());
     }
     ServiceWrite { trigger: Some(at), ..write }
 }
 
-pub fn restart(target: AppService<'_>) -> Result<ServiceWrite, CommandError> {
+pub fn restart(target @ (app, service): AppService<'_>) -> Result<ServiceWrite, CommandError> {
     // Without the list of the old tasks, the restart would seem complete before it has begun.
-    check_tasks_known(target.0)?;
+    check_tasks_known(app)?;
 
-    if target.1.job.is_some() {
+    if service.job.is_some() {
         return Ok(run_again(target));
     }
     let nonce = clock::value_id().map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
-    let old: BTreeSet<String> = target.1.tasks.iter().map(|task| task.id.to_string()).collect();
+    let old: BTreeSet<String> = service.tasks.iter().map(|task| task.id.to_string()).collect();
     let words = (["restart", "restarted"], "");
-    Ok(ServiceWrite::new(target, words, ("restarts", Some(json!(nonce))), move |now| {
+    let change = DesiredFields(&app.app).restarts().entry(&service.service).set(&nonce);
+    Ok(ServiceWrite::new(target, words, change, move |now| {
         now.ready >= now.replicas
             && now.tasks.iter().all(|task| !old.contains(&task.id.to_string()))
     }))
 }
 
-pub fn stop(target: AppService<'_>) -> ServiceWrite {
+pub fn stop(target @ (app, service): AppService<'_>) -> ServiceWrite {
     let words = (["stop", "stopped"], "");
-    ServiceWrite::new(target, words, ("stopped", Some(json!(true))), |now| {
-        now.replicas == 0 && now.tasks.is_empty()
-    })
+    let change = DesiredFields(&app.app).stopped().entry(&service.service).set(&true);
+    ServiceWrite::new(target, words, change, |now| now.replicas == 0 && now.tasks.is_empty())
 }
 
-pub fn start(target: AppService<'_>) -> ServiceWrite {
+pub fn start(target @ (app, service): AppService<'_>) -> ServiceWrite {
     // One with a schedule waits for its time again.
-    if target.1.job.as_ref().is_some_and(|job| job.schedule.is_none()) {
+    if service.job.as_ref().is_some_and(|job| job.schedule.is_none()) {
         return run_again(target);
     }
     let words = (["start", "started"], "");
-    ServiceWrite::new(target, words, ("stopped", None), |now| {
-        now.replicas > 0 && now.ready >= now.replicas
-    })
+    let change = DesiredFields(&app.app).stopped().entry(&service.service).unset();
+    ServiceWrite::new(target, words, change, |now| now.replicas > 0 && now.ready >= now.replicas)
 }
 
 pub fn checked_replicas(count: u32) -> Result<u32, String> {
     if count > REPLICAS_MAX { Err(format!("at most {REPLICAS_MAX} tasks")) } else { Ok(count) }
 }
 
-pub fn scale(target: AppService<'_>, count: u32) -> ServiceWrite {
+pub fn scale(target @ (app, service): AppService<'_>, count: u32) -> ServiceWrite {
     let tasks = if count == 1 { "task" } else { "tasks" };
     let rest = format!(" to {count} {tasks}");
     let words = (["scale", "scaled"], rest.as_str());
-    ServiceWrite::new(target, words, ("scale", Some(json!(count))), move |now| {
+    let change = DesiredFields(&app.app).scale().entry(&service.service).set(&count);
+    ServiceWrite::new(target, words, change, move |now| {
         now.replicas == count
             && (now.job.is_some() || (now.ready == count && now.tasks.len() == count as usize))
     })
@@ -330,7 +326,7 @@ impl Rollback {
                 .with_hint(format!("`raptor service history {app}` lists its revisions")));
         };
         let mut changes = deploy::desire(&app, Some(record), &attempt, json, &by, by.at);
-        changes.push(deploy::unset(&app, &["job_triggers"]));
+        changes.push(DesiredFields(&app).job_triggers().unset());
         let request = WriteRequest { note: format!("roll {app} back to {revision}"), changes };
         Ok(Self { app, revision, attempt, request })
     }

@@ -55,7 +55,7 @@ pub fn plan_lines(record: Option<&AppRecord>, spec: &AppSpec) -> Vec<String> {
 }
 
 /// Takes a snapshot of all copied volumes, if `spec` changes an image of the app.
-pub async fn save_data(
+pub(crate) async fn save_data(
     client: &ApiClient,
     (record, spec): (Option<&AppRecord>, &AppSpec),
     progress: &dyn Progress,
@@ -157,7 +157,7 @@ pub async fn announce(
 }
 
 /// One sentence for each volume of `group` that a new snapshot lacks.
-pub fn omissions(group: &VolumeGroup, receipt: &SnapshotReceipt) -> Vec<String> {
+pub(crate) fn omissions(group: &VolumeGroup, receipt: &SnapshotReceipt) -> Vec<String> {
     let names = group.volumes.iter().map(|volume| &volume.name);
     let left_out = names.filter_map(|name| receipt.left_out.get_key_value(name));
     left_out

@@ -17,7 +17,7 @@ pub fn variables() -> BTreeMap<String, String> {
 }
 
 /// The app that `raptor deploy` would deploy here.
-pub fn current_app() -> Option<String> {
+pub(crate) fn current_app() -> Option<String> {
     let folder = std::fs::canonicalize(".").ok()?.to_string_lossy().into_owned();
     find_app(&Request { folder, variables: variables(), ..Request::default() }, &Project)
 }

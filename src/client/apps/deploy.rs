@@ -7,6 +7,7 @@ use std::io::{ErrorKind, Read};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raptor_api::app_fields::DesiredFields;
 use raptor_api::deploy::{self, DeployOutcome, DeployResult};
 use raptor_api::jobs::{Selection, due_jobs, trigger};
 use raptor_api::volume_history::adoption_changes;
@@ -28,7 +29,6 @@ use raptor_planner::workers::Grant;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announced;
 use serde::Serialize;
-use serde_json::json;
 use tokio::time::Instant;
 
 use crate::apps::app_secrets::AppSecrets;
@@ -258,8 +258,8 @@ impl Deployment {
         self.warnings.extend(exposure::unknown_members(&self.spec, &self.networks));
         exposure::ask_about_loopback(&self.spec, &self.networks, &mut self.data);
         for ((service, node), consent) in &self.exposure.consents {
-            let keys = ["public_ports", service, &node.to_string()];
-            self.writes.push(deploy::set(&self.spec.name, &keys, json!(consent)));
+            let ports = DesiredFields(&self.spec.name).public_ports();
+            self.writes.push(ports.entry(service).entry(node).set(consent));
             self.is_same = false;
         }
     }
@@ -501,7 +501,7 @@ fn home_member(record: Option<&AppRecord>, members: &[Member]) -> Option<NodeId>
 const ABSENCE_MAX: Duration = Duration::from_secs(30);
 
 /// How long a change of a service may take. A deploy has the limits of its own file.
-pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub enum Waited<T> {
     Done(T),
@@ -511,7 +511,7 @@ pub enum Waited<T> {
 
 /// Calls `check` with the state of all apps after each change, until it returns something. Fails if the agent
 /// refuses, or stays away.
-pub async fn wait_until<T>(
+pub(crate) async fn wait_until<T>(
     client: &ApiClient,
     interrupt: &Interrupt,
     timeout: Duration,

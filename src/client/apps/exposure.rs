@@ -34,7 +34,7 @@ pub fn plan(
 
 /// Extends the question of a takeover on a `local` member. Compose opens a port to all by default, but such
 /// a member opens it only to loopback.
-pub fn ask_about_loopback(spec: &AppSpec, networks: &Networks, plan: &mut DataPlan) {
+pub(crate) fn ask_about_loopback(spec: &AppSpec, networks: &Networks, plan: &mut DataPlan) {
     let member = plan.takeover.as_ref().and_then(|takeover| networks.get(&takeover.node));
     let is_local = member.is_some_and(|member| member.is_local);
     let mut ports = spec.services.values().flat_map(|service| &service.ports);
@@ -51,7 +51,7 @@ pub fn ask_about_loopback(spec: &AppSpec, networks: &Networks, plan: &mut DataPl
 }
 
 /// As Docker refuses a container whose port is taken.
-pub fn refuse_taken_port(
+pub(crate) fn refuse_taken_port(
     apps: &AppRecords,
     old: Option<&AppSpec>,
     spec: &AppSpec,
@@ -63,7 +63,7 @@ pub fn refuse_taken_port(
         .with_hint(hint))
 }
 
-pub fn unknown_members(spec: &AppSpec, networks: &Networks) -> BTreeSet<String> {
+pub(crate) fn unknown_members(spec: &AppSpec, networks: &Networks) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     for (name, service) in &spec.services {
         let named = service.ports.iter().flat_map(|port| &port.limits.members);

@@ -10,7 +10,7 @@ use crate::error::CommandError;
 /// Checks that the cluster has an owner, and two other full members as standby and witness.
 ///
 /// Unreachable members count, because the app runs without a lease until they are back.
-pub fn require_witness(spec: &AppSpec, members: &Networks) -> Result<(), CommandError> {
+pub(crate) fn require_witness(spec: &AppSpec, members: &Networks) -> Result<(), CommandError> {
     if asked_failover(spec).is_none() {
         return Ok(());
     }

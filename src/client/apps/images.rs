@@ -77,7 +77,7 @@ fn last_pins(last: Option<&AppSpec>) -> BTreeMap<String, (String, PullPolicy)> {
 
 /// Gives each image of `app` its digest, so that all members run the same one. Returns the images that come
 /// from this computer. A dry run asks no registry: images stay as in the `last` revision.
-pub async fn pin_images(
+pub(crate) async fn pin_images(
     session: &Session,
     client: &ApiClient,
     app: &mut AppSpec,

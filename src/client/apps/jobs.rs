@@ -29,7 +29,7 @@ pub fn outcome(service: &ServiceReport, at: Timestamp) -> Option<Result<(), Stri
 }
 
 /// Turns the outcome of a deploy into a failure if one of its `jobs` does not succeed.
-pub async fn wait_for_jobs(
+pub(crate) async fn wait_for_jobs(
     client: &ApiClient,
     app: &str,
     (jobs, at): &(BTreeSet<String>, Timestamp),
@@ -56,7 +56,7 @@ pub async fn wait_for_jobs(
 }
 
 /// Warnings about `jobs` whose last run may have done its work, or half of it.
-pub fn unknown_outcomes(record: Option<&AppRecord>, jobs: &BTreeSet<String>) -> Vec<String> {
+pub(crate) fn unknown_outcomes(record: Option<&AppRecord>, jobs: &BTreeSet<String>) -> Vec<String> {
     let runs = record.into_iter().flat_map(|record| &record.job_runs);
     runs.filter(|(job, runs)| {
         jobs.contains(*job) && runs.values().any(|run| run.state == JobState::Unknown)

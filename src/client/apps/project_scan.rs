@@ -142,7 +142,7 @@ impl Scan {
 
 /// Fails if a link in `folder` or its Git repository leads `path` out of the folder. Other links, such as
 /// those in `/etc`, are the computer's own.
-pub fn check_links(folder: &Path, path: &Path) -> Result<(), String> {
+pub(crate) fn check_links(folder: &Path, path: &Path) -> Result<(), String> {
     // Nothing can be read where there is nothing.
     let Ok(real) = fs::canonicalize(path) else { return Ok(()) };
     let folder = fs::canonicalize(folder).map_err(|error| error.to_string())?;

@@ -99,7 +99,7 @@ pub fn pack(
 }
 
 /// Gives `write` the files encrypted. Fails for one that is not what the scan has seen.
-pub fn read_files(
+pub(crate) fn read_files(
     files: &[LocalFile],
     key: &AppKey,
     mut write: impl FnMut(&[u8]) -> io::Result<()>,

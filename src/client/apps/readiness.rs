@@ -15,12 +15,12 @@ const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RESTARTS_MAX: u32 = 2;
 
 /// Whether a new task has been restarted so often that a command stops waiting for it.
-pub fn keeps_crashing(task: &TaskReport) -> bool {
+pub(crate) fn keeps_crashing(task: &TaskReport) -> bool {
     task.state != ReportedState::Ready && task.restarts > RESTARTS_MAX
 }
 
 /// `services` are pairs of app and name. Returns a sentence for each that does not become ready on `node`.
-pub async fn unready_services(
+pub(crate) async fn unready_services(
     client: &ApiClient,
     (services, node): (&[(String, String)], &Name),
     interrupt: &Interrupt,

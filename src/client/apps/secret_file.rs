@@ -30,7 +30,7 @@ pub fn read(path: &str) -> io::Result<Option<SecretFile>> {
 }
 
 /// Refuses encrypted secrets that do not fit into the one write of a deploy, before anything is uploaded.
-pub fn check_total(secrets: &[DocumentChange]) -> Result<(), CommandError> {
+pub(crate) fn check_total(secrets: &[DocumentChange]) -> Result<(), CommandError> {
     if json!(secrets).to_string().len() <= BATCH_SIZE_MAX {
         return Ok(());
     }

@@ -25,7 +25,7 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(90);
 const RETURN_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Finds the data of `spec`, and makes it mount what it takes over. Fails with all refusals.
-pub async fn find_data(
+pub(crate) async fn find_data(
     connection: &Connection,
     apps: &AppRecords,
     machines: &MachineRecords,
@@ -112,7 +112,7 @@ fn is_taken_folder(folder: &Path, takeover: &Takeover, members: &[MemberInventor
 }
 
 /// Waits until `node` has undone a failed takeover. False if that was not seen.
-pub async fn wait_for_compose(
+pub(crate) async fn wait_for_compose(
     client: &ApiClient,
     app: &str,
     node: NodeId,

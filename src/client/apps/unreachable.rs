@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// # Errors
 ///
 /// Fails if the agent is unreachable.
-pub async fn await_stop(
+pub(crate) async fn await_stop(
     client: &ApiClient,
     must_stop: impl Fn(&Name, &TaskReport) -> bool,
 ) -> Result<Vec<PolledMember>, CommandError> {
@@ -61,7 +61,7 @@ async fn poll_tasks(
 /// # Errors
 ///
 /// Fails if neither the standby nor the witness releases the lease, or if the agent is unreachable.
-pub async fn suspend_failover(client: &ApiClient, app: &str) -> Result<(), CommandError> {
+pub(crate) async fn suspend_failover(client: &ApiClient, app: &str) -> Result<(), CommandError> {
     let record = records(&client.document().await?).remove(app).unwrap_or_default();
     if record.possible_grantors().next().is_none() {
         return Ok(());

@@ -83,7 +83,7 @@ pub async fn write(session: &Session, client: Option<&ApiClient>) {
 }
 
 /// The settings in this computer's file that belong into a cluster.
-pub fn shared_settings(session: &Session) -> Result<Value, CommandError> {
+pub(crate) fn shared_settings(session: &Session) -> Result<Value, CommandError> {
     Ok(read(session)?.layer)
 }
 

@@ -97,7 +97,7 @@ pub fn in_force(session: &Session, document: &Value) -> Result<Value, CommandErr
 }
 
 /// Records that the new cluster behind `client` has copied `layer` from the file.
-pub async fn record_first_settings(session: &Session, client: &ApiClient, layer: &Value) {
+pub(crate) async fn record_first_settings(session: &Session, client: &ApiClient, layer: &Value) {
     if !leaves(layer).is_empty()
         && let Ok(status) = client.status().await
     {

@@ -27,7 +27,7 @@ use crate::session::Session;
 const SHOWN_BYTES_MAX: usize = 4000;
 
 /// The hooks that run where a machine is added from.
-pub const LOCAL_EVENTS: [HookEvent; 3] =
+pub(crate) const LOCAL_EVENTS: [HookEvent; 3] =
     [HookEvent::AfterStartInstance, HookEvent::AfterSlave, HookEvent::AfterAssimilate];
 
 /// The settings in the document's `layer` that this computer has not written or confirmed, and that differ
@@ -54,7 +54,7 @@ fn unknown(session: &Session, mut settings: Vec<Setting>) -> Vec<Setting> {
 
 /// True if this home's own agent acts on `document` without asking, so that a question would protect nothing.
 /// A document can claim any id, so the command must also have no way to another cluster.
-pub fn is_obeyed(session: &Session, document: &Value) -> bool {
+pub(crate) fn is_obeyed(session: &Session, document: &Value) -> bool {
     let home = Home::new(&session.home);
     let own = initialise::load(&home).ok().filter(|(_, machine)| !machine.evicted);
     let Some(genesis) = own.and_then(|(_, machine)| machine.genesis) else { return false };
@@ -168,7 +168,7 @@ pub fn remember_changes(
 }
 
 /// Whether a driver may get the setting.
-pub fn is_for_drivers(setting: &Setting) -> bool {
+pub(crate) fn is_for_drivers(setting: &Setting) -> bool {
     match setting.section() {
         "compute_types" => true,
         "modules" => setting.value["kind"] != "provisioning",
@@ -177,7 +177,7 @@ pub fn is_for_drivers(setting: &Setting) -> bool {
 }
 
 /// Whether the setting is needed to list or reach the machines in `document`.
-pub fn is_for_machines(document: &Value, setting: &Setting) -> bool {
+pub(crate) fn is_for_machines(document: &Value, setting: &Setting) -> bool {
     let has_machines = |name: &str| {
         // Vagrant also gets the settings of Docker.
         name == "docker" || machines(document).values().any(|it| it.compute_type == name)
@@ -187,7 +187,7 @@ pub fn is_for_machines(document: &Value, setting: &Setting) -> bool {
 }
 
 /// Whether adding a machine may use the setting. That includes all that are added to raptor later.
-pub fn is_for_adding(setting: &Setting) -> bool {
+pub(crate) fn is_for_adding(setting: &Setting) -> bool {
     match setting.section() {
         "backup" => false,
         "hooks" => setting.value["event"]

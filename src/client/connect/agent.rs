@@ -305,7 +305,7 @@ async fn race(
 
 /// Like [`open_if_any`], for commands that create a cluster: none if this home does not know the name
 /// yet, even if its own agent belongs to another cluster.
-pub async fn open_if_known(session: &Session) -> Result<Option<Connection>, CommandError> {
+pub(crate) async fn open_if_known(session: &Session) -> Result<Option<Connection>, CommandError> {
     if session.connect.is_none()
         && let Some(name) = &session.cluster
         && !read_contexts(session)?.contexts.contains_key(name)
@@ -343,7 +343,10 @@ pub async fn open_excluding(
 }
 
 /// Another member than the one of `connection`, if another answers. The next commands try it first.
-pub async fn prefer_another(session: &Session, connection: &Connection) -> Option<Connection> {
+pub(crate) async fn prefer_another(
+    session: &Session,
+    connection: &Connection,
+) -> Option<Connection> {
     let AgentStatus { cluster, node, .. } = &connection.status;
     let other = open_excluding(session, cluster, &BTreeSet::from([*node])).await?;
     if let Ok(mut contexts) = read_contexts(session)
@@ -446,7 +449,7 @@ fn matches(
 }
 
 /// Connects to an agent at an endpoint that this home does not know, if the agent belongs to `cluster`.
-pub async fn open_at(
+pub(crate) async fn open_at(
     session: &Session,
     endpoint: &Endpoint,
     cluster: &Name,
@@ -554,7 +557,7 @@ async fn remember(session: &Session, contexts: &mut Contexts, connection: &Conne
 }
 
 /// Makes later commands refuse the answers of a member.
-pub fn forget_stolen(session: &Session, cluster: &Name, node: NodeId) {
+pub(crate) fn forget_stolen(session: &Session, cluster: &Name, node: NodeId) {
     let Ok(mut contexts) = read_contexts(session) else { return };
     if contexts.contexts.get_mut(cluster).is_some_and(|context| context.stolen.insert(node)) {
         save(session, &contexts, cluster);
@@ -594,7 +597,7 @@ fn learn(
 }
 
 /// True if the user can only mean a cluster in this home's list.
-pub fn means_listed_cluster(session: &Session) -> bool {
+pub(crate) fn means_listed_cluster(session: &Session) -> bool {
     session.connect.is_none()
         && !is_of_member(session)
         && (session.cluster.is_some() || !is_roots())

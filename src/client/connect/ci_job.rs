@@ -21,7 +21,7 @@ pub fn cluster(variable: impl Fn(&str) -> Option<String>) -> Option<Name> {
 
 /// True if `name` is this job's, and none of the `known` is a lasting cluster that the user may have meant.
 /// Then `config` and `compute` work before the first `spawn`, as they do outside of CI.
-pub fn is_only_meaning<'a>(name: &Name, mut known: impl Iterator<Item = &'a Name>) -> bool {
+pub(crate) fn is_only_meaning<'a>(name: &Name, mut known: impl Iterator<Item = &'a Name>) -> bool {
     cluster(|name| std::env::var(name).ok()).as_ref() == Some(name)
         && known.all(|other| other.as_str().starts_with("ci-"))
 }

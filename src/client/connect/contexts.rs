@@ -241,7 +241,7 @@ fn create_private(path: &Path) -> io::Result<File> {
 
 /// A new `contexts.json` for the machines in `home`. Of two clusters with the same name it contains the
 /// one that runs.
-pub fn find_local_clusters(home: &Path) -> Contexts {
+pub(crate) fn find_local_clusters(home: &Path) -> Contexts {
     let home = Home::new(home);
     let mut contexts = Contexts::default();
     // The home of a member itself needs no list.

@@ -156,7 +156,7 @@ impl From<Endpoint> for String {
 }
 
 /// Logs in to a machine. Returns the host, and whether root commands need sudo there.
-pub async fn open_host(
+pub(crate) async fn open_host(
     session: &Session,
     ssh: &SshEndpoint,
 ) -> Result<(Arc<dyn Host>, bool), String> {
@@ -201,7 +201,7 @@ async fn log_in(
 
 /// Logs in and opens a tunnel to the agent. If the machine shows the host key of one of the `members`, it is
 /// that member, whichever key its address had before.
-pub async fn open_tunnel(
+pub(crate) async fn open_tunnel(
     session: &Session,
     ssh: &SshEndpoint,
     members: Option<&Context>,
@@ -211,7 +211,7 @@ pub async fn open_tunnel(
 }
 
 /// Like [`open_tunnel`], for a machine that a driver created for the machine request `request_id`.
-pub async fn open_spawned(
+pub(crate) async fn open_spawned(
     session: &Session,
     request_id: RequestId,
     destination: &SshDestination,
@@ -230,7 +230,7 @@ fn spawned_target(session: &Session, id: RequestId, destination: &SshDestination
 }
 
 /// Logs in to this machine and no other member. It must show one of the `recorded` host keys, if any.
-pub async fn open_machine(
+pub(crate) async fn open_machine(
     session: &Session,
     endpoint: &Endpoint,
     recorded: Option<(RequestId, &[String])>,
@@ -239,7 +239,7 @@ pub async fn open_machine(
 }
 
 /// The `ssh` command with which a person logs in as [`open_machine`] does.
-pub fn login_command(
+pub(crate) fn login_command(
     session: &Session,
     endpoint: &Endpoint,
     recorded: Option<(RequestId, &[String])>,

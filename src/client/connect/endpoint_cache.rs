@@ -26,7 +26,7 @@ use crate::session::Session;
 const ENDPOINTS_MAX: usize = 64;
 
 /// The endpoint of a machine. `made` is the machine request, if a driver created the machine.
-pub fn endpoint_for(access: &MachineAccess, made: Option<RequestId>) -> Endpoint {
+pub(crate) fn endpoint_for(access: &MachineAccess, made: Option<RequestId>) -> Endpoint {
     match access {
         MachineAccess::Local { home } => Endpoint::Unix(Home::new(home).socket_file()),
         MachineAccess::Ssh { destination, via, identity_file, host_keys } => match made {
@@ -44,7 +44,7 @@ pub fn endpoint_for(access: &MachineAccess, made: Option<RequestId>) -> Endpoint
 
 /// Stores the SSH host keys of a machine that others created, under its machine request. The cluster or
 /// the driver has known them since its creation.
-pub fn store_host_keys(session: &Session, request_id: RequestId, access: &MachineAccess) {
+fn store_host_keys(session: &Session, request_id: RequestId, access: &MachineAccess) {
     let MachineAccess::Ssh { host_keys, .. } = access else { return };
     if host_keys.is_empty() {
         return;
@@ -66,7 +66,7 @@ pub struct MemberHostKeys {
 }
 
 /// The host keys of the members of `context` that this home knows; none if it knows none.
-pub fn member_keys(session: &Session, context: &Context) -> Option<MemberHostKeys> {
+pub(crate) fn member_keys(session: &Session, context: &Context) -> Option<MemberHostKeys> {
     let name = context.genesis.as_ref()?.cluster_id().to_string();
     let path = session.known_hosts();
     let known = KnownHosts::new(&path);
@@ -88,7 +88,7 @@ pub fn member_keys(session: &Session, context: &Context) -> Option<MemberHostKey
 }
 
 /// Stores the host keys of members.
-pub fn keep_keys<'a>(
+pub(crate) fn keep_keys<'a>(
     session: &Session,
     cluster: ClusterId,
     members: impl IntoIterator<Item = &'a MachineAccess>,
@@ -111,7 +111,7 @@ pub fn keep_keys<'a>(
 /// Asks the member that answered for the endpoints of the others, unless the document is the same as
 /// last time. Returns whether anything changed. If the document cannot be read, the cache stays as it
 /// is.
-pub async fn remember_endpoints(
+pub(crate) async fn remember_endpoints(
     session: &Session,
     context: &mut Context,
     connection: &Connection,
@@ -163,7 +163,7 @@ fn may_be_asked(context: &Context, machine: RequestId) -> bool {
 }
 
 /// The endpoints of the cluster's machines, as the drivers list them, without those in `tried`.
-pub async fn endpoints_from_drivers(
+pub(crate) async fn endpoints_from_drivers(
     session: &Session,
     context: Option<&Context>,
     tried: &[Endpoint],

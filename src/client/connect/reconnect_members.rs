@@ -34,7 +34,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 
 /// If the member that answered may be cut off, asks the members at `places`, too. Returns the one that
 /// reaches the most others: for a member that is cut off, a healthy cluster seems to be dead.
-pub async fn best_connected(
+pub(crate) async fn best_connected(
     session: &Session,
     first: Connection,
     took: Duration,
@@ -89,7 +89,7 @@ async fn deliver_eviction(isolated: &Connection, others: &[Connection]) -> bool 
 ///
 /// A member that has not learned of its eviction still lists itself, so adding it through its own agent
 /// would change nothing.
-pub async fn avoid_evicted(session: &Session, connection: Connection) -> Connection {
+pub(crate) async fn avoid_evicted(session: &Session, connection: Connection) -> Connection {
     let AgentStatus { name, node, members, links, .. } = &connection.status;
     if members.all <= 1 || !links.is_empty() {
         return connection;

@@ -35,7 +35,7 @@ pub fn suspect<'a>(listing: impl Fn(&str) -> &'a str, port: u16) -> Option<(&'st
 }
 
 /// The same for a machine whose agent has found that packets from `interface` are dropped.
-pub fn for_interface<'a>(
+pub(crate) fn for_interface<'a>(
     listing: impl Fn(&str) -> &'a str,
     interface: &str,
 ) -> Option<(&'static str, String)> {

@@ -390,7 +390,7 @@ async fn check_drivers(
     }
 }
 
-pub fn new_request_ids() -> impl Iterator<Item = RequestId> {
+pub(crate) fn new_request_ids() -> impl Iterator<Item = RequestId> {
     std::iter::from_fn(|| clock::random().ok().map(RequestId::from_bytes))
 }
 
@@ -409,14 +409,14 @@ async fn founding_lock(session: &Session) -> Result<Option<FileLock>, CommandErr
 }
 
 /// Creates and locks a folder. Waits while another command has the lock.
-pub async fn lock_folder(folder: PathBuf) -> Result<FileLock, CommandError> {
+pub(crate) async fn lock_folder(folder: PathBuf) -> Result<FileLock, CommandError> {
     let what = format!("another raptor command that uses {}", folder.display());
     announced(&what, FileLock::wait_for_folder(&folder)).await.map_err(|error| user(&error))
 }
 
 /// The state of `known`, with corrected addresses where `targets` name one that belongs to another member
 /// now.
-pub async fn with_current_addresses(
+async fn with_current_addresses(
     session: &Session,
     known: &ClusterSnapshot,
     targets: &[SlaveTarget],
@@ -502,7 +502,7 @@ fn move_to(world: &mut ClusterState, node: NodeId, target: &SlaveTarget) {
 }
 
 /// Stores the endpoints of the new members, so that any of them can be asked later.
-pub fn save_endpoints(session: &Session, built: &BatchReport, asked: Option<&Connection>) {
+fn save_endpoints(session: &Session, built: &BatchReport, asked: Option<&Connection>) {
     let Some(genesis) = &built.genesis else { return };
     let asked = asked.map(|connection| &connection.endpoint);
     let accesses = built.outcomes.iter().filter(|it| it.node.is_some() && !it.role.is_worker());
@@ -577,7 +577,7 @@ async fn prepare_lifetimes(
 
 /// Runs the hooks for every machine that was created or added. `members` are the members afterwards.
 /// Reports hooks that fail.
-pub async fn run_hooks(
+async fn run_hooks(
     session: &Session,
     all: &Hooks,
     records: &MachineRecords,
@@ -627,7 +627,7 @@ const RESTART_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Repairs and starts the agents of the `targets` that are known as members, and connects again. If that
 /// does not help, the first error stays.
-pub async fn restart_agents(
+async fn restart_agents(
     session: &Session,
     targets: &[SlaveTarget],
     identity_file: Option<&Path>,

@@ -349,7 +349,7 @@ fn forget_keys(session: &Session, request_id: RequestId, destination: &SshDestin
 }
 
 /// Removes the host keys that are stored under these names.
-pub fn forget_names(session: &Session, names: impl IntoIterator<Item = String>) {
+pub(crate) fn forget_names(session: &Session, names: impl IntoIterator<Item = String>) {
     let known = KnownHosts::new(session.known_hosts());
     for name in names {
         if let Err(error) = known.forget(&name) {

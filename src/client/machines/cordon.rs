@@ -12,13 +12,13 @@ use crate::journal::operator;
 use crate::machines::cluster_snapshot::{ClusterSnapshot, evicted};
 
 /// The change that marks `node` as drained.
-pub fn begin_drain(node: NodeId) -> DocumentChange {
+pub(crate) fn begin_drain(node: NodeId) -> DocumentChange {
     let value = json!({"by": operator(), "at": wall_clock()});
     DocumentChange::Set { path: format!("{DRAINED}.{node}"), value }
 }
 
 /// The change that removes the mark of [`begin_drain`].
-pub fn end_drain(node: NodeId) -> DocumentChange {
+pub(crate) fn end_drain(node: NodeId) -> DocumentChange {
     DocumentChange::Unset { path: format!("{DRAINED}.{node}") }
 }
 

@@ -219,12 +219,12 @@ pub fn scheduled(home: &Path) -> impl Iterator<Item = Expiry> {
     entries.filter_map(|entry| read(&entry.path()))
 }
 
-pub fn cancel_all(home: &Path, cluster: &Name) {
+pub(crate) fn cancel_all(home: &Path, cluster: &Name) {
     scheduled(home).filter(|it| it.cluster == *cluster).for_each(|it| it.cancel(home));
 }
 
 /// Ends the machines of `cluster` that expire before `limit`.
-pub async fn end_until(
+pub(crate) async fn end_until(
     session: &Session,
     cluster: &Name,
     limit: Timestamp,

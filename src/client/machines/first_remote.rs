@@ -8,7 +8,7 @@ use crate::session::Session;
 /// The compute types whose machines are inside this computer.
 const ON_THIS_COMPUTER: [&str; 3] = ["local", "docker", "vagrant"];
 
-pub fn is_remote(compute_type: &str) -> bool {
+pub(crate) fn is_remote(compute_type: &str) -> bool {
     !ON_THIS_COMPUTER.contains(&compute_type)
 }
 

@@ -192,7 +192,7 @@ async fn start(
 
 /// Waits until the agent of `home` has the cluster's document, and sees the member that accepted it. The
 /// agent's output begins at `log_start` in its log.
-pub async fn wait_until_inside(
+async fn wait_until_inside(
     session: &Session,
     home: &Home,
     name: &Name,
@@ -239,7 +239,7 @@ pub fn refused(error: &JoinError) -> CommandError {
     }
 }
 
-pub fn home_error(error: &HomeError) -> CommandError {
+fn home_error(error: &HomeError) -> CommandError {
     let cli_error = CommandError::caused(ErrorKind::User, error);
     match error {
         HomeError::Lock(_) => {
@@ -291,7 +291,7 @@ pub fn is_own(home: &Home) -> bool {
 /// Provisions this machine, installs the agent, and joins with `ticket`. Returns the machine's name in
 /// the cluster, and notes for the user.
 /// After a failure the machine is as it was before.
-pub async fn take_over(
+async fn take_over(
     session: &Session,
     executor: &MachineExecutor,
     ticket: Ticket,

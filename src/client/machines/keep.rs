@@ -1,6 +1,6 @@
 //! `spawn --keep`: creates the first machines, adds a rule for all, and waits until it holds.
 
-pub mod guest_image;
+mod guest_image;
 
 use std::time::{Duration, Instant};
 

@@ -35,7 +35,7 @@ pub async fn check_pair(
 }
 
 /// Returns at once if machines of these types run no containers.
-pub async fn agree_to_nesting(
+pub(crate) async fn agree_to_nesting(
     session: &Session,
     executor: &MachineExecutor,
     (compute_type, server_type): (&str, &str),

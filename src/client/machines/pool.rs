@@ -219,7 +219,7 @@ fn quarantine_path(name: &str) -> FieldPath {
 }
 
 /// Rejects a listed spare host as a worker. The worker could uninstall itself, and be taken over as a full member.
-pub async fn reject_as_workers(
+pub(crate) async fn reject_as_workers(
     session: &Session,
     config: &Config,
     targets: &[SlaveTarget],
@@ -241,7 +241,7 @@ pub async fn reject_as_workers(
 }
 
 /// Takes the key of a cluster that has ended away from its spare hosts. No member is left to do that.
-pub async fn remove_all_keys(
+pub(crate) async fn remove_all_keys(
     session: &Session,
     driver: &PoolDriver,
     cluster: ClusterId,
@@ -263,7 +263,7 @@ pub async fn remove_all_keys(
 
 /// Returns `backup` with the pool of the `running` cluster. An older list would lift quarantines, and the hosts
 /// no longer accept an older key.
-pub fn with_current_pool(backup: &Value, running: &Value) -> Value {
+pub(crate) fn with_current_pool(backup: &Value, running: &Value) -> Value {
     let path = FieldPath::root().join(CONFIG).join("compute_types").join(POOL);
     let hosts = match path.find(running) {
         Some(value) => FieldChange::Set { value: value.clone(), path },
@@ -281,7 +281,7 @@ pub fn with_current_pool(backup: &Value, running: &Value) -> Value {
 
 /// Returns `backup` with all its spare hosts quarantined. One of them may have been stolen since the backup was
 /// made, and it would still accept the backup's key.
-pub fn with_quarantined_pool(session: &Session, backup: &Value) -> Value {
+pub(crate) fn with_quarantined_pool(session: &Session, backup: &Value) -> Value {
     let mut document = backup.clone();
     let hosts = document.pointer_mut(&format!("/{CONFIG}/compute_types/{POOL}/hosts"));
     for (name, host) in hosts.and_then(Value::as_object_mut).into_iter().flatten() {

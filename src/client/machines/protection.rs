@@ -24,7 +24,7 @@ const NAMES_MAX: usize = 5;
 ///
 /// # Errors
 /// Fails if the agent does not tell which copies exist.
-pub async fn copy_moved_volumes(
+pub(crate) async fn copy_moved_volumes(
     session: &Session,
     client: &ApiClient,
     removal: &PlanEvacuation,
@@ -135,7 +135,7 @@ pub async fn warn_of_unprotected_snapshots(
 }
 
 /// Says how old the copy of a volume is that `service rm` keeps.
-pub fn last_copy_warning(copy: &CopyStatus, now: Timestamp) -> String {
+pub(crate) fn last_copy_warning(copy: &CopyStatus, now: Timestamp) -> String {
     let state = match copy.protected_at {
         Some(at) => format!("its copy lacks the writes since {}", at.time_of_day(now)),
         None => "no other reachable computer has a copy".to_owned(),

@@ -415,7 +415,7 @@ struct Listed {
 }
 
 /// Sets the result for each member that failed or left.
-pub async fn check_missing_members(session: &Session, known: &mut ClusterSnapshot) {
+async fn check_missing_members(session: &Session, known: &mut ClusterSnapshot) {
     let is_gone = |node: &NodeId| {
         let member = known.world.members.get(node);
         member.is_some_and(|member| matches!(member.status, Status::Failed | Status::Left))

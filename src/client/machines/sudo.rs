@@ -16,7 +16,7 @@ use crate::session::Session;
 ///
 /// # Errors
 /// Fails only if the operator interrupts it. The machines have joined, so other failures are warnings.
-pub async fn offer_agent_access(
+pub(crate) async fn offer_agent_access(
     session: &Session,
     outcomes: &[MachineOutcome],
 ) -> Result<(), CommandError> {

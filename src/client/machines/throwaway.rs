@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::error::CommandError;
 use crate::session::Session;
 
-pub fn is_throwaway(document: &Value, world: &ClusterState) -> bool {
+pub(crate) fn is_throwaway(document: &Value, world: &ClusterState) -> bool {
     let expires = |record: &MachineRecord| record.lifecycle.expires_at.is_some();
     let has_record = |node| world.machines.values().any(|record| record.node == Some(node));
     let has_any = |pointer: &str| {
@@ -27,7 +27,7 @@ pub fn is_throwaway(document: &Value, world: &ClusterState) -> bool {
 }
 
 /// Call it before anything is made that needs the key.
-pub async fn keep_key(
+pub(crate) async fn keep_key(
     session: &Session,
     client: &ApiClient,
     document: &Value,
@@ -41,7 +41,7 @@ pub async fn keep_key(
     Ok(())
 }
 
-pub fn print_key(session: &Session, cluster: ClusterId) {
+pub(crate) fn print_key(session: &Session, cluster: ClusterId) {
     let path = Home::new(&session.home).recovery_file(cluster);
     if path.exists() {
         let path = path.display();

@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// A file may publish a range of thousands of ports. Only the lowest are tried.
 const PORTS_MAX: usize = 64;
 
-pub const REMEDY: &str = "unless that is intended, change the firewall of the host or its provider; \
+pub(crate) const REMEDY: &str = "unless that is intended, change the firewall of the host or its provider; \
                           unlike Docker, raptor does not bypass ufw, firewalld or INPUT";
 
 /// The text that follows "open to all". raptor knows whom its gateway accepts, but not what reaches it.

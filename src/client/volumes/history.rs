@@ -20,11 +20,11 @@ use crate::error::CommandError;
 use crate::session::Session;
 use crate::volumes::snapshots::OWN_NAMES;
 
-pub const NAMES_MAX: usize = 5;
+pub(crate) const NAMES_MAX: usize = 5;
 
-pub const FORK: &str = "fork";
+pub(crate) const FORK: &str = "fork";
 
-pub const LATEST: &str = "latest";
+pub(crate) const LATEST: &str = "latest";
 
 /// One snapshot of one volume, on one member.
 #[derive(Debug, Clone, Serialize)]
@@ -68,7 +68,7 @@ pub struct History {
     pub unreachable: Vec<Name>,
 }
 
-pub async fn read_history(
+pub(crate) async fn read_history(
     session: &Session,
     connection: &Connection,
     volume: &str,
@@ -168,7 +168,7 @@ pub fn choose<'a>(rows: &'a [HistoryRow], word: &str, now: Timestamp) -> Option<
 }
 
 /// A fork has the time at which it was saved, so the last one need not have the last writes.
-pub fn check_single_fork(rows: &[HistoryRow], word: &str) -> Result<(), CommandError> {
+pub(crate) fn check_single_fork(rows: &[HistoryRow], word: &str) -> Result<(), CommandError> {
     let forks = rows.iter().filter(|row| word == FORK && row.kind == SnapshotKind::Fork);
     let names: BTreeSet<&String> = forks.map(|row| &row.name).collect();
     if names.len() < 2 {
@@ -180,7 +180,7 @@ pub fn check_single_fork(rows: &[HistoryRow], word: &str) -> Result<(), CommandE
 
 /// Fails if `word` names different snapshots. An unreachable member keeps a snapshot that was forgotten, and
 /// its name may have been used again.
-pub fn check_unique_name(
+pub(crate) fn check_unique_name(
     rows: &[HistoryRow],
     volume: &str,
     word: &str,
@@ -210,7 +210,7 @@ pub fn is_named(row: &HistoryRow, word: &str) -> bool {
     (!word.is_empty() && row.name == word) || (word.len() >= 8 && row.id.starts_with(word))
 }
 
-pub fn no_snapshot(volume: &str, word: &str, target: Option<&String>) -> CommandError {
+pub(crate) fn no_snapshot(volume: &str, word: &str, target: Option<&String>) -> CommandError {
     let now = wall_clock();
     let what = parse_time(word, now).map_or_else(
         || format!("with the name or id {word:?}"),

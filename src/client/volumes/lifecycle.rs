@@ -38,7 +38,7 @@ enum VolumeChange {
     Forgotten(String),
 }
 
-pub fn check_new_name(name: &str) -> Result<(), CommandError> {
+pub(crate) fn check_new_name(name: &str) -> Result<(), CommandError> {
     if is_working_volume(name) {
         return Err(CommandError::usage(format!("a new volume cannot be called {name:?}"))
             .with_hint(

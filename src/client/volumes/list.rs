@@ -56,7 +56,7 @@ fn member_with(members: &[Member], volume: &VolumeReport) -> Option<NodeId> {
     Some(member.id)
 }
 
-pub fn classify(
+pub(crate) fn classify(
     apps: &AppRecords,
     members: &[Member],
     volume: &VolumeReport,
@@ -68,7 +68,7 @@ pub fn classify(
 }
 
 /// Whether `volume` is on a former owner that has not yet saved its diverging writes as a fork.
-pub fn is_unchecked(apps: &AppRecords, members: &[Member], volume: &VolumeReport) -> bool {
+pub(crate) fn is_unchecked(apps: &AppRecords, members: &[Member], volume: &VolumeReport) -> bool {
     let holder = member_with(members, volume);
     let mut unchecked = apps.iter().flat_map(|(app, record)| leftovers(app, record));
     unchecked

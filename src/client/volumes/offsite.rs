@@ -28,12 +28,12 @@ use crate::volumes::{VolumePlan, find_member, groups_with, until_interrupted};
 
 /// The names and addresses of the backup targets that take volumes. Only the shared configuration counts,
 /// because the members write to them.
-pub fn volume_targets(document: &Value) -> Vec<(String, String)> {
+pub(crate) fn volume_targets(document: &Value) -> Vec<(String, String)> {
     let targets = of_document(&document[CONFIG], &["backup"]).backup.targets.into_iter();
     targets.filter(|(_, it)| it.volumes).map(|(name, it)| (name, it.url)).collect()
 }
 
-pub fn groups(document: &Value) -> Vec<VolumeGroup> {
+pub(crate) fn groups(document: &Value) -> Vec<VolumeGroup> {
     records(document).iter().flat_map(|(app, record)| volume_groups(app, record)).collect()
 }
 
@@ -52,7 +52,7 @@ impl VolumeBackup {
 
 /// Takes a snapshot of each group, and then brings the targets up to date. `required` is the volume that
 /// the operator has named.
-pub async fn back_up(
+pub(crate) async fn back_up(
     client: &ApiClient,
     groups: &[VolumeGroup],
     required: Option<&str>,
@@ -135,7 +135,7 @@ async fn lost_volumes(client: &ApiClient) -> Result<Vec<String>, CommandError> {
 }
 
 /// Brings back the project folders, local images and volumes that no member has.
-pub async fn recover_all(
+pub(crate) async fn recover_all(
     (session, client): (&Session, &ApiClient),
     (from, target): (String, Option<NodeId>),
     interrupt: &Interrupt,

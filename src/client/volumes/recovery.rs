@@ -78,7 +78,7 @@ pub fn describe(plan: &RecoveryPlan, previous: Option<&Name>) -> Vec<String> {
 }
 
 /// Reasons to bring a member back instead.
-pub fn caveats(plan: &RecoveryPlan, members: &[Member], images: &[AppImage]) -> Vec<String> {
+fn caveats(plan: &RecoveryPlan, members: &[Member], images: &[AppImage]) -> Vec<String> {
     let silent =
         members.iter().filter(|it| it.id != plan.previous_owner && it.status == Status::Failed);
     let silent = abridged_list(silent.map(|member| &member.name), NAMES_MAX);

@@ -26,7 +26,7 @@ use crate::volumes::{VolumePlan, groups_with};
 const NAME_LENGTH_MAX: usize = 64;
 
 /// The names that raptor gives begin so. Each also stands for the latest of its kind.
-pub const OWN_NAMES: [&str; 4] = ["before-deploy", BEFORE_RESTORE, REPLACED, FORK];
+pub(crate) const OWN_NAMES: [&str; 4] = ["before-deploy", BEFORE_RESTORE, REPLACED, FORK];
 
 #[derive(Debug, Serialize)]
 pub struct SnapshotTaken {

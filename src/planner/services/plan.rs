@@ -14,6 +14,7 @@ mod one_off;
 mod placement;
 mod relocations;
 mod rollout;
+pub mod round;
 mod spares;
 mod stand_ins;
 mod standbys;
@@ -31,7 +32,6 @@ use crate::services::plan::placement::{Placer, replicas};
 use crate::services::plan::rollout::{Rollout, retire};
 use crate::services::plan::task_index::TaskIndex;
 
-pub use brake::brake_rescheduling;
 pub use drain::{DrainForecast, forecast_drain};
 pub use dry_run::dry_run;
 pub use moves::{DataMove, MovePlan, MovePlanner};

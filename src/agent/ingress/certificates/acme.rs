@@ -60,19 +60,19 @@ pub(crate) struct RegisteredAccount {
     pub(crate) credentials: Zeroizing<String>,
 }
 
-pub(crate) fn thumbprint(secrets: &SecretRecords) -> Option<String> {
+pub(super) fn thumbprint(secrets: &SecretRecords) -> Option<String> {
     // Gateways answer every token, so they would pass the thief's challenges.
     AccountId::stored_in(secrets)
         .filter(|it| !is_stolen(secrets, &it.directory))
         .map(|it| it.thumbprint)
 }
 
-pub(crate) fn is_stolen(secrets: &SecretRecords, directory: &str) -> bool {
+pub(super) fn is_stolen(secrets: &SecretRecords, directory: &str) -> bool {
     raptor_model::secret::is_stolen(secrets, ACCOUNT_SECRET) && has_account(secrets, directory)
 }
 
 /// RFC 8555, 7.3.6. Until then the server remembers for weeks which hosts the account has proved.
-pub(crate) async fn deactivate(
+pub(super) async fn deactivate(
     settings: &CertificatesConfig,
     credentials: &str,
 ) -> Result<(), String> {
@@ -94,11 +94,11 @@ pub(crate) async fn deactivate(
     }
 }
 
-pub(crate) fn has_account(secrets: &SecretRecords, directory: &str) -> bool {
+pub(super) fn has_account(secrets: &SecretRecords, directory: &str) -> bool {
     AccountId::stored_in(secrets).is_some_and(|account| account.directory == directory)
 }
 
-pub(crate) async fn register(settings: &CertificatesConfig) -> Result<RegisteredAccount, String> {
+pub(super) async fn register(settings: &CertificatesConfig) -> Result<RegisteredAccount, String> {
     let contact = format!("mailto:{}", settings.contact);
     let contact = [contact.as_str()];
     let contact = if settings.contact.is_empty() { &contact[..0] } else { &contact[..] };
@@ -117,7 +117,7 @@ pub(crate) async fn register(settings: &CertificatesConfig) -> Result<Registered
     Ok(RegisteredAccount { id, credentials: Zeroizing::new(text) })
 }
 
-pub(crate) async fn order(
+pub(super) async fn order(
     settings: &CertificatesConfig,
     credentials: &str,
     host: &str,

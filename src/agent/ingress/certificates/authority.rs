@@ -40,14 +40,14 @@ fn permitted(authority: &str) -> impl Iterator<Item = &str> {
 }
 
 /// True also for the authority of an earlier version, which has no limits.
-pub(crate) fn covers(authority: &str, host: &str) -> bool {
+pub(super) fn covers(authority: &str, host: &str) -> bool {
     permitted(authority).next().is_none() || permitted(authority).any(|name| is_within(host, name))
 }
 
 /// A root that is limited to `hosts` and private names (RFC 5280, 4.2.1.10): whoever has its key cannot pose
 /// as another site. It keeps the key and the names of `earlier`, so visitors who trust that one need the new
 /// one only for the new hosts.
-pub(crate) fn create<'h>(
+pub(super) fn create<'h>(
     cluster: &Name,
     earlier: Option<&'h str>,
     hosts: impl IntoIterator<Item = &'h str>,
@@ -74,7 +74,7 @@ pub(crate) fn create<'h>(
     Ok(IssuedCertificate { chain, key: secret })
 }
 
-pub(crate) fn issue(
+pub(super) fn issue(
     authority: &str,
     cluster: &Name,
     host: &str,

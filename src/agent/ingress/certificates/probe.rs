@@ -37,7 +37,7 @@ pub(crate) enum LookupError {
 }
 
 /// What answers at each address of `host`. Empty if the host has no DNS record.
-pub(crate) async fn probe(
+pub(super) async fn probe(
     host: &str,
     thumbprint: &str,
 ) -> Result<BTreeMap<IpAddr, HostAnswer>, LookupError> {

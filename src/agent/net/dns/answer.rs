@@ -15,7 +15,7 @@ use raptor_model::Name;
 pub const DOMAIN: &str = "raptor";
 
 /// The reverse domain of the mesh addresses, `fc00::/8` (RFC 3596, section 2.5).
-pub(crate) const REVERSE_DOMAIN: &str = "c.f.ip6.arpa";
+pub(super) const REVERSE_DOMAIN: &str = "c.f.ip6.arpa";
 
 /// Number of labels of a full address below `ip6.arpa`, including the two of that domain.
 const REVERSE_LABELS: usize = 34;

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::net::dns::answer::{DnsAction, SharedZone, Transport, answer};
 use crate::net::dns::system_resolver::Upstreams;
 
-pub(crate) const DATAGRAM_LENGTH_MAX: usize = 4096;
+pub(super) const DATAGRAM_LENGTH_MAX: usize = 4096;
 
 /// Limit of parallel forwarded questions and connections.
 const CONCURRENT_MAX: usize = 256;
@@ -133,14 +133,14 @@ async fn serve_connection(mut stream: TcpStream, shared: &DnsServerState) -> io:
 }
 
 /// Reads one message with its length prefix (RFC 1035, section 4.2.2).
-pub(crate) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+pub(super) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let length = usize::from(stream.read_u16().await?);
     let mut bytes = vec![0u8; length];
     stream.read_exact(&mut bytes).await?;
     Ok(bytes)
 }
 
-pub(crate) async fn write_message(stream: &mut TcpStream, bytes: &[u8]) -> io::Result<()> {
+pub(super) async fn write_message(stream: &mut TcpStream, bytes: &[u8]) -> io::Result<()> {
     let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
     stream.write_all(&[&length.to_be_bytes()[..], bytes].concat()).await
 }

@@ -41,18 +41,18 @@ pub enum ResolverConfig {
 pub type SystemdResolvedId = (u64, i64, i64);
 
 /// The current run of systemd-resolved; `None` if it does not answer.
-pub(crate) fn systemd_resolved_id() -> Option<SystemdResolvedId> {
+pub(super) fn systemd_resolved_id() -> Option<SystemdResolvedId> {
     let found = fs::metadata(RESOLVED_SOCKET).ok()?;
     Some((found.ino(), found.ctime(), found.ctime_nsec()))
 }
 
-pub(crate) fn is_resolved_running() -> bool {
+pub(super) fn is_resolved_running() -> bool {
     UnixStream::connect(RESOLVED_SOCKET).is_ok()
 }
 
 /// Configures the system's resolver to use `local`. `interface` is the mesh interface, if there is one.
 /// `may_write` allows changing `resolv.conf`.
-pub(crate) fn configure_resolver(
+pub(super) fn configure_resolver(
     local: SocketAddr,
     interface: Option<&str>,
     agent_folder: &Path,
@@ -87,7 +87,7 @@ pub(crate) fn configure_resolver(
 }
 
 /// Reverts [`configure_resolver`]. If that fails, the next start tries again.
-pub(crate) fn restore_resolver(resolver: ResolverConfig) -> io::Result<()> {
+pub(super) fn restore_resolver(resolver: ResolverConfig) -> io::Result<()> {
     match resolver {
         ResolverConfig::Nothing { .. } => Ok(()),
         ResolverConfig::Resolved { interface } => {
@@ -202,10 +202,10 @@ async fn datagram(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     }
 }
 
-pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
+const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// The only port that `resolv.conf` supports.
-pub(crate) const DNS_PORT: u16 = 53;
+pub(super) const DNS_PORT: u16 = 53;
 
 /// Start of a `resolv.conf` that raptor wrote.
 const MARK: &str = "# by raptor: the original is restored when the agent stops; a copy is in ";
@@ -233,7 +233,7 @@ pub struct ResolvConf {
     _guard: Option<Child>,
 }
 
-pub(crate) fn backup_file(agent_folder: &Path) -> PathBuf {
+pub(super) fn backup_file(agent_folder: &Path) -> PathBuf {
     agent_folder.join("resolv.conf.original")
 }
 

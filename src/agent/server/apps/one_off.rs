@@ -16,7 +16,7 @@ use crate::server::context::AgentContext;
 /// A caller that has gone may be noticed only when something is sent to it.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(crate) async fn run(
+pub(super) async fn run(
     agent: AgentContext,
     run: RunRequest,
 ) -> Result<impl Stream<Item = RunUpdate>, AgentError> {
@@ -33,7 +33,7 @@ pub(crate) async fn run(
     Ok(reports.map(move |progress| RunUpdate { node, name: name.clone(), progress }))
 }
 
-pub(crate) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunPlace, AgentError> {
+pub(super) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunPlace, AgentError> {
     retry_while_unavailable(|| async {
         if let Some(node) = other_coordinator(&agent).await? {
             return within(ANSWER_TIMEOUT, node, agent.api().call(node, &request)).await;
@@ -58,7 +58,7 @@ pub(crate) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunP
     .await
 }
 
-pub(crate) async fn start(
+pub(super) async fn start(
     agent: AgentContext,
     request: StartRun,
 ) -> Result<impl Stream<Item = RunProgress>, AgentError> {

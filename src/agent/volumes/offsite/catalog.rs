@@ -77,12 +77,12 @@ impl Mirror {
 }
 
 /// None for an invalid id.
-pub(crate) fn file_name(folder: &str, kind: FileKind, id: &str) -> Option<String> {
+pub(super) fn file_name(folder: &str, kind: FileKind, id: &str) -> Option<String> {
     Some(format!("{folder}/{}", kind.path(id).ok()?))
 }
 
 /// The file with the password of a store, encrypted for the recovery key. Only restic needs it.
-pub(crate) fn password_name(folder: &str) -> String {
+pub(super) fn password_name(folder: &str) -> String {
     format!("{folder}/password.age")
 }
 

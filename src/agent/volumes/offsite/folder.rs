@@ -16,7 +16,7 @@ use crate::volumes::{VolumeContext, unavailable};
 const CATALOG: &str = "catalog";
 
 /// Images and project folders are stored in pieces of this size, so that none must fit into memory.
-pub(crate) const PIECE_SIZE: u64 = 4 << 20;
+pub(super) const PIECE_SIZE: u64 = 4 << 20;
 
 pub(crate) struct BackupFolder {
     target: BackupLocation,

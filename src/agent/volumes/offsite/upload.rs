@@ -55,7 +55,7 @@ struct Upload<'a> {
 }
 
 /// What fails for one app does not keep the others from the target.
-pub(crate) async fn all(
+pub(super) async fn all(
     agent: &VolumeContext,
     target: &str,
 ) -> Result<VolumesBackedUp, AgentError> {

@@ -20,14 +20,14 @@ use crate::volumes::VolumeContext;
 use crate::volumes::stores::Stores;
 
 /// How long the other stores wait for a store that is busy.
-pub(crate) const TURN_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A job on a worker's store may take this long, plus the time to read the store at [`BYTES_PER_SECOND_MIN`].
 const JOB_TIMEOUT_MIN: Duration = Duration::from_secs(600);
 const BYTES_PER_SECOND_MIN: u64 = 1_000_000;
 
 /// Returns the role of the member that has written `store`. An unknown or stolen member counts as a worker.
-pub(crate) fn author_role(agent: &VolumeContext, store: &StoreId) -> Role {
+pub(super) fn author_role(agent: &VolumeContext, store: &StoreId) -> Role {
     if store.owner == agent.cluster.me() || agent.peers.table().is_trusted_author(store.owner) {
         Role::Full
     } else {

@@ -51,7 +51,7 @@ fn current_prefix(agent: &VolumeContext) -> Option<String> {
 }
 
 /// Returns a random password. If the prefix is not known yet, [`run`] replaces the key later.
-pub(crate) fn new_password(agent: &VolumeContext) -> Result<String, AgentError> {
+pub(super) fn new_password(agent: &VolumeContext) -> Result<String, AgentError> {
     Ok(current_prefix(agent).unwrap_or_default() + &random_text()?)
 }
 
@@ -189,7 +189,7 @@ impl Stores {
 }
 
 /// Puts back each old store whose successor never took its place. Call it before any store is opened.
-pub(crate) fn undo_interrupted_swaps(stores: &Path) {
+pub(super) fn undo_interrupted_swaps(stores: &Path) {
     for entry in fs::read_dir(stores).into_iter().flatten().flatten() {
         let name = entry.file_name();
         if let Some(store) = name.to_string_lossy().strip_prefix(REPLACED_PREFIX)

@@ -60,7 +60,7 @@ pub struct Review<'r> {
 
 /// The writes of `stolen` that a person has reviewed before. The thief, and whom the thief has admitted, can
 /// write such a list too; only that of `me`, the member that the person has chosen, counts in any case.
-pub fn reviewed(
+pub(crate) fn reviewed(
     document: &Value,
     authorship: &Authorship,
     stolen: NodeId,

@@ -1,0 +1,658 @@
+//! What a coordinator knows for as long as it is elected: the members' reports, and its own pending work.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use raptor_api::problems::unknown;
+use raptor_api::{MemberReport, RuntimeProblem, TaskAction};
+use raptor_model::{
+    AppRecords, Attempt, Moment, NodeId, Problem, ProblemKind, Revision, Stamp, Status, Timestamp,
+};
+use raptor_planner::services::plan::round::{AppConditions, JobSlot, Order};
+use raptor_planner::services::plan::{MemberViews, with_load};
+use raptor_planner::services::{AppView, Step};
+use raptor_sys::clock::{Clock, wall_clock};
+use tokio::sync::mpsc;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::view::StampHistory;
+use crate::scheduler::app_status::{KnownReport, KnownReports};
+use crate::scheduler::copy_records::awaits_news;
+use crate::scheduler::decisions::{Recoveries, nodes};
+use crate::scheduler::deploy_arrivals::DeployArrivals;
+use crate::scheduler::member_link::MemberLink;
+use crate::scheduler::member_trouble::name_member;
+use crate::scheduler::membership::{ClusterMember, FIRST_REPORT_TIMEOUT, Membership};
+use crate::scheduler::spare_images::SpareImages;
+use crate::scheduler::stamps::MemberStamps;
+use crate::scheduler::worker_reports::WorkerTasks;
+use crate::secrets::Vault;
+use crate::tasks::known_app::{KnownApp, KnownApps};
+use crate::tasks::known_task::Serials;
+
+/// How long a deploy waits for the first report of a member if no other member can run a service.
+const SLOW_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Longest time until a member answers with a new report, or with the same.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// Pause after a member did not answer.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time between two pulls from one member. A worker could report a new stamp at every moment.
+const PULL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long the start of a job waits until all full members know of its run.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// After a member was lost, no deploy is called failed for this long: what it needs may be away.
+const LOSS_GRACE: Duration = Duration::from_secs(60);
+
+/// Replicas are spread again when the members and the app's tasks have not changed for this long.
+const QUIET_TIME: Duration = Duration::from_secs(30);
+
+const NEWS_QUEUE: usize = 256;
+
+/// The state of an elected coordinator. Dropping it cancels its background work.
+pub(crate) struct Term {
+    pub(crate) members: BTreeMap<NodeId, WatchedMember>,
+    /// The stamps of the document on which the present round is based.
+    pub(crate) stamps: StampHistory,
+    /// How often the agent had been paused when it last restarted its watches of the members.
+    pub(crate) pause_count: u64,
+    /// How long the last round computed before it wrote or ordered anything.
+    pub(crate) planning_time: Duration,
+    pub(crate) known: KnownApps,
+    serials: Serials,
+    /// By app, the attempts that have failed and are not in the document yet.
+    pub(crate) failures: BTreeMap<String, Failure>,
+    /// By app, the last lines of the task because of which its last attempt failed.
+    pub(crate) failure_logs: BTreeMap<String, Vec<String>>,
+    pub(crate) prefetches: BTreeMap<String, Prefetch>,
+    /// By app, when its last plan had steps.
+    pub(crate) busy_at: BTreeMap<String, Moment>,
+    pub(crate) recoveries: Recoveries,
+    pending_jobs: BTreeMap<JobSlot, PendingJob>,
+    /// When each unreachable member was last seen.
+    pub(crate) silent_since: BTreeMap<NodeId, Timestamp>,
+    pub(crate) futures: JoinSet<()>,
+    pub(crate) news: mpsc::Sender<News>,
+    news_queue: mpsc::Receiver<News>,
+}
+
+/// A job that is about to start.
+#[derive(Clone, Copy)]
+struct PendingJob {
+    /// The first round in which the document had its run.
+    recorded_at: Moment,
+    /// When the job starts even if some members lack its run. This is a running time of the agent, because a paused
+    /// agent cannot send the run to anybody.
+    deadline: Duration,
+}
+
+pub(crate) struct WatchedMember {
+    /// Its last report, and when that came.
+    report: Option<(MemberReport, Moment)>,
+    /// Since when it answers the other members.
+    since: Moment,
+    watch: AbortHandle,
+    /// How long planning waits for the first report of `watch`.
+    report_timeout: Duration,
+    /// Since when `report` is known to predate a pause of this agent. This is a running time of the agent, so
+    /// that a second pause does not use up the wait for a new report.
+    stale_since: Option<Duration>,
+    pub(crate) stamps: MemberStamps,
+    /// The latest attempt to get the writes that only this member has.
+    pull: Option<AbortHandle>,
+    /// Only used if it is a worker.
+    pub(crate) tasks: WorkerTasks,
+    /// The order to stop the tasks that do not count, while it is on its way.
+    pub(crate) stopping: Option<AbortHandle>,
+}
+
+impl WatchedMember {
+    /// Lengthens a running wait for a report. An overload must not resume a wait that has expired.
+    fn adapt_report_timeout(&mut self, now: Moment, seen: &Membership) {
+        let waited = match self.stale_since {
+            Some(since) => seen.pauses.running_time.saturating_sub(since),
+            None => now.since(self.since),
+        };
+        if waited < self.report_timeout {
+            self.report_timeout = self.report_timeout.max(seen.first_report_timeout());
+        }
+    }
+}
+
+pub(crate) struct Failure {
+    pub(crate) attempt: Attempt,
+    pub(crate) reason: String,
+    /// None while they are read.
+    pub(crate) lines: Option<Vec<String>>,
+}
+
+/// The members with an app's spare images are chosen once for each revision, set of members and placement.
+pub(crate) struct Prefetch {
+    revision: Revision,
+    members: BTreeSet<NodeId>,
+    nodes: BTreeMap<String, BTreeSet<NodeId>>,
+    standbys: BTreeSet<NodeId>,
+    pub(crate) spares: SpareImages,
+}
+
+/// What the futures of a term find out.
+pub(crate) enum News {
+    Report(NodeId, Box<MemberReport>),
+    /// The records now have all that the member had when it reported this stamp.
+    Pulled(NodeId, Stamp),
+    /// The last lines for the [`Failure`] of an app. None if the task's member does not answer.
+    FailureLog(String, Option<Vec<String>>),
+}
+
+impl Term {
+    pub(crate) fn new() -> Self {
+        let (news, news_queue) = mpsc::channel(NEWS_QUEUE);
+        Self {
+            members: BTreeMap::new(),
+            stamps: StampHistory::default(),
+            pause_count: 0,
+            planning_time: Duration::ZERO,
+            known: KnownApps::new(),
+            serials: Serials::default(),
+            failures: BTreeMap::new(),
+            failure_logs: BTreeMap::new(),
+            prefetches: BTreeMap::new(),
+            busy_at: BTreeMap::new(),
+            recoveries: Recoveries::default(),
+            pending_jobs: BTreeMap::new(),
+            silent_since: BTreeMap::new(),
+            futures: JoinSet::new(),
+            news,
+            news_queue,
+        }
+    }
+
+    /// The members that have answered the others for less than `limit`, and have not reported yet.
+    fn unreported(&self, now: Moment, limit: Duration) -> impl Iterator<Item = &NodeId> {
+        let is_new = move |it: &WatchedMember| it.report.is_none() && now.since(it.since) < limit;
+        self.members.iter().filter(move |(_, member)| is_new(member)).map(|(node, _)| node)
+    }
+
+    /// The members whose first report the coordinator waits for. Planning without it would start their tasks twice.
+    pub(crate) fn awaited_members<'a>(
+        &self,
+        now: Moment,
+        seen: &'a Membership,
+        records: &AppRecords,
+    ) -> Vec<&'a ClusterMember> {
+        let mut awaited = Vec::new();
+        for (node, watched) in &self.members {
+            let waited = now.since(watched.since);
+            if watched.report.is_some() || waited >= watched.report_timeout {
+                continue;
+            }
+
+            let Some(member) = seen.members.get(node) else { continue };
+            // A worker must not hold up all plans by coming and going. Without slots, it has no tasks.
+            let has_slots = records.values().any(|record| record.worker_slots.contains_key(node));
+            let is_new = waited < FIRST_REPORT_TIMEOUT;
+            if !member.role.is_worker() || (has_slots && is_new) {
+                awaited.push(member);
+            }
+        }
+        awaited
+    }
+
+    /// What the planner gets.
+    pub(crate) fn views(
+        &self,
+        now: Moment,
+        seen: &Membership,
+        reports: &KnownReports,
+        arrivals: &DeployArrivals,
+    ) -> (BTreeMap<String, AppView>, MemberViews) {
+        let mut members = MemberViews::new();
+        for (node, member) in &seen.members {
+            members.insert(*node, member.view(reports.get(node).map(|known| &known.report)));
+        }
+        let hangs =
+            |known: &KnownReport| known.report.docker_problem == Some(RuntimeProblem::Hangs);
+        let awaits_engine = self.unreported(now, SLOW_REPORT_TIMEOUT).next().is_some()
+            || reports.values().any(hangs);
+        let outdated_reports = self.outdated_reports(now, seen);
+
+        let mut views = BTreeMap::new();
+        for (name, app) in &self.known {
+            let mut view = app.view(name, reports, is_member_missing(app, seen));
+            view.outdated_reports.clone_from(&outdated_reports);
+            view.ignore_suspects(&members);
+            view.ignore_earlier_start_errors(arrivals.age(name, &view.desired));
+            let is_quiet = self.is_quiet(now, name, seen);
+            views.insert(name.clone(), AppView { awaits_engine, is_quiet, ..view });
+        }
+        (views, members)
+    }
+
+    /// See [`AppView::outdated_reports`]. The stamp of a worker does not count, because a worker could lie.
+    fn outdated_reports(&self, now: Moment, seen: &Membership) -> BTreeSet<NodeId> {
+        let mut outdated: BTreeSet<NodeId> =
+            self.unreported(now, SLOW_REPORT_TIMEOUT).copied().collect();
+        for (node, member) in &self.members {
+            if let Some((report, _)) = &member.report
+                && report.stamp != self.stamps.current()
+                && seen.members.get(node).is_some_and(|member| !member.role.is_worker())
+            {
+                outdated.insert(*node);
+            }
+        }
+        outdated
+    }
+
+    fn is_quiet(&self, now: Moment, app: &str, seen: &Membership) -> bool {
+        let arrivals = self.members.values().map(|member| &member.since);
+        arrivals.chain(self.busy_at.get(app)).all(|at| now.since(*at) >= QUIET_TIME)
+            && seen.members.values().all(|member| member.status_for >= QUIET_TIME)
+    }
+
+    /// Describes the reachable members that do not say what they run, or that take no orders.
+    pub(crate) fn member_problems(&self, now: Moment, seen: &Membership) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for (node, member) in &self.members {
+            let Some(ClusterMember { name, .. }) = seen.members.get(node) else { continue };
+            let is_silent = match &member.report {
+                Some((_, at)) => now.since(*at) > WATCH_TIMEOUT,
+                None => now.since(member.since) > FIRST_REPORT_TIMEOUT,
+            };
+
+            if is_silent {
+                problems.push(unknown(&format!("the tasks on {name}"), "it does not report them"));
+            } else if member.stamps.stays_ahead(now) {
+                let message = format!(
+                    "{name} takes no orders, because the coordinator cannot get its changes"
+                );
+                let effect = "checks the clocks, disks and links of the members";
+                problems.push(Problem::with_command(
+                    ProblemKind::Unknown,
+                    message,
+                    "doctor",
+                    effect,
+                ));
+            }
+        }
+        problems
+    }
+
+    pub(crate) fn has_tasks(&self) -> bool {
+        let mut reports = self.members.values().filter_map(|member| member.report.as_ref());
+        reports.any(|(report, _)| !report.tasks.is_empty())
+    }
+
+    /// Waits for news, and takes in all that there is. May be dropped.
+    pub(crate) async fn receive_news(&mut self, clock: Clock) {
+        let mut batch = Vec::new();
+        self.news_queue.recv_many(&mut batch, NEWS_QUEUE).await;
+        for news in batch {
+            match news {
+                News::Report(node, report) => self.note_report(clock.now(), node, *report),
+                News::Pulled(node, stamp) => {
+                    if let Some(member) = self.members.get_mut(&node) {
+                        member.stamps.note_pulled(stamp);
+                    }
+                }
+                News::FailureLog(app, Some(lines)) => {
+                    if let Some(failure) = self.failures.get_mut(&app) {
+                        failure.lines = Some(lines);
+                    }
+                }
+                // The member has perhaps just died, and the revision is good.
+                News::FailureLog(app, None) => drop(self.failures.remove(&app)),
+            }
+        }
+    }
+
+    pub(crate) fn note_report(&mut self, now: Moment, node: NodeId, report: MemberReport) {
+        // The answer to an order may overtake the watch.
+        if let Some(member) = self.members.get_mut(&node)
+            && member.report.as_ref().is_none_or(|(known, _)| {
+                known.instance != report.instance || known.version <= report.version
+            })
+        {
+            member.report = Some((report, now));
+            member.stale_since = None;
+        }
+    }
+
+    /// While this agent was paused, another coordinator may have acted. The reports from before would not show that.
+    pub(crate) fn request_new_reports(&mut self, seen: &Membership, link: &Arc<dyn MemberLink>) {
+        while self.news_queue.try_recv().is_ok() {}
+        // The queue may have held the log for which a failure waits. The next plan finds the failure again.
+        self.failures.clear();
+
+        for (node, member) in &mut self.members {
+            member.watch.abort();
+            member.watch = self
+                .futures
+                .spawn(watch_member(Arc::clone(link), *node, self.news.clone()).boxed());
+            if member.stale_since.is_none() {
+                member.stale_since = Some(seen.pauses.running_time);
+                member.report_timeout = seen.first_report_timeout();
+            }
+        }
+    }
+
+    /// Returns whether a full member has yet to report since a pause of this agent. Suspected members count too,
+    /// because the pause itself makes healthy members look silent.
+    pub(crate) fn awaits_reports_after_pause(&self, seen: &Membership) -> bool {
+        self.members.iter().any(|(node, watched)| {
+            watched
+                .stale_since
+                .is_some_and(|since| seen.pauses.running_time < since + watched.report_timeout)
+                && seen.members.get(node).is_some_and(|member| !member.role.is_worker())
+        })
+    }
+
+    /// Keeps a watch on each member that answers, and forgets the others.
+    pub(crate) fn watch_members(
+        &mut self,
+        now: Moment,
+        seen: &Membership,
+        link: &Arc<dyn MemberLink>,
+    ) {
+        while self.futures.try_join_next().is_some() {}
+        let is_gone = |node: &NodeId| !seen.members.get(node).is_some_and(ClusterMember::answers);
+        for (_, member) in self.members.extract_if(.., |node, _| is_gone(node)) {
+            member.watch.abort();
+        }
+        self.silent_since.retain(|node, _| is_gone(node));
+        for (node, member) in &seen.members {
+            if !member.answers() {
+                self.silent_since
+                    .entry(*node)
+                    .or_insert_with(|| wall_clock().before(member.status_for));
+            }
+            if let Some(watched) = self.members.get_mut(node) {
+                if member.is_restarting {
+                    watched.since = now;
+                }
+                watched.adapt_report_timeout(now, seen);
+            }
+            if member.answers() && !self.members.contains_key(node) {
+                let watch = self
+                    .futures
+                    .spawn(watch_member(Arc::clone(link), *node, self.news.clone()).boxed());
+                self.members.insert(
+                    *node,
+                    WatchedMember {
+                        report: None,
+                        since: now,
+                        watch,
+                        report_timeout: seen.first_report_timeout(),
+                        stale_since: None,
+                        stamps: MemberStamps::default(),
+                        pull: None,
+                        tasks: WorkerTasks::default(),
+                        stopping: None,
+                    },
+                );
+            }
+        }
+    }
+
+    /// Compares each member's stamp with the own stamps, and pulls the documents that may be ahead.
+    pub(crate) fn compare_stamps(&mut self, now: Moment, link: &Arc<dyn MemberLink>) {
+        for (node, member) in &mut self.members {
+            let Some((report, _)) = &member.report else { continue };
+            member.stamps.compare(now, report.stamp, &self.stamps);
+
+            if member.stamps.needs_pull(now)
+                && member.pull.as_ref().is_none_or(AbortHandle::is_finished)
+            {
+                let pull = pull_document(Arc::clone(link), *node, report.stamp, self.news.clone());
+                member.pull = Some(self.futures.spawn(pull.boxed()));
+            }
+        }
+    }
+
+    /// The reachable full members. Only their stamps may delay the coordinator, because a worker could lie.
+    pub(crate) fn full_members(&self, seen: &Membership) -> impl Iterator<Item = &WatchedMember> {
+        let full = seen
+            .members
+            .iter()
+            .filter(|(_, member)| !member.role.is_worker() && !member.is_suspect);
+        full.filter_map(|(node, _)| self.members.get(node))
+    }
+
+    pub(crate) fn conditions<'a>(
+        &'a self,
+        me: NodeId,
+        now: Moment,
+        seen: &Membership,
+        reports: &'a KnownReports,
+    ) -> BTreeMap<&'a str, AppConditions<'a>> {
+        let mut by_app = BTreeMap::new();
+        for (name, app) in &self.known {
+            let leases = reports
+                .iter()
+                .filter_map(|(node, known)| Some((*node, known.report.copies.leases.get(name)?)));
+            let conditions = AppConditions {
+                record: &app.record,
+                leases: leases.collect(),
+                may_resume: !awaits_news(&app.record, (me, now.elapsed()), seen),
+                has_unrecorded_failure: self.failures.contains_key(name),
+            };
+            by_app.insert(name.as_str(), conditions);
+        }
+        by_app
+    }
+
+    /// Returns the orders whose preconditions hold. The next round plans the other orders again.
+    pub(crate) fn due_orders(
+        &mut self,
+        now: Moment,
+        seen: &Membership,
+        orders: Vec<Order>,
+        is_written: bool,
+    ) -> Vec<Order> {
+        // After a pause, a member that looks dead may be healthy, and may have run the job meanwhile.
+        let is_reconnecting = seen.pauses.has_resumed_within(REPLICATION_TIMEOUT)
+            && seen
+                .members
+                .values()
+                .any(|member| !member.role.is_worker() && member.status != Status::Alive);
+        let running_time = seen.pauses.running_time;
+
+        let earlier = std::mem::take(&mut self.pending_jobs);
+        let mut due = Vec::new();
+        for order in orders {
+            if order.needs_write && !is_written {
+                continue;
+            }
+            let Some(job) = &order.job else {
+                due.push(order);
+                continue;
+            };
+
+            let pending = earlier.get(job).copied().unwrap_or(PendingJob {
+                recorded_at: now,
+                deadline: running_time + REPLICATION_TIMEOUT,
+            });
+            self.pending_jobs.insert(job.clone(), pending);
+
+            let is_replicated = self
+                .full_members(seen)
+                .all(|member| member.stamps.has_writes_until(pending.recorded_at));
+            if (is_replicated && !is_reconnecting) || running_time >= pending.deadline {
+                due.push(order);
+            }
+        }
+        due
+    }
+
+    pub(crate) fn known_reports(&self, now: Moment, seen: &Membership) -> KnownReports {
+        let mut reports = KnownReports::new();
+        for (node, watched) in &self.members {
+            if let (Some((report, at)), Some(member)) = (&watched.report, seen.members.get(node)) {
+                let (name, report) = (member.name.clone(), name_member(report, &member.name));
+                let may_be_ahead = watched.stamps.may_be_ahead();
+                reports
+                    .insert(*node, KnownReport { name, report, age: now.since(*at), may_be_ahead });
+            }
+        }
+        reports
+    }
+
+    pub(crate) fn read_apps(
+        &mut self,
+        records: &AppRecords,
+        vault: &Vault,
+        reports: &KnownReports,
+    ) {
+        self.known = KnownApp::read_all(records, vault, &self.known);
+        for task in reports.values().flat_map(|known| &known.report.tasks) {
+            self.serials.remember(&task.report.id);
+        }
+        self.serials.retain_apps(|app| records.contains_key(app));
+        self.failures.retain(|app, _| records.contains_key(app));
+        self.busy_at.retain(|app, _| records.contains_key(app));
+        self.failure_logs.retain(|app, _| records.contains_key(app));
+        self.prefetches.retain(|app, _| records.contains_key(app));
+    }
+
+    /// What a step means for its member.
+    pub(crate) fn action(&self, app: &str, step: &Step) -> Option<(NodeId, TaskAction)> {
+        match step {
+            Step::Fetch { service, slot, revision, node } => {
+                let order = self.known.get(app)?.fetch_order(app, revision, service, *slot);
+                Some((*node, TaskAction::Fetch(order)))
+            }
+            Step::Start { service, slot, revision, node } => {
+                let action = TaskAction::Start {
+                    app: app.to_owned(),
+                    service: service.clone(),
+                    slot: *slot,
+                    last_serial: self.serials.last(app, service, *slot),
+                    revision: revision.clone(),
+                    fingerprint: self.known.get(app)?.fingerprint(revision, service),
+                };
+                Some((*node, action))
+            }
+            Step::Resume { task, node } => {
+                Some((*node, TaskAction::Resume { task: task.parse().ok()? }))
+            }
+            Step::Drain { task, node } => {
+                Some((*node, TaskAction::Drain { task: task.parse().ok()? }))
+            }
+            Step::Stop { task, node } => {
+                Some((*node, TaskAction::Stop { task: task.parse().ok()? }))
+            }
+            Step::Cancel { task, node } => {
+                Some((*node, TaskAction::Cancel { task: task.parse().ok()? }))
+            }
+            Step::Accept { .. } | Step::Fail { .. } => None,
+        }
+    }
+
+    /// Lets the member that would take over each service get its image, so that it can do so at once.
+    pub(crate) fn prefetch(
+        &mut self,
+        app: &str,
+        views: &BTreeMap<String, AppView>,
+        members: &MemberViews,
+        link: &Arc<dyn MemberLink>,
+    ) {
+        let view = &views[app];
+        let open = members.iter().filter(|(_, member)| {
+            member.is_alive && !member.is_drained && member.has_docker && !member.is_full
+        });
+        let open: BTreeSet<NodeId> = open.map(|(node, _)| *node).collect();
+        let (revision, nodes) = (view.target().clone(), nodes(view));
+        let standbys: BTreeSet<NodeId> = self.known[app]
+            .record
+            .standbys
+            .values()
+            .flatten()
+            .filter(|it| open.contains(it))
+            .copied()
+            .collect();
+        let is_same = |last: &Prefetch| {
+            (&last.revision, &last.members, &last.nodes, &last.standbys)
+                == (&revision, &open, &nodes, &standbys)
+        };
+        if let Some(spec) = self.known[app].target_spec()
+            && !self.prefetches.get(app).is_some_and(is_same)
+        {
+            let members = with_load(members, views.values().filter(|other| other.name != app));
+            let spares = SpareImages::keep((&**spec, view), (&nodes, &standbys), &members, link);
+            self.prefetches.insert(
+                app.to_owned(),
+                Prefetch { revision, members: open, nodes, standbys, spares },
+            );
+        }
+    }
+}
+
+/// Sends each new report of a member.
+async fn watch_member(link: Arc<dyn MemberLink>, node: NodeId, news: mpsc::Sender<News>) {
+    let mut version = 0;
+    loop {
+        match timeout(WATCH_TIMEOUT, link.next_report(node, version)).await {
+            // Version 0: the member does not know its own tasks yet.
+            Ok(Ok(MemberReport { version: 0, .. })) | Err(_) => {}
+            Ok(Ok(report)) => {
+                version = report.version;
+                if news.send(News::Report(node, Box::new(report))).await.is_err() {
+                    return;
+                }
+            }
+            Ok(Err(error)) => {
+                tracing::debug!(%error, "a member does not say what it runs");
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+}
+
+async fn pull_document(
+    link: Arc<dyn MemberLink>,
+    node: NodeId,
+    stamp: Stamp,
+    news: mpsc::Sender<News>,
+) {
+    match link.pull(node).await {
+        Ok(()) => drop(news.send(News::Pulled(node, stamp)).await),
+        Err(error) => {
+            tracing::debug!(%error, "the document of a member cannot be pulled");
+        }
+    }
+    sleep(PULL_INTERVAL).await;
+}
+
+pub(crate) async fn read_failure_log(
+    link: Arc<dyn MemberLink>,
+    app: String,
+    task: String,
+    node: NodeId,
+    news: mpsc::Sender<News>,
+) {
+    let lines =
+        timeout(ANSWER_TIMEOUT, link.last_lines(node, &task)).await.ok().and_then(Result::ok);
+    if lines.is_none() {
+        sleep(RETRY_INTERVAL).await;
+    }
+    // The term owns this future and the queue.
+    let _ = news.send(News::FailureLog(app, lines)).await;
+}
+
+/// True if the app may miss something that is away: a member was lost a moment ago, or one with its data is.
+fn is_member_missing(app: &KnownApp, seen: &Membership) -> bool {
+    seen.members.iter().any(|(node, member)| {
+        // An agent that has just started sees the others as booting until it hears of them.
+        matches!(member.status, Status::Failed | Status::Booting)
+            && (member.status_for < LOSS_GRACE
+                || app.record.volumes.values().any(|owner| owner == node))
+    })
+}

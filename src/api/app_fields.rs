@@ -1,0 +1,181 @@
+//! Typed changes of an app's record. Only this module builds paths below `apps.NAME`.
+//!
+//! For example, `DesiredFields("shop").scale().entry("web").set(&3)` writes 3 to `apps.shop.scale.web`.
+
+use std::borrow::Borrow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::marker::PhantomData;
+
+use raptor_model::exposure::PortConsent;
+use raptor_model::lease::Grantors;
+use raptor_model::{
+    Acceptance, AppRecord, Attempt, Deploy, FieldPath, HostPathRecord, JobTrigger, NodeId,
+    RecordedRun, RecordedRuns, Revision, StoredSpec, Takeover, Timestamp, UnnamedVolume,
+};
+use raptor_store::document::APPS;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::DocumentChange;
+
+/// A part of an app's record that has a value of type `T`.
+#[derive(Debug)]
+pub struct Field<T> {
+    path: FieldPath,
+    value_type: PhantomData<T>,
+}
+
+impl<T> Field<T> {
+    /// Returns the change that sets this field.
+    pub fn set<V: Serialize + ?Sized>(&self, value: &V) -> DocumentChange
+    where
+        T: Borrow<V>,
+    {
+        self.set_json(json!(value))
+    }
+
+    /// Returns the change that deletes this field.
+    pub fn unset(&self) -> DocumentChange {
+        DocumentChange::Unset { path: self.path.to_string() }
+    }
+
+    fn set_json(&self, value: Value) -> DocumentChange {
+        DocumentChange::Set { path: self.path.to_string(), value }
+    }
+
+    fn child<C>(&self, key: &str) -> Field<C> {
+        Field { path: self.path.join(key), value_type: PhantomData }
+    }
+}
+
+impl<K, V> Field<BTreeMap<K, V>> {
+    /// Returns one entry of this map. Concurrent writes to different entries do not conflict.
+    pub fn entry<Q: ToString + ?Sized>(&self, key: &Q) -> Field<V>
+    where
+        K: Borrow<Q>,
+    {
+        self.child(&key.to_string())
+    }
+
+    /// Returns the changes that turn `old` into `new`, without touching the entries that are equal.
+    pub fn update(&self, old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<DocumentChange>
+    where
+        K: Ord + ToString,
+        V: PartialEq + Serialize,
+    {
+        let mut changes = Vec::new();
+        for key in old.keys().filter(|key| !new.contains_key(key)) {
+            changes.push(self.entry(key).unset());
+        }
+        for (key, value) in new {
+            if old.get(key) != Some(value) {
+                changes.push(self.entry(key).set(value));
+            }
+        }
+        changes
+    }
+}
+
+impl Field<RecordedRuns> {
+    pub fn of_coordinator(&self, coordinator: NodeId) -> Field<RecordedRun> {
+        self.child(&coordinator.to_string())
+    }
+}
+
+impl Field<HostPathRecord> {
+    /// Like [`Self::set`], but also writes default values. Concurrent writes of an object are merged key by key.
+    pub fn set_all(&self, state: &HostPathRecord) -> DocumentChange {
+        self.set_json(json!({"lacking": state.lacking, "is_new": state.is_new}))
+    }
+}
+
+/// Returns the whole record of an app.
+pub(crate) fn record_of(app: &str) -> Field<AppRecord> {
+    Field { path: FieldPath::root().join(APPS).join(app), value_type: PhantomData }
+}
+
+/// Defines a method for each field. The compiler checks its name and type against [`AppRecord`].
+macro_rules! fields {
+    ($($name:ident: $type:ty,)*) => {$(
+        #[doc = concat!("The path of [`AppRecord::", stringify!($name), "`].")]
+        pub fn $name(self) -> Field<$type> {
+            const _: fn(AppRecord) -> Option<$type> = |record| record.$name.into();
+            record_of(self.0).child(stringify!($name))
+        }
+    )*};
+}
+
+/// What users want of the app with this name.
+#[derive(Debug, Clone, Copy)]
+pub struct DesiredFields<'a>(pub &'a str);
+
+impl DesiredFields<'_> {
+    fields! {
+        desired: Attempt,
+        node: NodeId,
+        created_at: Timestamp,
+        revisions: BTreeMap<Revision, StoredSpec>,
+        deploys: BTreeMap<Attempt, Deploy>,
+        scale: BTreeMap<String, u32>,
+        stopped: BTreeMap<String, bool>,
+        restarts: BTreeMap<String, String>,
+        moves: BTreeMap<String, NodeId>,
+        moved: BTreeMap<String, NodeId>,
+        public_ports: BTreeMap<String, BTreeMap<NodeId, PortConsent>>,
+        job_triggers: BTreeMap<String, JobTrigger>,
+        takeover: Takeover,
+    }
+}
+
+/// What has happened to the deploys and tasks of the app with this name.
+#[derive(Debug, Clone, Copy)]
+pub struct ObservedFields<'a>(pub &'a str);
+
+impl ObservedFields<'_> {
+    fields! {
+        accepted: BTreeMap<Timestamp, Revision>,
+        reaccepted: Acceptance,
+        failed: BTreeMap<Attempt, String>,
+        nodes: BTreeMap<String, BTreeSet<NodeId>>,
+        slots: BTreeMap<String, BTreeSet<(u32, NodeId)>>,
+        worker_slots: BTreeMap<NodeId, BTreeMap<String, BTreeSet<u32>>>,
+        unready: BTreeMap<String, bool>,
+        servers: BTreeMap<String, String>,
+        observed_jobs: BTreeMap<String, bool>,
+        recorded_runs: BTreeMap<String, BTreeMap<String, RecordedRuns>>,
+    }
+}
+
+/// Which members have or protect the data of the app with this name. [`crate::volume_history`] changes the owners.
+#[derive(Debug, Clone, Copy)]
+pub struct DataFields<'a>(pub &'a str);
+
+impl DataFields<'_> {
+    fields! {
+        standbys: BTreeMap<NodeId, BTreeSet<NodeId>>,
+        grantors: BTreeMap<NodeId, Grantors>,
+        outgoing_grantors: BTreeMap<NodeId, Grantors>,
+        snapshot_holders: BTreeSet<NodeId>,
+        global_volumes: BTreeMap<String, BTreeSet<NodeId>>,
+        unnamed_volumes: BTreeMap<String, UnnamedVolume>,
+        host_paths: BTreeMap<String, HostPathRecord>,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn update_writes_only_the_entries_that_differ() {
+        let old =
+            BTreeMap::from([("db".to_owned(), 1), ("gone".to_owned(), 1), ("web".to_owned(), 1)]);
+        let new = BTreeMap::from([("db".to_owned(), 1), ("web".to_owned(), 3)]);
+
+        let expected = [
+            DocumentChange::Unset { path: "apps.shop.scale.gone".to_owned() },
+            DocumentChange::Set { path: "apps.shop.scale.web".to_owned(), value: json!(3) },
+        ];
+        assert_eq!(DesiredFields("shop").scale().update(&old, &new), expected);
+    }
+}

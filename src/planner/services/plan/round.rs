@@ -1,0 +1,231 @@
+//! Plans one round of the coordinator, which performs the result without changing it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raptor_model::lease::LeaseReport;
+use raptor_model::{AppRecord, NodeId};
+
+use crate::services::copies::keep_tasks_until_release;
+use crate::services::plan::brake::brake_rescheduling;
+use crate::services::plan::{AppView, MemberViews, ServicePlan, Step, TaskView, plan_all};
+
+/// All that one round depends on. The maps of apps have their names as keys.
+pub struct RoundInput<'a> {
+    pub views: &'a BTreeMap<String, AppView>,
+    pub members: &'a MemberViews,
+    pub conditions: BTreeMap<&'a str, AppConditions<'a>>,
+    /// For how long each member whose tasks are being replaced has been unreachable.
+    pub loss_ages: Vec<Duration>,
+}
+
+/// What can keep the steps of one app from being safe now.
+pub struct AppConditions<'a> {
+    pub record: &'a AppRecord,
+    /// The failover leases that members report for the app.
+    pub leases: BTreeMap<NodeId, &'a LeaseReport>,
+    /// False while an unreachable member could know that the app's data has another owner.
+    pub may_resume: bool,
+    /// The attempt has failed, but the document does not say so yet.
+    pub has_unrecorded_failure: bool,
+}
+
+#[derive(Debug)]
+pub struct Round {
+    pub plans: BTreeMap<String, ServicePlan>,
+    /// The steps of `plans` that members perform.
+    pub orders: Vec<Order>,
+    /// Whether to plan again soon. Members report what changes, but not that time passes.
+    pub is_changing: bool,
+}
+
+/// A step for a member, and what must have happened before it is sent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Order {
+    pub app: String,
+    pub step: Step,
+    /// The round's changes must be in the document, because they name the owner of a volume or the slot of a worker.
+    pub needs_write: bool,
+    /// The other members must know the run of this job. Otherwise the next coordinator could run the job again.
+    pub job: Option<JobSlot>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct JobSlot {
+    pub app: String,
+    pub service: String,
+    pub slot: u32,
+}
+
+/// Plans all apps. A step that is not safe yet is left out, and a later round plans it again.
+pub fn plan_round(input: &RoundInput<'_>) -> Round {
+    let mut plans = plan_without_suspects(input.views, input.members);
+    brake_rescheduling(&mut plans, input.views, &input.loss_ages);
+
+    let mut is_changing = false;
+    let mut orders = Vec::new();
+    for (app, plan) in &mut plans {
+        let view = &input.views[app];
+        // A step that the conditions postpone counts too.
+        is_changing |= is_app_changing(view, plan);
+
+        if let Some(conditions) = input.conditions.get(app.as_str()) {
+            conditions.restrict(plan);
+        }
+        orders.extend(
+            plan.steps.iter().filter_map(|step| order_for(step, view, plan, input.members)),
+        );
+    }
+    Round { plans, orders, is_changing }
+}
+
+/// Returns the orders that are right whatever a suspected member runs. They have no preconditions. This is for a
+/// coordinator that lacks the report of that member, which was perhaps the last coordinator.
+pub fn plan_spares(views: &BTreeMap<String, AppView>, members: &MemberViews) -> Vec<Order> {
+    let mut orders = Vec::new();
+    for (app, plan) in plan_without_suspects(views, members) {
+        let services = views[&app].services_with_spares();
+        for step in plan.steps {
+            if let Step::Start { service, node, .. } = &step
+                && services.contains(service)
+                && !is_worker(members, *node)
+            {
+                orders.push(Order { app: app.clone(), step, needs_write: false, job: None });
+            }
+        }
+    }
+    orders
+}
+
+/// An order for a suspected member would make the whole round wait for its response.
+fn plan_without_suspects(
+    views: &BTreeMap<String, AppView>,
+    members: &MemberViews,
+) -> BTreeMap<String, ServicePlan> {
+    let is_suspect = |node| members.get(&node).is_some_and(|member| member.is_suspect);
+    let mut plans = plan_all(views, members);
+    for plan in plans.values_mut() {
+        plan.steps.retain(|step| !step.node().is_some_and(is_suspect));
+    }
+    plans
+}
+
+impl AppConditions<'_> {
+    fn restrict(&self, plan: &mut ServicePlan) {
+        if !self.may_resume {
+            plan.steps.retain(|step| !matches!(step, Step::Resume { .. }));
+        }
+
+        for (node, lease) in &self.leases {
+            // Only an owner has a lease, whatever another member reports.
+            if self.record.standbys.contains_key(node) {
+                keep_tasks_until_release(self.record, *node, lease, plan);
+            }
+        }
+
+        if self.has_unrecorded_failure {
+            plan.steps.clear();
+            plan.volumes.clear();
+            plan.job_runs.clear();
+            plan.is_complete = false;
+            plan.is_settled = false;
+        }
+    }
+}
+
+fn order_for(
+    step: &Step,
+    view: &AppView,
+    plan: &ServicePlan,
+    members: &MemberViews,
+) -> Option<Order> {
+    if matches!(step, Step::Accept { .. } | Step::Fail { .. }) {
+        return None;
+    }
+
+    let mut order =
+        Order { app: view.name.clone(), step: step.clone(), needs_write: false, job: None };
+    let Step::Start { service, slot, revision, node } = step else { return Some(order) };
+    order.needs_write = !plan.volumes.is_empty() || is_worker(members, *node);
+
+    let target = view.revisions.get(revision).and_then(|services| services.get(service));
+    if target.is_some_and(|target| target.job.is_some()) {
+        // No other member can know a run that this round records.
+        if plan.job_runs.contains_key(&(service.clone(), *slot)) {
+            return None;
+        }
+        order.job = Some(JobSlot { app: view.name.clone(), service: service.clone(), slot: *slot });
+    }
+    Some(order)
+}
+
+fn is_worker(members: &MemberViews, node: NodeId) -> bool {
+    members.get(&node).is_some_and(|member| member.role.is_worker())
+}
+
+fn is_app_changing(view: &AppView, plan: &ServicePlan) -> bool {
+    // Without a revision, the document lacks it or this version cannot read it.
+    !plan.revision.is_empty()
+        && (!plan.steps.is_empty()
+            || !plan.job_runs.is_empty()
+            || view.is_attempt()
+            || !view.moves.is_empty()
+            || view.tasks.iter().any(TaskView::is_ending))
+}
+
+#[cfg(test)]
+mod tests {
+    use raptor_model::Role;
+
+    use super::*;
+    use crate::services::plan::placement::testing::members;
+    use crate::services::plan::tests::{target, update};
+
+    fn first_deploy() -> AppView {
+        update(target(0, "1"), target(1, "2"), Vec::new())
+    }
+
+    fn round(members: &MemberViews, has_unrecorded_failure: bool) -> Round {
+        let view = first_deploy();
+        let record = AppRecord::default();
+        let conditions = AppConditions {
+            record: &record,
+            leases: BTreeMap::new(),
+            may_resume: true,
+            has_unrecorded_failure,
+        };
+        plan_round(&RoundInput {
+            views: &[(view.name.clone(), view.clone())].into(),
+            members,
+            conditions: [(view.name.as_str(), conditions)].into(),
+            loss_ages: Vec::new(),
+        })
+    }
+
+    #[test]
+    fn failed_attempt_gets_no_orders_but_is_planned_again_soon() {
+        assert_eq!(round(&members(1), false).orders.len(), 1);
+
+        let failed = round(&members(1), true);
+        assert_eq!(failed.orders, []);
+        assert!(failed.is_changing);
+    }
+
+    #[test]
+    fn start_waits_for_the_write_if_it_creates_data_or_is_on_a_worker() {
+        let mut members = members(1);
+        let step = round(&members, false).orders.remove(0).step;
+        let node = step.node().unwrap();
+        let needs_write = |plan: &ServicePlan, members: &MemberViews| {
+            order_for(&step, &first_deploy(), plan, members).unwrap().needs_write
+        };
+        assert!(!needs_write(&ServicePlan::default(), &members));
+
+        let with_data =
+            ServicePlan { volumes: [("db".to_owned(), node)].into(), ..ServicePlan::default() };
+        assert!(needs_write(&with_data, &members));
+
+        members.get_mut(&node).unwrap().role = Role::Worker;
+        assert!(needs_write(&ServicePlan::default(), &members));
+    }
+}
