@@ -10,20 +10,11 @@ mod world;
 
 use std::collections::BTreeSet;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use support::{is_asked, time, until};
-use systems::System;
+use systems::{App, System};
 use world::World;
-
-const ROWS: [&str; 6] = [
-    "cluster of three, s",
-    "first deploy of three tasks, s",
-    "update of three, s",
-    "the only task's host dies, s",
-    "a second host dies, s",
-    "memory of a host, MB",
-];
 
 /// What takes longer counts as never.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -33,41 +24,52 @@ const SETTLE: Duration = Duration::from_secs(12);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
+const SERVICE_COUNT: u32 = 50;
+
+struct Row {
+    title: &'static str,
+    value: f64,
+}
+
 fn main() {
     let nomad = std::env::var("RAPTOR_TEST_NOMAD")
         .unwrap_or_else(|_| panic!("RAPTOR_TEST_NOMAD is not set"));
-    let (image, mut results) = (world::build_image(), [const { Vec::new() }; 3]);
-    // In turns, because other work on the computer changes.
-    for _ in 0..if is_asked("--once") { 1 } else { 3 } {
+    let image = world::build_image();
+    let round_count = if is_asked("--once") { 1 } else { 3 };
+
+    let mut results = [const { Vec::new() }; 3];
+    // The systems take turns, because other work on the computer changes.
+    for _ in 0..round_count {
         for (system, rounds) in System::ALL.into_iter().zip(&mut results) {
-            rounds.push(measure(system, World::boot(&image, &nomad)));
-            println!("{system:?}: {:.1?}", rounds.last().unwrap());
+            let mut rows = measure_healing(system, World::boot(&image, &nomad));
+            rows.extend(measure_updates(system, &World::boot(&image, &nomad)));
+
+            let values: Vec<f64> = rows.iter().map(|row| row.value).collect();
+            println!("{system:?}: {values:.1?}");
+            rounds.push(rows);
         }
     }
-    println!("{:<32}{:>8}{:>8}{:>8}", "medians", "raptor", "Swarm", "Nomad");
-    for (row, title) in ROWS.iter().enumerate() {
+
+    println!("{:<44}{:>8}{:>8}{:>8}", "medians", "raptor", "Swarm", "Nomad");
+    for (index, Row { title, .. }) in results[0][0].iter().enumerate() {
         let [raptor, swarm, nomad] = results.each_ref().map(|rounds| {
-            let mut values: Vec<f64> = rounds.iter().map(|round| round[row]).collect();
+            let mut values: Vec<f64> = rounds.iter().map(|rows| rows[index].value).collect();
             values.sort_by(f64::total_cmp);
             values[values.len() / 2]
         });
-        println!("{title:<32}{raptor:>8.1}{swarm:>8.1}{nomad:>8.1}");
+        println!("{title:<44}{raptor:>8.1}{swarm:>8.1}{nomad:>8.1}");
     }
 }
 
-/// A value for each of [`ROWS`].
-fn measure(system: System, mut world: World) -> [f64; 6] {
+fn measure_healing(system: System, mut world: World) -> Vec<Row> {
     let cluster = time(|| system.form(&world)).as_secs_f64();
-    let deploy = |world: &World, word, replicas| {
-        let mut command = world.begin(&system.deploy(word, replicas));
-        let took = until_served(world, word, replicas);
-        assert!(command.wait().unwrap().success(), "{system:?} cannot deploy");
-        took
-    };
-    let (first, update) = (deploy(&world, "one", 3), deploy(&world, "two", 3));
+    let first = deploy_web(system, &world, App::web("one", 3));
+    let update = deploy_web(system, &world, App::web("two", 3));
     sleep(SETTLE);
-    let memory = world.memory();
-    deploy(&world, "two", 1);
+    let own_memory = world.memory(|memory| memory.own);
+    let proportional_memory = world.memory(|memory| memory.proportional);
+
+    deploy_web(system, &world, App::web("two", 1));
     until(LIMIT, "one container", || world.busy().len() == 1);
     let [death, second_death] = [(); 2].map(|()| {
         sleep(SETTLE);
@@ -75,7 +77,53 @@ fn measure(system: System, mut world: World) -> [f64; 6] {
         world.cut_power(host);
         until_served(&world, "two", 1)
     });
-    [cluster, first, update, death, second_death, memory]
+
+    vec![
+        Row { title: "cluster of three, s", value: cluster },
+        Row { title: "first deploy of three tasks, s", value: first },
+        Row { title: "update of three, s", value: update },
+        Row { title: "the only task's host dies, s", value: death },
+        Row { title: "a second host dies, s", value: second_death },
+        Row { title: "anonymous memory of a host, MB", value: own_memory },
+        Row { title: "Pss of a host, MB", value: proportional_memory },
+    ]
+}
+
+fn measure_updates(system: System, world: &World) -> Vec<Row> {
+    system.form(world);
+
+    deploy_unpublished(system, world, "one");
+    sleep(SETTLE);
+    let unpublished = deploy_unpublished(system, world, "two");
+
+    // The first deploy of so many containers may take longer than `LIMIT`.
+    let among_many = |word| App { idle_services: SERVICE_COUNT - 1, ..App::web(word, 1) };
+    world.sh(0, &system.deploy(among_many("three")));
+    sleep(SETTLE);
+    let one_among_many = deploy_web(system, world, among_many("four"));
+
+    vec![
+        Row { title: "update of three without checks or ports, s", value: unpublished },
+        Row { title: "update of one among 50 services, s", value: one_among_many },
+    ]
+}
+
+/// Returns the seconds until all replicas of the new version respond.
+fn deploy_web(system: System, world: &World, app: App) -> f64 {
+    let mut command = world.begin(&system.deploy(app));
+    let seconds = until_served(world, app.word, app.replicas);
+    assert!(command.wait().unwrap().success(), "{system:?} cannot deploy");
+    seconds
+}
+
+/// Deploys three replicas that nobody can ask. Returns the seconds until the last of them has started.
+fn deploy_unpublished(system: System, world: &World, word: &'static str) -> f64 {
+    let began = SystemTime::now();
+    world.sh(0, &system.deploy(App { is_published: false, ..App::web(word, 3) }));
+
+    until(LIMIT, "three new containers", || world.start_times(word).len() == 3);
+    let last_start = world.start_times(word).into_iter().max().unwrap();
+    last_start.duration_since(began).unwrap().as_secs_f64()
 }
 
 /// Seconds until so many containers have given `answer`.

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use crate::support::user::User;
 use crate::support::{in_parallel, run, until};
@@ -59,62 +59,103 @@ impl System {
         }
     }
 
-    /// The script that deploys or updates the service.
-    pub fn deploy(self, word: &str, replicas: u32) -> String {
-        let mut web = json!({
-            "image": "web:1", "command": ["/busybox", "sh", "/serve"], "environment": {"WORD": word},
-            "healthcheck": {"test": ["CMD", "/busybox", "wget", "-qO-", "http://127.0.0.1:8000"], "interval": "1s"},
-            "ports": ["8080:8000"], "deploy": {"replicas": replicas},
-        });
+    /// Returns the script that deploys or updates `app`.
+    pub fn deploy(self, app: App) -> String {
         let (file, command) = match self {
             Self::Raptor => (
-                json!({"name": "bench", "services": {"web": web}}),
-                "raptor deploy --yes compose.yaml",
+                json!({"name": "bench", "services": compose_services(app)}),
+                "raptor deploy --yes app.json",
             ),
-            Self::Swarm => {
-                // Its ingress network needs IPVS, which not every kernel has.
-                web["ports"] = json!([{"published": 8080, "target": 8000, "mode": "host"}]);
-                web["deploy"]["endpoint_mode"] = "dnsrr".into();
-                let command = "docker stack deploy --detach=false --resolve-image never -c compose.yaml bench";
-                (json!({"version": "3.9", "services": {"web": web}}), command)
-            }
-            Self::Nomad => {
-                let job =
-                    NOMAD_JOB.replace("REPLICAS", &replicas.to_string()).replace("VALUE", word);
-                return format!("echo '{job}' | nomad job run -");
-            }
+            Self::Swarm => (
+                json!({"version": "3.9", "services": swarm_services(app)}),
+                "docker stack deploy --detach=false --resolve-image never -c app.json bench",
+            ),
+            Self::Nomad => (nomad_job(app), "nomad job run -json app.json"),
         };
-        format!("mkdir -p /app && cd /app && echo '{file}' >compose.yaml && {command}")
+        format!("mkdir -p /app && cd /app && echo '{file}' >app.json && {command}")
     }
 }
 
-const NOMAD_JOB: &str = r#"job "bench" {
-  group "web" {
-    count = REPLICAS
-    network {
-      port "http" {
-        static = 8080
-        to = 8000
-      }
+/// The service `web`, and other services that never change.
+#[derive(Debug, Clone, Copy)]
+pub struct App {
+    /// What `web` responds with. Another word is another version.
+    pub word: &'static str,
+    pub replicas: u32,
+    /// Whether `web` has a published port and a health check. Without them, new tasks start before the old tasks stop.
+    pub is_published: bool,
+    pub idle_services: u32,
+}
+
+impl App {
+    pub fn web(word: &'static str, replicas: u32) -> Self {
+        Self { word, replicas, is_published: true, idle_services: 0 }
     }
-    service {
-      provider = "nomad"
-      port = "http"
-      check {
-        type = "http"
-        path = "/"
-        interval = "1s"
-        timeout = "1s"
-      }
+}
+
+const COMMAND: [&str; 3] = ["/busybox", "sh", "/serve"];
+
+const SECOND_IN_NANOSECONDS: u64 = 1_000_000_000;
+
+fn compose_services(app: App) -> Map<String, Value> {
+    let mut web = json!({
+        "image": "web:1", "command": COMMAND, "environment": {"WORD": app.word},
+        "deploy": {"replicas": app.replicas},
+    });
+    if app.is_published {
+        let test = ["CMD", "/busybox", "wget", "-qO-", "http://127.0.0.1:8000"];
+        web["healthcheck"] = json!({"test": test, "interval": "1s"});
+        web["ports"] = json!(["8080:8000"]);
+    } else {
+        web["deploy"]["update_config"] = json!({"order": "start-first"});
     }
-    task "web" {
-      driver = "docker"
-      env { WORD = "VALUE" }
-      config {
-        image = "web:1"
-        args = ["/busybox", "sh", "/serve"]
-        ports = ["http"]
-      }
+
+    let mut services = Map::from_iter([("web".to_owned(), web)]);
+    for number in 0..app.idle_services {
+        services.insert(format!("idle{number}"), json!({"image": "web:1", "command": COMMAND}));
     }
-  }
-}"#;
+    services
+}
+
+/// Swarm's ingress network and virtual addresses need IPVS, which not every kernel has.
+fn swarm_services(app: App) -> Map<String, Value> {
+    let mut services = compose_services(app);
+    if app.is_published {
+        services["web"]["ports"] = json!([{"published": 8080, "target": 8000, "mode": "host"}]);
+    }
+    for service in services.values_mut() {
+        service["deploy"]["endpoint_mode"] = "dnsrr".into();
+    }
+    services
+}
+
+fn nomad_job(app: App) -> Value {
+    let group = |name: &str| {
+        let config = json!({"image": "web:1", "args": COMMAND});
+        let resources = json!({"CPU": 20, "MemoryMB": 32});
+        let task =
+            json!({"Name": name, "Driver": "docker", "Config": config, "Resources": resources});
+        json!({"Name": name, "Tasks": [task]})
+    };
+
+    let mut web = group("web");
+    web["Count"] = json!(app.replicas);
+    web["Tasks"][0]["Env"] = json!({"WORD": app.word});
+    if app.is_published {
+        let check = json!({
+            "Type": "http", "Path": "/",
+            "Interval": SECOND_IN_NANOSECONDS, "Timeout": SECOND_IN_NANOSECONDS,
+        });
+        web["Networks"] =
+            json!([{"ReservedPorts": [{"Label": "http", "Value": 8080, "To": 8000}]}]);
+        web["Services"] = json!([{"Provider": "nomad", "PortLabel": "http", "Checks": [check]}]);
+        web["Tasks"][0]["Config"]["ports"] = json!(["http"]);
+    } else {
+        // Only a canary starts before an old task stops.
+        web["Update"] = json!({"Canary": 1, "AutoPromote": true});
+    }
+
+    let mut groups = vec![web];
+    groups.extend((0..app.idle_services).map(|number| group(&format!("idle{number}"))));
+    json!({"Job": {"ID": "bench", "Type": "service", "TaskGroups": groups}})
+}

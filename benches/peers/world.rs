@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::support::hosts::{Hosts, docker, image};
 use crate::support::process::Memory;
@@ -96,14 +96,28 @@ impl World {
         self.living.retain(|other| *other != host);
     }
 
-    /// The mean of what the processes of a host have for themselves, in MB. Program files are left out,
-    /// because these hosts share them.
-    pub fn memory(&self) -> f64 {
+    /// Returns when each running container with this `word` has started. All hosts have the same clock.
+    pub fn start_times(&self, word: &str) -> Vec<SystemTime> {
+        let script =
+            "docker ps -q | xargs -r docker inspect -f '{{.State.StartedAt}} {{json .Config.Env}}'";
+        let variable = format!("\"WORD={word}\"");
+
+        let mut times = Vec::new();
+        for host in &self.living {
+            for line in self.sh(*host, script).lines().filter(|line| line.contains(&variable)) {
+                times.push(humantime::parse_rfc3339(line.split_once(' ').unwrap().0).unwrap());
+            }
+        }
+        times
+    }
+
+    /// Adds up one `kind` of memory for all processes of a host, in MB. Returns the mean of the hosts.
+    pub fn memory(&self, kind: impl Fn(Memory) -> f64) -> f64 {
         let lists = self.hosts.ids.iter().map(|id| docker(&["top", id, "-o", "pid"]));
         let lists: Vec<String> = lists.collect();
         let pids =
             lists.iter().flat_map(|list| list.lines()).filter_map(|line| line.trim().parse().ok());
-        pids.map(|pid| Memory::of(pid).own).sum::<f64>() / 3.0
+        pids.map(|pid| kind(Memory::of(pid))).sum::<f64>() / 3.0
     }
 }
 

@@ -43,10 +43,12 @@ pub struct Call {
 }
 
 impl Agent {
-    pub fn start(machine: &Arc<Machine>) -> Self {
+    /// If `is_checked`, the agent also samples its document for the invariants.
+    pub fn start(machine: &Arc<Machine>, is_checked: bool) -> Self {
         let context = Arc::new(OnceLock::new());
         let lagging_samples = Arc::default();
-        let main = run(Arc::clone(machine), Arc::clone(&context), Arc::clone(&lagging_samples));
+        let samples = is_checked.then(|| Arc::clone(&lagging_samples));
+        let main = run(Arc::clone(machine), Arc::clone(&context), samples);
         // The main future is polled in every round, but a task is polled only when it has work.
         Self {
             lagging_samples,
@@ -68,7 +70,7 @@ impl Agent {
 async fn run(
     machine: Arc<Machine>,
     context: Arc<OnceLock<AgentContext>>,
-    lagging_samples: Arc<AtomicU32>,
+    lagging_samples: Option<Arc<AtomicU32>>,
 ) -> Result<Ending, AgentFailure> {
     let agent = start(machine.clone(), machine.home.clone(), AgentSettings::default()).await?;
     let api = context.get_or_init(|| agent.context.clone()).transport();
@@ -81,7 +83,9 @@ async fn run(
         }
     });
 
-    spawn(sample_document(machine, agent.context.clone(), lagging_samples));
+    if let Some(lagging_samples) = lagging_samples {
+        spawn(sample_document(machine, agent.context.clone(), lagging_samples));
+    }
     Box::pin(agent.run(true)).await.1
 }
 

@@ -27,7 +27,7 @@ use crate::machine::{Machine, Stage};
 /// The only compute type that works in the simulation.
 pub const COMPUTE_TYPE: &str = "hetzner";
 /// No history needs this many machines, so a controller that gets here creates them without end.
-const MACHINES_MAX: u8 = 40;
+const MACHINES_MAX: usize = 40;
 
 pub struct Cloud {
     directory: PathBuf,
@@ -60,8 +60,7 @@ impl Cloud {
 
     pub fn add_machine(self: &Arc<Self>, name: String) -> Arc<Machine> {
         let mut machines = lock(&self.machines);
-        let number = u8::try_from(machines.len() + 1).unwrap();
-        assert!(number <= MACHINES_MAX, "the cluster creates too many machines");
+        let number = u16::try_from(machines.len() + 1).unwrap();
 
         let machine = Machine::new(
             self,
@@ -72,6 +71,11 @@ impl Cloud {
         );
         machines.push(Arc::clone(&machine));
         machine
+    }
+
+    fn rent_machine(self: &Arc<Self>, name: String) -> Arc<Machine> {
+        assert!(lock(&self.machines).len() < MACHINES_MAX, "the cluster creates too many machines");
+        self.add_machine(name)
     }
 
     pub fn machine(&self, index: usize) -> Option<Arc<Machine>> {
@@ -177,7 +181,7 @@ impl Driver for FakeDriver {
         self.call(|cloud| {
             let rent = || Instance {
                 spec: spec.clone(),
-                machine: cloud.add_machine(spec.name.to_string()),
+                machine: cloud.rent_machine(spec.name.to_string()),
             };
             lock(&cloud.instances).entry(spec.request_id).or_insert_with(rent).listing()
         })

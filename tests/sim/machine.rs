@@ -111,12 +111,13 @@ impl Machine {
         cloud: &Arc<Cloud>,
         name: String,
         directory: &Path,
-        number: u8,
+        number: u16,
         seed: u64,
     ) -> Arc<Self> {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let [high, low] = number.to_be_bytes();
         Arc::new_cyclic(|this| Self {
-            address: ([10, 0, 0, number], 7000).into(),
+            address: ([10, 0, high, low], 7000).into(),
             home: Home::new(directory.join(format!("m{number}"))),
             name,
             faults: watch::Sender::default(),

@@ -19,6 +19,7 @@ mod machine;
 mod network;
 mod process;
 mod run;
+mod scale;
 mod selectors;
 mod timeline;
 mod workload;

@@ -21,7 +21,8 @@ pub struct Network {
     rng: Xoshiro256PlusPlus,
     /// By the time of arrival.
     in_flight: BTreeMap<Duration, Vec<Datagram>>,
-    sent: u64,
+    pub sent: u64,
+    pub sent_bytes: usize,
     /// Covers the time, destination and length of every datagram. The content depends on the random keys of TLS.
     checksum: DefaultHasher,
 }
@@ -32,6 +33,7 @@ impl Network {
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
             in_flight: BTreeMap::new(),
             sent: 0,
+            sent_bytes: 0,
             checksum: DefaultHasher::new(),
         }
     }
@@ -43,13 +45,15 @@ impl Network {
 
     pub fn transfer(&mut self, now: Duration, machines: &[Arc<Machine>]) {
         let receiver_of = |datagram: &Datagram| {
-            machines.iter().position(|machine| machine.address == datagram.destination)
+            // Addresses are given out in ascending order.
+            machines.binary_search_by_key(&datagram.destination, |machine| machine.address).ok()
         };
 
         for sender in machines {
             let outbox = std::mem::take(&mut sender.state().outbox);
             for datagram in outbox {
                 self.sent += 1;
+                self.sent_bytes += datagram.bytes.len();
                 (now, datagram.destination, datagram.bytes.len()).hash(&mut self.checksum);
                 if let Some(receiver) = receiver_of(&datagram)
                     && !sender.has(Fault::CutLinkTo(receiver))

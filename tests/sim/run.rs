@@ -14,7 +14,7 @@ use crate::timeline::Timeline;
 use crate::world::World;
 
 /// The futures of an unoptimised agent are large.
-const STACK_BYTES: usize = 32 << 20;
+pub const STACK_BYTES: usize = 32 << 20;
 
 pub struct Run {
     pub verdict: Verdict,

@@ -50,6 +50,8 @@ pub struct World {
     pub commands: Vec<Command>,
     pub faults: Vec<InjectedFault>,
     pub checker: Checker,
+    /// Whether the invariants are checked. They know only the apps of [`App`], and would distort measurements.
+    pub is_checked: bool,
     pub network: Network,
     pub timeline: Timeline,
     directory: PathBuf,
@@ -108,10 +110,10 @@ pub struct Server {
 }
 
 impl World {
-    /// Creates the cluster of `history`, and deploys its apps.
-    pub fn start(history: &History, directory: &Path, timeline: Timeline) -> Verdict<Self> {
-        let mut rng = Xoshiro256PlusPlus::seed_from_u64(!history.seed);
-        let mut world = Self {
+    /// Creates a world without machines.
+    pub fn new(seed: u64, directory: &Path, timeline: Timeline) -> Self {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(!seed);
+        Self {
             now: Duration::ZERO,
             round: Duration::from_millis(rng.random_range(10..=50)),
             machines: Vec::new(),
@@ -119,6 +121,7 @@ impl World {
             commands: Vec::new(),
             faults: Vec::new(),
             checker: Checker::default(),
+            is_checked: true,
             network: Network::new(rng.random()),
             timeline,
             directory: directory.to_owned(),
@@ -126,10 +129,15 @@ impl World {
             last_event_on: None,
             allows_misses: false,
             cloud: Cloud::new(directory, rng.random()),
-        };
+        }
+    }
 
-        for number in 1..=history.members {
-            world.add_member(&world.cloud.add_machine(format!("m{number}")))?;
+    /// Creates the cluster of `history`, and deploys its apps.
+    pub fn start(history: &History, directory: &Path, timeline: Timeline) -> Verdict<Self> {
+        let mut world = Self::new(history.seed, directory, timeline);
+        for _ in 0..history.members {
+            world.admit_machine()?.install();
+            world.wait(Duration::from_millis(200))?;
         }
         world.wait(Duration::from_secs(2))?;
 
@@ -142,8 +150,10 @@ impl World {
         Ok(world)
     }
 
-    fn add_member(&mut self, machine: &Arc<Machine>) -> Verdict {
+    /// Creates a machine and makes it a member. Its agent starts when it is installed.
+    pub fn admit_machine(&mut self) -> Verdict<Arc<Machine>> {
         let is_founder = self.machines.is_empty();
+        let machine = self.cloud.add_machine(format!("m{}", self.machines.len() + 1));
         let request = InitRequest {
             description: MachineDescription {
                 name: machine.name.parse().unwrap(),
@@ -176,8 +186,7 @@ impl World {
             run_with(machine.clone(), || adopt(&machine.home, &bootstrap, false)).unwrap();
         }
 
-        machine.install();
-        self.wait(Duration::from_millis(200))
+        Ok(machine)
     }
 
     /// Performs one line of a history.
@@ -439,6 +448,10 @@ impl World {
         }
 
         let exited = self.run_commands();
+        if !self.is_checked {
+            return Ok(());
+        }
+
         let mut checker = std::mem::take(&mut self.checker);
         let verdict = checker.check_round(self, &exited);
         self.checker = checker;
@@ -510,7 +523,7 @@ impl World {
         }
 
         self.timeline.set_running(index);
-        let agent = member.agent.get_or_insert_with(|| Agent::start(machine));
+        let agent = member.agent.get_or_insert_with(|| Agent::start(machine, self.is_checked));
         machine.state().stall = member.stall.take();
         let exit = agent.process.run(self.round);
         member.stall = machine.state().stall.take();
