@@ -177,7 +177,7 @@ impl SchedulerHandle {
         // The view is older than what its own round has written.
         let view = AppView { volumes: record.volumes.clone(), ..view.clone() };
         let (node, volumes) =
-            place_one_off(&view, members, service).map_err(|why| refusal(&why))?;
+            place_one_off(&view, members, service).map_err(|error| refusal(&error.to_string()))?;
         let name = members.get(&node).ok_or_else(|| refusal("its member has left"))?.name.clone();
         let (revision, volumes) = (view.target().clone(), volumes.into_keys().collect());
         Ok(RunPlace { node, name, revision, volumes })

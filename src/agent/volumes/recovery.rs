@@ -164,7 +164,7 @@ async fn plan(
     }
 
     let plan_for = |target| plan_recovery((&affected, name), (members, target), stores, is_missing);
-    let preferred = plan_for(*target).map_err(AgentError::Conflict)?;
+    let preferred = plan_for(*target).map_err(|error| AgentError::Conflict(error.to_string()))?;
     if preferred.owner == preferred.previous_owner {
         return Ok(preferred);
     }

@@ -44,7 +44,8 @@ pub(crate) async fn find_data(
     let is_first = record.last_good.is_none();
     if is_first {
         members = ask(connection, reading, spec, &record).await?;
-        takeover = find_takeover(spec, &record, &members).map_err(|why| refusal(spec, &[why]))?;
+        takeover = find_takeover(spec, &record, &members)
+            .map_err(|error| refusal(spec, &[error.to_string()]))?;
     }
     let mut in_place = BTreeSet::new();
     if let Some(takeover) = &takeover {

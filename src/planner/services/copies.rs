@@ -30,7 +30,7 @@ pub use protection::{
     MissingCopy, assess_protection, missing_copies, protecting_standbys, unprotected_snapshots,
 };
 pub use recovery::{
-    RecoveredVolume, RecoveryPlan, plan_recovery, plan_resumption, snapshot_origin,
+    RecoveredVolume, RecoveryError, RecoveryPlan, plan_recovery, plan_resumption, snapshot_origin,
 };
 pub use retention::{Retention, is_past_grace, retain, unreplaced_copies};
 pub use status::{CopyMember, assess};

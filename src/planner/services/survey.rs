@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::services::desired::{mounted_data, written_keys};
 
 pub use host::{HostFirewall, PortBinding};
-pub use takeover::{find_takeover, use_in_place};
+pub use takeover::{TakeoverError, find_takeover, use_in_place};
 
 /// `POST /v1/survey`: what every member is asked.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -95,33 +95,68 @@ pub fn snapshot_origin(
     }
 }
 
+/// Why a volume cannot be recovered.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RecoveryError {
+    #[error(
+        "no app has a volume {volume} that could be recovered; if its app was removed, \
+         `raptor volume restore {volume} --at latest --node NAME` starts from its last snapshot"
+    )]
+    UnknownVolume { volume: String },
+    #[error(
+        "{volume} is on {owner}, which answers; `raptor volume restore {volume} --at TIME` goes back to a snapshot"
+    )]
+    OwnerIsReachable { volume: String, owner: Name },
+    #[error(
+        "no member that answers has a copy of {volume}; `raptor volume create {volume} --node NAME` \
+         begins with an empty volume, or with the old files if that member has any"
+    )]
+    NoCopy { volume: String },
+    #[error(
+        "no reachable member has a copy of {path} in {volume}; `raptor volume restore {volume} --at latest` \
+         restores the other paths, and starts without that data"
+    )]
+    NoCopyOfPath { volume: String, path: String },
+    #[error("{app} shares a volume with another app, which has it on {member}")]
+    SharedElsewhere { app: String, member: Name },
+    #[error(
+        "that member does not answer, or is a worker; recover on a full member, and then use `raptor service move`"
+    )]
+    UnfitTarget,
+    #[error(
+        "the app {other_app} has a different volume {volume} on {member}; recover on another member, or first \
+         move that volume with `raptor service move`, or delete it with `raptor volume rm` if it is unused"
+    )]
+    NameTaken { volume: String, other_app: String, member: Name },
+}
+
 /// Plans the recovery of the volume `name`, and of all that its app has on the same member. `members` are
-/// those that answer, and `is_missing` says whether one of them has lost it. The error is for people.
+/// those that answer, and `is_missing` says whether one of them has lost it.
+///
+/// # Errors
+///
+/// Fails if the volume needs no recovery, has no reachable copy, or has no member to go to.
 pub fn plan_recovery(
     (apps, name): (&AppRecords, &str),
     (members, wanted): (&[MemberAttributes], Option<NodeId>),
     stores: &[StoreReport],
     is_missing: bool,
-) -> Result<RecoveryPlan, String> {
+) -> Result<RecoveryPlan, RecoveryError> {
     let member = |node: NodeId| members.iter().find(|member| member.id == node);
     let mut uses = app_volumes(apps);
     uses.retain(|volume| volume.name == name && !volume.placed_by.is_empty());
     let lost = uses.iter().filter_map(|volume| Some((volume, volume.node?)));
     let Some((volume, previous_owner)) = lost.min_by_key(|(_, node)| member(*node).is_some())
     else {
-        return Err(format!(
-            "no app has a volume {name} that could be recovered; if its app was removed, \
-             `raptor volume restore {name} --at latest --node NAME` starts from its last snapshot"
-        ));
+        return Err(RecoveryError::UnknownVolume { volume: name.to_owned() });
     };
     let (app, record, alive) = (&volume.app, &apps[&volume.app], member(previous_owner));
     if let Some(owner) = alive.filter(|it| !is_missing || wanted.is_some_and(|node| node != it.id))
     {
-        return Err(format!(
-            "{name} is on {}, which answers; `raptor volume restore {name} --at TIME` goes back to a \
-             snapshot",
-            owner.name
-        ));
+        return Err(RecoveryError::OwnerIsReachable {
+            volume: name.to_owned(),
+            owner: owner.name.clone(),
+        });
     }
     let mut all = volumes_of(app, record);
     all.retain(|it| it.node == volume.node && !it.placed_by.is_empty());
@@ -136,26 +171,17 @@ pub fn plan_recovery(
     let bound = all.iter().find_map(moved).map(|(node, _)| node);
     let places = copy.map(|(store, holder, _)| (store.owner, *holder));
     let Some((writer, holder)) = places.or(own.and(bound).map(|node| (node, node))) else {
-        return Err(format!(
-            "no member that answers has a copy of {name}; `raptor volume create {name} --node NAME` \
-             begins with an empty volume, or with the old files if that member has any"
-        ));
+        return Err(RecoveryError::NoCopy { volume: name.to_owned() });
     };
     if let Some(user) = bound.filter(|node| wanted.is_some_and(|it| it != *node)).and_then(member) {
-        return Err(format!(
-            "{app} shares a volume with another app, which has it on {}",
-            user.name
-        ));
+        return Err(RecoveryError::SharedElsewhere { app: app.clone(), member: user.name.clone() });
     }
     all.retain(|it| volumes.iter().any(|recovered| recovered.name == it.name));
     let uncopied_paths = uncopied_paths(&all, &volumes);
     if let Some(path) = uncopied_paths.first()
         && alive.is_some()
     {
-        return Err(format!(
-            "no reachable member has a copy of {path} in {name}; `raptor volume restore {name} --at latest` \
-             restores the other paths, and starts without that data"
-        ));
+        return Err(RecoveryError::NoCopyOfPath { volume: name.to_owned(), path: path.clone() });
     }
     let services: BTreeSet<String> = all.into_iter().flat_map(|volume| volume.services).collect();
     let fits = |member: &MemberAttributes| {
@@ -177,7 +203,7 @@ pub fn plan_recovery(
             let may_reject = has_leftover(app, record, member.id);
             (conflict(member).is_some(), !fits(member), may_reject, member.id != holder)
         })
-        .ok_or("that member does not answer, or is a worker; recover on a full member, and then use `raptor service move`")?;
+        .ok_or(RecoveryError::UnfitTarget)?;
     if alive.is_none()
         && let Some(error) = conflict(owner)
     {
@@ -233,15 +259,14 @@ fn name_conflict(
     app: &str,
     volumes: &[RecoveredVolume],
     member: &MemberAttributes,
-) -> Option<String> {
+) -> Option<RecoveryError> {
     volumes.iter().filter(|volume| volume.in_use.is_none()).find_map(|volume| {
         let other = occupying_app(apps, app, &volume.name, member.id)?;
-        Some(format!(
-            "the app {other} has a different volume {} on {}; recover on another member, or first \
-             move that volume with `raptor service move`, or delete it with `raptor volume rm` if \
-             it is unused",
-            volume.name, member.name
-        ))
+        Some(RecoveryError::NameTaken {
+            volume: volume.name.clone(),
+            other_app: other.to_owned(),
+            member: member.name.clone(),
+        })
     })
 }
 

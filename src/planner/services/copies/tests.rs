@@ -205,9 +205,16 @@ fn recovery_takes_copies_empties_caches_and_names_what_stays_behind() {
     let by_name = |name| plan_recovery((&apps, name), (&members[..3], None), &stores, false);
     assert_eq!((by_name("shop_cache"), by_name("photos").is_err()), (Ok(found), true));
     assert_eq!(plan(3, Some(3), &stores, false).unwrap().owner, node(3));
-    assert!(plan(3, Some(4), &stores, false).unwrap_err().contains("worker"));
-    assert!(plan(3, None, &[], false).unwrap_err().contains("no member that answers has a copy"));
-    assert!(plan(4, None, &stores, false).unwrap_err().contains("on m1, which answers"));
+    assert!(plan(3, Some(4), &stores, false).unwrap_err().to_string().contains("worker"));
+    assert!(
+        plan(3, None, &[], false)
+            .unwrap_err()
+            .to_string()
+            .contains("no member that answers has a copy")
+    );
+    assert!(
+        plan(4, None, &stores, false).unwrap_err().to_string().contains("on m1, which answers")
+    );
     let in_place = plan(4, None, &stores, true).unwrap();
     assert_eq!((in_place.owner, in_place.volumes.len(), in_place.stranded.len()), (node(1), 1, 0));
 }
@@ -484,7 +491,9 @@ fn recovery_avoids_a_different_volume_of_the_same_name() {
     let plan = recover(None).unwrap();
     assert_eq!(plan.owner, node(3));
     assert!(plan.volumes[0].copy.is_some());
-    assert!(recover(Some(node(2))).unwrap_err().contains("stage has a different volume"));
+    assert!(
+        recover(Some(node(2))).unwrap_err().to_string().contains("stage has a different volume")
+    );
 
     apps.insert("shop".to_owned(), shop_that_fails_over().into());
     Arc::make_mut(apps.get_mut("stage").unwrap()).volumes.remove("shop_cache");

@@ -69,8 +69,9 @@ pub(super) fn find(
     placed
         .find_map(|(name, target)| {
             let why = why_no_member_is_able(members, target)
+                .map(|error| error.to_string())
                 .or_else(|| misplaced_data(view, members, name, target))
-                .or_else(|| obstacle_to_leaving(view, members, name))?;
+                .or_else(|| Some(obstacle_to_leaving(view, members, name)?.to_string()))?;
             (!runs(name)).then(|| fail(name, why, None))
         })
         .or_else(|| {
@@ -183,7 +184,7 @@ fn misplaced_data(
     (1..=target.replicas).find_map(|slot| {
         let node = match placer.place_of_data(name, target, slot) {
             Ok(node) => node?,
-            Err(why) => return Some(why),
+            Err(error) => return Some(error.to_string()),
         };
         let member = members.get(&node).filter(|member| !member.is_allowed(node, target))?;
         let data: Vec<String> = target.binds_of(slot).map(super::HostResource::key).collect();

@@ -49,6 +49,37 @@ pub struct MovePlan {
     pub drain: DrainForecast,
 }
 
+/// Why data cannot move.
+#[derive(Debug, thiserror::Error)]
+enum MoveError {
+    #[error("{path} is a folder of the machine, which raptor does not copy")]
+    HostPath { path: String },
+    #[error("raptor does not copy {volume} ({reason})")]
+    NotCopied { volume: String, reason: String },
+    #[error("the app {app} uses {volume}, too")]
+    SharedWithApp { volume: String, app: String },
+    #[error("a global service uses {key}, too")]
+    SharedWithGlobalService { key: String },
+    #[error("it uses the network of {leader}, which has no data to follow")]
+    LeaderStays { leader: String },
+    #[error(
+        "the member with its data does not answer; `raptor volume recover {volume}` starts from a copy"
+    )]
+    OwnerUnreachable { volume: String },
+    #[error("{0} is a worker, which cannot give data away")]
+    OwnerIsWorker(Name),
+    #[error("a deploy of its app is under way")]
+    DeployInProgress,
+    /// The member that the user has named cannot take the data.
+    #[error("{member} {reason}")]
+    UnfitDestination { member: Name, reason: String },
+    /// No member can take the data. `member` is the best candidate.
+    #[error("no other member can take it: {member} {reason}")]
+    NoFitDestination { member: Name, reason: String },
+    #[error("no other full member is available")]
+    NoDestination,
+}
+
 /// Services, and the keys of their data on one member.
 #[derive(Default)]
 struct Unit<'a> {
@@ -141,8 +172,10 @@ impl<'a> MovePlanner<'a> {
                 keys: unit.keys.clone(),
                 volumes: volumes.into_iter().map(|volume| volume.name).collect(),
             }),
-            Err(why) => {
-                plan.staying.extend(services.map(|it| (format!("{app}/{it}"), why.clone())));
+            Err(error) => {
+                for service in services {
+                    plan.staying.insert(format!("{app}/{service}"), error.to_string());
+                }
             }
         }
     }
@@ -153,38 +186,39 @@ impl<'a> MovePlanner<'a> {
         unit: &Unit<'_>,
         source: NodeId,
         (record, volumes): (&AppRecord, &[AppVolume]),
-    ) -> Result<Name, String> {
+    ) -> Result<Name, MoveError> {
         if let Some(path) = unit.keys.iter().find(|key| key.starts_with('/')) {
-            return Err(format!("{path} is a folder of the machine, which raptor does not copy"));
+            return Err(MoveError::HostPath { path: path.clone() });
         }
         let all = app_volumes(self.apps);
         for volume @ AppVolume { name, .. } in volumes {
             if let Some(why) = unmanaged(record, volume) {
-                return Err(format!("raptor does not copy {name} ({why})"));
+                return Err(MoveError::NotCopied { volume: name.clone(), reason: why.to_string() });
             }
             let mut uses = all.iter().filter(|it| it.name == *name && it.node == Some(source));
             if let Some(other) = uses.find(|it| it.app != volume.app) {
-                return Err(format!("the app {} uses {name}, too", other.app));
+                return Err(MoveError::SharedWithApp {
+                    volume: name.clone(),
+                    app: other.app.clone(),
+                });
             }
         }
         if let Some(key) = unit.keys.iter().find(|key| record.global_volumes.contains_key(*key)) {
-            return Err(format!("a global service uses {key}, too"));
+            return Err(MoveError::SharedWithGlobalService { key: key.clone() });
         }
         let mut leaders = unit.services.values().filter_map(|it| it.beside.as_deref());
         if let Some(leader) = leaders.find(|it| !unit.services.contains_key(it)) {
-            return Err(format!("it uses the network of {leader}, which has no data to follow"));
+            return Err(MoveError::LeaderStays { leader: leader.to_owned() });
         }
         let Some(owner) = self.members.get(&source).filter(|member| member.is_alive) else {
             let first = volumes.first().map_or("VOLUME", |volume| &volume.name);
-            return Err(format!(
-                "the member with its data does not answer; `raptor volume recover {first}` starts from a copy"
-            ));
+            return Err(MoveError::OwnerUnreachable { volume: first.to_owned() });
         };
         if owner.role.is_worker() {
-            return Err(format!("{} is a worker, which cannot give data away", owner.name));
+            return Err(MoveError::OwnerIsWorker(owner.name.clone()));
         }
         if self.view.is_attempt() {
-            return Err("a deploy of its app is under way".to_owned());
+            return Err(MoveError::DeployInProgress);
         }
         Ok(owner.name.clone())
     }
@@ -195,7 +229,7 @@ impl<'a> MovePlanner<'a> {
         unit: &Unit<'_>,
         (source, wanted): (NodeId, Option<NodeId>),
         standbys: &BTreeSet<NodeId>,
-    ) -> Result<(NodeId, Name), String> {
+    ) -> Result<(NodeId, Name), MoveError> {
         let mut others: Vec<(&NodeId, &MemberView)> = self.members.iter().collect();
         // Data cannot leave a worker again, and would pin a stand-in. Only an operator sends it there.
         others.retain(|(node, member)| {
@@ -211,18 +245,20 @@ impl<'a> MovePlanner<'a> {
         others.sort_by_key(|(node, member)| {
             (is_occupied(**node), member.is_suspect, !standbys.contains(node), member.tasks)
         });
-        let mut refusal = None;
+
+        let mut first_error = None;
         for (node, member) in others {
-            match unit.services.iter().find_map(|it| self.refusal((*node, member), it)) {
-                Some(why) => refusal = refusal.or(Some(format!("{} {why}", member.name))),
-                None => return Ok((*node, member.name.clone())),
-            }
+            let refusal =
+                unit.services.iter().find_map(|service| self.refusal((*node, member), service));
+            let Some(reason) = refusal else { return Ok((*node, member.name.clone())) };
+
+            let member = member.name.clone();
+            first_error.get_or_insert(match wanted {
+                Some(_) => MoveError::UnfitDestination { member, reason },
+                None => MoveError::NoFitDestination { member, reason },
+            });
         }
-        Err(match (refusal, wanted) {
-            (Some(why), Some(_)) => why,
-            (Some(why), None) => format!("no other member can take it: {why}"),
-            (None, _) => "no other full member is available".to_owned(),
-        })
+        Err(first_error.unwrap_or(MoveError::NoDestination))
     }
 
     fn refusal(

@@ -1,15 +1,19 @@
 //! Chooses the member for a new task.
 
+mod error;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_model::shell::hint_argument;
 use raptor_model::{Labels, MemberAttributes, Name, NodeId, Role};
 
 use crate::services::desired::owning_service;
 use crate::services::plan::view::{
     AppView, FetchState, HostResource, ServiceTarget, TaskView, Traffic,
 };
+
+pub use error::PlacementError;
+use error::{DataPlace, Excluded, FORMER_MEMBER, Reunion};
 
 /// A member as a place for tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,96 +109,74 @@ pub(crate) fn can_execute(member: &str, image: &str) -> bool {
 /// to another.
 const NEIGHBOURS_MAX: usize = 20;
 
-const WORKERS_ADVICE: &str = "; workers run only services that ask for them";
-
 /// Members that may run a task, while conditions are checked one after the other.
 type Candidates<'a> = Vec<(NodeId, &'a MemberView)>;
 
-/// Keeps those that meet a condition. If there is none, `why` is the error.
+/// Keeps the candidates that meet a condition. Returns `error` if no candidate is left.
 fn keep(
     candidates: &mut Candidates<'_>,
     is_met: impl Fn(NodeId, &MemberView) -> bool,
-    why: impl FnOnce() -> String,
-) -> Result<(), String> {
+    error: PlacementError,
+) -> Result<(), PlacementError> {
     candidates.retain(|(node, member)| is_met(*node, member));
-    if candidates.is_empty() { Err(why()) } else { Ok(()) }
+    if candidates.is_empty() { Err(error) } else { Ok(()) }
 }
 
-/// The members that answer and can run a service, if nothing else runs there.
-/// The error says why not, for people.
+/// Returns the reachable members that could run a service if nothing else ran there.
 pub(super) fn able_members<'a>(
     members: &'a MemberViews,
     target: &ServiceTarget,
-) -> Result<Candidates<'a>, String> {
+) -> Result<Candidates<'a>, PlacementError> {
     let mut able: Candidates<'_> = members.iter().map(|(node, member)| (*node, member)).collect();
-    keep(&mut able, |_, member| member.is_alive, || "no member answers".to_owned())?;
-    let refuser =
-        able.iter().find(|(_, member)| member.refuses_tasks).map(|(_, member)| &member.name);
-    keep(
-        &mut able,
-        |_, member| !member.refuses_tasks,
-        || "every member refuses tasks: `accept.tasks` is false in its own file".to_owned(),
-    )?;
-    let has_workers = able.iter().any(|(_, member)| member.role.is_worker());
-    let advice = match refuser {
-        Some(name) => format!("; {name} refuses tasks: `accept.tasks` is false in its own file"),
-        None if has_workers => WORKERS_ADVICE.to_owned(),
-        None => String::new(),
+    keep(&mut able, |_, member| member.is_alive, PlacementError::NoReachableMember)?;
+
+    let excluded = if let Some((_, member)) = able.iter().find(|(_, member)| member.refuses_tasks) {
+        Excluded::RefusingMember(member.name.clone())
+    } else if able.iter().any(|(_, member)| member.role.is_worker()) {
+        Excluded::Workers
+    } else {
+        Excluded::Nobody
     };
+    keep(&mut able, |_, member| !member.refuses_tasks, PlacementError::AllRefuseTasks)?;
+
     if target.needs_docker && !able.iter().any(|(_, member)| member.has_docker) {
-        let who = match able.as_slice() {
-            [(_, only)] => format!("{} has no", only.name),
-            _ => "no member has".to_owned(),
+        let only_member = match able.as_slice() {
+            [(_, only)] => Some(only.name.clone()),
+            _ => None,
         };
-        return Err(format!(
-            "{who} Docker that answers; `raptor spawn` and `raptor slave` install it with \
-             `--server-type docker`"
-        ));
+        return Err(PlacementError::NoDocker { only_member });
     }
+
+    let image_architectures = target.placement.architectures.clone();
     keep(
         &mut able,
         |_, member| member.can_execute(target),
-        || {
-            let names: Vec<&str> =
-                target.placement.architectures.iter().map(String::as_str).collect();
-            format!(
-                "its image is for {}, and no member has such a processor; use or build an image for theirs",
-                names.join(", ")
-            )
-        },
+        PlacementError::WrongArchitecture { image_architectures },
     )?;
     keep(
         &mut able,
         |node, member| member.is_allowed(node, target),
-        || format!("no member is one that its `placement` allows{advice}"),
+        PlacementError::NotAllowed(excluded.clone()),
     )?;
     keep(
         &mut able,
         |_, member| member.has_docker || !target.needs_docker,
-        || format!("Docker is missing or does not answer on the members that may run it{advice}"),
+        PlacementError::NoDockerWhereAllowed(excluded.clone()),
     )?;
     if let Some(plugin) = &target.plugin {
         keep(
             &mut able,
             |_, member| member.plugins.contains(plugin),
-            || {
-                format!(
-                    "no member that may run it has the provider {plugin}; install an executable \
-                 runtimes/raptor-runtime-{plugin} in a member's home, or write `type: process`{advice}"
-                )
-            },
+            PlacementError::NoPlugin { plugin: plugin.clone(), excluded },
         )?;
     }
-    keep(
-        &mut able,
-        |node, _| !target.lacking.contains(&node),
-        || "no member that could run it has all the paths that it mounts".to_owned(),
-    )?;
+    keep(&mut able, |node, _| !target.lacking.contains(&node), PlacementError::MissingPaths)?;
+
     let megabytes = target.reserved_memory_bytes / 1_000_000;
     keep(
         &mut able,
         |_, member| member.is_large_enough(target),
-        || format!("no member has the {megabytes} MB that it reserves"),
+        PlacementError::TooLarge { megabytes },
     )?;
     Ok(able)
 }
@@ -203,7 +185,7 @@ pub(super) fn able_members<'a>(
 pub(super) fn why_no_member_is_able(
     members: &MemberViews,
     target: &ServiceTarget,
-) -> Option<String> {
+) -> Option<PlacementError> {
     let is_able = |(node, member): (&NodeId, &MemberView)| {
         member.is_alive && member.may_run(*node, target) && member.is_large_enough(target)
     };
@@ -296,13 +278,12 @@ impl<'a> Placer<'a> {
     }
 
     /// Chooses the member for a task that takes the place of `replaced`.
-    /// The error says why not, for people.
     pub(super) fn place(
         &mut self,
         (service, slot): (&'a str, u32),
         target: &ServiceTarget,
         replaced: &[&TaskView],
-    ) -> Result<NodeId, String> {
+    ) -> Result<NodeId, PlacementError> {
         self.release((service, slot));
         let node = match (&target.beside, self.place_of_data(service, target, slot)?) {
             (Some(leader), _) => self.place_beside(leader, target, slot)?,
@@ -326,42 +307,41 @@ impl<'a> Placer<'a> {
         leader: &str,
         target: &ServiceTarget,
         slot: u32,
-    ) -> Result<NodeId, String> {
-        let node =
-            member_of(self.view, leader).ok_or_else(|| format!("waits until {leader} starts"))?;
+    ) -> Result<NodeId, PlacementError> {
+        let Some(node) = member_of(self.view, leader) else {
+            return Err(PlacementError::LeaderNotStarted { leader: leader.to_owned() });
+        };
         if let Some(member) = self.members.get(&node)
             && self.view.would_pin_stand_in(leader, node, member)
         {
-            return Err(format!("waits until {leader} has left the stand-in {}", member.name));
+            return Err(PlacementError::LeaderOnStandIn {
+                leader: leader.to_owned(),
+                member: member.name.clone(),
+            });
         }
 
         for data in target.binds_of(slot) {
             if !matches!(data, HostResource::Exclusive(_))
                 && let Some(owner) = self.owners(data).into_iter().find(|owner| *owner != node)
             {
-                return Err(format!(
-                    "{} is on {}, and it uses the network of {leader} on {}; {}",
-                    data.key(),
-                    self.name_of(owner),
-                    self.name_of(node),
-                    self.move_hint(leader, owner)
-                ));
+                return Err(PlacementError::DataApartFromLeader {
+                    data: DataPlace { key: data.key(), member: self.name_of(owner) },
+                    leader: leader.to_owned(),
+                    leader_member: self.name_of(node),
+                    remedy: self.reunion(leader, owner),
+                });
             }
         }
         Ok(node)
     }
 
-    fn name_of(&self, node: NodeId) -> &str {
-        self.members.get(&node).map_or("a member that has left", |member| member.name.as_str())
+    fn name_of(&self, node: NodeId) -> String {
+        self.members.get(&node).map_or(FORMER_MEMBER, |member| member.name.as_str()).to_owned()
     }
 
-    fn move_hint(&self, service: &str, destination: NodeId) -> String {
+    fn reunion(&self, service: &str, destination: NodeId) -> Box<Reunion> {
         let service = format!("{}/{}", self.view.name, owning_service(service));
-        format!(
-            "`raptor service move {} {}` brings them together",
-            hint_argument(&service),
-            self.name_of(destination)
-        )
+        Box::new(Reunion { service, destination: self.name_of(destination) })
     }
 
     /// The member that [`Self::place`] would choose for the next task in a slot. Returns `None` for a global
@@ -457,7 +437,7 @@ impl<'a> Placer<'a> {
         service: &str,
         target: &ServiceTarget,
         slot: u32,
-    ) -> Result<Option<NodeId>, String> {
+    ) -> Result<Option<NodeId>, PlacementError> {
         let mut place: Option<(NodeId, String)> = None;
         let data = target.binds_of(slot);
         let owned =
@@ -465,30 +445,21 @@ impl<'a> Placer<'a> {
         for (resource, node) in owned {
             let key = resource.key();
             let member = self.members.get(&node);
-            if member.is_none() && matches!(resource, HostResource::Exclusive(_)) {
-                // Its member was evicted, and has ended it.
-                continue;
-            }
-            let name = self.name_of(node);
             if !member.is_some_and(|member| member.is_alive) {
-                let absence = if member.is_some() {
-                    format!("{name} does not answer, and")
-                } else {
-                    name.to_owned()
-                };
-                return Err(match resource {
-                    HostResource::Exclusive(_) => {
-                        format!(
-                            "{name} does not answer and may still run it; it must not run twice"
-                        )
+                let owner = member.map(|member| member.name.clone());
+                return Err(match (resource, owner) {
+                    // Its member was evicted, and has stopped the task.
+                    (HostResource::Exclusive(_), None) => continue,
+                    (HostResource::Exclusive(_), Some(owner)) => {
+                        PlacementError::MayStillRun { owner }
                     }
-                    HostResource::Volume(_) => format!(
-                        "{absence} has its data ({key}); \
-                         `raptor status` shows whether it can be recovered from a copy"
-                    ),
-                    _ => format!("{absence} has its data ({key})"),
+                    (HostResource::Volume(_), owner) => {
+                        PlacementError::VolumeUnavailable { key, owner }
+                    }
+                    (_, owner) => PlacementError::PathUnavailable { key, owner },
                 });
             }
+
             if let Some((other, other_key)) = place.as_ref().filter(|(other, _)| *other != node) {
                 // A deploy fails for this reason, and a move then takes only the data of the last good
                 // revision along. The destination is therefore the member with the added data.
@@ -496,11 +467,11 @@ impl<'a> Placer<'a> {
                 let is_movable =
                     good.is_some_and(|good| good.binds_of(slot).any(|data| data == resource));
                 let destination = if is_movable { *other } else { node };
-                return Err(format!(
-                    "{other_key} is on {}, and {key} is on {name}; {}",
-                    self.name_of(*other),
-                    self.move_hint(service, destination)
-                ));
+                return Err(PlacementError::DataApart {
+                    first: DataPlace { key: other_key.clone(), member: self.name_of(*other) },
+                    second: DataPlace { key, member: self.name_of(node) },
+                    remedy: self.reunion(service, destination),
+                });
             }
             place = Some((node, key));
         }
@@ -512,7 +483,7 @@ impl<'a> Placer<'a> {
         service: &str,
         target: &ServiceTarget,
         replaced: &[&TaskView],
-    ) -> Result<NodeId, String> {
+    ) -> Result<NodeId, PlacementError> {
         self.best_for_slot(service, None, target, replaced)
     }
 
@@ -522,40 +493,34 @@ impl<'a> Placer<'a> {
         slot: Option<u32>,
         target: &ServiceTarget,
         replaced: &[&TaskView],
-    ) -> Result<NodeId, String> {
+    ) -> Result<NodeId, PlacementError> {
         let mut fit = able_members(self.members, target)?;
         keep(
             &mut fit,
             |node, member| !self.view.would_pin_stand_in(service, node, member),
-            || {
-                "it has data, and only stand-ins could run it; name one in `x-machines` to allow that".to_owned()
-            },
+            PlacementError::OnlyStandIns,
         )?;
-        keep(
-            &mut fit,
-            |_, member| !member.is_drained,
-            || {
-                "every member that could run it is drained; `raptor drain NODE --undo` ends that"
-                    .to_owned()
-            },
-        )?;
+        keep(&mut fit, |_, member| !member.is_drained, PlacementError::AllDrained)?;
+
         let megabytes = target.reserved_memory_bytes / 1_000_000;
         keep(
             &mut fit,
             |node, member| self.has_room(node, member, target),
-            || format!("no member has the {megabytes} MB free that it reserves"),
+            PlacementError::NoFreeMemory { megabytes },
         )?;
         keep(
             &mut fit,
             |node, _| self.is_port_free(node, target, replaced),
-            || "its port is in use on every member that could run it".to_owned(),
+            PlacementError::PortInUse,
         )?;
-        let most = target.placement.max_per_member;
+
+        let max_per_member = target.placement.max_per_member;
         keep(
             &mut fit,
-            |node, _| most == 0 || self.count(node, service) < most,
-            || format!("every member that could run it has {most} of its tasks"),
+            |node, _| max_per_member == 0 || self.count(node, service) < max_per_member,
+            PlacementError::ReplicaLimit { max_per_member },
         )?;
+
         // Compose's containers stop before a task starts on their member, and not before one elsewhere.
         let preferred = self.view.takeover.or_else(|| self.place_of_related_data(service, target));
         let rank = |(node, member): &(NodeId, &MemberView)| {
@@ -566,7 +531,7 @@ impl<'a> Placer<'a> {
             )
         };
         let best = fit.iter().min_by_key(|candidate| rank(candidate)).map(|(node, _)| *node);
-        best.ok_or_else(|| "no member answers".to_owned())
+        best.ok_or(PlacementError::NoReachableMember)
     }
 
     fn has_room(&self, node: NodeId, member: &MemberView, target: &ServiceTarget) -> bool {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use raptor_model::NodeId;
+use raptor_model::{Name, NodeId};
 
 use crate::services::plan::placement::{MemberViews, Placer};
 use crate::services::plan::view::{AppView, FetchState, TaskView};
@@ -26,29 +26,47 @@ pub(super) fn ended(view: &AppView, members: &MemberViews) -> BTreeMap<String, M
         let outcome = match has_arrived(view, members, service, *destination) {
             Ok(false) => continue,
             Ok(true) => MoveOutcome::Arrived,
-            Err(reason) => MoveOutcome::Abandoned { reason },
+            Err(obstacle) => MoveOutcome::Abandoned { reason: obstacle.to_string() },
         };
         ended.insert(service.clone(), outcome);
     }
     ended
 }
 
-/// The error says why the service will never arrive.
+/// Why a service will never arrive at its destination.
+#[derive(Debug, thiserror::Error)]
+enum Obstacle {
+    #[error("the service has been removed")]
+    ServiceRemoved,
+    #[error("global services and jobs cannot move")]
+    Immovable,
+    #[error("the destination has left the cluster")]
+    DestinationLeft,
+    #[error("{0} is unreachable")]
+    Unreachable(Name),
+    #[error("its task does not become ready on {name}: {problem}")]
+    NotReady { name: Name, problem: String },
+    #[error("{name} cannot prepare its task: {reason}")]
+    FetchFailed { name: Name, reason: String },
+    #[error("{0} is drained, or the service's placement, ports or memory do not fit there")]
+    DoesNotFit(Name),
+}
+
 fn has_arrived(
     view: &AppView,
     members: &MemberViews,
     service: &str,
     destination: NodeId,
-) -> Result<bool, String> {
-    let target = view.service(service).ok_or("the service has been removed")?;
+) -> Result<bool, Obstacle> {
+    let target = view.service(service).ok_or(Obstacle::ServiceRemoved)?;
     if target.is_global || target.job.is_some() {
-        return Err("global services and jobs cannot move".to_owned());
+        return Err(Obstacle::Immovable);
     }
 
-    let member = members.get(&destination).ok_or("the destination has left the cluster")?;
-    let name = &member.name;
+    let member = members.get(&destination).ok_or(Obstacle::DestinationLeft)?;
+    let name = member.name.clone();
     if !member.is_alive {
-        return Err(format!("{name} is unreachable"));
+        return Err(Obstacle::Unreachable(name));
     }
     if member.is_suspect {
         return Ok(false);
@@ -60,18 +78,16 @@ fn has_arrived(
         .filter(|task| task.service == service && !task.is_ending())
         .partition(|task| task.node == destination);
     if let Some(task) = there.iter().find(|task| task.has_given_up(target)) {
-        return Err(format!("its task does not become ready on {name}: {}", task.problem));
+        return Err(Obstacle::NotReady { name, problem: task.problem.clone() });
     }
 
     let mut placer = Placer::new(view, members);
     for slot in (1..=target.replicas).filter(|slot| there.iter().all(|task| task.slot != *slot)) {
         if let Some(FetchState::Failed { reason }) = view.fetch_state(service, slot, destination) {
-            return Err(format!("{name} cannot prepare its task: {reason}"));
+            return Err(Obstacle::FetchFailed { name, reason: reason.clone() });
         }
         if placer.place((service, slot), target, &[]) != Ok(destination) {
-            return Err(format!(
-                "{name} is drained, or the service's placement, ports or memory do not fit there"
-            ));
+            return Err(Obstacle::DoesNotFit(name));
         }
     }
 

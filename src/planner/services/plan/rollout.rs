@@ -577,10 +577,10 @@ impl<'a> Rollout<'a> {
                     outdated.iter().copied().filter(|task| place.has(task)).collect();
                 match placer.place(replica, self.target, &replaced) {
                     Ok(node) => node,
-                    Err(reason) => {
+                    Err(error) => {
                         // The data of other slots may be on members that answer.
                         if std::mem::replace(&mut is_placed, false) {
-                            plan.waiting.push(Waiting { service, reason });
+                            plan.waiting.push(Waiting { service, reason: error.to_string() });
                         }
                         continue;
                     }

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use raptor_model::NodeId;
 
-use crate::services::plan::placement::{MemberView, MemberViews, Placer};
+use crate::services::plan::placement::{MemberView, MemberViews, PlacementError, Placer};
 use crate::services::plan::view::AppView;
 
 impl AppView {
@@ -40,7 +40,7 @@ pub(super) fn obstacle_to_leaving(
     view: &AppView,
     members: &MemberViews,
     service: &str,
-) -> Option<String> {
+) -> Option<PlacementError> {
     if view.is_unchanged(service) {
         return None;
     }

@@ -1,10 +1,13 @@
 //! Decides whether a Compose project is this app, and how the app uses its data in place.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use raptor_model::manifest::join;
 use raptor_model::service::{MountSource, Replicas, Runtime, paths_overlap};
-use raptor_model::{AppRecord, AppSpec, ImageReference, ServiceSpec, Takeover, UnnamedVolume};
+use raptor_model::{
+    AppRecord, AppSpec, ImageReference, Name, ServiceSpec, Takeover, UnnamedVolume,
+};
 
 use crate::services::survey::host::{check_firewall, check_port_bindings};
 use crate::services::survey::{
@@ -15,12 +18,55 @@ use crate::services::survey::{
 /// Docker names an anonymous volume with so many hexadecimal digits.
 const ANONYMOUS_DIGITS: usize = 64;
 
-/// The takeover that a deploy of `spec` begins or continues. The error is a refusal.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TakeoverError {
+    #[error(
+        "two Compose projects may be this app: {}, and {}. Deploy in the folder of one, or choose its member \
+         with `x-machines: [NAME]`",
+        .0[0], .0[1]
+    )]
+    Ambiguous(Box<[FoundProject; 2]>),
+    #[error(
+        "the worker {worker} reports the Compose project {project} as this app. A takeover on a worker needs the \
+         same name for both, and `x-machines: [{worker}]` in every service"
+    )]
+    UntrustedWorker { worker: Name, project: String },
+}
+
+/// A Compose project on a member.
+#[derive(Debug, PartialEq, Eq)]
+pub struct FoundProject {
+    name: String,
+    directory: String,
+    member: Name,
+}
+
+impl FoundProject {
+    fn new(project: &ComposeProject, member: &MemberInventory) -> Self {
+        Self {
+            name: project.name.clone(),
+            directory: project.folder.clone(),
+            member: member.name.clone(),
+        }
+    }
+}
+
+impl fmt::Display for FoundProject {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} in {} on {}", self.name, self.directory, self.member)
+    }
+}
+
+/// Returns the takeover that a deploy of `spec` begins or continues.
+///
+/// # Errors
+///
+/// Fails if several projects match, or if a worker reports a project that it may not choose.
 pub fn find_takeover(
     spec: &AppSpec,
     record: &AppRecord,
     members: &[MemberInventory],
-) -> Result<Option<Takeover>, String> {
+) -> Result<Option<Takeover>, TakeoverError> {
     if record.last_good.is_some() {
         return Ok(record.takeover.clone());
     }
@@ -44,11 +90,8 @@ pub fn find_takeover(
     let rival =
         found.iter().find(|(other, its)| !member.shares_computer(other) || !is_same(project, its));
     if let Some((other, its)) = rival {
-        return Err(format!(
-            "two Compose projects may be this app: {} in {} on {}, and {} in {} on {}. Deploy in the \
-             folder of one, or choose its member with `x-machines: [NAME]`",
-            project.name, project.folder, member.name, its.name, its.folder, other.name
-        ));
+        let projects = [FoundProject::new(project, member), FoundProject::new(its, other)];
+        return Err(TakeoverError::Ambiguous(Box::new(projects)));
     }
     if member.role.is_worker() {
         check_takeover_on_worker(spec, member, project, members)?;
@@ -64,7 +107,7 @@ fn check_takeover_on_worker(
     worker: &MemberInventory,
     project: &ComposeProject,
     members: &[MemberInventory],
-) -> Result<(), String> {
+) -> Result<(), TakeoverError> {
     let mut others = members.iter().filter(|member| member.node != worker.node);
     let runs_elsewhere = others.any(|member| {
         spec.services.values().any(|service| service.placement.allows(&member.attributes(), ""))
@@ -73,12 +116,10 @@ fn check_takeover_on_worker(
         return Ok(());
     }
 
-    let name = &worker.name;
-    Err(format!(
-        "the worker {name} reports the Compose project {} as this app. A takeover on a worker needs the same \
-         name for both, and `x-machines: [{name}]` in every service",
-        project.name
-    ))
+    Err(TakeoverError::UntrustedWorker {
+        worker: worker.name.clone(),
+        project: project.name.clone(),
+    })
 }
 
 fn is_same(one: &ComposeProject, other: &ComposeProject) -> bool {

@@ -381,7 +381,7 @@ fn project_on_two_computers_needs_a_choice() {
     let project = case.compose("shop", &[]).clone();
     case.on(3).projects.push(project);
     let find = |case: &Case| find_takeover(&case.spec, &case.record, &case.members);
-    assert!(find(&case).unwrap_err().contains("two Compose projects"));
+    assert!(find(&case).unwrap_err().to_string().contains("two Compose projects"));
     case.on(3).computer = 2.to_string();
     assert_eq!(find(&case).unwrap().unwrap().node, node(2));
     assert!(case.plan().warnings.is_empty());
