@@ -1,6 +1,6 @@
 //! Serves the agent's API on its unix socket, and the streams that other members open.
 
-mod access;
+pub(crate) mod access;
 mod app_logs;
 mod apps;
 mod bans;

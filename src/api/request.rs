@@ -82,19 +82,29 @@ pub const WATCH_TIME: Duration = Duration::from_secs(10);
 /// [`WATCH_TIME`], and the time that the agent may wait for a new coordinator.
 const WATCH: Option<Duration> = Some(Duration::from_secs(30));
 
+/// The method and the path template of a [`Request`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Route {
+    pub method: Method,
+    pub path: &'static str,
+}
+
 macro_rules! routes {
     ($(
         $method:ident $path:literal $request:ty => $answer:ty, $timeout:ident $(, $protocol:literal)?;
-    )*) => {$(
-        impl Request for $request {
+    )*) => {
+        /// The routes of all requests.
+        pub static ROUTES: &[Route] = &[$(Route { method: Method::$method, path: $path }),*];
+
+        $(impl Request for $request {
             type Answer = $answer;
             const METHOD: Method = Method::$method;
             const USES_QUERY: bool = matches!(stringify!($method).as_bytes(), b"GET" | b"PUT");
             const PATH: &'static str = $path;
             const TIMEOUT: Option<Duration> = $timeout;
             $(const PROTOCOL: &'static str = $protocol;)?
-        }
-    )*};
+        })*
+    };
 }
 
 routes! {

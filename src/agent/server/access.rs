@@ -19,10 +19,12 @@ use raptor_api::{
     AgentError, BringImage, ExportImage, FindImages, FindLayers, PinImage, PlanRequest,
     PrefetchImage, Request,
 };
-use raptor_model::NodeId;
+use raptor_machines::config::AcceptConfig;
+use raptor_model::{NodeId, Role};
 
 use crate::blobs::project_fetcher::PackList;
 use crate::node::workers::worker_refusal;
+use crate::peers::PeerRequest;
 use crate::peers::caller::{Caller, REFUSES_COMMANDS, REFUSES_TASKS};
 use crate::server::context::AgentContext;
 
@@ -98,19 +100,56 @@ static FOR_TASKS: RouteList = routes_of![
     PrefetchImage,
 ];
 
+/// Returns the rights of the peer `node` on a machine that accepts `accept`, or `None` if the peer is not a member.
+pub(super) fn caller_of(node: NodeId, role: Option<Role>, accept: AcceptConfig) -> Option<Caller> {
+    let caller = match role? {
+        Role::Worker => Caller::Worker(node),
+        Role::Full if accept.commands => Caller::Owner,
+        Role::Full => Caller::FullMember,
+    };
+    Some(caller)
+}
+
+/// Checks whether the caller of `agent` may use a route.
+///
+/// # Errors
+///
+/// Fails with [`AgentError::Forbidden`] if it may not.
 pub(super) fn check(agent: &AgentContext, method: &Method, path: &str) -> Result<(), AgentError> {
+    check_route(agent.caller(), agent.tasks().accept, method, path)
+}
+
+fn check_route(
+    caller: Caller,
+    accept: AcceptConfig,
+    method: &Method,
+    path: &str,
+) -> Result<(), AgentError> {
     let has = |list: RouteList| list.iter().any(|route| route.0 == method && route.1 == path);
-    match agent.caller() {
+    match caller {
         Caller::Owner => Ok(()),
         Caller::Worker(_) if has(OF_WORKERS) => Ok(()),
         Caller::Worker(_) => Err(worker_refusal(&"this machine")),
-        Caller::FullMember if has(OF_MEMBERS) || (has(FOR_TASKS) && agent.tasks().accept.tasks) => {
-            Ok(())
-        }
+        Caller::FullMember if has(OF_MEMBERS) || (has(FOR_TASKS) && accept.tasks) => Ok(()),
         Caller::FullMember => {
             let reason = if has(FOR_TASKS) { REFUSES_TASKS } else { REFUSES_COMMANDS };
             Err(AgentError::Forbidden(reason.to_owned()))
         }
+    }
+}
+
+/// Returns why `caller` may not open this kind of stream, or `None` if it may.
+pub(super) fn stream_refusal(
+    caller: Option<Caller>,
+    request: &PeerRequest,
+) -> Option<&'static str> {
+    match caller {
+        None => Some("only full members may do that"),
+        Some(Caller::Worker(_)) if request.needs_full_role() => {
+            Some("only full members may do that")
+        }
+        Some(Caller::FullMember) if request.is_command() => Some(REFUSES_COMMANDS),
+        Some(_) => None,
     }
 }
 
@@ -147,3 +186,6 @@ pub(super) async fn may_download(agent: &AgentContext, worker: NodeId, sha256: &
     }
     false
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -29,7 +29,7 @@ use crate::cluster::handle::{AgentHandle, Command};
 use crate::journal::JournalHandle;
 use crate::journal::replication::{MESSAGE_SIZE_MAX, PULL_TIMEOUT};
 use crate::net::tcp_forward::{DialError, carry, dial};
-use crate::peers::caller::{Caller, REFUSES_COMMANDS};
+use crate::peers::caller::Caller;
 use crate::peers::client::{read_batches, send_batches, unavailable, write};
 use crate::peers::table::PeerTable;
 use crate::peers::{
@@ -165,19 +165,12 @@ impl PeerServer {
         let request: PeerRequest = serde_json::from_slice(&header)
             .map_err(|error| AgentError::Invalid(format!("an unknown request: {error}")))?;
         self.wait_for_role(node, &request).await;
-        let is_worker = self.directory.role(node).is_none_or(Role::is_worker);
-        let is_stranger = self.directory.role(node).is_none();
-        let refusal = if is_stranger || (is_worker && request.needs_full_role()) {
-            Some("only full members may do that")
-        } else {
-            (request.is_command() && !self.agent.tasks().accept.commands)
-                .then_some(REFUSES_COMMANDS)
-        };
-        if let Some(reason) = refusal {
+        let caller = access::caller_of(node, self.directory.role(node), self.agent.tasks().accept);
+        if let Some(reason) = access::stream_refusal(caller, &request) {
             self.refuse(&request, reason, send, receive).await?;
             return Err(AgentError::Forbidden(format!("{}: {reason}", node.short())));
         }
-        let worker = is_worker.then_some(node);
+        let worker = matches!(caller, Some(Caller::Worker(_))).then_some(node);
         match request {
             PeerRequest::Exchange => {
                 within(SHORT_TIMEOUT, self.exchange(node, &mut send, &mut receive)).await

@@ -12,7 +12,9 @@ use tokio::sync::mpsc;
 
 use super::*;
 use crate::peers::ConnectResult;
+use crate::peers::PeerRequest;
 use crate::process::program::ProcessEvent;
+use crate::server::access::tests::{Column, expected_routes};
 
 async fn with_worker() -> (Machine, Machine) {
     let (full, mut worker) = (cluster(1).await.remove(0), Machine::new("vps", false));
@@ -67,10 +69,25 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
     assert!(!mark.exists());
 }
 
+/// Sends a request to every route that the table of access rules closes to `column`.
+async fn assert_closed_routes_are_refused(caller: &Machine, target: &Machine, column: Column) {
+    let peers = caller.context.as_ref().unwrap().peers();
+    for route in expected_routes().iter().filter(|route| !route.allowed.contains(&column)) {
+        let line = format!("{} {}", route.method, route.path.replace(['{', '}'], ""));
+        let (mut send, mut receive) = peers.open(target.node, &PeerRequest::Api).await.unwrap();
+        let request = format!("{line} HTTP/1.1\r\nconnection: close\r\n\r\n");
+        send.write_all(request.as_bytes()).await.unwrap();
+
+        let response = String::from_utf8(receive.read_to_end(4096).await.unwrap()).unwrap();
+        assert!(response.starts_with("HTTP/1.1 403"), "{line}: {response}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_that_lies_commands_nobody_and_admits_nobody() {
     let (full, worker) = with_worker().await;
     assert_commands_are_refused(&worker, &full, "only full members").await;
+    assert_closed_routes_are_refused(&worker, &full, Column::Worker).await;
     let api = worker.context.as_ref().unwrap().peers().api(full.node);
     let export = ExportImage { image: "private".to_owned(), layers: Vec::new() };
     for error in [
@@ -114,6 +131,7 @@ async fn own_file_refuses_the_commands_of_full_members() {
     let api = machines[0].context.as_ref().unwrap().peers().api(machines[1].node);
     until("it answers", async || api.call(&GetAppReports::default()).await.is_ok()).await;
     assert_commands_are_refused(&machines[0], &machines[1], "accept.commands").await;
+    assert_closed_routes_are_refused(&machines[0], &machines[1], Column::Tasks).await;
     machines[1].set("config.user.a", 1).await.unwrap();
     until_they_agree(&machines).await;
 }
