@@ -286,14 +286,9 @@ fn spawn_controllers(agent: &AgentContext) -> JoinSet<()> {
     let cluster = agent.cluster();
     let images = agent.images();
 
-    let artefacts = ArtefactFetcher {
-        store: agent.artefacts().clone(),
-        cluster: cluster.clone(),
-        client: agent.peers().clone(),
-        errors: agent.download_errors().clone(),
-    };
-    let project_files =
-        ProjectFetcher::new(agent.project_files().clone(), cluster.clone(), agent.peers().clone());
+    let artefacts =
+        ArtefactFetcher { blobs: agent.blobs().clone(), errors: agent.download_errors().clone() };
+    let project_files = ProjectFetcher::new(agent.blobs().clone());
     let event_hooks = EventHooks {
         journal: agent.journal().clone(),
         view: cluster.view().clone(),

@@ -19,13 +19,13 @@ use crate::transport::Body;
 pub const PIECE_SIZE: usize = 256 * 1024;
 
 /// Random bytes grow a little.
-pub const FRAME_SIZE_MAX: usize = 2 * PIECE_SIZE;
+const FRAME_SIZE_MAX: usize = 2 * PIECE_SIZE;
 
 /// The fastest level that leaves random bytes as they are; level 1 makes them larger.
 const LEVEL: u32 = 2;
 
 /// The next piece of `file`, compressed; none at its end.
-pub async fn compress_next(file: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Vec<u8>>> {
+async fn compress_next(file: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Vec<u8>>> {
     let mut piece = Vec::with_capacity(PIECE_SIZE);
     if AsyncReadExt::take(file, PIECE_SIZE as u64).read_to_end(&mut piece).await? == 0 {
         return Ok(None);
@@ -38,7 +38,7 @@ pub async fn compress_next(file: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
     work.await.map_err(io::Error::other)?
 }
 
-pub async fn decompress(frame: Bytes) -> io::Result<Bytes> {
+async fn decompress(frame: Bytes) -> io::Result<Bytes> {
     let work = spawn_blocking(move || -> io::Result<Bytes> {
         let mut piece = Vec::with_capacity(PIECE_SIZE);
         DeflateDecoder::new(&frame[..]).take(PIECE_SIZE as u64 + 1).read_to_end(&mut piece)?;

@@ -1,8 +1,10 @@
 //! Why an agent refuses a request, and why a request gets no answer.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use hyper::StatusCode;
+use raptor_model::NodeId;
 use raptor_model::root_cause::innermost;
 use raptor_store::document::BATCH_SIZE_MAX;
 use serde::{Deserialize, Serialize};
@@ -114,6 +116,9 @@ pub enum ClientError {
     TimedOut { socket: PathBuf, request: String },
     #[error("the agent closed the connection while answering {request}: {why}")]
     BrokenOff { request: String, why: String },
+    /// The request of an agent did not reach another member, or got no response.
+    #[error("{}", cause.describe(&format!("machine {node}")))]
+    MemberUnreachable { node: NodeId, cause: UnreachableCause },
     #[error("the change has {bytes} bytes; the limit is {BATCH_SIZE_MAX}")]
     TooLarge { bytes: usize },
     #[error(transparent)]
@@ -141,7 +146,50 @@ impl ClientError {
 
     /// Whether the same request may succeed later.
     pub fn is_temporary(&self) -> bool {
-        self.is_agent_gone() || matches!(self, Self::Refused(AgentError::Unavailable(_)))
+        self.is_agent_gone()
+            || matches!(
+                self,
+                Self::Refused(AgentError::Unavailable(_)) | Self::MemberUnreachable { .. }
+            )
+    }
+}
+
+/// Why an agent cannot reach another member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum UnreachableCause {
+    /// The calling agent does not know the machine as a member.
+    NotAMember,
+    /// The machine does not know the calling agent as a member.
+    Rejected,
+    /// Another machine has responded at the member's address.
+    WrongKey,
+    Timeout {
+        limit: Duration,
+    },
+    /// `why` is the innermost error of QUIC or HTTP.
+    ConnectionFailed {
+        why: String,
+    },
+}
+
+impl UnreachableCause {
+    /// Returns a message that refers to the member as `subject`, such as "it" or "machine ID".
+    pub fn describe(&self, subject: &str) -> String {
+        match self {
+            Self::NotAMember => format!("{subject} is not a member"),
+            Self::Rejected => {
+                format!(
+                    "{subject} refused the connection: it does not know this machine as a member"
+                )
+            }
+            Self::WrongKey => {
+                format!("the machine that answered for {subject} does not have its key")
+            }
+            Self::Timeout { limit } => {
+                format!("{subject} did not answer within {} ms", limit.as_millis())
+            }
+            Self::ConnectionFailed { why } => format!("the connection to {subject} failed: {why}"),
+        }
     }
 }
 

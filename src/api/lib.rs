@@ -6,6 +6,7 @@
 pub mod app_fields;
 pub mod apps;
 pub mod bans;
+pub mod blobs;
 pub mod client;
 pub mod compression;
 mod controllers;

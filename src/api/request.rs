@@ -28,6 +28,7 @@ use crate::bans::{
     AddBans, BanChange, BanCheck, BanOverview, CheckBans, CompareBans, ListBans, PushBans,
     RemoveBans,
 };
+use crate::blobs::{GetBlob, PutBlob};
 use crate::controllers::ControllerStatus;
 use crate::fleet::{
     ChangePoolKey, DestroyMachine, Forecast, PlanWithout, SpareReports, VisitSpareHosts,
@@ -45,11 +46,11 @@ use crate::snapshots::{
 use crate::{
     AdmitRequest, AgentError, AgentStatus, AppImage, AppReport, AppStatus, BootstrapInfo,
     BringImage, CertificateStatus, CommandRequest, DocumentLogLine, EchoReport, EchoRequest,
-    ExecEvent, ExecRequest, ExportImage, FindImages, FindLayers, ImageContent, ImageReport,
-    IssuedTicket, JsonLines, LayerReport, LoadReport, LogRecord, LogsRequest, MemberReport,
-    MeshView, MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage, Presence, SshInfo,
-    TaskAction, TaskCommand, TaskReport, TerminalRequest, TicketRequest, TicketRow, Update,
-    UpgradedStream, VolumeReport, VolumeRequest, WatchRequest, WriteRequest,
+    ExecEvent, ExecRequest, ExecStream, ExportImage, FindImages, FindLayers, ImageContent,
+    ImageReport, IssuedTicket, JsonLines, LayerReport, LoadReport, LogRecord, LogsRequest,
+    MemberReport, MeshView, MetricFamily, PinImage, PinnedImage, PlanRequest, PrefetchImage,
+    Presence, SshInfo, TaskAction, TaskCommand, TaskReport, TerminalRequest, TicketRequest,
+    TicketRow, Update, UpgradedStream, VolumeReport, VolumeRequest, WatchRequest, WriteRequest,
 };
 
 /// A request to an agent.
@@ -139,11 +140,9 @@ routes! {
     GET    "/v1/document/log"                 GetDocumentLog => Vec<DocumentLogLine>, QUICK;
     GET    "/v1/document/log/{id}"            GetDocumentEntry => HistoryEntry, QUICK;
     GET    "/v1/document/authorship"          GetAuthorship => Authorship, SLOW;
-    GET    "/v1/artefacts/{digest}"           GetArtefact => Bytes, UNLIMITED;
-    PUT    "/v1/artefacts/{digest}"           PutArtefact => (), UNLIMITED;
+    GET    "/v1/blobs/{kind}/{digest}"        GetBlob => Bytes, UNLIMITED;
+    PUT    "/v1/blobs/{kind}/{digest}"        PutBlob => (), UNLIMITED;
     GET    "/v1/project-files"                ListProjectFiles => BTreeSet<String>, QUICK;
-    GET    "/v1/project-files/{digest}"       GetProjectFile => Bytes, UNLIMITED;
-    PUT    "/v1/project-files/{digest}"       PutProjectFile => (), UNLIMITED;
 
     GET    "/v1/mesh"                         GetMesh => MeshView, SLOW;
     POST   "/v1/echo"                         EchoRequest => EchoReport, SLOW;
@@ -196,10 +195,13 @@ routes! {
     POST   "/v1/images/find"                  FindImages => Vec<ImageReport>, SLOW;
     POST   "/v1/images/pin"                   PinImage => PinnedImage, SLOW;
     POST   "/v1/images/layers"                FindLayers => LayerReport, SLOW;
-    PUT    "/v1/images/files/{digest}"        PutImageFile => (), UNLIMITED;
     POST   "/v1/images/load"                  ImageContent => LoadReport, UNLIMITED;
 
     // Between members. Workers get only the requests in `agent/peers/worker_responses.rs`.
+    GET    "/v1/mesh/own"                     GetOwnMesh => MeshView, QUICK;
+    POST   "/v1/exec/own"                     RunProgram => JsonLines<ProgramEvent>, UNLIMITED;
+    GET    "/v1/terminals/own"                OpenOwnTerminal => UpgradedStream, UNLIMITED, "raptor-terminal";
+    GET    "/v1/ports/own/{port}"             OpenOwnPort => UpgradedStream, UNLIMITED;
     GET    "/v1/apps/reports"                 GetAppReports => Versioned<BTreeMap<String, AppReport>>, QUICK;
     GET    "/v1/apps/member"                  GetMemberReport => MemberReport, SLOW;
     POST   "/v1/apps/member"                  PerformActions => MemberReport, SLOW;
@@ -334,20 +336,6 @@ pub struct GetDocumentEntry {
     pub id: String,
 }
 
-/// Downloads a file.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct GetArtefact {
-    /// Its SHA-256.
-    pub digest: String,
-}
-
-/// Uploads a file, which is the body.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct PutArtefact {
-    /// Its SHA-256.
-    pub digest: String,
-}
-
 /// The SHA-256 of all manifests and packs of project folders that the member has.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListProjectFiles;
@@ -371,25 +359,43 @@ pub struct StoredSecrets {
     pub values: BTreeMap<String, String>,
 }
 
-/// Downloads a manifest or a pack.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct GetProjectFile {
-    /// Its SHA-256.
-    pub digest: String,
-}
-
-/// Uploads a manifest or a pack, which is the body.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct PutProjectFile {
-    /// Its SHA-256.
-    pub digest: String,
-}
-
 /// The links and routes of the mesh.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetMesh {
     /// The member whose view is wanted; none: the one that is asked.
     pub node: Option<String>,
+}
+
+/// The links and routes of the member that receives this request. Unlike [`GetMesh`], it is never forwarded.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetOwnMesh;
+
+/// Runs a program on the member that receives this request. The program is killed when the caller disconnects.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RunProgram {
+    /// The program and its arguments. No shell is involved.
+    pub argv: Vec<String>,
+    pub timeout_ms: u64,
+    /// The program's standard input, as base64.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub input: String,
+}
+
+/// One line of the response to [`RunProgram`]. It names no member, so that no member can speak for another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "event", rename_all = "snake_case")]
+pub enum ProgramEvent {
+    /// The member has accepted the program.
+    Started,
+    /// Output of the program, as base64.
+    Output { stream: ExecStream, data: String },
+    /// The exit status, or 128 + N after signal N. This is the last event.
+    Exited { status: i32 },
+    /// The program never ran, or was stopped. This is the last event.
+    Failed { reason: String },
+    /// An event of a newer version, which callers skip.
+    #[serde(other)]
+    Unknown,
 }
 
 /// How to reach a member's `sshd`.
@@ -420,8 +426,36 @@ impl OpenTerminal {
     /// The member and its terminal. Fails if `argv` is not a JSON list.
     pub fn into_parts(self) -> serde_json::Result<(String, TerminalRequest)> {
         let Self { node, rows, columns, term, argv } = self;
+        Ok((node, OpenOwnTerminal { rows, columns, term, argv }.into_terminal()?))
+    }
+}
+
+/// Like [`OpenTerminal`], but only for the member that receives this request.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OpenOwnTerminal {
+    rows: u16,
+    columns: u16,
+    term: String,
+    /// A JSON list, because a query has no lists.
+    #[serde(default)]
+    argv: String,
+}
+
+impl OpenOwnTerminal {
+    pub fn new(terminal: TerminalRequest) -> Self {
+        let TerminalRequest { rows, columns, term, argv } = terminal;
+        Self { rows, columns, term, argv: Value::from(argv).to_string() }
+    }
+
+    /// Returns the requested terminal.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `argv` is not a JSON list.
+    pub fn into_terminal(self) -> serde_json::Result<TerminalRequest> {
+        let Self { rows, columns, term, argv } = self;
         let argv = if argv.is_empty() { Vec::new() } else { serde_json::from_str(&argv)? };
-        Ok((node, TerminalRequest { rows, columns, term, argv }))
+        Ok(TerminalRequest { rows, columns, term, argv })
     }
 }
 
@@ -430,6 +464,13 @@ impl OpenTerminal {
 pub struct OpenPort {
     /// A name, an id, or a unique prefix of an id.
     pub node: String,
+    pub port: u16,
+}
+
+/// Like [`OpenPort`], but only for the member that receives this request.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OpenOwnPort {
+    /// The port, on the machine's loopback or mesh address.
     pub port: u16,
 }
 
@@ -493,16 +534,6 @@ pub struct RemoveVolume(pub VolumeRequest);
 /// The images that apps need, and who has them.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListImages;
-
-/// Uploads a file of an image, which is the body.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct PutImageFile {
-    /// Its SHA-256, without compression.
-    pub digest: String,
-    /// Whether the body is a [`crate::compression::compressed_body`].
-    #[serde(default)]
-    pub compressed: bool,
-}
 
 /// What the coordinator knows about the apps. Other members refuse it as unavailable.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -268,6 +268,7 @@ impl From<ClientError> for CommandError {
                 .with_hint("make several smaller changes; `raptor artefact add` stores large files"),
             ClientError::Unreachable { .. } => Self::caused(ErrorKind::Remote, &error)
                 .with_local_hint("`raptor agent start` starts agents that are not running"),
+            ClientError::MemberUnreachable { .. } => Self::caused(ErrorKind::Remote, &error),
             ClientError::TimedOut { .. } | ClientError::BrokenOff { .. } => {
                 Self::caused(ErrorKind::Remote, &error).with_hint(
                     "it is safe to run the command again; the agent's log is `agent/agent.log` in its home",

@@ -7,7 +7,8 @@ use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
 use data_encoding::HEXLOWER;
-use raptor_api::request::{GetUpgrade, PutArtefact};
+use raptor_api::blobs::{BlobKind, PutBlob};
+use raptor_api::request::GetUpgrade;
 use raptor_api::{AgentError, ApiClient, ClientError, DocumentChange, WriteRequest};
 use raptor_machines::config::trust::Setting;
 use raptor_model::version::is_newer;
@@ -323,7 +324,7 @@ async fn upload(client: &ApiClient, target: Target) -> Result<(), CommandError> 
     for (digest, program) in target.uploads {
         announced(
             "the upload of the program",
-            client.upload(&PutArtefact { digest }, program.bytes),
+            client.upload(&PutBlob::new(BlobKind::Artefact, digest), program.bytes),
         )
         .await?;
     }

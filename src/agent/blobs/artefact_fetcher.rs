@@ -4,18 +4,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
-use raptor_machines::config::{ARTEFACTS_MAX, Artefact, ArtefactStore};
+use anyhow::Context as _;
+use raptor_api::blobs::BlobKind;
+use raptor_api::error::chain;
+use raptor_machines::config::{ARTEFACTS_MAX, Artefact};
 use raptor_machines::program;
-use raptor_model::{NodeId, Status};
 use raptor_planner::upgrade::ProgramFile;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::watch;
 
-use crate::cluster::Cluster;
+use crate::blobs::fetch::{Blob, Blobs};
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
-use crate::peers::client::PeerClient;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -29,9 +29,7 @@ const UNWANTED_FOR: Duration = Duration::from_secs(900);
 pub(crate) type DownloadErrors = watch::Sender<BTreeMap<String, String>>;
 
 pub(crate) struct ArtefactFetcher {
-    pub(crate) store: ArtefactStore,
-    pub(crate) cluster: Cluster,
-    pub(crate) client: PeerClient,
+    pub(crate) blobs: Blobs,
     /// Why the last download of each missing artefact has failed, by its SHA-256.
     pub(crate) errors: DownloadErrors,
 }
@@ -69,12 +67,13 @@ impl Controller for ArtefactFetcher {
         let required =
             required.as_ref().context("this version cannot read the list of artefacts")?;
 
+        let store = self.blobs.store(BlobKind::Artefact);
         let digests = required.values().map(|artefact| artefact.sha256.as_str()).collect();
-        let pruned = self.store.prune(&digests, wall_clock().before(UNWANTED_FOR));
+        let pruned = store.prune(&digests, wall_clock().before(UNWANTED_FOR));
 
         let missing: Vec<(&String, &Artefact)> = required
             .iter()
-            .filter(|(_, artefact)| self.store.find(&artefact.sha256).is_none())
+            .filter(|(_, artefact)| store.find(&artefact.sha256).is_none())
             .take(ARTEFACTS_MAX)
             .collect();
         self.fetch_all(&missing).await?;
@@ -91,39 +90,16 @@ impl ArtefactFetcher {
         let mut result = Ok(());
         let mut errors = BTreeMap::new();
         for (name, artefact) in missing {
-            match self.fetch(artefact).await {
-                Ok(()) => tracing::info!(%name, "artefact downloaded"),
+            let blob = Blob::with_size(BlobKind::Artefact, &artefact.sha256, artefact.bytes);
+            match self.blobs.ensure(&blob).await {
+                Ok(_) => tracing::info!(%name, "artefact downloaded"),
                 Err(error) => {
-                    result = Err(anyhow!("cannot download {name}: {error}"));
-                    errors.insert(artefact.sha256.clone(), error);
+                    errors.insert(artefact.sha256.clone(), chain(&error));
+                    result = Err(error).with_context(|| format!("cannot download {name}"));
                 }
             }
         }
         self.errors.send_replace(errors);
         result
     }
-
-    async fn fetch(&self, artefact: &Artefact) -> Result<(), String> {
-        let mut why = "no full member that answers has it".to_owned();
-        for node in other_members(&self.cluster).await {
-            match self.client.artefact(node, &self.store, artefact).await {
-                Ok(true) => return Ok(()),
-                Ok(false) => {}
-                Err(error) => why = error.to_string(),
-            }
-        }
-        Err(why)
-    }
-}
-
-/// The other living full members, starting after this one, so that the load is spread.
-pub(super) async fn other_members(cluster: &Cluster) -> Vec<NodeId> {
-    let Ok(fleet) = cluster.observe().await else { return Vec::new() };
-    let living =
-        fleet.members.iter().filter(|(_, it)| it.status == Status::Alive && !it.role.is_worker());
-    let (before, behind): (Vec<NodeId>, Vec<NodeId>) = living
-        .map(|(node, _)| *node)
-        .filter(|node| *node != fleet.me)
-        .partition(|node| *node < fleet.me);
-    behind.into_iter().chain(before).collect()
 }

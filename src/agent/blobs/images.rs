@@ -16,17 +16,19 @@ use std::{fs, io};
 use async_trait::async_trait;
 use data_encoding::{BASE64, BASE64URL};
 use futures_util::future::join_all;
+use raptor_api::blobs::BlobKind;
 use raptor_api::error::chain;
 use raptor_api::{
-    AgentError, AppImage, BringImage, ExportImage, FindImages, FindLayers, ImageContent,
-    ImageLayer, ImageReport, LayerReport, LoadReport, PinImage, PinnedImage, Request,
+    AgentError, AppImage, BringImage, ClientError, ExportImage, FindImages, FindLayers,
+    ImageContent, ImageLayer, ImageReport, LayerReport, LoadReport, PinImage, PinnedImage, Request,
 };
 use raptor_machines::compute::LOCAL_DRIVER;
-use raptor_machines::config::{Artefact, ArtefactStore, Home};
+use raptor_machines::config::ArtefactStore;
 use raptor_model::image::ImageBlob;
 use raptor_model::service::{PullPolicy, Runtime};
 use raptor_model::{
-    AppRecord, AppRecords, AppSpec, ImageReference, Member, NodeId, ServiceSpec, Status, Timestamp,
+    AppRecord, AppRecords, AppSpec, ImageReference, Member, Name, NodeId, ServiceSpec, Status,
+    Timestamp,
 };
 use raptor_planner::machines::ADOPTED;
 use raptor_runtime::{
@@ -44,6 +46,7 @@ use tokio::sync::RwLock;
 use tokio::time::{Instant, sleep, timeout};
 use zeroize::Zeroizing;
 
+use crate::blobs::fetch::{Blob, Blobs, DownloadError};
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::{Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
@@ -86,6 +89,7 @@ struct Shared {
     docker_root: OnceLock<PathBuf>,
     /// Layers and configurations on their way.
     store: ArtefactStore,
+    blobs: Blobs,
     fetched: FetchedImages,
     client: PeerClient,
     cluster: Cluster,
@@ -101,6 +105,35 @@ struct Shared {
 struct Export {
     config: ImageBlob,
     layers: BTreeMap<String, ImageBlob>,
+}
+
+/// Why an image cannot be brought into this member's engine.
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error("{member} has no space left for {megabytes} MB of layers")]
+    NoSpaceForLayers { member: Name, megabytes: u64 },
+    #[error("{member} cannot load the image: {}", chain(cause))]
+    NoSpaceInEngine { member: Name, cause: DockerError },
+    /// A request to the engine or to another member has failed.
+    #[error(transparent)]
+    Request(#[from] AgentError),
+}
+
+impl From<ClientError> for LoadError {
+    fn from(error: ClientError) -> Self {
+        Self::Request(error.into())
+    }
+}
+
+impl From<LoadError> for AgentError {
+    fn from(error: LoadError) -> Self {
+        match error {
+            LoadError::Request(error) => error,
+            LoadError::NoSpaceForLayers { .. } | LoadError::NoSpaceInEngine { .. } => {
+                Self::Conflict(error.to_string())
+            }
+        }
+    }
 }
 
 /// An engine that refuses is told apart from one that is not there.
@@ -169,12 +202,12 @@ fn before(now: Timestamp, age: Duration) -> Timestamp {
 impl Images {
     pub(crate) fn new(
         docker_binary: &str,
-        home: &Home,
+        blobs: Blobs,
         cluster: Cluster,
         client: PeerClient,
         vault: Arc<Vault>,
     ) -> Self {
-        let store = ArtefactStore::of_images(home);
+        let store = blobs.store(BlobKind::ImageFile).clone();
         remove_unpacked(store.folder());
         let shared = Shared {
             me: cluster.me(),
@@ -182,6 +215,7 @@ impl Images {
             docker_root: OnceLock::new(),
             fetched: FetchedImages::read(store.folder()),
             store,
+            blobs,
             client,
             cluster,
             vault,
@@ -251,7 +285,7 @@ impl Images {
     }
 
     /// Frees layers if the image would not fit, and fails if its files still do not.
-    async fn make_room(&self, content: &ImageContent) -> Result<(), AgentError> {
+    async fn make_room(&self, content: &ImageContent) -> Result<(), LoadError> {
         let store = &self.shared.store;
         let mut needed = 0_u64;
         for blob in content.blobs().filter(|blob| store.find(&blob.sha256).is_none()) {
@@ -268,9 +302,8 @@ impl Images {
         if disk_space::space(home).await.is_none_or(|(free, _)| free >= needed) {
             return Ok(());
         }
-        let name = self.shared.cluster.own_name();
-        let megabytes = needed.div_ceil(1_000_000);
-        Err(AgentError::Conflict(format!("{name} has no space left for {megabytes} MB of layers")))
+        let member = self.shared.cluster.own_name();
+        Err(LoadError::NoSpaceForLayers { member, megabytes: needed.div_ceil(1_000_000) })
     }
 
     /// Those of `images` that this member has.
@@ -422,6 +455,10 @@ impl Images {
     /// Loads an image whose files were sent, or names those that are missing.
     /// Fails with [`AgentError::Refused`] if the engine lacks a layer.
     pub async fn load(&self, content: &ImageContent) -> Result<LoadReport, AgentError> {
+        Ok(self.load_files(content).await?)
+    }
+
+    async fn load_files(&self, content: &ImageContent) -> Result<LoadReport, LoadError> {
         let store = &self.shared.store;
         let missing = content.blobs().filter(|blob| store.find(&blob.sha256).is_none());
         let missing: Vec<String> = missing.map(|blob| blob.sha256.clone()).collect();
@@ -431,7 +468,7 @@ impl Images {
         };
         let _transfer = self.shared.transfers.read().await;
         if let Some(cause) = self.missing_engine().await {
-            return self.load_elsewhere(content, cause).await;
+            return Ok(self.load_elsewhere(content, cause).await?);
         }
         let file = |layer: &ImageLayer| {
             let path = layer.blob.as_ref().and_then(|blob| store.find(&blob.sha256));
@@ -441,17 +478,18 @@ impl Images {
         let tag = ImageReference::parse(&content.image).copy_tag();
         let tag = tag.unwrap_or_else(|| content.image.clone());
         if let Err(cause) = self.shared.docker.load(tag, config, layers).await {
-            let why = chain(&cause);
-            if !mentions_full_disk(&why) {
-                return Err(failed(cause));
+            if !mentions_full_disk(&chain(&cause)) {
+                return Err(failed(cause).into());
             }
-            let name = self.shared.cluster.own_name();
-            return Err(AgentError::Conflict(format!("{name} cannot load the image: {why}")));
+            let member = self.shared.cluster.own_name();
+            return Err(LoadError::NoSpaceInEngine { member, cause });
         }
         match self.shared.docker.find(&content.image).await.map_err(failed)? {
             Some(image) => self.shared.fetched.note(&image.name, wall_clock()),
             None => {
-                return Err(AgentError::Refused("the engine has not kept the image".to_owned()));
+                return Err(
+                    AgentError::Refused("the engine has not kept the image".to_owned()).into()
+                );
             }
         }
         Ok(LoadReport::default())
@@ -753,18 +791,9 @@ const ATTEMPTS: u32 = 5;
 const PAUSE: Duration = Duration::from_secs(1);
 
 impl Images {
-    /// The other full members that answer, starting after this one, so that the load is spread. A worker
-    /// could give any program for an image's name.
+    /// The members that may be asked for an image. There are none before the document has arrived.
     async fn others(&self) -> Vec<Member> {
-        let members = self.shared.cluster.members().await.unwrap_or_default();
-        let living =
-            members.into_iter().filter(|it| it.status == Status::Alive && !it.role.is_worker());
-        let (mut before, mut behind): (Vec<Member>, Vec<Member>) = living
-            .filter(|member| member.id != self.shared.me)
-            .partition(|member| member.id < self.shared.me);
-        behind.sort_by_key(|member| member.id);
-        before.sort_by_key(|member| member.id);
-        behind.into_iter().chain(before).collect()
+        self.shared.blobs.sources().await.unwrap_or_default()
     }
 
     /// What each of the other members says about `images`.
@@ -837,7 +866,7 @@ impl Images {
         node: NodeId,
         image: &str,
         stage: Stage<'_>,
-    ) -> Result<(), AgentError> {
+    ) -> Result<(), LoadError> {
         let question = FindImages { images: vec![image.to_owned()] };
         let found: Vec<ImageReport> = self.shared.client.api(node).call(&question).await?;
         let gone = || AgentError::NotFound("it does not have the image any more".to_owned());
@@ -845,7 +874,7 @@ impl Images {
         let present = self.count_present(&layers).await?;
         match self.copy_layers(node, image, &layers[present..], stage).await {
             // podman and containerd's store need the files of all layers. What was copied is not sent again.
-            Err(AgentError::Refused(_)) if present > 0 => {
+            Err(LoadError::Request(AgentError::Refused(_))) if present > 0 => {
                 self.copy_layers(node, image, &layers, stage).await
             }
             copied => copied,
@@ -858,7 +887,7 @@ impl Images {
         image: &str,
         layers: &[String],
         stage: Stage<'_>,
-    ) -> Result<(), AgentError> {
+    ) -> Result<(), LoadError> {
         stage("waiting for another member's copy of the image");
         let question = ExportImage { image: image.to_owned(), layers: layers.to_vec() };
         let content: ImageContent = self.shared.client.api(node).call(&question).await?;
@@ -873,19 +902,18 @@ impl Images {
             ));
             self.download(node, blob).await?;
         }
-        self.load(&content).await.map(drop)
+        self.load_files(&content).await.map(drop)
     }
 
-    async fn download(&self, node: NodeId, blob: &ImageBlob) -> Result<(), AgentError> {
-        let _lock = self.shared.locks.lock(&blob.sha256).await;
-        let wanted =
-            Artefact { sha256: blob.sha256.clone(), bytes: blob.bytes, ..Artefact::default() };
+    /// Downloads a file that `node` has exported. No other member has that file, so a failed download is resumed.
+    async fn download(&self, node: NodeId, file: &ImageBlob) -> Result<(), AgentError> {
+        let blob = Blob::with_size(BlobKind::ImageFile, &file.sha256, file.bytes);
         let mut attempt = 1;
-        while self.shared.store.find(&blob.sha256).is_none() {
-            match self.shared.client.artefact(node, &self.shared.store, &wanted).await {
-                Ok(true) => {}
-                Ok(false) => return Err(AgentError::NotFound("it lacks a file".to_owned())),
-                Err(error) if attempt == ATTEMPTS => return Err(error),
+        loop {
+            match self.shared.blobs.ensure_from(node, &blob).await {
+                Ok(_) => return Ok(()),
+                Err(error @ DownloadError::Missing) => return Err(error.into()),
+                Err(error) if attempt == ATTEMPTS => return Err(error.into()),
                 Err(error) => {
                     tracing::info!(node = %node.short(), %error, "the download of a layer continues");
                     sleep(PAUSE).await;
@@ -893,7 +921,6 @@ impl Images {
             }
             attempt += 1;
         }
-        Ok(())
     }
 }
 
@@ -923,7 +950,10 @@ impl ImageSource for Images {
             match self.copy_from(node, request.image, stage).await {
                 Ok(()) => return Ok(()),
                 // No other member could help, and the sender is not to blame.
-                Err(error @ AgentError::Conflict(_)) if mentions_full_disk(&error.to_string()) => {
+                Err(
+                    error
+                    @ (LoadError::NoSpaceForLayers { .. } | LoadError::NoSpaceInEngine { .. }),
+                ) => {
                     return Err(error.to_string());
                 }
                 Err(error) => failures.push(format!("member {}: {error}", node.short())),

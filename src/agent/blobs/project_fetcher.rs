@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::BufReader;
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use raptor_api::blobs::BlobKind;
 use raptor_machines::config::ArtefactStore;
 use raptor_model::manifest::MANIFEST_BYTES_MAX;
 use raptor_model::{AppRecords, Timestamp};
@@ -14,11 +14,9 @@ use raptor_sys::clock::wall_clock;
 use raptor_sys::task::spawn_blocking;
 use serde::Deserialize;
 
-use crate::blobs::artefact_fetcher::other_members;
-use crate::cluster::Cluster;
+use crate::blobs::fetch::{Blob, Blobs, FetchError};
 use crate::cluster::controller_driver::{Backoff, Controller, ReconcileResult, Requeue};
 use crate::cluster::view::ClusterView;
-use crate::peers::client::PeerClient;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
@@ -26,10 +24,16 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long an upload waits for its revision. A deploy over a slow link may take hours.
 const UPLOAD_KEPT_MS: u64 = 24 * 3600 * 1000;
 
+#[derive(Debug, thiserror::Error)]
+enum ProjectFileError {
+    #[error("cannot download the project file {digest}")]
+    Fetch { digest: String, source: FetchError },
+    #[error("cannot read the manifest {digest}")]
+    UnreadableManifest { digest: String },
+}
+
 pub(crate) struct ProjectFetcher {
-    store: ArtefactStore,
-    cluster: Cluster,
-    client: PeerClient,
+    blobs: Blobs,
     /// The packs of the manifests that are needed and here.
     lists: BTreeMap<String, PackList>,
     /// What revisions have needed. It is no upload, and goes as soon as none needs it.
@@ -64,41 +68,57 @@ impl Controller for ProjectFetcher {
     }
 
     async fn reconcile(&mut self, manifests: &Self::Input) -> ReconcileResult {
-        anyhow::ensure!(
-            self.fetch_all(manifests).await,
-            "some project files could not be downloaded"
-        );
+        self.fetch_all(manifests).await?;
         Ok(Requeue::After(IDLE_INTERVAL))
     }
 }
 
 impl ProjectFetcher {
-    pub(crate) fn new(store: ArtefactStore, cluster: Cluster, client: PeerClient) -> Self {
-        Self { store, cluster, client, lists: BTreeMap::new(), named: BTreeSet::new() }
+    pub(crate) fn new(blobs: Blobs) -> Self {
+        Self { blobs, lists: BTreeMap::new(), named: BTreeSet::new() }
     }
 
-    /// Returns true if everything is here.
-    async fn fetch_all(&mut self, wanted: &BTreeSet<String>) -> bool {
-        self.lists.retain(|digest, _| wanted.contains(digest));
-        for digest in wanted {
-            if self.fetch(digest, 0..=MANIFEST_BYTES_MAX).await
-                && !self.lists.contains_key(digest)
-                && let Some(list) = PackList::read(&self.store, digest).await
-            {
-                self.lists.insert(digest.clone(), list);
+    fn store(&self) -> &ArtefactStore {
+        self.blobs.store(BlobKind::ProjectFile)
+    }
+
+    /// Tries all downloads, and returns the last error.
+    async fn fetch_all(&mut self, manifests: &BTreeSet<String>) -> Result<(), ProjectFileError> {
+        let mut result = Ok(());
+
+        self.lists.retain(|digest, _| manifests.contains(digest));
+        for digest in manifests {
+            if let Err(error) = self.fetch_manifest(digest).await {
+                result = Err(error);
             }
         }
-        let mut is_complete = self.lists.len() == wanted.len();
-        self.prune(wanted, is_complete);
+        self.prune(manifests, self.lists.len() == manifests.len());
+
         // A small app must not wait for a large one.
         let mut lists: Vec<&PackList> = self.lists.values().collect();
         lists.sort_by_key(|list| list.packs.values().copied().fold(0, u64::saturating_add));
         for list in lists {
-            for (pack, size) in &list.packs {
-                is_complete &= self.fetch(pack, *size..=*size).await;
+            for (digest, size) in &list.packs {
+                let pack = Blob::with_size(BlobKind::ProjectFile, digest, *size);
+                if let Err(error) = self.fetch(&pack).await {
+                    result = Err(error);
+                }
             }
         }
-        is_complete
+        result
+    }
+
+    async fn fetch_manifest(&mut self, digest: &str) -> Result<(), ProjectFileError> {
+        let manifest = Blob { kind: BlobKind::ProjectFile, digest, size: 0..=MANIFEST_BYTES_MAX };
+        self.fetch(&manifest).await?;
+
+        if !self.lists.contains_key(digest) {
+            let Some(list) = PackList::read(self.store(), digest).await else {
+                return Err(ProjectFileError::UnreadableManifest { digest: digest.to_owned() });
+            };
+            self.lists.insert(digest.to_owned(), list);
+        }
+        Ok(())
     }
 
     /// A manifest that is still on its way may need the packs of one that is gone.
@@ -108,7 +128,7 @@ impl ProjectFetcher {
         if has_all_manifests {
             let named = std::mem::take(&mut self.named);
             let unused = named.iter().filter(|digest| !wanted.contains(digest.as_str()));
-            for path in unused.filter_map(|digest| self.store.find(digest)) {
+            for path in unused.filter_map(|digest| self.store().find(digest)) {
                 // One that stays is tried again below, a day later.
                 let _ = fs::remove_file(path);
             }
@@ -116,25 +136,16 @@ impl ProjectFetcher {
         self.named.extend(wanted.iter().map(|digest| (*digest).to_owned()));
         let before =
             Timestamp::from_millis(wall_clock().as_millis().saturating_sub(UPLOAD_KEPT_MS));
-        if let Err(error) = self.store.prune(&wanted, before) {
+        if let Err(error) = self.store().prune(&wanted, before) {
             tracing::warn!(%error, "unused files of apps could not be deleted");
         }
     }
 
-    async fn fetch(&self, digest: &str, size: RangeInclusive<u64>) -> bool {
-        if self.store.find(digest).is_some() {
-            return true;
+    async fn fetch(&self, blob: &Blob<'_>) -> Result<(), ProjectFileError> {
+        match self.blobs.ensure(blob).await {
+            Ok(_) => Ok(()),
+            Err(source) => Err(ProjectFileError::Fetch { digest: blob.digest.to_owned(), source }),
         }
-        for node in other_members(&self.cluster).await {
-            match self.client.download(node, &self.store, digest, size.clone()).await {
-                Ok(true) => return true,
-                Ok(false) => {}
-                Err(error) => {
-                    tracing::debug!(node = %node.short(), %error, "files of an app could not be downloaded");
-                }
-            }
-        }
-        false
     }
 }
 

@@ -21,6 +21,7 @@ use crate::server::routes;
 
 mod eviction;
 mod overload;
+mod peer_requests;
 mod view;
 mod workers;
 

@@ -1,11 +1,13 @@
 //! Calls the API of the members.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use raptor_api::transport::Transport;
-use raptor_api::{AgentError, ApiClient, Request};
-use raptor_model::{Member, NodeId, Status};
+use raptor_api::{AgentError, ApiClient, ClientError, Request};
+use raptor_model::{NodeId, Status};
 use serde::de::DeserializeOwned;
+use tokio::time::timeout;
 
 use crate::cluster::Cluster;
 use crate::peers::client::PeerClient;
@@ -41,6 +43,26 @@ impl MemberApi {
         Ok(self.client(node).call(request).await?)
     }
 
+    /// Like [`Self::call`], with a time limit.
+    ///
+    /// # Errors
+    ///
+    /// Also fails with [`AgentError::Unavailable`] if the response takes longer than `limit`.
+    pub(crate) async fn call_within<R>(
+        &self,
+        limit: Duration,
+        node: NodeId,
+        request: &R,
+    ) -> Result<R::Answer, AgentError>
+    where
+        R: Request<Answer: DeserializeOwned>,
+    {
+        match timeout(limit, self.call(node, request)).await {
+            Ok(response) => response,
+            Err(_) => Err(AgentError::Unavailable(format!("{} does not answer", node.short()))),
+        }
+    }
+
     /// Like [`Self::call`], but an error names the member, and one that has failed is not tried.
     pub(crate) async fn call_member<R>(
         &self,
@@ -54,15 +76,22 @@ impl MemberApi {
         if !matches!(member.status, Status::Alive | Status::Suspect) {
             return Err(AgentError::Unavailable(format!("{} does not answer", member.name)));
         }
-        self.call(node, request).await.map_err(|error| match error {
+        let response = self.client(node).call(request).await;
+        response.map_err(|error| match unnamed_error(error) {
             AgentError::Unavailable(why) => {
-                AgentError::Unavailable(format!("{}: {}", member.name, without_id(&member, &why)))
+                AgentError::Unavailable(format!("{}: {why}", member.name))
             }
             other => other,
         })
     }
 }
 
-pub(crate) fn without_id(member: &Member, reason: &str) -> String {
-    reason.replace(&format!("machine {}", member.id), "it")
+/// Converts the error of a request to a member, for a message that already names that member.
+pub(crate) fn unnamed_error(error: ClientError) -> AgentError {
+    match error {
+        ClientError::MemberUnreachable { cause, .. } => {
+            AgentError::Unavailable(cause.describe("it"))
+        }
+        other => other.into(),
+    }
 }

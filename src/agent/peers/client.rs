@@ -1,10 +1,6 @@
 //! Requests to other members.
 
-use std::io;
-use std::ops::RangeInclusive;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -13,34 +9,30 @@ use http_body_util::Limited;
 use hyper::client::conn::http1::handshake;
 use hyper_util::rt::TokioIo;
 use quinn::{Connection, RecvStream, SendStream};
-use raptor_api::compression::{FRAME_SIZE_MAX, decompress};
+use raptor_api::blobs::GetBlob;
+use raptor_api::error::UnreachableCause;
 use raptor_api::one_off::StartRun;
-use raptor_api::request::GetOwnLogs;
+use raptor_api::request::{GetOwnLogs, RunProgram};
 use raptor_api::snapshots::{GetStoreFile, ListStoreFiles, RequestLease};
 use raptor_api::transport::{Body, RawRequest, RawResponse};
-use raptor_api::{
-    AgentError, ApiClient, ClientError, Duplex, MeshView, TerminalRequest, Transport,
-};
-use raptor_machines::config::{Artefact, ArtefactStore};
+use raptor_api::{AgentError, ApiClient, ClientError, Duplex, Transport};
 use raptor_mesh::stream::endpoint::Lane;
 use raptor_mesh::stream::frame::{read_frame, write_frame};
-use raptor_mesh::{KeepAlive, StreamEndpoint};
+use raptor_mesh::{KeepAlive, StreamEndpoint, StreamError};
+use raptor_model::root_cause::innermost;
 use raptor_model::{NodeId, Role};
 use raptor_planner::workers::mark_worker_text;
 use raptor_snapshots::StoreFolder;
 use raptor_store::document::{Batch, BatchReceiver, frames};
-use raptor_sys::task::{spawn, spawn_blocking};
-use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf, join};
-use tokio::sync::mpsc;
+use raptor_sys::task::spawn;
+use tokio::io::{AsyncRead, join};
 use tokio::time::timeout;
 
 use crate::cluster::handle::{AgentHandle, Command};
+use crate::peers::guarded_stream::GuardedStream;
 use crate::peers::table::PeerTable;
-use crate::peers::worker_responses::{ResponseFilter, bind_mesh_view};
-use crate::peers::{
-    BODY_SIZE_MAX, COMPRESSED, ConnectResult, PROCESS_FRAME_SIZE_MAX, PeerRequest, decode_event,
-};
-use crate::process::program::ProcessEvent;
+use crate::peers::worker_responses::ResponseFilter;
+use crate::peers::{BODY_SIZE_MAX, PeerRequest};
 
 /// Time limit for a gossip exchange, a push, and each message of a sync.
 pub(crate) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,40 +53,6 @@ pub struct PeerClient {
     table: Arc<PeerTable>,
 }
 
-/// A stream that keeps its connection open.
-struct KeepAliveStream {
-    stream: Join<RecvStream, SendStream>,
-    _alive: KeepAlive,
-}
-
-impl AsyncRead for KeepAliveStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for KeepAliveStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
-    }
-}
-
 impl PeerClient {
     pub fn new(endpoint: StreamEndpoint, handle: AgentHandle, table: Arc<PeerTable>) -> Self {
         Self { endpoint, handle, table }
@@ -102,13 +60,6 @@ impl PeerClient {
 
     pub(crate) fn table(&self) -> &PeerTable {
         &self.table
-    }
-
-    /// Marks advice in the reason for a failure, if a worker gave that reason.
-    fn mark_reason(&self, node: NodeId, reason: &mut String) {
-        if self.table.worker(node).is_some() {
-            *reason = mark_worker_text(reason);
-        }
     }
 
     /// Makes new requests to `node` use a new connection. See [`StreamEndpoint::replace`].
@@ -126,47 +77,49 @@ impl PeerClient {
     }
 
     /// Opens a stream on which both sides may be silent for a long time.
-    async fn open_long(
-        &self,
-        node: NodeId,
-        request: &PeerRequest,
-    ) -> Result<(SendStream, RecvStream, KeepAlive), AgentError> {
-        let (send, receive, connection) = self.open_on(node, request).await?;
-        Ok((send, receive, KeepAlive::new(&connection)))
-    }
-
     async fn open_duplex(
         &self,
         node: NodeId,
         request: &PeerRequest,
-    ) -> Result<Box<dyn Duplex>, AgentError> {
-        let (send, receive, alive) = self.open_long(node, request).await?;
-        Ok(Box::new(KeepAliveStream { stream: join(receive, send), _alive: alive }))
+    ) -> Result<Box<dyn Duplex>, ClientError> {
+        let opened = timeout(EXCHANGE_TIMEOUT, self.open_on(node, request)).await;
+        let (send, receive, connection) = opened.map_err(|_| no_response(node))??;
+        Ok(Box::new(GuardedStream::new(join(receive, send), KeepAlive::new(&connection))))
     }
 
     async fn open_on(
         &self,
         node: NodeId,
         request: &PeerRequest,
-    ) -> Result<(SendStream, RecvStream, Connection), AgentError> {
+    ) -> Result<(SendStream, RecvStream, Connection), ClientError> {
         let header = serde_json::to_vec(request)
             .map_err(|error| AgentError::Bug(format!("a request cannot be encoded: {error}")))?;
         let lane = if *request == PeerRequest::Gateway { Lane::Services } else { Lane::Cluster };
-        let connection =
-            self.endpoint.connect_on(node, lane).await.map_err(|error| unavailable(&error))?;
-        // The connection may belong to the member's previous run, so try once more.
-        let (mut send, receive, connection) = if let Ok((send, receive)) =
-            connection.open_bi().await
-        {
-            (send, receive, connection)
-        } else {
-            let again =
-                self.endpoint.connect_on(node, lane).await.map_err(|error| unavailable(&error))?;
-            let (send, receive) = again.open_bi().await.map_err(|error| unavailable(&error))?;
-            (send, receive, again)
-        };
-        write(&mut send, &header).await?;
+
+        let mut connection = self.connect(node, lane).await?;
+        let mut opened = connection.open_bi().await;
+        if opened.is_err() {
+            // The connection may belong to the member's previous run, so try once more.
+            connection = self.connect(node, lane).await?;
+            opened = connection.open_bi().await;
+        }
+
+        let (mut send, receive) = opened.map_err(|error| connection_failed(node, &error))?;
+        write_frame(&mut send, &header).await.map_err(|error| connection_failed(node, &error))?;
         Ok((send, receive, connection))
+    }
+
+    async fn connect(&self, node: NodeId, lane: Lane) -> Result<Connection, ClientError> {
+        self.endpoint.connect_on(node, lane).await.map_err(|error| {
+            let cause = match error {
+                StreamError::Untrusted(_) => UnreachableCause::NotAMember,
+                StreamError::Refused(_) => UnreachableCause::Rejected,
+                StreamError::WrongKey(_) => UnreachableCause::WrongKey,
+                StreamError::Timeout { limit, .. } => UnreachableCause::Timeout { limit },
+                other => return connection_failed(node, &other),
+            };
+            ClientError::MemberUnreachable { node, cause }
+        })
     }
 
     /// One gossip push-pull with `node`.
@@ -243,136 +196,13 @@ impl PeerClient {
         .await
     }
 
-    pub async fn exec(
-        &self,
-        node: NodeId,
-        argv: Vec<String>,
-        timeout_ms: u64,
-        input: Bytes,
-        events: mpsc::Sender<ProcessEvent>,
-    ) {
-        let run = async {
-            let request = PeerRequest::Exec { argv, timeout_ms, has_input: !input.is_empty() };
-            let (mut send, mut receive, _alive) = self.open_long(node, &request).await?;
-            if !input.is_empty() {
-                write_frame(&mut send, &input).await.map_err(|error| unavailable(&error))?;
-            }
-            while let Some(payload) = read_frame(&mut receive, PROCESS_FRAME_SIZE_MAX)
-                .await
-                .map_err(|error| unavailable(&error))?
-            {
-                let Some(mut event) = decode_event(&payload) else { continue };
-                if let ProcessEvent::Failed(reason) = &mut event {
-                    self.mark_reason(node, reason);
-                }
-                let last = matches!(event, ProcessEvent::Exited(_) | ProcessEvent::Failed(_));
-                if events.send(event).await.is_err() || last {
-                    return Ok(());
-                }
-            }
-            Err(AgentError::Unavailable("the connection to it was lost".to_owned()))
-        };
-        if let Err(error) = run.await {
-            let _ = events.send(ProcessEvent::Failed(error.to_string())).await;
-        }
-    }
-
-    /// Downloads an artefact from `node` into `store`, continuing an earlier attempt. Returns false if `node`
-    /// does not have it.
-    pub async fn artefact(
-        &self,
-        node: NodeId,
-        store: &ArtefactStore,
-        wanted: &Artefact,
-    ) -> Result<bool, AgentError> {
-        self.download(node, store, &wanted.sha256, wanted.bytes..=wanted.bytes).await
-    }
-
-    /// The same for a file whose size is within `size`.
-    pub async fn download(
-        &self,
-        node: NodeId,
-        store: &ArtefactStore,
-        sha256: &str,
-        size: RangeInclusive<u64>,
-    ) -> Result<bool, AgentError> {
-        let mut incoming = store.resume(sha256).map_err(|error| unavailable(&error))?;
-        let request = PeerRequest::Artefact {
-            sha256: sha256.to_owned(),
-            offset: incoming.length(),
-            compressed: true,
-        };
-        let (_send, mut receive) = within(EXCHANGE_TIMEOUT, self.open(node, &request)).await?;
-        let first = within(EXCHANGE_TIMEOUT, read(&mut receive)).await?;
-        if first.is_empty() {
-            return Ok(false);
-        }
-        while let Some(mut piece) = within(EXCHANGE_TIMEOUT, read_piece(&mut receive)).await? {
-            if first[..] == *COMPRESSED {
-                piece = decompress(piece).await.map_err(|error| unavailable(&error))?;
-            }
-            if incoming.length() + piece.len() as u64 > *size.end() {
-                incoming.discard();
-                return Err(AgentError::Invalid("it is longer than it should be".to_owned()));
-            }
-            incoming.write(&piece).map_err(|error| unavailable(&error))?;
-        }
-        if incoming.length() < *size.start() {
-            return Err(AgentError::Unavailable("the download was interrupted".to_owned()));
-        }
-        let finished = spawn_blocking(|| incoming.finish()).await;
-        let finished = finished.map_err(|error| unavailable(&error))?;
-        finished.map_err(|error| unavailable(&error))?;
-        Ok(true)
-    }
-
-    pub async fn mesh(&self, node: NodeId) -> Result<MeshView, AgentError> {
-        within(EXCHANGE_TIMEOUT, async {
-            let (_send, mut receive) = self.open(node, &PeerRequest::Mesh).await?;
-            let answer = read(&mut receive).await?;
-            let mut view = serde_json::from_slice(&answer).map_err(|error| unavailable(&error))?;
-            if let Some(worker) = self.table.worker(node) {
-                bind_mesh_view(&worker, &mut view);
-            }
-            Ok(view)
-        })
-        .await
-    }
-
-    pub async fn terminal(
-        &self,
-        node: NodeId,
-        request: TerminalRequest,
-    ) -> Result<Box<dyn Duplex>, AgentError> {
-        self.open_duplex(node, &PeerRequest::Terminal(request)).await
-    }
-
     /// Opens a stream to the gateway of `node`. It ends at once if there is none.
     pub async fn gateway(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
-        within(EXCHANGE_TIMEOUT, self.open_duplex(node, &PeerRequest::Gateway)).await
+        Ok(self.open_duplex(node, &PeerRequest::Gateway).await?)
     }
 
     pub fn api(&self, node: NodeId) -> ApiClient {
         ApiClient::over(Arc::new(MeshTransport { client: self.clone(), node }))
-    }
-
-    /// Opens a TCP connection to a port of `node`. The stream is only there for [`ConnectResult::Open`].
-    pub async fn connect(
-        &self,
-        node: NodeId,
-        port: u16,
-    ) -> Result<(ConnectResult, Box<dyn Duplex>), AgentError> {
-        within(EXCHANGE_TIMEOUT, async {
-            let mut stream = self.open_duplex(node, &PeerRequest::Connect { port }).await?;
-            let answer = read(&mut stream).await?;
-            let mut answer =
-                serde_json::from_slice(&answer).map_err(|error| unavailable(&error))?;
-            if let ConnectResult::Failed { reason } = &mut answer {
-                self.mark_reason(node, reason);
-            }
-            Ok((answer, stream))
-        })
-        .await
     }
 }
 
@@ -384,7 +214,7 @@ struct MeshTransport {
 
 impl MeshTransport {
     /// Returns `None` only for a full member, whose responses are trusted.
-    fn filter_for(&self, request: &RawRequest) -> Result<Option<ResponseFilter>, AgentError> {
+    fn filter_for(&self, request: &RawRequest) -> Result<Option<ResponseFilter>, ClientError> {
         let table = &self.client.table;
         if table.role(self.node) == Some(Role::Full) {
             return Ok(None);
@@ -396,9 +226,10 @@ impl MeshTransport {
             if request.is::<RequestLease>() && table.role(self.node).is_some() {
                 return Ok(None);
             }
-            return Err(unavailable(&format!("machine {} is not known as a member", self.node)));
+            let cause = UnreachableCause::NotAMember;
+            return Err(ClientError::MemberUnreachable { node: self.node, cause });
         };
-        ResponseFilter::new(worker, request).map(Some)
+        Ok(Some(ResponseFilter::new(worker, request)?))
     }
 }
 
@@ -408,8 +239,7 @@ impl Transport for MeshTransport {
         let filter = self.filter_for(&request)?;
         let is_stream = has_streamed_response(&request);
 
-        let opening = self.client.open_duplex(self.node, &PeerRequest::Api);
-        let stream = within(EXCHANGE_TIMEOUT, opening).await?;
+        let stream = self.client.open_duplex(self.node, &PeerRequest::Api).await?;
         let response = send_over(stream, self.node, request).await?;
         match filter {
             Some(filter) => filter.apply(response, is_stream).await,
@@ -418,8 +248,12 @@ impl Transport for MeshTransport {
     }
 }
 
+/// Returns whether the caller consumes the response piece by piece, and limits the size of each piece itself.
 fn has_streamed_response(request: &RawRequest) -> bool {
-    request.is::<GetOwnLogs>() || request.is::<StartRun>()
+    request.is::<GetOwnLogs>()
+        || request.is::<StartRun>()
+        || request.is::<RunProgram>()
+        || request.is::<GetBlob>()
 }
 
 /// One HTTP request on a stream to `node`.
@@ -428,7 +262,7 @@ async fn send_over(
     node: NodeId,
     request: RawRequest,
 ) -> Result<RawResponse, ClientError> {
-    let failed = |error| AgentError::Unavailable(format!("{}: {error}", node.short()));
+    let failed = |error: hyper::Error| connection_failed(node, &error);
     let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(failed)?;
     spawn(connection.with_upgrades());
     let is_stream = has_streamed_response(&request);
@@ -442,6 +276,23 @@ async fn send_over(
     Ok(response.map(|body| Body::wrap(Limited::new(body, limit))))
 }
 
+/// The error for a member that has not responded within [`EXCHANGE_TIMEOUT`].
+pub(crate) fn no_response(node: NodeId) -> ClientError {
+    let cause = UnreachableCause::Timeout { limit: EXCHANGE_TIMEOUT };
+    ClientError::MemberUnreachable { node, cause }
+}
+
+fn connection_failed(node: NodeId, error: &dyn std::error::Error) -> ClientError {
+    // The error may quote the reason with which a worker has closed the connection.
+    let why = mark_worker_text(&innermost(error));
+    ClientError::MemberUnreachable { node, cause: UnreachableCause::ConnectionFailed { why } }
+}
+
+/// Limits the time of one step of an exchange with another member.
+///
+/// # Errors
+///
+/// Fails with the error of `work`, or with [`AgentError::Unavailable`] after `limit`.
 pub(crate) async fn within<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, AgentError>>,
@@ -466,10 +317,6 @@ pub(crate) async fn read(receive: &mut (impl AsyncRead + Unpin)) -> Result<Bytes
 async fn read_digest(receive: &mut RecvStream) -> Option<u64> {
     let frame = within(EXCHANGE_TIMEOUT, read(receive)).await.ok()?;
     frame.first_chunk().map(|digest| u64::from_le_bytes(*digest))
-}
-
-async fn read_piece(receive: &mut RecvStream) -> Result<Option<Bytes>, AgentError> {
-    read_frame(receive, FRAME_SIZE_MAX).await.map_err(|error| unavailable(&error))
 }
 
 pub(crate) async fn write(send: &mut SendStream, bytes: &[u8]) -> Result<(), AgentError> {

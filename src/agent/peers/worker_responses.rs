@@ -1,18 +1,21 @@
 //! The filter through which every API response of a worker passes (decision 46).
 //!
-//! A request is sent to a worker only if [`rule_for`] lists it. The response is parsed, bound to
-//! the worker and to the request, and encoded again. So no caller sees a worker speak for another member.
+//! A request is sent to a worker only if [`rule_for`] lists it, or if it opens a terminal or a port. The response is
+//! parsed, bound to the worker and to the request, and encoded again. So no caller sees a worker speak for another member.
 //! `docs/workers.md` lists the other paths on which data from a worker arrives.
 
 use std::sync::Arc;
 
+use data_encoding::BASE64;
 use futures_util::stream::try_unfold;
 use http_body_util::BodyExt as _;
+use hyper::StatusCode;
 use raptor_api::bans::{CheckBans, CompareBans, PushBans};
 use raptor_api::one_off::{RunProgress, StartRun};
 use raptor_api::request::{
-    CreateVolume, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs, ListOwnVolumes,
-    PerformActions, RemoveOwnVolume, SurveyMember,
+    CreateVolume, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs, GetOwnMesh,
+    ListOwnVolumes, OpenOwnPort, OpenOwnTerminal, PerformActions, ProgramEvent, RemoveOwnVolume,
+    RunProgram, SurveyMember,
 };
 use raptor_api::snapshots::{
     GetEngineId, RefuseData, RestoreSnapshots, Restored, SuspendFailover, TakeSnapshot,
@@ -27,7 +30,7 @@ use raptor_model::snapshot::{is_plain_name, is_valid_name};
 use raptor_planner::services::survey::{Inventory, Survey};
 use raptor_planner::workers::{Worker, mark_worker_text};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, Error as _};
 use serde_json::Value;
 
 /// The longest duration in a response: 100 years. Callers add durations, which panics on overflow.
@@ -36,6 +39,9 @@ const DURATION_SECONDS_MAX: u64 = 100 * 365 * 24 * 3600;
 /// The highest serial of a task. Its successors on other members need higher serials.
 const SERIAL_MAX: u64 = u64::MAX / 2;
 
+/// The most output of a program in one event, in bytes.
+const OUTPUT_SIZE_MAX: usize = 64 * 1024;
+
 /// Checks one JSON value of a response. Returns `None` to drop a line of a stream.
 type Rule = Box<dyn Fn(&Worker, Value) -> serde_json::Result<Option<Value>> + Send + Sync>;
 
@@ -43,7 +49,14 @@ type Rule = Box<dyn Fn(&Worker, Value) -> serde_json::Result<Option<Value>> + Se
 pub(crate) struct ResponseFilter {
     worker: Arc<Worker>,
     path: String,
-    rule: Rule,
+    expected: Expected,
+}
+
+/// The form of a successful response.
+enum Expected {
+    Json(Rule),
+    /// The bytes of a terminal or a port, which are passed on unchanged, as `ssh` does.
+    Upgrade,
 }
 
 impl ResponseFilter {
@@ -54,12 +67,18 @@ impl ResponseFilter {
     /// Fails if workers do not get such requests. This includes every request to a standby or a grantor.
     pub(crate) fn new(worker: Arc<Worker>, request: &RawRequest) -> Result<Self, AgentError> {
         let path = request.path().to_owned();
-        let Some(rule) = rule_for(request) else {
+        let expected = if request.is::<OpenOwnTerminal>() || request.is::<OpenOwnPort>() {
+            Some(Expected::Upgrade)
+        } else {
+            rule_for(request).map(Expected::Json)
+        };
+
+        let Some(expected) = expected else {
             let name = &worker.member.name;
             let why = format!("{name} is a worker, and only full members are asked for {path}");
             return Err(AgentError::Forbidden(why));
         };
-        Ok(Self { worker, path, rule })
+        Ok(Self { worker, path, expected })
     }
 
     /// Returns the response with a checked body. A stream has one JSON value per line.
@@ -72,7 +91,14 @@ impl ResponseFilter {
         response: RawResponse,
         is_stream: bool,
     ) -> Result<RawResponse, ClientError> {
-        let is_success = response.status().is_success();
+        let is_success = match self.expected {
+            Expected::Json(_) => response.status().is_success(),
+            Expected::Upgrade if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                return Ok(response);
+            }
+            // The client reads any other response to an upgrade as an error, even if its status is 200.
+            Expected::Upgrade => false,
+        };
         if is_success && is_stream {
             return Ok(RawResponse::new(self.check_lines(response.into_body())));
         }
@@ -107,7 +133,8 @@ impl ResponseFilter {
     }
 
     fn check(&self, value: Value) -> Result<Option<Value>, ClientError> {
-        (self.rule)(&self.worker, value).map_err(|_| self.malformed())
+        let Expected::Json(rule) = &self.expected else { return Err(self.malformed()) };
+        rule(&self.worker, value).map_err(|_| self.malformed())
     }
 
     /// The parser's own error is left out, because it quotes the worker's text.
@@ -117,10 +144,13 @@ impl ResponseFilter {
     }
 }
 
-/// Lists every request that a worker gets, with the rule for its response.
+/// Lists every request with a JSON response that a worker gets, with the rule for its response.
 fn rule_for(request: &RawRequest) -> Option<Rule> {
     if request.is::<StartRun>() {
         return Some(Box::new(|_, line| check_run_progress(&line)));
+    }
+    if request.is::<RunProgram>() {
+        return Some(Box::new(|_, line| check_program_event(&line)));
     }
     if let Some(GetOwnLogs(asked)) = request.parse() {
         return Some(Box::new(move |worker, line| check_log_line(worker, &asked, line)));
@@ -147,6 +177,7 @@ fn rule_for(request: &RawRequest) -> Option<Rule> {
         bound::<GetMemberReport>(request, bind_report),
         bound::<PerformActions>(request, bind_report),
         bound::<ListOwnVolumes>(request, bind_volumes),
+        bound::<GetOwnMesh>(request, bind_mesh_view),
         bound::<TakeSnapshot>(request, |worker, receipt| {
             receipt.holders.retain(|holder| *holder != worker.member.id);
         }),
@@ -230,6 +261,25 @@ fn check_run_progress(line: &Value) -> serde_json::Result<Option<Value>> {
     serde_json::to_value(progress).map(Some)
 }
 
+fn check_program_event(line: &Value) -> serde_json::Result<Option<Value>> {
+    let mut event: ProgramEvent = parse(line)?;
+    match &mut event {
+        ProgramEvent::Started | ProgramEvent::Exited { .. } => {}
+        // The caller merges this output with that of other members, so invalid data must not reach it.
+        ProgramEvent::Output { data, .. } => {
+            let output = BASE64.decode(data.as_bytes()).map_err(serde_json::Error::custom)?;
+            if output.len() > OUTPUT_SIZE_MAX {
+                return Err(serde_json::Error::custom("too much output in one event"));
+            }
+            // The decoder accepts padding in the middle, which other readers may reject.
+            *data = BASE64.encode(&output);
+        }
+        ProgramEvent::Failed { reason } => *reason = mark_worker_text(reason),
+        ProgramEvent::Unknown => return Ok(None),
+    }
+    serde_json::to_value(event).map(Some)
+}
+
 fn check_log_line(
     worker: &Worker,
     asked: &LogsRequest,
@@ -305,15 +355,10 @@ fn bind_inventory(worker: &Worker, asked: &Survey, inventory: &mut Inventory) {
     inventory.projects.retain(|project| is_valid_name(&project.name));
 }
 
-/// Binds a view of the mesh, which arrives on its own stream instead of through the API.
-pub(super) fn bind_mesh_view(worker: &Worker, view: &mut MeshView) {
+fn bind_mesh_view(worker: &Worker, view: &mut MeshView) {
     view.node = worker.member.name.clone();
     view.id = worker.member.id;
     view.address = worker.member.id.address();
-    view.nat = view.nat.as_deref().map(mark_worker_text);
-    for route in &mut view.routes {
-        route.reason = mark_worker_text(&route.reason);
-    }
 }
 
 #[cfg(test)]

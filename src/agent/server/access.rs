@@ -1,13 +1,17 @@
 //! What other members may ask of this one's API and files. Whatever is not listed here is refused, so a new
 //! request is closed to workers, and on a machine that refuses commands.
+//!
+//! An agent forwards a request with its own rights. So a request that lets the caller choose another member to act
+//! on, such as `OpenPort`, must not be listed for workers. `access/routes.txt` shows the result for every route.
 
 use hyper::Method;
 use raptor_api::bans::{CheckBans, CompareBans, PushBans};
+use raptor_api::blobs::{BlobKind, GetBlob};
 use raptor_api::fleet::PlanWithout;
 use raptor_api::one_off::{PlaceRun, StartRun};
 use raptor_api::request::{
     CreateVolume, GetAppReports, GetLastLines, GetMemberReport, GetOwnCommand, GetOwnLogs,
-    ListOwnVolumes, PerformActions, RemoveOwnVolume, RenewPresence, SurveyMember,
+    GetOwnMesh, ListOwnVolumes, PerformActions, RemoveOwnVolume, RenewPresence, SurveyMember,
 };
 use raptor_api::ring::{NextLap, OfferToken, PassToken};
 use raptor_api::snapshots::{
@@ -37,6 +41,7 @@ type RouteList = &'static [(Method, &'static str)];
 /// Their handlers look at the worker's grant.
 static OF_WORKERS: RouteList = routes_of![
     GetAppReports,
+    GetBlob,
     FindImages,
     ExportImage,
     OpenStore,
@@ -54,6 +59,8 @@ static OF_MEMBERS: RouteList = routes_of![
     PerformActions,
     GetLastLines,
     GetOwnLogs,
+    GetOwnMesh,
+    GetBlob,
     PlanRequest,
     PlaceRun,
     PlanMoves,
@@ -138,18 +145,17 @@ fn check_route(
     }
 }
 
-/// Returns why `caller` may not open this kind of stream, or `None` if it may.
-pub(super) fn stream_refusal(
-    caller: Option<Caller>,
-    request: &PeerRequest,
-) -> Option<&'static str> {
-    match caller {
-        None => Some("only full members may do that"),
-        Some(Caller::Worker(_)) if request.needs_full_role() => {
-            Some("only full members may do that")
-        }
-        Some(Caller::FullMember) if request.is_command() => Some(REFUSES_COMMANDS),
-        Some(_) => None,
+/// Returns whether `caller` may open this kind of stream.
+pub(super) fn may_open(caller: Caller, request: &PeerRequest) -> bool {
+    match request {
+        PeerRequest::PushEvents => !matches!(caller, Caller::Worker(_)),
+        // The updates that a worker passes on are signed by their authors. The gateway and the API check each request.
+        PeerRequest::Exchange
+        | PeerRequest::Sync { .. }
+        | PeerRequest::Push
+        | PeerRequest::PullEvents { .. }
+        | PeerRequest::Gateway
+        | PeerRequest::Api => true,
     }
 }
 
@@ -159,32 +165,40 @@ pub(super) fn may_have_image(agent: &AgentContext, image: &str) -> bool {
     agent.cluster().document().grants.get(&node).is_some_and(|grant| grant.images.contains(image))
 }
 
-/// Whether a file belongs to an upgrade, a project folder or an image that `worker` needs. Its SHA-256 is no
-/// proof: the document names many.
-pub(super) async fn may_download(agent: &AgentContext, worker: NodeId, sha256: &str) -> bool {
-    let Some(grant) = agent.cluster().document().grants.get(&worker).cloned() else { return false };
-    let upgrade = agent.cluster().document().upgrade.clone();
-    if upgrade.is_some_and(|it| it.programs.values().any(|program| program.sha256 == sha256)) {
-        return true;
-    }
-    if agent.project_files().find(sha256).is_some() {
-        for manifest in &grant.manifests {
-            let has_it = |list: PackList| list.packs.contains_key(sha256);
-            if manifest == sha256
-                || PackList::read(agent.project_files(), manifest).await.is_some_and(has_it)
-            {
+/// Returns whether the caller may download a blob. A worker gets only the binaries of an upgrade, and the project
+/// files and images of its services. Knowing a blob's SHA-256 proves nothing, because the document lists many.
+pub(super) async fn may_download(agent: &AgentContext, kind: BlobKind, digest: &str) -> bool {
+    let Caller::Worker(worker) = agent.caller() else { return true };
+    let document = agent.cluster().document();
+    let Some(grant) = document.grants.get(&worker) else { return false };
+
+    match kind {
+        BlobKind::Artefact => {
+            let mut programs =
+                document.upgrade.iter().flat_map(|upgrade| upgrade.programs.values());
+            programs.any(|program| program.sha256 == digest)
+        }
+        BlobKind::ProjectFile => {
+            if grant.manifests.contains(digest) {
                 return true;
             }
-        }
-    }
-    if agent.images().store().find(sha256).is_some() {
-        for image in &grant.images {
-            if agent.images().is_file_of(image, sha256).await {
-                return true;
+            for manifest in &grant.manifests {
+                let list = PackList::read(agent.project_files(), manifest).await;
+                if list.is_some_and(|list| list.packs.contains_key(digest)) {
+                    return true;
+                }
             }
+            false
+        }
+        BlobKind::ImageFile => {
+            for image in &grant.images {
+                if agent.images().is_file_of(image, digest).await {
+                    return true;
+                }
+            }
+            false
         }
     }
-    false
 }
 
 #[cfg(test)]

@@ -246,7 +246,7 @@ async fn all_reports(
     let limit = if request.after.is_some() { HOLD_TIME + ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
     retry_while_unavailable(|| async {
         match other_coordinator(agent).await? {
-            Some(node) => within(limit, node, agent.api().call(node, &request)).await,
+            Some(node) => agent.api().call_within(limit, node, &request).await,
             None => reports(agent.clone(), request.clone()).await,
         }
     })
@@ -258,22 +258,13 @@ async fn other_coordinator(agent: &AgentContext) -> Result<Option<NodeId>, Agent
     Ok(elect_coordinator(&seen).filter(|node| *node != agent.me()))
 }
 
-async fn within<T>(
-    limit: Duration,
-    node: NodeId,
-    answer: impl Future<Output = Result<T, AgentError>>,
-) -> Result<T, AgentError> {
-    let late = |_| Err(AgentError::Unavailable(format!("{} does not answer", node.short())));
-    timeout(limit, answer).await.unwrap_or_else(late)
-}
-
 pub(super) async fn plan_moves(
     agent: AgentContext,
     request: PlanMoves,
 ) -> Result<MovePlan, AgentError> {
     retry_while_unavailable(|| async {
         match other_coordinator(&agent).await? {
-            Some(node) => within(ANSWER_TIMEOUT, node, agent.api().call(node, &request)).await,
+            Some(node) => agent.api().call_within(ANSWER_TIMEOUT, node, &request).await,
             None => agent.scheduler().plan_moves(&agent.cluster().apps(), &request),
         }
     })
@@ -283,7 +274,7 @@ pub(super) async fn plan_moves(
 async fn plan_without(agent: AgentContext, request: PlanWithout) -> Result<Forecast, AgentError> {
     retry_while_unavailable(|| async {
         match other_coordinator(&agent).await? {
-            Some(node) => within(FORECAST_TIMEOUT, node, agent.api().call(node, &request)).await,
+            Some(node) => agent.api().call_within(FORECAST_TIMEOUT, node, &request).await,
             None => agent.forecast(&request).await,
         }
     })
@@ -451,7 +442,7 @@ fn removing(app: &str, report: &AppReport) -> AppStatus {
 async fn plan(agent: AgentContext, request: PlanRequest) -> Result<Vec<Step>, AgentError> {
     retry_while_unavailable(|| async {
         if let Some(node) = other_coordinator(&agent).await? {
-            return within(ANSWER_TIMEOUT, node, agent.api().call(node, &request)).await;
+            return agent.api().call_within(ANSWER_TIMEOUT, node, &request).await;
         }
         own_reports(&agent)?;
         let records = agent.cluster().apps();

@@ -4,25 +4,24 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use raptor_api::error::chain;
+use raptor_api::blobs::BlobKind;
 use raptor_api::fleet::{Forecast, PlanWithout};
 use raptor_api::transport::{RawRequest, RawResponse, Transport};
 use raptor_api::{
-    AgentError, CertificateStatus, ClientError, Duplex, EchoReport, EchoRequest, MeshView,
-    MetricFamily, PlanRequest, TerminalRequest,
+    AgentError, CertificateStatus, ClientError, Duplex, EchoReport, EchoRequest, MetricFamily,
+    PlanRequest,
 };
 use raptor_machines::config::{AcceptConfig, ArtefactStore, Home};
-use raptor_model::{AppRecord, Member, NodeId, SecretKey};
+use raptor_model::{AppRecord, NodeId, SecretKey};
 use raptor_planner::machines::FleetPlan;
 use raptor_planner::machines::fleet::forecast::plan_with_replacements;
 use raptor_planner::services::Step;
 use raptor_store::secrets::Decryptor;
-use raptor_sys::task::spawn;
-use tokio::io::duplex;
 use tokio::sync::watch;
 
 use crate::bans::{BanContext, Bans};
 use crate::blobs::artefact_fetcher::DownloadErrors;
+use crate::blobs::fetch::Blobs;
 use crate::blobs::images::Images;
 use crate::cluster::Cluster;
 use crate::cluster::controller_driver::ControllerDriver;
@@ -32,18 +31,16 @@ use crate::fleet::{FleetHandle, FleetRequests, FleetSnapshot};
 use crate::host::Host;
 use crate::ingress::certificates;
 use crate::journal::JournalHandle;
-use crate::net::tcp_forward::{DialError, dial};
 use crate::node::FeatureHandles;
-use crate::peers::ConnectResult;
-use crate::peers::api::{MemberApi, without_id};
+use crate::peers::api::MemberApi;
 use crate::peers::caller::Caller;
 use crate::peers::client::PeerClient;
-use crate::process::terminal;
 use crate::ring::{RingContext, RingState};
 use crate::scheduler::forecast::{ForecastContext, forecast};
 use crate::scheduler::handle::SchedulerHandle;
 use crate::scheduler::member_link::{AgentLink, MemberLink};
 use crate::secrets::Vault;
+use crate::server::peer_limit::PeerLimit;
 use crate::server::presence::Leases;
 use crate::server::routes::dispatch;
 use crate::tasks::data_guard::DataGuard;
@@ -51,8 +48,9 @@ use crate::tasks::handle::TasksHandle;
 use crate::upgrade::UpgradeContext;
 use crate::volumes::{Copies, VolumeContext};
 
-/// Buffer size of a connection to this machine, in bytes.
-const PIPE_SIZE: usize = 64 * 1024;
+/// The most connections that one member may have to ports of this machine. They last long, and must leave room for
+/// that member's other requests.
+pub(super) const CONNECTS_OF_ONE_MAX: usize = 96;
 
 /// Longest time limit for a ping.
 const ECHO_TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -61,6 +59,8 @@ const ECHO_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 pub struct AgentContext {
     parts: Arc<AgentParts>,
     caller: Caller,
+    /// The member that sent the request, or `None` if the request comes from this machine.
+    peer: Option<NodeId>,
 }
 
 struct AgentParts {
@@ -71,8 +71,7 @@ struct AgentParts {
     driver: ControllerDriver,
     client: PeerClient,
     features: FeatureHandles,
-    artefacts: ArtefactStore,
-    project_files: ArtefactStore,
+    blobs: Blobs,
     bans: Arc<Bans>,
     images: Images,
     home: Home,
@@ -83,6 +82,7 @@ struct AgentParts {
     api: MemberApi,
     scheduler: SchedulerHandle,
     download_errors: DownloadErrors,
+    port_connections: PeerLimit,
 }
 
 impl AgentContext {
@@ -107,8 +107,14 @@ impl AgentContext {
             https_problems: watch::Sender::default(),
         };
         let vault = Arc::clone(&features.vault);
-        let images =
-            Images::new(host.docker_binary(), home, cluster.clone(), client.clone(), vault);
+        let blobs = Blobs::new(home, cluster.clone(), client.clone());
+        let images = Images::new(
+            host.docker_binary(),
+            blobs.clone(),
+            cluster.clone(),
+            client.clone(),
+            vault,
+        );
 
         let parts = Arc::new_cyclic(|parts| AgentParts {
             api: MemberApi::new(
@@ -123,8 +129,7 @@ impl AgentContext {
             cluster,
             client,
             features,
-            artefacts: ArtefactStore::new(home),
-            project_files: ArtefactStore::of_projects(home),
+            blobs,
             bans: Arc::new(Bans::new(home, me)),
             images,
             home: home.clone(),
@@ -134,8 +139,9 @@ impl AgentContext {
             presence: Mutex::default(),
             scheduler: SchedulerHandle::default(),
             download_errors: DownloadErrors::default(),
+            port_connections: PeerLimit::new(CONNECTS_OF_ONE_MAX),
         });
-        (Self { parts, caller: Caller::Owner }, queue)
+        (Self { parts, caller: Caller::Owner, peer: None }, queue)
     }
 
     pub(crate) fn bans(&self) -> BanContext {
@@ -232,8 +238,18 @@ impl AgentContext {
         &self.parts.driver
     }
 
-    pub(crate) fn called_by(&self, caller: Caller) -> Self {
-        Self { caller, ..self.clone() }
+    /// Returns the context for a request of the member `peer`, which has the rights of `caller`.
+    pub(super) fn called_by(&self, peer: NodeId, caller: Caller) -> Self {
+        Self { parts: Arc::clone(&self.parts), caller, peer: Some(peer) }
+    }
+
+    pub(super) fn peer(&self) -> Option<NodeId> {
+        self.peer
+    }
+
+    /// Counts the connections of other members to ports of this machine.
+    pub(super) fn port_connections(&self) -> &PeerLimit {
+        &self.parts.port_connections
     }
 
     pub(crate) fn host(&self) -> &dyn Host {
@@ -248,12 +264,16 @@ impl AgentContext {
         self.caller
     }
 
+    pub(crate) fn blobs(&self) -> &Blobs {
+        &self.parts.blobs
+    }
+
     pub fn artefacts(&self) -> &ArtefactStore {
-        &self.parts.artefacts
+        self.blobs().store(BlobKind::Artefact)
     }
 
     pub fn project_files(&self) -> &ArtefactStore {
-        &self.parts.project_files
+        self.blobs().store(BlobKind::ProjectFile)
     }
 
     pub fn images(&self) -> &Images {
@@ -339,22 +359,6 @@ impl AgentContext {
         &self.parts.handle
     }
 
-    /// The mesh as the member `word` sees it, or as this machine does without `word`.
-    pub async fn mesh(&self, word: Option<String>) -> Result<MeshView, AgentError> {
-        if let Some(word) = word {
-            let member = self.parts.cluster.find_member(word).await?;
-            if member.id != self.parts.me {
-                return self
-                    .parts
-                    .client
-                    .mesh(member.id)
-                    .await
-                    .map_err(|error| AgentError::Unavailable(not_reached(&member, &error)));
-            }
-        }
-        self.parts.handle.ask(Command::Mesh).await
-    }
-
     /// Pings a member and waits for the answer, up to the request's time limit.
     pub async fn echo(&self, request: EchoRequest) -> Result<EchoReport, AgentError> {
         let limit = Duration::from_millis(request.timeout_ms).min(ECHO_TIMEOUT_MAX);
@@ -363,53 +367,9 @@ impl AgentContext {
         tokio::time::timeout(limit, asking).await.unwrap_or(nothing)
     }
 
-    /// Opens a terminal on the member `word`.
-    pub async fn terminal(
-        &self,
-        word: String,
-        request: TerminalRequest,
-    ) -> Result<Box<dyn Duplex>, AgentError> {
-        let member = self.parts.cluster.find_member(word).await?;
-        if member.id != self.parts.me {
-            return self.parts.client.terminal(member.id, request).await;
-        }
-        let (near, far) = duplex(PIPE_SIZE);
-        spawn(terminal::serve(far, request, self.parts.home.clone()));
-        Ok(Box::new(near))
-    }
-
-    /// Opens a TCP connection to a port of the member `word`.
-    pub async fn connect(&self, word: String, port: u16) -> Result<Box<dyn Duplex>, AgentError> {
-        let member = self.parts.cluster.find_member(word).await?;
-        let (answer, stream): (_, Option<Box<dyn Duplex>>) = if member.id == self.parts.me {
-            match dial(self.parts.me.address(), port).await {
-                Ok(socket) => (ConnectResult::Open, Some(Box::new(socket))),
-                Err(DialError::Refused { .. }) => (ConnectResult::Refused, None),
-                Err(error) => (ConnectResult::Failed { reason: chain(&error) }, None),
-            }
-        } else {
-            let answer = self.parts.client.connect(member.id, port).await;
-            let (answer, stream) =
-                answer.map_err(|error| AgentError::Unavailable(not_reached(&member, &error)))?;
-            (answer, Some(stream))
-        };
-        let name = &member.name;
-        match (answer, stream) {
-            (ConnectResult::Open, Some(stream)) => Ok(stream),
-            (ConnectResult::Failed { reason }, _) => {
-                Err(AgentError::Unavailable(format!("port {port} of {name}: {reason}")))
-            }
-            _ => Err(AgentError::Refused(format!("nothing listens on port {port} of {name}"))),
-        }
-    }
-
     pub async fn gateway(&self, node: NodeId) -> Result<Box<dyn Duplex>, AgentError> {
         self.parts.client.gateway(node).await
     }
-}
-
-fn not_reached(member: &Member, error: &AgentError) -> String {
-    format!("{} cannot be reached: {}", member.name, without_id(member, &error.to_string()))
 }
 
 /// Passes requests to the handlers without a connection. The reference is weak, because the agent owns its transport.
@@ -419,6 +379,6 @@ struct InProcess(Weak<AgentParts>);
 impl Transport for InProcess {
     async fn send(&self, request: RawRequest) -> Result<RawResponse, ClientError> {
         let parts = self.0.upgrade().ok_or_else(AgentError::stopping)?;
-        dispatch(AgentContext { parts, caller: Caller::Owner }, request).await
+        dispatch(AgentContext { parts, caller: Caller::Owner, peer: None }, request).await
     }
 }

@@ -5,17 +5,78 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use data_encoding::BASE64;
-use raptor_api::{AgentError, ExecEvent, ExecRequest, member_overview};
-use raptor_model::{Member, NodeId, Status};
+use futures_util::{Stream, StreamExt as _};
+use raptor_api::request::{ProgramEvent, RunProgram};
+use raptor_api::{AgentError, ApiClient, ClientError, ExecEvent, ExecRequest, member_overview};
+use raptor_model::{Member, Name, NodeId, Status};
 use raptor_sys::task::spawn;
 use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::timeout;
 
 use crate::cluster::Cluster;
-use crate::peers::api::without_id;
+use crate::peers::api::unnamed_error;
 use crate::process::program::{self, ProcessEvent};
 use crate::server::context::AgentContext;
+use crate::server::routes::{Routes, stream_of};
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .lines(|agent, request| async move { agent.exec(request).await.map(stream_of) })
+        .lines(|agent, request| async move { run_program(agent, request) })
+}
+
+/// Why the result of a program on a member is unknown.
+#[derive(Debug, thiserror::Error)]
+enum ExecError {
+    #[error(transparent)]
+    Request(AgentError),
+    #[error("the connection to it was lost")]
+    ConnectionLost,
+    #[error("it did not answer in time")]
+    Timeout,
+    #[error("it has failed: no member can reach it")]
+    MemberFailed,
+}
+
+impl From<ClientError> for ExecError {
+    fn from(error: ClientError) -> Self {
+        match error {
+            ClientError::BrokenOff { .. } => Self::ConnectionLost,
+            other => Self::Request(unnamed_error(other)),
+        }
+    }
+}
+
+/// Runs a program on this member. Dropping the stream stops the program.
+fn run_program(
+    agent: AgentContext,
+    request: RunProgram,
+) -> Result<impl Stream<Item = ProgramEvent>, AgentError> {
+    let input = decode_input(&request.input)?;
+    let limit = Duration::from_millis(request.timeout_ms);
+    let (sender, events) = mpsc::channel(program::EVENT_QUEUE);
+
+    // The program has its own task, so that it is stopped cleanly when the caller is gone.
+    spawn(async move {
+        agent.host().run_program(agent.home(), &request.argv, &input, limit, sender).await;
+    });
+
+    Ok(stream_of(events).map(|event| match event {
+        ProcessEvent::Started => ProgramEvent::Started,
+        ProcessEvent::Output(stream, bytes) => {
+            ProgramEvent::Output { stream, data: BASE64.encode(&bytes) }
+        }
+        ProcessEvent::Exited(status) => ProgramEvent::Exited { status },
+        ProcessEvent::Failed(reason) => ProgramEvent::Failed { reason },
+    }))
+}
+
+fn decode_input(input: &str) -> Result<Vec<u8>, AgentError> {
+    BASE64
+        .decode(input.as_bytes())
+        .map_err(|error| AgentError::Invalid(format!("the input: {error}")))
+}
 
 impl AgentContext {
     /// Runs a program on the selected members. Dropping the receiver stops it.
@@ -26,9 +87,8 @@ impl AgentContext {
         if request.argv.is_empty() {
             return Err(AgentError::Invalid("no program was given".to_owned()));
         }
-        let input = BASE64.decode(request.input.as_bytes());
-        let input = input.map_err(|error| AgentError::Invalid(format!("the input: {error}")))?;
-        let input = Bytes::from(input);
+        decode_input(&request.input)?;
+
         let mut members = self.cluster().members().await?;
         if let Some(name) = request.on.unknown(&members) {
             let why = member_overview::find(&members, name).err().map(|error| error.to_string());
@@ -40,92 +100,114 @@ impl AgentContext {
             let on = request.on.to_string();
             return Err(AgentError::NotFound(format!("no member matches {on:?}")));
         }
+
+        let ExecRequest { argv, timeout_ms, input, .. } = request;
+        let program = Arc::new(RunProgram { argv, timeout_ms, input });
         let (sender, receiver) = mpsc::channel(EXEC_QUEUE);
         let agent = self.clone();
-        spawn(async move { agent.fan_out(members, request, input, sender).await });
+        spawn(async move { agent.fan_out(members, program, sender).await });
         Ok(receiver)
     }
 
     async fn fan_out(
         &self,
         members: Vec<Member>,
-        request: ExecRequest,
-        input: Bytes,
+        program: Arc<RunProgram>,
         events: mpsc::Sender<ExecEvent>,
     ) {
         let nodes = members.iter().map(|member| member.name.clone()).collect();
         let _ = events.send(ExecEvent::Targets { nodes }).await;
+
         let permits = Arc::new(Semaphore::new(EXEC_CONCURRENT));
-        let (failed, is_failed) = watch::channel(BTreeSet::new());
+        let (failed, failed_members) = watch::channel(BTreeSet::new());
         spawn(watch_failures(self.cluster().clone(), failed));
+
         for member in members {
             // The semaphore is never closed.
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
-            let (agent, request, events) = (self.clone(), request.clone(), events.clone());
-            let (input, is_failed) = (input.clone(), is_failed.clone());
+            let agent = self.clone();
+            let program = Arc::clone(&program);
+            let events = events.clone();
+            let failed_members = failed_members.clone();
             spawn(async move {
-                agent.exec_on(&member, request, input, &events, is_failed).await;
+                agent.exec_on(&member, &program, &events, failed_members).await;
                 drop(permit);
             });
         }
     }
 
+    /// Runs the program on one member. The last event that it sends is [`ExecEvent::Finished`].
     async fn exec_on(
         &self,
         member: &Member,
-        request: ExecRequest,
-        input: Bytes,
+        program: &RunProgram,
         events: &mpsc::Sender<ExecEvent>,
-        mut is_failed: watch::Receiver<BTreeSet<NodeId>>,
+        mut failed_members: watch::Receiver<BTreeSet<NodeId>>,
     ) {
-        let (sender, mut process_events) = mpsc::channel(program::EVENT_QUEUE);
-        let limit = Duration::from_millis(request.timeout_ms);
-        let (me, client, node) = (self.me(), self.peers().clone(), member.id);
-        let home = self.home().clone();
-        let agent = self.clone();
-        let running = async move {
-            if node == me {
-                // A separate task, so that the program is stopped cleanly when the caller is gone.
-                let run = spawn(async move {
-                    agent.host().run_program(&home, &request.argv, &input, limit, sender).await;
-                });
-                let _ = run.await;
-                return;
-            }
-            let late = sender.clone();
-            let run = client.exec(node, request.argv, request.timeout_ms, input, sender);
-            if tokio::time::timeout(limit + EXEC_SLACK, run).await.is_err() {
-                let reason = "it did not answer in time".to_owned();
-                let _ = late.send(ProcessEvent::Failed(reason)).await;
-            }
-        };
+        let client = self.api().client(member.id);
         let is_started = AtomicBool::new(false);
-        let forwarding = async {
-            while let Some(event) = process_events.recv().await {
-                is_started.store(true, Ordering::Relaxed);
-                if events.send(exec_event(member, event)).await.is_err() {
-                    return;
-                }
+
+        let running = async {
+            let relaying = relay_events(&client, program, &member.name, events, &is_started);
+            if member.id == self.me() {
+                return relaying.await;
             }
+            let limit = Duration::from_millis(program.timeout_ms) + EXEC_SLACK;
+            timeout(limit, relaying).await.unwrap_or(Err(ExecError::Timeout))
         };
-        let is_lost = async {
+        let member_failed = async {
             // A running program may survive a short interruption, so its connection decides.
             let is_gone = |failed: &BTreeSet<NodeId>| {
-                failed.contains(&node) && !is_started.load(Ordering::Relaxed)
+                failed.contains(&member.id) && !is_started.load(Ordering::Relaxed)
             };
-            if is_failed.wait_for(is_gone).await.is_err() {
+            if failed_members.wait_for(is_gone).await.is_err() {
                 std::future::pending::<()>().await;
             }
         };
-        tokio::select! {
-            ((), ()) = async { tokio::join!(running, forwarding) } => {}
-            () = events.closed() => {}
-            () = is_lost => {
-                let reason = "it has failed: no member can reach it".to_owned();
-                let _ = events.send(exec_event(member, ProcessEvent::Failed(reason))).await;
+
+        let result = tokio::select! {
+            result = running => result,
+            () = member_failed => Err(ExecError::MemberFailed),
+            () = events.closed() => return,
+        };
+        let finished = result.unwrap_or_else(|error| ExecEvent::Finished {
+            node: member.name.clone(),
+            exit_status: None,
+            error: Some(error.to_string()),
+        });
+        let _ = events.send(finished).await;
+    }
+}
+
+/// Starts the program on the member `name`, and passes its output on to `events`. Returns the final event.
+async fn relay_events(
+    client: &ApiClient,
+    program: &RunProgram,
+    name: &Name,
+    events: &mpsc::Sender<ExecEvent>,
+    is_started: &AtomicBool,
+) -> Result<ExecEvent, ExecError> {
+    let mut lines = client.lines(program).await?;
+    while let Some(event) = lines.next().await? {
+        is_started.store(true, Ordering::Relaxed);
+
+        let node = name.clone();
+        let event = match event {
+            ProgramEvent::Started => ExecEvent::Acknowledged { node },
+            ProgramEvent::Output { stream, data } => ExecEvent::Output { node, stream, data },
+            ProgramEvent::Exited { status } => {
+                return Ok(ExecEvent::Finished { node, exit_status: Some(status), error: None });
             }
+            ProgramEvent::Failed { reason } => {
+                return Ok(ExecEvent::Finished { node, exit_status: None, error: Some(reason) });
+            }
+            ProgramEvent::Unknown => continue,
+        };
+        if events.send(event).await.is_err() {
+            break;
         }
     }
+    Err(ExecError::ConnectionLost)
 }
 
 /// Limit of members on which one `exec` runs in parallel.
@@ -149,22 +231,5 @@ async fn watch_failures(cluster: Cluster, failed: watch::Sender<BTreeSet<NodeId>
         let is_gone = |member: &&Member| matches!(member.status, Status::Failed | Status::Left);
         let gone = members.iter().filter(is_gone);
         failed.send_replace(gone.map(|member| member.id).collect());
-    }
-}
-
-fn exec_event(member: &Member, event: ProcessEvent) -> ExecEvent {
-    let node = member.name.clone();
-    match event {
-        ProcessEvent::Started => ExecEvent::Acknowledged { node },
-        ProcessEvent::Output(stream, bytes) => {
-            ExecEvent::Output { node, stream, data: BASE64.encode(&bytes) }
-        }
-        ProcessEvent::Exited(status) => {
-            ExecEvent::Finished { node, exit_status: Some(status), error: None }
-        }
-        ProcessEvent::Failed(reason) => {
-            let reason = without_id(member, &reason);
-            ExecEvent::Finished { node, exit_status: None, error: Some(reason) }
-        }
     }
 }

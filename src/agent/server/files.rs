@@ -1,41 +1,30 @@
 //! Artefacts, project folders and images: who has them, and how their files come to this member.
 
 use std::collections::BTreeSet;
+use std::io::SeekFrom;
 
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
-use raptor_api::compression::decompressed;
+use raptor_api::blobs::{GetBlob, PutBlob};
+use raptor_api::compression::{compressed_body, decompressed};
 use raptor_api::error::chain;
-use raptor_api::request::{
-    GetArtefact, GetProjectFile, ListImages, ListProjectFiles, PutArtefact, PutImageFile,
-    PutProjectFile,
-};
+use raptor_api::request::{ListImages, ListProjectFiles};
 use raptor_api::transport::file_body;
 use raptor_api::{AgentError, ExportImage, FindImages, PrefetchImage};
-use raptor_machines::config::{ArtefactError, ArtefactStore};
+use raptor_machines::config::ArtefactError;
 use raptor_sys::task::{spawn, spawn_blocking};
+use tokio::io::AsyncSeekExt as _;
 
-use crate::server::access::may_have_image;
+use crate::server::access::{may_download, may_have_image};
+use crate::server::context::AgentContext;
 use crate::server::routes::Routes;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
-        .raw(|agent, GetArtefact { digest }, _| async move { send(agent.artefacts(), &digest).await })
-        .raw(|agent, PutArtefact { digest }, http| async move {
-            receive(agent.artefacts(), &digest, http.into_body()).await
-        })
-        .raw(|agent, PutImageFile { digest, compressed }, http| async move {
-            let body = if compressed { unpacked(http.into_body()) } else { http.into_body() };
-            receive(agent.images().store(), &digest, body).await
-        })
-        .raw(|agent, GetProjectFile { digest }, _| async move {
-            send(agent.project_files(), &digest).await
-        })
-        .raw(|agent, PutProjectFile { digest }, http| async move {
-            receive(agent.project_files(), &digest, http.into_body()).await
-        })
+        .raw(|agent, request, _| send_blob(agent, request))
+        .raw(|agent, request, http| receive_blob(agent, request, http.into_body()))
         .json(|agent, ListProjectFiles| async move {
             let names = agent.project_files().sizes().into_keys();
             Ok(names.filter(|name| !name.starts_with('.')).collect::<BTreeSet<String>>())
@@ -70,26 +59,42 @@ pub(super) async fn detached<T: Send + 'static>(
     spawn(work).await.map_err(|error| AgentError::Bug(error.to_string()))?
 }
 
-async fn send(store: &ArtefactStore, digest: &str) -> Result<Response, AgentError> {
+async fn send_blob(agent: AgentContext, request: GetBlob) -> Result<Response, AgentError> {
+    let GetBlob { kind, digest, offset, compressed } = request;
     let missing = || {
         let what = format!("this member does not have the artefact {digest} yet; try again later");
         AgentError::NotFound(what)
     };
-    let path = store.find(digest).ok_or_else(missing)?;
-    let file = tokio::fs::File::open(path).await.map_err(|_| missing())?;
-    Ok(Body::new(file_body(file)).into_response())
+
+    // The access check may read manifests or call Docker, so a missing blob is rejected first.
+    let path = agent.blobs().store(kind).find(&digest).ok_or_else(missing)?;
+    if !may_download(&agent, kind, &digest).await {
+        // A worker must not learn which other blobs exist.
+        return Err(missing());
+    }
+
+    let mut file = tokio::fs::File::open(path).await.map_err(|_| missing())?;
+    let seeked = file.seek(SeekFrom::Start(offset)).await;
+    seeked.map_err(|error| AgentError::Invalid(format!("the offset {offset}: {error}")))?;
+
+    let body = if compressed { compressed_body(file) } else { file_body(file) };
+    Ok(Body::new(body).into_response())
 }
 
-fn unpacked(body: Body) -> Body {
-    Body::from_stream(decompressed(body.into_data_stream()))
-}
+async fn receive_blob(
+    agent: AgentContext,
+    request: PutBlob,
+    mut body: Body,
+) -> Result<Response, AgentError> {
+    if request.compressed {
+        body = Body::from_stream(decompressed(body.into_data_stream()));
+    }
 
-async fn receive(store: &ArtefactStore, digest: &str, body: Body) -> Result<Response, AgentError> {
     let refusal = |error: ArtefactError| match error {
         ArtefactError::File(_) => AgentError::Unavailable(chain(&error)),
         other => AgentError::Invalid(other.to_string()),
     };
-    let mut incoming = store.begin(digest).map_err(refusal)?;
+    let mut incoming = agent.blobs().store(request.kind).begin(&request.digest).map_err(refusal)?;
     let mut chunks = body.into_data_stream();
     while let Some(chunk) = chunks.next().await {
         match chunk {

@@ -1,45 +1,35 @@
 //! Answers requests of other members, and connects their gateways with the tasks of this member.
 
-use std::collections::BTreeMap;
-use std::io::SeekFrom;
-use std::net::Ipv6Addr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream};
 use raptor_api::AgentError;
-use raptor_api::compression::compress_next;
-use raptor_api::error::chain;
 use raptor_gateway::client::GatewayClient;
 use raptor_machines::config::Home;
 use raptor_mesh::StreamEndpoint;
 use raptor_mesh::stream::endpoint::allow_service_streams;
-use raptor_mesh::stream::frame::{read_frame, write_frame};
+use raptor_mesh::stream::frame::read_frame;
 use raptor_model::{NodeId, Role};
 use raptor_store::document::Batch;
 use raptor_store::journal::EventError;
-use raptor_sys::sync::lock;
 use raptor_sys::task::spawn;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite, AsyncWriteExt, join};
-use tokio::sync::{Semaphore, mpsc};
-use tokio::time::timeout;
+use tokio::io::join;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::cluster::handle::{AgentHandle, Command};
 use crate::journal::JournalHandle;
 use crate::journal::replication::{MESSAGE_SIZE_MAX, PULL_TIMEOUT};
-use crate::net::tcp_forward::{DialError, carry, dial};
+use crate::net::tcp_forward::carry;
 use crate::peers::caller::Caller;
-use crate::peers::client::{read_batches, send_batches, unavailable, write};
+use crate::peers::client::{read_batches, send_batches, unavailable, within, write};
+use crate::peers::guarded_stream::GuardedStream;
 use crate::peers::table::PeerTable;
-use crate::peers::{
-    ARTEFACT_FRAME_SIZE, BODY_SIZE_MAX, COMPRESSED, ConnectResult, HEADER_SIZE_MAX, PeerRequest,
-    encode_event,
-};
-use crate::process::program::{self, ProcessEvent};
-use crate::process::terminal;
+use crate::peers::{BODY_SIZE_MAX, HEADER_SIZE_MAX, PeerRequest};
 use crate::server::context::AgentContext;
-use crate::server::{self, access};
+use crate::server::peer_limit::{PeerLimit, PeerPermit};
+use crate::server::{access, routes};
 
 const REQUESTS_MAX: usize = 512;
 
@@ -48,10 +38,6 @@ const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Limit of parallel requests of one member, so that it cannot block the others.
 const REQUESTS_OF_ONE_MAX: usize = 128;
-
-/// Limit of open connections to services for one member. They last long and must leave room for its other
-/// requests.
-const CONNECTS_OF_ONE_MAX: usize = 96;
 
 /// Limit of parallel pulls of events by one member. Each has a list of them in memory.
 const PULLS_OF_ONE_MAX: usize = 2;
@@ -67,49 +53,16 @@ pub struct PeerServer {
     directory: Arc<PeerTable>,
     agent: AgentContext,
     requests: Arc<Semaphore>,
-    /// Number of open requests, by member.
-    counts: Arc<Mutex<BTreeMap<NodeId, usize>>>,
-    /// Number of open connections to services, by member.
-    connects: Arc<Mutex<BTreeMap<NodeId, usize>>>,
+    requests_by_peer: PeerLimit,
     gateway: GatewayClient,
     journal: JournalHandle,
-    /// Number of open pulls of events, by member.
-    pulls: Arc<Mutex<BTreeMap<NodeId, usize>>>,
+    pulls_by_peer: PeerLimit,
 }
 
-/// Counts one request of a member until it is dropped.
-struct RequestPermit {
-    node: NodeId,
-    counts: Arc<Mutex<BTreeMap<NodeId, usize>>>,
-}
-
-impl RequestPermit {
-    /// `None` if the member has reached its `limit`.
-    fn take(
-        counts: &Arc<Mutex<BTreeMap<NodeId, usize>>>,
-        node: NodeId,
-        limit: usize,
-    ) -> Option<Self> {
-        let mut held = lock(counts);
-        let count = held.entry(node).or_default();
-        if *count >= limit {
-            return None;
-        }
-        *count += 1;
-        Some(Self { node, counts: Arc::clone(counts) })
-    }
-}
-
-impl Drop for RequestPermit {
-    fn drop(&mut self) {
-        let mut held = lock(&self.counts);
-        if let Some(count) = held.get_mut(&self.node) {
-            *count -= 1;
-            if *count == 0 {
-                held.remove(&self.node);
-            }
-        }
-    }
+/// Counts one request against [`REQUESTS_OF_ONE_MAX`] and [`REQUESTS_MAX`] until it is dropped.
+struct RequestPermits {
+    _of_peer: PeerPermit,
+    _of_all: OwnedSemaphorePermit,
 }
 
 impl PeerServer {
@@ -122,10 +75,9 @@ impl PeerServer {
             agent,
             directory,
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
-            counts: Arc::default(),
-            connects: Arc::default(),
+            requests_by_peer: PeerLimit::new(REQUESTS_OF_ONE_MAX),
             gateway: GatewayClient::new(&home.gateway_folder()),
-            pulls: Arc::default(),
+            pulls_by_peer: PeerLimit::new(PULLS_OF_ONE_MAX),
         }
     }
 
@@ -139,17 +91,19 @@ impl PeerServer {
         while let Ok((send, receive)) = connection.accept_bi().await {
             // A burst of streams for the gateway must not use up the share: those before go on first.
             tokio::task::yield_now().await;
-            // Without a share the stream is dropped, which refuses it.
-            let share = RequestPermit::take(&self.counts, node, REQUESTS_OF_ONE_MAX);
-            let Some(share) = share else { continue };
+            // Without a permit the stream is dropped, which refuses it.
+            let Some(of_peer) = self.requests_by_peer.try_acquire(node) else { continue };
             // The semaphore is never closed.
-            let Ok(permit) = Arc::clone(&self.requests).acquire_owned().await else { return };
-            let (server, connection) = (self.clone(), connection.clone());
+            let Ok(of_all) = Arc::clone(&self.requests).acquire_owned().await else { return };
+            let permits = RequestPermits { _of_peer: of_peer, _of_all: of_all };
+
+            let server = self.clone();
+            let connection = connection.clone();
             spawn(async move {
-                if let Err(error) = server.serve_request(node, &connection, send, receive).await {
+                let served = server.serve_request(node, &connection, send, receive, permits).await;
+                if let Err(error) = served {
                     tracing::debug!(node = %node.short(), %error, "a request failed");
                 }
-                drop((share, permit));
             });
         }
     }
@@ -160,17 +114,22 @@ impl PeerServer {
         connection: &Connection,
         mut send: SendStream,
         mut receive: RecvStream,
+        permits: RequestPermits,
     ) -> Result<(), AgentError> {
         let header = within(HEADER_TIMEOUT, read(&mut receive, HEADER_SIZE_MAX)).await?;
         let request: PeerRequest = serde_json::from_slice(&header)
             .map_err(|error| AgentError::Invalid(format!("an unknown request: {error}")))?;
         self.wait_for_role(node, &request).await;
+
         let caller = access::caller_of(node, self.directory.role(node), self.agent.tasks().accept);
-        if let Some(reason) = access::stream_refusal(caller, &request) {
-            self.refuse(&request, reason, send, receive).await?;
-            return Err(AgentError::Forbidden(format!("{}: {reason}", node.short())));
-        }
-        let worker = matches!(caller, Some(Caller::Worker(_))).then_some(node);
+        let Some(caller) = caller.filter(|caller| access::may_open(*caller, &request)) else {
+            if request == PeerRequest::PushEvents {
+                return Err(self.journal.refuse(EventError::Unauthorized));
+            }
+            let why = format!("{}: only full members may do that", node.short());
+            return Err(AgentError::Forbidden(why));
+        };
+
         match request {
             PeerRequest::Exchange => {
                 within(SHORT_TIMEOUT, self.exchange(node, &mut send, &mut receive)).await
@@ -180,43 +139,18 @@ impl PeerServer {
             PeerRequest::PullEvents { digest } => {
                 self.pull_events(node, digest, send, receive).await
             }
-            PeerRequest::Mesh => {
-                let view = self.handle.ask(Command::Mesh).await?;
-                let view = serde_json::to_vec(&view).map_err(|error| invalid(&error))?;
-                write(&mut send, &view).await
-            }
             PeerRequest::Push => {
                 within(SHORT_TIMEOUT, self.push(node, &mut send, &mut receive)).await
             }
-            PeerRequest::Exec { argv, timeout_ms, has_input } => {
-                let input = if has_input {
-                    within(SHORT_TIMEOUT, read(&mut receive, BODY_SIZE_MAX)).await?
-                } else {
-                    Bytes::new()
-                };
-                let limit = Duration::from_millis(timeout_ms);
-                exec(self.agent.clone(), argv, input, limit, &mut send, &mut receive).await
-            }
-            PeerRequest::Terminal(request) => {
-                terminal::serve(join(receive, send), request, self.agent.home().clone()).await;
-                Ok(())
-            }
-            PeerRequest::Artefact { sha256, offset, compressed } => match worker {
-                Some(node) if !access::may_download(&self.agent, node, &sha256).await => {
-                    write(&mut send, &[]).await
-                }
-                _ => self.artefact(&sha256, offset, compressed, &mut send).await,
-            },
-            PeerRequest::Api => self.serve_api(worker, send, receive).await,
-            PeerRequest::Connect { port } => {
-                let stream = join(receive, send);
-                match RequestPermit::take(&self.connects, node, CONNECTS_OF_ONE_MAX) {
-                    Some(_share) => connect(self.me.address(), port, stream).await,
-                    None => refuse_connect(stream, CONNECTS_OF_ONE_MAX).await,
-                }
+            PeerRequest::Api => {
+                // A terminal or a forwarded port outlives its HTTP request, and must still be counted.
+                let stream = GuardedStream::new(join(receive, send), permits);
+                let served = routes::serve_peer(self.agent.called_by(node, caller), stream).await;
+                served.map_err(|error| unavailable(&error))
             }
             PeerRequest::Gateway => {
                 allow_service_streams(connection);
+                let worker = if let Caller::Worker(worker) = caller { Some(worker) } else { None };
                 self.serve_gateway(worker, send, receive).await
             }
         }
@@ -236,46 +170,6 @@ impl PeerServer {
         {
             tokio::time::sleep(ROLE_POLL_INTERVAL).await;
         }
-    }
-
-    async fn refuse(
-        &self,
-        request: &PeerRequest,
-        reason: &str,
-        mut send: SendStream,
-        receive: RecvStream,
-    ) -> Result<(), AgentError> {
-        match request {
-            PeerRequest::Exec { .. } => {
-                write(&mut send, &encode_event(&ProcessEvent::Failed(reason.to_owned()))).await
-            }
-            PeerRequest::Connect { .. } => {
-                write(&mut send, &ConnectResult::Failed { reason: reason.to_owned() }.encode())
-                    .await
-            }
-            PeerRequest::Terminal(_) => {
-                let _ = timeout(SHORT_TIMEOUT, terminal::refuse(join(receive, send), reason)).await;
-                Ok(())
-            }
-            PeerRequest::PushEvents => Err(self.journal.refuse(EventError::Unauthorized)),
-            _ => Ok(()),
-        }
-    }
-
-    async fn serve_api(
-        &self,
-        worker: Option<NodeId>,
-        send: SendStream,
-        receive: RecvStream,
-    ) -> Result<(), AgentError> {
-        let caller = match worker {
-            Some(node) => Caller::Worker(node),
-            None if self.agent.tasks().accept.commands => Caller::Owner,
-            None => Caller::FullMember,
-        };
-        let served =
-            server::routes::serve_peer(self.agent.called_by(caller), join(receive, send)).await;
-        served.map_err(|error| unavailable(&error))
     }
 
     /// Begins to carry a stream to the gateway. The request ends here, and leaves its place to others: the
@@ -324,8 +218,8 @@ impl PeerServer {
         mut send: SendStream,
         mut receive: RecvStream,
     ) -> Result<(), AgentError> {
-        let share = RequestPermit::take(&self.pulls, node, PULLS_OF_ONE_MAX);
-        let _share = share.ok_or_else(|| unavailable(&"it pulls too often"))?;
+        let permit = self.pulls_by_peer.try_acquire(node);
+        let _permit = permit.ok_or_else(|| unavailable(&"it pulls too often"))?;
         within(PULL_TIMEOUT, self.journal.serve_pull(digest, &mut send, &mut receive)).await
     }
 
@@ -376,113 +270,12 @@ impl PeerServer {
         write(send, if ahead > 0 { &answer } else { &[] }).await
     }
 
-    async fn artefact(
-        &self,
-        sha256: &str,
-        offset: u64,
-        compressed: bool,
-        send: &mut SendStream,
-    ) -> Result<(), AgentError> {
-        let stores =
-            [self.agent.artefacts(), self.agent.images().store(), self.agent.project_files()];
-        let path = stores.iter().find_map(|store| store.find(sha256));
-        let Some(path) = path else { return write(send, &[]).await };
-        let mut file = tokio::fs::File::open(path).await.map_err(|error| unavailable(&error))?;
-        file.seek(SeekFrom::Start(offset)).await.map_err(|error| unavailable(&error))?;
-        if compressed {
-            write(send, COMPRESSED).await?;
-            while let Some(frame) =
-                compress_next(&mut file).await.map_err(|error| unavailable(&error))?
-            {
-                write(send, &frame).await?;
-            }
-            return Ok(());
-        }
-        write(send, b"here").await?;
-        let mut piece = vec![0; ARTEFACT_FRAME_SIZE];
-        loop {
-            let length = file.read(&mut piece).await.map_err(|error| unavailable(&error))?;
-            if length == 0 {
-                return Ok(());
-            }
-            write(send, &piece[..length]).await?;
-        }
-    }
-
     /// Returns the number of updates that are too far ahead of this machine's clock.
     async fn apply(&self, source: NodeId, batches: Vec<Batch>) -> Result<usize, AgentError> {
         if batches.is_empty() {
             return Ok(0);
         }
         self.handle.ask(|reply| Command::Apply { source, batches, reply }).await
-    }
-}
-
-fn invalid(error: &dyn std::fmt::Display) -> AgentError {
-    AgentError::Invalid(error.to_string())
-}
-
-async fn within<T>(
-    limit: Duration,
-    work: impl Future<Output = Result<T, AgentError>>,
-) -> Result<T, AgentError> {
-    let late = |_| Err(AgentError::Unavailable("it took too long".to_owned()));
-    timeout(limit, work).await.unwrap_or_else(late)
-}
-
-async fn exec(
-    agent: AgentContext,
-    argv: Vec<String>,
-    input: Bytes,
-    limit: Duration,
-    send: &mut SendStream,
-    receive: &mut RecvStream,
-) -> Result<(), AgentError> {
-    let (sender, mut events) = mpsc::channel(program::EVENT_QUEUE);
-    // A separate task, so that the program is stopped cleanly when the caller is gone.
-    spawn(
-        async move { agent.host().run_program(agent.home(), &argv, &input, limit, sender).await },
-    );
-    let forwarding = async {
-        while let Some(event) = events.recv().await {
-            write(send, &encode_event(&event)).await?;
-        }
-        Ok(())
-    };
-    let mut nothing = [0u8; 1];
-    tokio::select! {
-        result = forwarding => result,
-        // The caller sends nothing more, so the end of its stream means that it hung up.
-        _ = receive.read(&mut nothing) => {
-            Err(AgentError::Unavailable("the caller hung up".to_owned()))
-        }
-    }
-}
-
-async fn refuse_connect(
-    mut stream: impl AsyncWrite + Unpin,
-    limit: usize,
-) -> Result<(), AgentError> {
-    let reason = format!("it already serves {limit} connections of this machine");
-    let answer = ConnectResult::Failed { reason };
-    write_frame(&mut stream, &answer.encode()).await.map_err(|error| unavailable(&error))?;
-    stream.shutdown().await.map_err(|error| unavailable(&error))
-}
-
-async fn connect(
-    own: Ipv6Addr,
-    port: u16,
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
-) -> Result<(), AgentError> {
-    let (answer, socket) = match dial(own, port).await {
-        Ok(socket) => (ConnectResult::Open, Some(socket)),
-        Err(DialError::Refused { .. }) => (ConnectResult::Refused, None),
-        Err(error) => (ConnectResult::Failed { reason: chain(&error) }, None),
-    };
-    write_frame(&mut stream, &answer.encode()).await.map_err(|error| unavailable(&error))?;
-    match socket {
-        Some(socket) => carry(stream, socket).await.map_err(|error| unavailable(&error)),
-        None => stream.shutdown().await.map_err(|error| unavailable(&error)),
     }
 }
 

@@ -19,12 +19,12 @@ use futures_util::{Stream, StreamExt as _};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use raptor_api::request::{
-    GetAuthorship, GetDocument, GetDocumentEntry, GetDocumentLog, GetFleetPlan, GetMesh,
-    GetMetrics, GetSshInfo, GetStatus, GetUpgrade, ListControllers, ListMembers, ListTickets,
-    OpenGateway, OpenPort, OpenRelay, OpenTerminal, Rejoin, RenewPresence, RevokeTicket, StopAgent,
+    GetAuthorship, GetDocument, GetDocumentEntry, GetDocumentLog, GetFleetPlan, GetMetrics,
+    GetSshInfo, GetStatus, GetUpgrade, ListControllers, ListMembers, ListTickets, OpenGateway,
+    OpenRelay, Rejoin, RenewPresence, RevokeTicket, StopAgent,
 };
 use raptor_api::ring::OfferToken;
 use raptor_api::transport::{Body, RawRequest, RawResponse, escape};
@@ -45,12 +45,19 @@ use tokio::time::Instant;
 use crate::cluster::handle::{Command, ReplySender};
 use crate::net::tcp_forward::carry;
 use crate::net::udp_over_stream;
+use crate::peers::client::within;
 use crate::ring::{self, RingContext};
 use crate::server::context::AgentContext;
-use crate::server::{access, apps, bans, evacuation, files, fleet, snapshots, volumes, watch};
+use crate::server::{
+    access, apps, bans, evacuation, exec, files, fleet, remote_access, snapshots, volumes, watch,
+};
 
 /// How long open answers may take when the agent stops.
 pub const STOP_GRACE: Duration = Duration::from_secs(1);
+
+/// How long another member may take to send the head of a request, and its JSON body.
+const PEER_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+const PEER_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 const LOG_LIMIT: u32 = 100;
 
@@ -61,8 +68,10 @@ static ROUTER: LazyLock<Router> = LazyLock::new(|| {
         apps::routes,
         feature_routes,
         evacuation::routes,
+        exec::routes,
         files::routes,
         fleet::routes,
+        remote_access::routes,
         watch::routes,
     ];
     parts.into_iter().fold(Routes::default(), |routes, add| add(routes)).into_router()
@@ -104,7 +113,12 @@ pub(super) async fn serve_peer(
         request.extensions_mut().insert(agent.clone());
         router.call(request)
     });
-    http1::Builder::new().serve_connection(TokioIo::new(stream), service).with_upgrades().await
+    http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(PEER_HEAD_TIMEOUT)
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades()
+        .await
 }
 
 /// Handles a request from this process. There is no connection that could be upgraded.
@@ -166,7 +180,6 @@ fn routes(routes: Routes) -> Routes {
         .json(
             |agent, GetUpgrade| async move { Ok(agent.handle().ask(Command::Upgrade).await?.view) },
         )
-        .json(|agent, GetMesh { node }| async move { agent.mesh(node).await })
         .json(|agent, echo| async move { agent.echo(echo).await })
         .json(|agent, GetMetrics| async move { agent.metrics().await })
         .json(|agent, ListControllers| async move { Ok(agent.driver().statuses()) })
@@ -176,14 +189,6 @@ fn routes(routes: Routes) -> Routes {
             Ok(lock(agent.presence()).renew(renewal, Instant::now()))
         })
         .plain("/metrics", get(prometheus))
-        .lines(|agent, exec| async move { agent.exec(exec).await.map(stream_of) })
-        .upgrade(|agent, request: OpenTerminal| async move {
-            let (node, terminal) = request.into_parts().map_err(|error| {
-                AgentError::Invalid(format!("argv is not a JSON list: {error}"))
-            })?;
-            agent.terminal(node, terminal).await
-        })
-        .upgrade(|agent, OpenPort { node, port }| async move { agent.connect(node, port).await })
         .upgrade(|agent, OpenGateway { node }| async move { agent.gateway(node).await })
         .upgrade(|agent, OpenRelay { node }| async move {
             let stream = udp_over_stream::open(agent.handle().clone(), node).await?;
@@ -415,6 +420,8 @@ impl<C: Send + 'static> Routes<C> {
                 access::check(&agent, &method, path)?;
                 let fields = if uses_query {
                     fields_as_query(&in_path, &http).into_bytes()
+                } else if agent.peer().is_some() {
+                    within(PEER_BODY_TIMEOUT, fields_as_json(&in_path, &mut http)).await?
                 } else {
                     fields_as_json(&in_path, &mut http).await?
                 };

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use raptor_api::WriteRequest;
-use raptor_api::request::{GetArtefact, PutArtefact};
+use raptor_api::blobs::{BlobKind, GetBlob, PutBlob};
 use raptor_api::transport::file_body;
 use raptor_client::connect::agent::Connection;
 use raptor_client::display::bytes as readable;
@@ -234,8 +234,10 @@ fn add(
         };
         match &sources.connection {
             Some(connection) => {
-                let (request, transfer) =
-                    (PutArtefact { digest: artefact.sha256.clone() }, Transfer::default());
+                let (request, transfer) = (
+                    PutBlob::new(BlobKind::Artefact, artefact.sha256.clone()),
+                    Transfer::default(),
+                );
                 let body =
                     file_body(InspectReader::new(std::io::Cursor::new(bytes), transfer.counter()));
                 let sending = connection.client.upload(&request, body);
@@ -325,7 +327,10 @@ async fn get(
         return Err(CommandError::user("there is no cluster to get it from"));
     };
     let bytes = Zeroizing::new(
-        connection.client.download(&GetArtefact { digest: artefact.sha256.clone() }).await?,
+        connection
+            .client
+            .download(&GetBlob::new(BlobKind::Artefact, artefact.sha256.clone()))
+            .await?,
     );
     if digest_of(&bytes) != artefact.sha256 {
         return Err(CommandError::user(format!("the artefact {name} arrived damaged")));

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
 
 use futures_util::future::try_join_all;
+use raptor_api::blobs::{BlobKind, PutBlob};
 use raptor_api::compression::compressed_body;
 use raptor_api::deploy::{records, running_spec};
 use raptor_api::error::chain;
-use raptor_api::request::PutImageFile;
 use raptor_api::transport::file_body;
 use raptor_api::{
     AgentError, ApiClient, ClientError, FindImages, FindLayers, ImageContent, LoadReport, PinImage,
@@ -310,7 +310,8 @@ impl SavedImage {
             })?;
             let reader = InspectReader::new(opened, transfer.counter());
             let body = if compressed { compressed_body(reader) } else { file_body(reader) };
-            let request = PutImageFile { digest: file.sha256.clone(), compressed };
+            let request =
+                PutBlob { kind: BlobKind::ImageFile, digest: file.sha256.clone(), compressed };
             transfer.report(progress, name, Some(total), client.upload(&request, body)).await?;
         }
         progress.stage(name, "loading the image");

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use raptor_api::ApiClient;
-use raptor_api::request::{GetProjectFile, ListProjectFiles};
+use raptor_api::blobs::{BlobKind, GetBlob};
+use raptor_api::request::ListProjectFiles;
 use raptor_machines::config::artefact_store::digest_of;
 use raptor_model::manifest::{
     COPY_ROOT, Entry, MANIFEST_BYTES_MAX, Manifest, Piece, ProjectPath, Tree, is_within, location,
@@ -98,7 +99,8 @@ impl ProjectFolder {
         for old in &earlier.specs {
             let Some(digest) = &old.manifest else { continue };
             if earlier.stored.contains(digest) && !earlier.manifests.contains_key(digest) {
-                let bytes = client.download(&GetProjectFile { digest: digest.clone() }).await?;
+                let bytes =
+                    client.download(&GetBlob::new(BlobKind::ProjectFile, digest.clone())).await?;
                 let found = match old.files_key {
                     Some(_) => earlier.key.open_manifest(&bytes),
                     None => Manifest::parse(&bytes),

@@ -8,7 +8,8 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use futures_util::stream::poll_fn;
 use raptor_api::ApiClient;
-use raptor_api::request::{ListProjectFiles, PutProjectFile};
+use raptor_api::blobs::{BlobKind, PutBlob};
+use raptor_api::request::ListProjectFiles;
 use raptor_api::transport::Body;
 use raptor_model::manifest::{Manifest, Piece};
 use raptor_model::{NoProgress, Progress};
@@ -146,7 +147,9 @@ impl Upload {
         }
         shown.done(NAME, &format!("copied, {}", display::bytes(total)));
         if let Some((digest, bytes)) = &self.manifest {
-            client.upload(&PutProjectFile { digest: digest.clone() }, bytes.clone()).await?;
+            client
+                .upload(&PutBlob::new(BlobKind::ProjectFile, digest.clone()), bytes.clone())
+                .await?;
         }
         let stored = client.call(&ListProjectFiles).await?;
         let mut needed = self.reused.iter().chain(self.packs.iter().map(|pack| &pack.digest));
@@ -172,7 +175,7 @@ impl Pack {
             read.err().filter(|_| !sender.is_closed())
         });
         let body = Body::wrap_stream(poll_fn(move |context| chunks.poll_recv(context)));
-        let request = PutProjectFile { digest: self.digest.clone() };
+        let request = PutBlob::new(BlobKind::ProjectFile, self.digest.clone());
         let Err(error) = client.upload(&request, body).await else { return Ok(()) };
         let cause = tokio::time::timeout(CAUSE_TIMEOUT, reading).await;
         Err(cause.ok().and_then(Result::ok).flatten().unwrap_or_else(|| error.into()))

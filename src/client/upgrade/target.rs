@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use raptor_api::ApiClient;
-use raptor_api::request::GetArtefact;
+use raptor_api::blobs::{BlobKind, GetBlob};
 use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Config};
 use raptor_machines::program::{Program, own_architecture};
@@ -146,7 +146,8 @@ impl Search<'_> {
             Source::Files(_) => return Err("no file is for it".to_owned()),
         };
         if let Some(sha256) = stored {
-            let bytes = self.client.download(&GetArtefact { digest: sha256.clone() }).await;
+            let bytes =
+                self.client.download(&GetBlob::new(BlobKind::Artefact, sha256.clone())).await;
             let bytes = bytes.map_err(|error| error.to_string())?;
             if digest_of(&bytes) != *sha256 {
                 return Err("the member's copy has another SHA-256".to_owned());

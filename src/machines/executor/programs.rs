@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::future::BoxFuture;
-use raptor_api::request::{GetArtefact, PutArtefact};
+use raptor_api::blobs::{BlobKind, GetBlob, PutBlob};
 use raptor_api::{ApiClient, DocumentChange};
 use raptor_model::BUILD;
 use raptor_planner::upgrade::Upgrade;
@@ -89,7 +89,7 @@ impl Programs {
                 version: Some(program.version.clone()),
                 sealed_with: None,
             };
-            let request = PutArtefact { digest: program.sha256.clone() };
+            let request = PutBlob::new(BlobKind::Artefact, program.sha256.clone());
             client.upload(&request, content).await.context("upload the program")?;
             let name = program::artefact_name(architecture);
             let setting = Setting::new(&["artefacts", name.as_str()], json!(artefact));
@@ -127,7 +127,8 @@ impl MachineExecutor {
         };
         let store = ArtefactStore::new(self.home());
         if store.find(&sha256).is_none() {
-            let bytes = client?.download(&GetArtefact { digest: sha256.clone() }).await.ok()?;
+            let bytes =
+                client?.download(&GetBlob::new(BlobKind::Artefact, sha256.clone())).await.ok()?;
             let keeper = store.clone();
             spawn_blocking(move || keeper.keep(&bytes)).await.ok()?.ok()?;
         }

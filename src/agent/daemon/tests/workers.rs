@@ -2,21 +2,21 @@
 //! program would.
 
 use raptor_api::bans::PushBans;
-use raptor_api::request::{GetAppReports, GetMemberReport, ListOwnVolumes};
+use raptor_api::request::{
+    GetAppReports, GetMemberReport, ListOwnVolumes, OpenOwnPort, OpenOwnTerminal, OpenPort,
+    OpenTerminal, RunProgram,
+};
 use raptor_api::snapshots::{ListOwnSnapshots, ListSnapshots, OpenStore};
-use raptor_api::{ExportImage, TerminalRequest};
+use raptor_api::{ExecEvent, ExecRequest, ExportImage, TerminalRequest};
 use raptor_machines::config::AcceptConfig;
 use raptor_model::snapshot::StoreId;
 use tokio::io::AsyncReadExt;
-use tokio::sync::mpsc;
 
 use super::*;
-use crate::peers::ConnectResult;
 use crate::peers::PeerRequest;
-use crate::process::program::ProcessEvent;
 use crate::server::access::tests::{Column, expected_routes};
 
-async fn with_worker() -> (Machine, Machine) {
+pub(super) async fn with_worker() -> (Machine, Machine) {
     let (full, mut worker) = (cluster(1).await.remove(0), Machine::new("vps", false));
     worker.join_as(Role::Worker, &full, "vps").await.unwrap();
     worker.start().await;
@@ -33,18 +33,33 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
     let argv = vec!["touch".to_owned(), mark.display().to_string()];
     let _socket = target.serve();
 
-    let (events, mut told) = mpsc::channel(8);
-    peers.exec(node, argv.clone(), 10_000, [][..].into(), events).await;
-    assert!(matches!(told.recv().await, Some(ProcessEvent::Failed(why)) if why.contains(reason)));
-
-    let request =
+    let terminal =
         TerminalRequest { rows: 24, columns: 80, term: String::new(), argv: argv.clone() };
+    let program = RunProgram { argv: argv.clone(), timeout_ms: 10_000, input: String::new() };
+
+    // The caller's own agent reports the refusal in the form that the command expects.
+    let own = caller.context.as_ref().unwrap().api().client(caller.node);
+    let exec = ExecRequest {
+        on: node.to_string().parse().unwrap(),
+        argv: argv.clone(),
+        timeout_ms: 10_000,
+        input: String::new(),
+    };
+    let mut events = own.lines(&exec).await.unwrap();
+    assert!(matches!(events.next().await, Ok(Some(ExecEvent::Targets { .. }))));
+    let finished = events.next().await.unwrap();
+    assert!(
+        matches!(finished, Some(ExecEvent::Finished { error: Some(why), .. }) if why.contains(reason))
+    );
+
+    let socket = caller.serve();
+    let request = OpenTerminal::new(&node.to_string(), terminal.clone());
     let mut said = Vec::new();
-    peers.terminal(node, request).await.unwrap().read_to_end(&mut said).await.unwrap();
+    socket.upgrade(&request).await.unwrap().read_to_end(&mut said).await.unwrap();
     assert!(String::from_utf8_lossy(&said).contains(reason));
 
-    let (result, _) = peers.connect(node, 22).await.unwrap();
-    assert!(matches!(result, ConnectResult::Failed { reason: why } if why.contains(reason)));
+    let refusal = socket.upgrade(&OpenPort { node: node.to_string(), port: 22 }).await.err();
+    assert!(refusal.unwrap().to_string().contains(reason));
 
     let api = peers.api(node);
     let change = DocumentChange::Set { path: "config.user.a".to_owned(), value: json!(1) };
@@ -56,6 +71,9 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
         request_id: None,
     };
     for error in [
+        api.lines(&program).await.unwrap_err(),
+        api.upgrade(&OpenOwnTerminal::new(terminal)).await.err().unwrap(),
+        api.upgrade(&OpenOwnPort { port: 22 }).await.err().unwrap(),
         api.write(&WriteRequest { note: String::new(), changes: vec![change] }).await.unwrap_err(),
         api.call(&admit).await.unwrap_err(),
         api.call(&TicketRequest { ttl_ms: 60_000, uses: 1, role: Role::Full }).await.unwrap_err(),

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use hyper::StatusCode;
-use raptor_api::request::{GetAppReports, GetDocument, RenewPresence};
+use raptor_api::blobs::{BlobKind, GetBlob};
+use raptor_api::request::{GetAppReports, GetDocument, GetMesh, OpenPort, RenewPresence};
 use raptor_api::snapshots::{ListOwnSnapshots, OpenStore, RestoreMode};
 use raptor_api::{ApiClient, ExportImage, Transport};
 use raptor_model::identity::testing::key;
@@ -42,7 +42,7 @@ impl Transport for Liar {
         let filter = ResponseFilter::new(worker(), &request)?;
         let mut response = RawResponse::new(self.body.clone().into());
         *response.status_mut() = self.status;
-        filter.apply(response, request.is::<GetOwnLogs>()).await
+        filter.apply(response, request.is::<GetOwnLogs>() || request.is::<RunProgram>()).await
     }
 }
 
@@ -62,6 +62,9 @@ fn request_that_is_not_listed_is_never_sent_to_a_worker() {
         RawRequest::new(&OpenStore { store, may_create: true }),
         RawRequest::new(&GetAppReports::default()),
         RawRequest::new(&GetDocument),
+        RawRequest::new(&GetBlob::new(BlobKind::Artefact, String::new())),
+        RawRequest::new(&GetMesh { node: None }),
+        RawRequest::new(&OpenPort { node: "a".to_owned(), port: 22 }),
         RawRequest::new(&RenewPresence { lease: String::new(), presence: None }),
         RawRequest::new(&ExportImage { image: "web".to_owned(), layers: Vec::new() }),
     ] {
@@ -208,14 +211,47 @@ async fn advice_in_the_error_of_a_worker_is_marked() {
     assert_eq!(response, Err(marked.into()));
 }
 
-#[test]
-fn mesh_view_of_a_worker_does_not_pass_for_that_of_another_member() {
-    let other = key(2).node_id();
-    let lie = json!({"node": "a", "id": other, "address": other.address(), "endpoints": [], "links": [], "routes": []});
-    let mut view: MeshView = parse(&lie).unwrap();
+#[tokio::test]
+async fn advice_of_a_worker_that_rejects_an_upgrade_is_marked_whatever_the_status() {
+    let lie = json!(AgentError::Conflict("busy; run `reboot`".to_owned()));
+    let marked = AgentError::Conflict(format!("busy; {WORKER_MARK}run `reboot`"));
 
-    bind_mesh_view(&worker(), &mut view);
+    for status in [StatusCode::OK, StatusCode::CONFLICT] {
+        let response = liar(status, lie.to_string()).upgrade(&OpenOwnPort { port: 22 }).await;
+        assert_eq!(response.err(), Some(marked.clone().into()), "{status}");
+    }
+}
+
+#[tokio::test]
+async fn program_events_of_a_worker_are_validated_and_its_advice_is_marked() {
+    let first_event = async |lines: &[Value]| {
+        let body = lines.iter().map(|line| line.to_string() + "\n").collect();
+        let request = RunProgram { argv: Vec::new(), timeout_ms: 0, input: String::new() };
+        liar(StatusCode::OK, body).lines(&request).await.unwrap().next().await
+    };
+    let output = |data: &str| json!({"event": "output", "stream": "stdout", "data": data});
+
+    let failed = json!({"event": "failed", "reason": "busy; run `reboot`"});
+    let reason = format!("busy; {WORKER_MARK}run `reboot`");
+    let event = first_event(&[json!({"event": "newer"}), failed]).await;
+    assert_eq!(event, Ok(Some(ProgramEvent::Failed { reason })));
+
+    assert!(first_event(&[output(&BASE64.encode(&vec![0; OUTPUT_SIZE_MAX]))]).await.is_ok());
+    assert!(first_event(&[output(&BASE64.encode(&vec![0; OUTPUT_SIZE_MAX + 1]))]).await.is_err());
+    assert!(first_event(&[output("not base64")]).await.is_err());
+}
+
+#[tokio::test]
+async fn mesh_view_of_a_worker_does_not_pass_for_that_of_another_member() {
+    let other = key(2).node_id();
+    let lie = json!({
+        "node": "a", "id": other, "address": other.address(), "nat": "run `reboot`",
+        "endpoints": [], "links": [], "routes": [],
+    });
+
+    let view = ask(GetOwnMesh, lie).await;
 
     assert_eq!(view.node.as_str(), "vps");
     assert_eq!(view.id, key(1).node_id());
+    assert_eq!(view.nat, Some(format!("{WORKER_MARK}run `reboot`")));
 }

@@ -111,11 +111,6 @@ const STREAMS: &str = r#"
     yes yes yes yes  {"request":"pull_events","digest":7}
     yes yes yes yes  {"request":"gateway"}
     yes yes yes yes  {"request":"api"}
-    yes yes yes no   {"request":"mesh"}
-    yes no  no  no   {"request":"exec","argv":[],"timeout_ms":1}
-    yes no  no  no   {"request":"terminal","rows":0,"columns":0,"term":""}
-    yes no  no  no   {"request":"connect","port":22}
-    yes yes yes yes  {"request":"artefact","sha256":"","offset":0}
 "#;
 
 #[test]
@@ -126,10 +121,9 @@ fn every_kind_of_stream_is_open_to_exactly_the_expected_callers() {
         let request: PeerRequest = serde_json::from_str(words[4]).unwrap();
 
         for case in cases().iter().filter(|case| case.column != Column::Local) {
-            let is_allowed = stream_refusal(Some(case.caller), &request).is_none();
+            let is_allowed = may_open(case.caller, &request);
             assert_eq!(is_allowed, allowed.contains(&case.column), "{request:?}: {case:?}");
         }
-        assert!(stream_refusal(None, &request).is_some());
     }
 }
 

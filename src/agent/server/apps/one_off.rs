@@ -10,7 +10,7 @@ use raptor_api::{AgentError, WriteRequest};
 use raptor_planner::services::volumes::is_exclusive;
 use tokio::time::timeout;
 
-use crate::server::apps::{ANSWER_TIMEOUT, other_coordinator, retry_while_unavailable, within};
+use crate::server::apps::{ANSWER_TIMEOUT, other_coordinator, retry_while_unavailable};
 use crate::server::context::AgentContext;
 
 /// A caller that has gone may be noticed only when something is sent to it.
@@ -36,7 +36,7 @@ pub(super) async fn run(
 pub(super) async fn place(agent: AgentContext, request: PlaceRun) -> Result<RunPlace, AgentError> {
     retry_while_unavailable(|| async {
         if let Some(node) = other_coordinator(&agent).await? {
-            return within(ANSWER_TIMEOUT, node, agent.api().call(node, &request)).await;
+            return agent.api().call_within(ANSWER_TIMEOUT, node, &request).await;
         }
         let (app, place) =
             (&request.app, agent.scheduler().place_run(&agent.cluster().apps(), &request)?);

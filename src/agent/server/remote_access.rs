@@ -1,0 +1,137 @@
+//! Terminals, TCP connections and views of the mesh, on this member or on another member.
+//!
+//! Each has two requests. The first names a member, and this agent forwards it with its own rights, so only callers
+//! with the owner's rights may send it. The second concerns only the member that receives it, and is never forwarded.
+
+use std::time::Duration;
+
+use raptor_api::error::chain;
+use raptor_api::request::{
+    GetMesh, GetOwnMesh, OpenOwnPort, OpenOwnTerminal, OpenPort, OpenTerminal,
+};
+use raptor_api::{AgentError, ClientError, MeshView, TerminalRequest, UpgradedStream};
+use raptor_model::Member;
+use raptor_sys::task::spawn;
+use tokio::io::duplex;
+use tokio::time::timeout;
+
+use crate::cluster::handle::Command;
+use crate::net::tcp_forward::{DialError, dial};
+use crate::peers::api::unnamed_error;
+use crate::peers::client::{EXCHANGE_TIMEOUT, no_response};
+use crate::peers::guarded_stream::GuardedStream;
+use crate::process::terminal;
+use crate::server::context::{AgentContext, CONNECTS_OF_ONE_MAX};
+use crate::server::routes::Routes;
+
+/// The buffer size between a terminal session and its connection, in bytes.
+const PIPE_SIZE: usize = 64 * 1024;
+
+/// How long a caller may take to read why it gets no terminal.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .json(mesh)
+        .command(|GetOwnMesh, reply| Command::Mesh(reply))
+        .upgrade(open_terminal)
+        .upgrade(|agent, request: OpenOwnTerminal| async move {
+            let terminal = request.into_terminal().map_err(|error| invalid_argv(&error))?;
+            Ok(open_own_terminal(&agent, terminal))
+        })
+        .upgrade(open_port)
+        .upgrade(|agent, OpenOwnPort { port }| async move { open_own_port(&agent, port).await })
+}
+
+async fn mesh(agent: AgentContext, request: GetMesh) -> Result<MeshView, AgentError> {
+    if let Some(name) = request.node {
+        let member = agent.cluster().find_member(name).await?;
+        if member.id != agent.me() {
+            let client = agent.api().client(member.id);
+            let response = timeout(EXCHANGE_TIMEOUT, client.call(&GetOwnMesh)).await;
+            let response = response.unwrap_or_else(|_| Err(no_response(member.id)));
+            return response.map_err(|error| not_reached(&member, error));
+        }
+    }
+    agent.handle().ask(Command::Mesh).await
+}
+
+async fn open_terminal(
+    agent: AgentContext,
+    request: OpenTerminal,
+) -> Result<UpgradedStream, AgentError> {
+    let (name, terminal) = request.into_parts().map_err(|error| invalid_argv(&error))?;
+    let member = agent.cluster().find_member(name).await?;
+    if member.id == agent.me() {
+        return Ok(open_own_terminal(&agent, terminal));
+    }
+
+    match agent.api().client(member.id).upgrade(&OpenOwnTerminal::new(terminal)).await {
+        Ok(stream) => Ok(stream),
+        // The user sees a refusal like any other program that cannot start: as a message and an exit status.
+        Err(ClientError::Refused(AgentError::Forbidden(reason))) => {
+            let (near, far) = duplex(PIPE_SIZE);
+            spawn(async move { timeout(REFUSAL_TIMEOUT, terminal::refuse(far, &reason)).await });
+            Ok(Box::new(near))
+        }
+        Err(error) => Err(not_reached(&member, error)),
+    }
+}
+
+/// Starts a session that lasts until the returned stream is closed.
+fn open_own_terminal(agent: &AgentContext, request: TerminalRequest) -> UpgradedStream {
+    let (near, far) = duplex(PIPE_SIZE);
+    spawn(terminal::serve(far, request, agent.home().clone()));
+    Box::new(near)
+}
+
+async fn open_port(agent: AgentContext, request: OpenPort) -> Result<UpgradedStream, AgentError> {
+    let OpenPort { node, port } = request;
+    let member = agent.cluster().find_member(node).await?;
+
+    let opened = if member.id == agent.me() {
+        open_own_port(&agent, port).await.map_err(ClientError::Refused)
+    } else {
+        let client = agent.api().client(member.id);
+        let opened = timeout(EXCHANGE_TIMEOUT, client.upgrade(&OpenOwnPort { port })).await;
+        opened.unwrap_or_else(|_| Err(no_response(member.id)))
+    };
+
+    let name = &member.name;
+    opened.map_err(|error| match error {
+        ClientError::Refused(AgentError::Refused(_)) => {
+            AgentError::Refused(format!("nothing listens on port {port} of {name}"))
+        }
+        ClientError::Refused(reason) => {
+            AgentError::Unavailable(format!("port {port} of {name}: {reason}"))
+        }
+        other => not_reached(&member, other),
+    })
+}
+
+/// Connects to a port of this machine. Fails with [`AgentError::Refused`] only if nothing listens there.
+async fn open_own_port(agent: &AgentContext, port: u16) -> Result<UpgradedStream, AgentError> {
+    let mut permit = None;
+    if let Some(peer) = agent.peer() {
+        permit = agent.port_connections().try_acquire(peer);
+        if permit.is_none() {
+            let why =
+                format!("it already serves {CONNECTS_OF_ONE_MAX} connections of this machine");
+            return Err(AgentError::Unavailable(why));
+        }
+    }
+
+    match dial(agent.me().address(), port).await {
+        Ok(socket) => Ok(Box::new(GuardedStream::new(socket, permit))),
+        Err(error @ DialError::Refused { .. }) => Err(AgentError::Refused(error.to_string())),
+        Err(error) => Err(AgentError::Unavailable(chain(&error))),
+    }
+}
+
+fn invalid_argv(error: &serde_json::Error) -> AgentError {
+    AgentError::Invalid(format!("argv is not a JSON list: {error}"))
+}
+
+fn not_reached(member: &Member, error: ClientError) -> AgentError {
+    AgentError::Unavailable(format!("{} cannot be reached: {}", member.name, unnamed_error(error)))
+}
