@@ -1,6 +1,6 @@
 //! Serves the agent's API on its unix socket, and the streams that other members open.
 
-mod access;
+pub(crate) mod access;
 mod app_logs;
 mod apps;
 mod bans;
@@ -9,8 +9,10 @@ mod evacuation;
 mod exec;
 mod files;
 mod fleet;
+mod peer_limit;
 pub(crate) mod peer_streams;
 mod presence;
+mod remote_access;
 pub mod routes;
 mod snapshots;
 mod volumes;

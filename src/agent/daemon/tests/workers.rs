@@ -2,19 +2,21 @@
 //! program would.
 
 use raptor_api::bans::PushBans;
-use raptor_api::request::{GetAppReports, GetMemberReport, ListOwnVolumes};
+use raptor_api::request::{
+    GetAppReports, GetMemberReport, ListOwnVolumes, OpenOwnPort, OpenOwnTerminal, OpenPort,
+    OpenTerminal, RunProgram,
+};
 use raptor_api::snapshots::{ListOwnSnapshots, ListSnapshots, OpenStore};
-use raptor_api::{ExportImage, TerminalRequest};
+use raptor_api::{ExecEvent, ExecRequest, ExportImage, TerminalRequest};
 use raptor_machines::config::AcceptConfig;
 use raptor_model::snapshot::StoreId;
 use tokio::io::AsyncReadExt;
-use tokio::sync::mpsc;
 
 use super::*;
-use crate::peers::ConnectResult;
-use crate::process::program::ProcessEvent;
+use crate::peers::PeerRequest;
+use crate::server::access::tests::{Column, expected_routes};
 
-async fn with_worker() -> (Machine, Machine) {
+pub(super) async fn with_worker() -> (Machine, Machine) {
     let (full, mut worker) = (cluster(1).await.remove(0), Machine::new("vps", false));
     worker.join_as(Role::Worker, &full, "vps").await.unwrap();
     worker.start().await;
@@ -31,18 +33,33 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
     let argv = vec!["touch".to_owned(), mark.display().to_string()];
     let _socket = target.serve();
 
-    let (events, mut told) = mpsc::channel(8);
-    peers.exec(node, argv.clone(), 10_000, [][..].into(), events).await;
-    assert!(matches!(told.recv().await, Some(ProcessEvent::Failed(why)) if why.contains(reason)));
-
-    let request =
+    let terminal =
         TerminalRequest { rows: 24, columns: 80, term: String::new(), argv: argv.clone() };
+    let program = RunProgram { argv: argv.clone(), timeout_ms: 10_000, input: String::new() };
+
+    // The caller's own agent reports the refusal in the form that the command expects.
+    let own = caller.context.as_ref().unwrap().api().client(caller.node);
+    let exec = ExecRequest {
+        on: node.to_string().parse().unwrap(),
+        argv: argv.clone(),
+        timeout_ms: 10_000,
+        input: String::new(),
+    };
+    let mut events = own.lines(&exec).await.unwrap();
+    assert!(matches!(events.next().await, Ok(Some(ExecEvent::Targets { .. }))));
+    let finished = events.next().await.unwrap();
+    assert!(
+        matches!(finished, Some(ExecEvent::Finished { error: Some(why), .. }) if why.contains(reason))
+    );
+
+    let socket = caller.serve();
+    let request = OpenTerminal::new(&node.to_string(), terminal.clone());
     let mut said = Vec::new();
-    peers.terminal(node, request).await.unwrap().read_to_end(&mut said).await.unwrap();
+    socket.upgrade(&request).await.unwrap().read_to_end(&mut said).await.unwrap();
     assert!(String::from_utf8_lossy(&said).contains(reason));
 
-    let (result, _) = peers.connect(node, 22).await.unwrap();
-    assert!(matches!(result, ConnectResult::Failed { reason: why } if why.contains(reason)));
+    let refusal = socket.upgrade(&OpenPort { node: node.to_string(), port: 22 }).await.err();
+    assert!(refusal.unwrap().to_string().contains(reason));
 
     let api = peers.api(node);
     let change = DocumentChange::Set { path: "config.user.a".to_owned(), value: json!(1) };
@@ -54,6 +71,9 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
         request_id: None,
     };
     for error in [
+        api.lines(&program).await.unwrap_err(),
+        api.upgrade(&OpenOwnTerminal::new(terminal)).await.err().unwrap(),
+        api.upgrade(&OpenOwnPort { port: 22 }).await.err().unwrap(),
         api.write(&WriteRequest { note: String::new(), changes: vec![change] }).await.unwrap_err(),
         api.call(&admit).await.unwrap_err(),
         api.call(&TicketRequest { ttl_ms: 60_000, uses: 1, role: Role::Full }).await.unwrap_err(),
@@ -67,10 +87,25 @@ async fn assert_commands_are_refused(caller: &Machine, target: &Machine, reason:
     assert!(!mark.exists());
 }
 
+/// Sends a request to every route that the table of access rules closes to `column`.
+async fn assert_closed_routes_are_refused(caller: &Machine, target: &Machine, column: Column) {
+    let peers = caller.context.as_ref().unwrap().peers();
+    for route in expected_routes().iter().filter(|route| !route.allowed.contains(&column)) {
+        let line = format!("{} {}", route.method, route.path.replace(['{', '}'], ""));
+        let (mut send, mut receive) = peers.open(target.node, &PeerRequest::Api).await.unwrap();
+        let request = format!("{line} HTTP/1.1\r\nconnection: close\r\n\r\n");
+        send.write_all(request.as_bytes()).await.unwrap();
+
+        let response = String::from_utf8(receive.read_to_end(4096).await.unwrap()).unwrap();
+        assert!(response.starts_with("HTTP/1.1 403"), "{line}: {response}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_that_lies_commands_nobody_and_admits_nobody() {
     let (full, worker) = with_worker().await;
     assert_commands_are_refused(&worker, &full, "only full members").await;
+    assert_closed_routes_are_refused(&worker, &full, Column::Worker).await;
     let api = worker.context.as_ref().unwrap().peers().api(full.node);
     let export = ExportImage { image: "private".to_owned(), layers: Vec::new() };
     for error in [
@@ -114,6 +149,7 @@ async fn own_file_refuses_the_commands_of_full_members() {
     let api = machines[0].context.as_ref().unwrap().peers().api(machines[1].node);
     until("it answers", async || api.call(&GetAppReports::default()).await.is_ok()).await;
     assert_commands_are_refused(&machines[0], &machines[1], "accept.commands").await;
+    assert_closed_routes_are_refused(&machines[0], &machines[1], Column::Tasks).await;
     machines[1].set("config.user.a", 1).await.unwrap();
     until_they_agree(&machines).await;
 }
