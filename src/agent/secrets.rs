@@ -11,8 +11,8 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raptor_api::DocumentChange;
 use raptor_api::request::StoredSecrets;
+use raptor_api::{DocumentChange, fields};
 use raptor_machines::cluster_key::{ClusterKeyError, full_members};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::recovery_key;
@@ -190,14 +190,13 @@ pub fn change(
     let mut value = seal(text, full_members(document), &recovery, now, &seed)?;
     value.public = Some(public);
     let id = clock::value_id()?;
-    let path = format!("{SECRETS}.{name}");
-    let is_known = document.pointer(&format!("/{SECRETS}/{name}/values")).is_some();
-    Ok(if is_known {
-        DocumentChange::Set { path: format!("{path}.values.{id}"), value: json!(value) }
+    let secret = fields::secret(name);
+    Ok(if secret.values().exists(document) {
+        secret.values().entry(&id).set(&value)
     } else {
         let values = [(id, value)].into();
         let record = SecretRecord { note: note.to_owned(), values, ..SecretRecord::default() };
-        DocumentChange::Set { path, value: json!(record) }
+        secret.set(&record)
     })
 }
 

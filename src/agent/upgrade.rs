@@ -11,16 +11,14 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::time::Duration;
 
-use raptor_api::{AgentError, ApiClient, DocumentChange, WriteRequest};
+use raptor_api::{AgentError, ApiClient, WriteRequest, fields};
 use raptor_gateway::client::GatewayClient;
 use raptor_machines::config::{ArtefactStore, Home, load};
 use raptor_machines::executor::create::sibling_home;
 use raptor_machines::provision::install::release_name;
-use raptor_model::FieldPath;
 use raptor_planner::upgrade::{
     ProgramFile, REFUSED, Upgrade, UpgradeMember, UpgradePhase, UpgradeProgress,
 };
-use raptor_store::document::UPGRADES;
 use raptor_sys::files::{OWN_PROGRAM, sha256};
 use raptor_sys::task::spawn_blocking;
 use tokio::sync::OnceCell;
@@ -299,8 +297,7 @@ impl Upgrader {
     }
 
     async fn record_failure(&self, upgrade: &Upgrade, failure: &str) {
-        let path = FieldPath::root().join(UPGRADES).join(&upgrade.id).join("stopped").to_string();
-        let changes = vec![DocumentChange::Set { path, value: failure.into() }];
+        let changes = vec![fields::upgrades().entry(&upgrade.id).stopped().set(failure)];
         let request =
             WriteRequest { note: format!("stop the upgrade to {}", upgrade.version), changes };
         if let Err(error) = self.agent.cluster.write(request).await {

@@ -2,79 +2,19 @@
 //!
 //! For example, `DesiredFields("shop").scale().entry("web").set(&3)` writes 3 to `apps.shop.scale.web`.
 
-use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::marker::PhantomData;
 
 use raptor_model::exposure::PortConsent;
 use raptor_model::lease::Grantors;
 use raptor_model::{
-    Acceptance, AppRecord, Attempt, Deploy, FieldPath, HostPathRecord, JobTrigger, NodeId,
+    Acceptance, AppRecord, AppRecords, Attempt, Deploy, HostPathRecord, JobTrigger, NodeId,
     RecordedRun, RecordedRuns, Revision, StoredSpec, Takeover, Timestamp, UnnamedVolume,
 };
 use raptor_store::document::APPS;
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::DocumentChange;
-
-/// A part of an app's record that has a value of type `T`.
-#[derive(Debug)]
-pub struct Field<T> {
-    path: FieldPath,
-    value_type: PhantomData<T>,
-}
-
-impl<T> Field<T> {
-    /// Returns the change that sets this field.
-    pub fn set<V: Serialize + ?Sized>(&self, value: &V) -> DocumentChange
-    where
-        T: Borrow<V>,
-    {
-        self.set_json(json!(value))
-    }
-
-    /// Returns the change that deletes this field.
-    pub fn unset(&self) -> DocumentChange {
-        DocumentChange::Unset { path: self.path.to_string() }
-    }
-
-    fn set_json(&self, value: Value) -> DocumentChange {
-        DocumentChange::Set { path: self.path.to_string(), value }
-    }
-
-    fn child<C>(&self, key: &str) -> Field<C> {
-        Field { path: self.path.join(key), value_type: PhantomData }
-    }
-}
-
-impl<K, V> Field<BTreeMap<K, V>> {
-    /// Returns one entry of this map. Concurrent writes to different entries do not conflict.
-    pub fn entry<Q: ToString + ?Sized>(&self, key: &Q) -> Field<V>
-    where
-        K: Borrow<Q>,
-    {
-        self.child(&key.to_string())
-    }
-
-    /// Returns the changes that turn `old` into `new`, without touching the entries that are equal.
-    pub fn update(&self, old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<DocumentChange>
-    where
-        K: Ord + ToString,
-        V: PartialEq + Serialize,
-    {
-        let mut changes = Vec::new();
-        for key in old.keys().filter(|key| !new.contains_key(key)) {
-            changes.push(self.entry(key).unset());
-        }
-        for (key, value) in new {
-            if old.get(key) != Some(value) {
-                changes.push(self.entry(key).set(value));
-            }
-        }
-        changes
-    }
-}
+use crate::fields::{Field, section};
 
 impl Field<RecordedRuns> {
     pub fn of_coordinator(&self, coordinator: NodeId) -> Field<RecordedRun> {
@@ -91,7 +31,7 @@ impl Field<HostPathRecord> {
 
 /// Returns the whole record of an app.
 pub(crate) fn record_of(app: &str) -> Field<AppRecord> {
-    Field { path: FieldPath::root().join(APPS).join(app), value_type: PhantomData }
+    section::<AppRecords>(APPS).child(app)
 }
 
 /// Defines a method for each field. The compiler checks its name and type against [`AppRecord`].

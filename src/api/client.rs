@@ -10,12 +10,14 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use hyper_util::rt::TokioIo;
-use raptor_model::{Member, NodeId};
+use raptor_model::{MachineRecords, Member, NodeId};
+use raptor_store::document::{APPS, MACHINES, VOLUMES};
 use raptor_sys::wait::announced;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
+use crate::fields::{self, Field};
 use crate::request::{Evict, GetDocument, GetStatus, ListApps, ListMembers, WatchApps};
 use crate::transport::{Body, RawRequest, RawResponse, SocketTransport};
 use crate::{
@@ -167,7 +169,35 @@ impl ApiClient {
     }
 
     pub async fn document(&self) -> Result<Value, ClientError> {
-        self.call(&GetDocument).await
+        self.call(&GetDocument::default()).await
+    }
+
+    /// Returns a document that has only the top-level keys `sections`. The whole document grows with every app.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent does not respond, as do the three methods below.
+    pub async fn sections(&self, sections: &[&str]) -> Result<Value, ClientError> {
+        self.call(&GetDocument { sections: Some(sections.join(",")) }).await
+    }
+
+    /// Returns the sections that [`crate::deploy::records`] reads.
+    pub async fn app_sections(&self) -> Result<Value, ClientError> {
+        self.sections(&[APPS, VOLUMES]).await
+    }
+
+    /// Returns the value of one field, or `None` if the value is missing or has another type.
+    pub async fn field<T: DeserializeOwned>(
+        &self,
+        field: &Field<T>,
+    ) -> Result<Option<T>, ClientError> {
+        let sections = field.path().keys().first().cloned();
+        Ok(field.get(&self.call(&GetDocument { sections }).await?))
+    }
+
+    /// Returns the machines, without the records that cannot be read.
+    pub async fn machines(&self) -> Result<MachineRecords, ClientError> {
+        Ok(fields::machines().entries(&self.sections(&[MACHINES]).await?))
     }
 
     pub async fn apps(&self) -> Result<Vec<AppStatus>, ClientError> {

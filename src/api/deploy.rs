@@ -6,19 +6,19 @@ use std::time::Duration;
 use raptor_model::gateway::ListenerError;
 use raptor_model::service::Replicas;
 use raptor_model::{
-    Acceptance, AppRecord, AppRecords, AppSpec, Attempt, Deploy, FieldPath, MachineRecords, Name,
-    NodeId, RequestId, Revision, StoredSpec, Timestamp,
+    Acceptance, AppRecord, AppRecords, AppSpec, Attempt, Deploy, MachineRecords, Name, NodeId,
+    Revision, StoredSpec, Timestamp,
 };
 use raptor_planner::services::survey::DataPlan;
 use raptor_planner::services::volumes::{data_name, outlives_app};
-use raptor_store::document::{APPS, MACHINES, VOLUMES};
+use raptor_store::document::{APPS, VOLUMES};
 use raptor_store::secrets::AppKey;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::app_fields::{DataFields, DesiredFields, ObservedFields, record_of};
 use crate::volume_history::HistoryWriter;
-use crate::{AppState, AppStatus, DocumentChange, UnpublishedPort, VolumeReport};
+use crate::{AppState, AppStatus, DocumentChange, UnpublishedPort, VolumeReport, fields};
 
 /// The number of revisions that are kept for a rollback.
 const REVISIONS_MAX: usize = 5;
@@ -282,12 +282,7 @@ pub fn leave_data(
     app: &str,
 ) -> Option<DocumentChange> {
     let (request_id, _) = machines.iter().find(|(_, machine)| machine.node == Some(node))?;
-    Some(DocumentChange::Set { path: left_data_path(*request_id, name), value: json!(app) })
-}
-
-pub fn left_data_path(machine: RequestId, name: &str) -> String {
-    let machine = FieldPath::root().join(MACHINES).join(machine.to_string());
-    machine.join("left_data").join(name).to_string()
+    Some(fields::machine(*request_id).left_data().entry(name).set(app))
 }
 
 /// The revision that runs now.
@@ -446,6 +441,7 @@ mod merge_tests;
 mod tests {
     use raptor_model::HostPathRecord;
     use raptor_model::identity::testing::key;
+    use serde_json::json;
 
     use super::*;
 

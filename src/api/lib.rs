@@ -11,6 +11,7 @@ pub mod compression;
 mod controllers;
 pub mod deploy;
 pub mod error;
+pub mod fields;
 pub mod fleet;
 pub mod images;
 pub mod jobs;

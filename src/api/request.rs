@@ -306,9 +306,12 @@ pub struct ListEvents {
     pub limit: Option<usize>,
 }
 
-/// The whole document. It is answered when all of it is on disk.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct GetDocument;
+/// The document. It is answered when all of it is on disk.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct GetDocument {
+    /// The top-level keys to return, joined by commas. `None` returns the whole document.
+    pub sections: Option<String>,
+}
 
 /// The latest changes of the document, newest first.
 #[derive(Debug, Serialize, Deserialize)]

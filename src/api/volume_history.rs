@@ -14,10 +14,9 @@ use raptor_planner::services::volumes::{app_volumes, data_name, histories_of, is
 use raptor_store::document::VOLUMES;
 use serde_json::{Value, json};
 
-use crate::DocumentChange;
 use crate::app_fields::DataFields;
-use crate::deploy::{self, left_data_path};
 use crate::snapshots::{RestoreMode, RestoreVolumes};
+use crate::{DocumentChange, deploy, fields};
 
 /// Builds the changes of the volume histories of one app, which may have been removed. Every `key` is a
 /// key of [`AppRecord::volumes`].
@@ -287,7 +286,7 @@ impl DeletedVolume<'_> {
 
         for (id, machine) in machines {
             if machine.node == Some(node) && machine.lifecycle.left_data.contains_key(name) {
-                changes.push(DocumentChange::Unset { path: left_data_path(*id, name) });
+                changes.push(fields::machine(*id).left_data().entry::<str>(name).unset());
             }
         }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use clap::Parser as _;
 use raptor_api::transport::Transport;
-use raptor_client::error::ExitStatus;
+use raptor_client::error::{CommandError, ExitStatus};
 use raptor_machines::infrastructure::Infrastructure;
 
 use crate::cli::arguments::Arguments;
@@ -30,15 +30,14 @@ pub struct CommandHost {
 ///
 /// # Errors
 ///
-/// Returns the message for the user if `words` is not a valid command line.
+/// Fails if `words` is not a valid command line.
 pub fn command(
     words: Vec<String>,
     host: CommandHost,
-) -> Result<impl Future<Output = Output>, String> {
-    let arguments =
-        Arguments::try_parse_from(words).map_err(|error| usage_error(&error).render(false))?;
+) -> Result<impl Future<Output = Output>, CommandError> {
+    let arguments = Arguments::try_parse_from(words).map_err(|error| usage_error(&error))?;
 
-    let mut globals = GlobalOptions::new(arguments.global).map_err(|error| error.render(false))?;
+    let mut globals = GlobalOptions::new(arguments.global)?;
     globals.session.local_transport = Some(host.agent);
     globals.session.infrastructure = host.infrastructure;
 

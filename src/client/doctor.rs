@@ -52,7 +52,7 @@ pub(crate) const MANUAL_BACKUP: &str = "by hand";
 
 /// Key in the document: the public half of the recovery key that somebody has saved. It is not in the key's
 /// own record, where a late write would bring a replaced key back.
-pub const RECOVERY_SAVED: &str = "recovery_saved";
+pub use raptor_api::fields::RECOVERY_SAVED;
 
 /// Examines all machines also for one `node`, because clocks, keys and links are judged by comparison.
 pub async fn examine(

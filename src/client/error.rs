@@ -2,7 +2,7 @@
 //! the exit statuses.
 
 use std::error::Error;
-use std::fmt::Write as _;
+use std::fmt::{self, Write as _};
 use std::io;
 use std::process::ExitCode;
 
@@ -230,6 +230,14 @@ impl CommandError {
         text
     }
 }
+
+impl fmt::Display for CommandError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.on_one_line())
+    }
+}
+
+impl Error for CommandError {}
 
 /// An error and its causes in one line. Leaves out a cause that the text already contains.
 pub fn with_causes(error: &dyn Error) -> String {

@@ -9,6 +9,7 @@ use raptor_machines::config::ARTEFACT_BYTES_MAX;
 use tempfile::{Builder, TempDir};
 
 use crate::error::CommandError;
+use crate::session::Session;
 
 const STANDARD_INPUT: &str = "-";
 
@@ -22,7 +23,7 @@ pub struct InputFile {
 
 impl InputFile {
     /// The file at `path`, or a private copy of standard input, which is read completely.
-    pub fn open(path: &Path) -> Result<Self, CommandError> {
+    pub fn open(session: &Session, path: &Path) -> Result<Self, CommandError> {
         if !is_standard_input(path) {
             return Ok(Self { path: path.to_owned(), _folder: None });
         }
@@ -31,7 +32,7 @@ impl InputFile {
             .map_err(|error| CommandError::file("create a folder in", &parent, &error))?;
         let path = folder.path().join("standard-input");
         // One byte more, so that the reader notices that it is too long.
-        let mut input = std::io::stdin().lock().take(ARTEFACT_BYTES_MAX + 1);
+        let mut input = session.ui.piped_input().take(ARTEFACT_BYTES_MAX + 1);
         File::create(&path)
             .and_then(|mut file| std::io::copy(&mut input, &mut file))
             .map_err(|error| CommandError::file("copy standard input to", &path, &error))?;

@@ -8,7 +8,7 @@ pub mod notes;
 
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use raptor_api::{ApiClient, ClientError, DocumentChange, WatchRequest, WriteRequest};
 use raptor_model::{EVENT_SIZE_MAX, Event, EventKind, Name, NewEvent};
 use raptor_store::document::SECRETS;
@@ -106,25 +106,34 @@ impl AuditEvent {
         Self { error: error.map(|error| cut(error, PART_SIZE_MAX)), ..self }
     }
 
-    async fn write(self, client: &ApiClient) -> Result<(), String> {
-        let lacks =
-            |why: &str| printable(&format!("the journal may lack \"{}\": {why}", self.text));
-        let event = new_event(self.kind, &self.subject, &self.text);
-        let event = event.map_err(|error| lacks(error.message()))?;
+    async fn write(&self, client: &ApiClient) -> Result<(), RecordError> {
+        let event = new_event(self.kind, &self.subject, &self.text)?;
         let event = NewEvent { error: self.error.clone(), ..event };
-        match timeout(RECORD_TIMEOUT, client.call(&event)).await {
-            Ok(written) => written.map(drop).map_err(|error| lacks(&error.to_string())),
-            Err(_) => Err(lacks("the agent did not answer in time")),
-        }
+        timeout(RECORD_TIMEOUT, client.call(&event)).await.map_err(|_| RecordError::TimedOut)??;
+        Ok(())
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum RecordError {
+    #[error(transparent)]
+    Event(#[from] CommandError),
+    #[error(transparent)]
+    Request(#[from] ClientError),
+    #[error("the agent did not answer in time")]
+    TimedOut,
 }
 
 /// Writes the events. After a failure it warns and gives up.
 pub async fn record(session: &Session, client: &ApiClient, events: Vec<AuditEvent>) {
-    let writes: Vec<_> = events.into_iter().map(|event| event.write(client)).collect();
-    let written = stream::iter(writes).buffered(RECORD_CONCURRENT).try_collect::<()>().await;
-    if let Err(warning) = written {
-        session.alert(&format!("warning: {warning}"));
+    let writes: Vec<_> = events.iter().map(|event| event.write(client)).collect();
+    let mut results = stream::iter(writes).buffered(RECORD_CONCURRENT);
+    for event in &events {
+        if let Some(Err(error)) = results.next().await {
+            let warning = format!("warning: the journal may lack \"{}\": {error}", event.text);
+            session.alert(&printable(&warning));
+            return;
+        }
     }
 }
 

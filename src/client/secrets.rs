@@ -1,9 +1,11 @@
 //! Encrypts a secret for the members that may read it, decrypts it with a key in this home, and finds the
 //! apps and settings that need one.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raptor_agent::secrets::{Vault, for_recovery_key};
+use raptor_api::fields::{self, RecoveryKeyRecord};
 use raptor_api::{AgentStatus, DocumentChange, WriteRequest, deploy};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::{Home, identity_file};
@@ -15,10 +17,10 @@ use raptor_model::{
     SecretRecord, SecretRecords, Selector,
 };
 use raptor_planner::machines::RecipientCandidate;
-use raptor_store::document::{CONFIG, RECOVERY, SECRETS};
+use raptor_store::document::CONFIG;
 use raptor_store::secrets::{AgeRecipient, Decryptor, PROOF_SECRET, seal};
 use raptor_sys::clock::{self, wall_clock};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::connect::agent::Connection;
 use crate::error::{CommandError, ErrorKind};
@@ -38,8 +40,7 @@ pub async fn sealed(
 }
 
 pub fn change(name: &Name, record: &SecretRecord) -> DocumentChange {
-    let path = FieldPath::root().join(SECRETS).join(name.as_str()).to_string();
-    DocumentChange::Set { path, value: json!(record) }
+    fields::secret(name.as_str()).set(record)
 }
 
 /// `record` with `text` as its only value.
@@ -123,15 +124,17 @@ pub fn users_of(document: &Value, name: &Name) -> Vec<String> {
     users
 }
 
-/// The paths of the secrets that deploys of `app` have stored, and that nothing else needs.
-pub(crate) fn only_of_app(document: &Value, app: &str) -> Vec<FieldPath> {
-    let (note, user) = (format!("{APP_NOTE}{app}"), format!("the app {app}"));
-    let secrets = document.get(SECRETS).and_then(Value::as_object).into_iter().flatten();
-    let own = secrets.filter(|(_, record)| record["note"] == note);
-    own.filter_map(|(name, _)| name.parse::<Name>().ok())
-        .filter(|name| users_of(document, name).iter().all(|other| *other == user))
-        .map(|name| FieldPath::root().join(SECRETS).join(name.as_str()))
-        .collect()
+/// The secrets that deploys of `app` have stored, and that nothing else needs.
+pub(crate) fn only_of_app(document: &Value, app: &str) -> Vec<Name> {
+    let note = format!("{APP_NOTE}{app}");
+    let user = format!("the app {app}");
+
+    let mut names = fields::secrets().keys(document);
+    names.retain(|name| {
+        fields::secret(name.as_str()).note().get(document).as_ref() == Some(&note)
+            && users_of(document, name).iter().all(|other| *other == user)
+    });
+    names
 }
 
 /// True if the revision that runs, or the one that must run, needs it.
@@ -218,8 +221,8 @@ pub async fn replace_recovery_key(
     let recipient =
         recovery_key::create(&home, status.cluster_id, &status.cluster).map_err(failed)?;
     let public = recipient.to_string();
-    let value = json!({ (&public): { "added_at": wall_clock() } });
-    let mut changes = vec![DocumentChange::Set { path: RECOVERY.to_owned(), value }];
+    let keys = BTreeMap::from([(public.clone(), RecoveryKeyRecord { added_at: wall_clock() })]);
+    let mut changes = vec![fields::recovery_keys().set(&keys)];
     // The new recovery key needs a new key to prove backups.
     if let Some(key) = recovery_key::load(&path).map_err(failed)? {
         changes.push(proof_of(&key, document)?);
@@ -249,11 +252,8 @@ pub fn openers(home: &Home) -> Result<Vec<Decryptor>, CommandError> {
 
 /// The secrets in `document`. Leaves out secrets that cannot be read.
 pub fn records(document: &Value) -> SecretRecords {
-    let record = |(name, value): (&String, &Value)| -> Option<(Name, Arc<SecretRecord>)> {
-        Some((name.parse().ok()?, Arc::new(serde_json::from_value(value.clone()).ok()?)))
-    };
-    let section = document.get(SECRETS).and_then(Value::as_object);
-    section.into_iter().flatten().filter_map(record).collect()
+    let records = fields::secrets().entries(document);
+    records.into_iter().map(|(name, record)| (name, Arc::new(record))).collect()
 }
 
 #[cfg(test)]

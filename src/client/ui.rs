@@ -1,5 +1,7 @@
 //! How operations talk to the user.
 
+use std::io::{self, Read};
+use std::process::Stdio;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -27,6 +29,16 @@ pub trait Ui: Send + Sync {
 
     /// Opens a display for the stages of long work. Dropping the display closes it.
     fn progress(&self) -> Arc<dyn Progress>;
+
+    /// Returns the destination for what another program, such as `docker build`, writes to its standard error.
+    fn program_output(&self) -> Stdio {
+        Stdio::null()
+    }
+
+    /// Returns the content of the file that the user names `-`.
+    fn piped_input(&self) -> Box<dyn Read> {
+        Box::new(io::empty())
+    }
 
     /// Returns whether a user can respond to [`Self::confirm`].
     fn can_confirm(&self) -> bool;

@@ -7,19 +7,20 @@ use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
 use data_encoding::HEXLOWER;
+use raptor_api::fields::{self, CLUSTER};
 use raptor_api::request::{GetUpgrade, PutArtefact};
 use raptor_api::{AgentError, ApiClient, ClientError, DocumentChange, WriteRequest};
 use raptor_machines::config::trust::Setting;
 use raptor_model::version::is_newer;
-use raptor_model::{EventKind, FieldPath, Name, Progress};
+use raptor_model::{EventKind, Name, Progress};
 use raptor_planner::upgrade::{
     self, ProgramFile, Upgrade, UpgradeMember, UpgradePhase, UpgradeView,
 };
-use raptor_store::document::UPGRADES;
+use raptor_store::document::{CONFIG, UPGRADES};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::wait::announced;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::change::PlannedChange;
 use crate::configuration::{self, trust};
@@ -159,12 +160,16 @@ pub async fn plan_upgrade(
     mut interrupt: Interrupt,
 ) -> Result<PlannedChange<'_, UpgradePlan, UpgradeResult>, CommandError> {
     let connection = agent::open(session).await?;
-    let (view, document) = (read_view(&connection).await?, connection.client.document().await?);
+    let (view, document) = (
+        read_view(&connection).await?,
+        connection.client.sections(&[CLUSTER, CONFIG, UPGRADES]).await?,
+    );
     let mut changes = remove_earlier(&document);
     let source = Source::of(&options.to, &view)?;
     let (config, progress) =
         (configuration::loaded(session, Some(&document))?.config, session.ui.progress());
     let search = Search {
+        session,
         client: &connection.client,
         config: &config,
         view: &view,
@@ -176,7 +181,7 @@ pub async fn plan_upgrade(
     };
     let upgrade = new_upgrade(&options, &target, &view)?;
     let plan = UpgradePlan::of(&upgrade, &view);
-    changes.push(DocumentChange::Set { path: path_of(&upgrade.id), value: json!(upgrade) });
+    changes.push(fields::upgrades().entry(&upgrade.id).set(&upgrade));
     Ok(PlannedChange::new(plan.clone(), async move {
         progress.hide(true);
         ask(session, &plan, &source, &view).await?;
@@ -211,10 +216,6 @@ pub async fn plan_upgrade(
     }))
 }
 
-fn path_of(id: &str) -> String {
-    FieldPath::root().join(UPGRADES).join(id).to_string()
-}
-
 async fn read_view(connection: &Connection) -> Result<UpgradeView, CommandError> {
     connection.client.call(&GetUpgrade).await.map_err(|error| match error {
         ClientError::Refused(AgentError::NotFound(_)) => CommandError::user(format!(
@@ -228,8 +229,8 @@ async fn read_view(connection: &Connection) -> Result<UpgradeView, CommandError>
 
 /// Removes the upgrades that this command has seen. Of two that start at the same time, the later upgrade counts.
 fn remove_earlier(document: &Value) -> Vec<DocumentChange> {
-    let earlier = document[UPGRADES].as_object().into_iter().flat_map(serde_json::Map::keys);
-    earlier.map(|id| DocumentChange::Unset { path: path_of(id) }).collect()
+    let upgrades = fields::upgrades();
+    upgrades.keys(document).iter().map(|id| upgrades.entry(id).unset()).collect()
 }
 
 /// Plans to cancel the upgrade. Returns `None` if there is no upgrade.
@@ -244,7 +245,7 @@ pub async fn plan_cancellation(
     let view = read_view(&connection).await?;
     let Some(Upgrade { version, .. }) = &view.upgrade else { return Ok(None) };
 
-    let changes = remove_earlier(&connection.client.document().await?);
+    let changes = remove_earlier(&connection.client.sections(&[CLUSTER, CONFIG, UPGRADES]).await?);
     let event = AuditEvent::new(
         EventKind::Upgrade,
         version,

@@ -11,12 +11,12 @@ pub mod snapshots;
 
 use std::collections::BTreeSet;
 
-use raptor_api::deploy::{leave_data, left_data_path, records, records_with_removed};
+use raptor_api::deploy::{leave_data, records, records_with_removed};
 use raptor_api::request::RemoveVolume;
 use raptor_api::volume_history::{DeletedVolume, HistoryWriter};
 use raptor_api::{
     AgentError, ApiClient, ClientError, DocumentChange, VolumeDriver, VolumeReport, VolumeRequest,
-    WriteRequest,
+    WriteRequest, fields,
 };
 use raptor_machines::executor::machine_records::machines;
 use raptor_model::display::abridged_list;
@@ -171,7 +171,7 @@ fn forget_path(
     found.retain(|(_, machine)| machine.lifecycle.left_data.contains_key(path));
     match found[..] {
         [(id, machine)] => {
-            Ok((machine.name.clone(), DocumentChange::Unset { path: left_data_path(*id, path) }))
+            Ok((machine.name.clone(), fields::machine(*id).left_data().entry(path).unset()))
         }
         [] => {
             let place = node.map_or("a machine", Name::as_str);
@@ -343,7 +343,7 @@ mod tests {
         };
         let records: MachineRecords = [(id(1), machine("m1")), (id(2), machine("m2"))].into();
         let second: Name = "m2".parse().unwrap();
-        let unset = DocumentChange::Unset { path: left_data_path(id(2), "/srv/a.b") };
+        let unset = fields::machine(id(2)).left_data().entry("/srv/a.b").unset();
         let found = forget_path(&records, "/srv/a.b", Some(&second)).unwrap();
         assert_eq!(found, (second.clone(), unset));
         assert!(forget_path(&records, "/srv/a.b", None).is_err(), "two have it");

@@ -4,12 +4,11 @@
 
 use std::time::Duration;
 
-use raptor_api::DocumentChange;
+use raptor_api::{DocumentChange, fields};
 use raptor_model::{EncryptedValue, NodeId, Role, SecretRecord, SshKey, Timestamp};
-use raptor_store::document::{MEMBERS, SECRETS};
 use raptor_store::secrets::{AgeRecipient, SealError, seal};
 use raptor_sys::clock::{self, RandomError};
-use serde_json::{Value, json};
+use serde_json::Value;
 use zeroize::Zeroizing;
 
 use crate::recovery_key;
@@ -63,8 +62,7 @@ pub fn public(record: &SecretRecord) -> Option<&str> {
 }
 
 pub(crate) fn public_of(document: &Value) -> Option<String> {
-    let record = document.get(SECRETS)?.get(CLUSTER_KEY)?;
-    let record: SecretRecord = serde_json::from_value(record.clone()).ok()?;
+    let record = fields::secret(CLUSTER_KEY).get(document)?;
     public(&record).map(str::to_owned)
 }
 
@@ -74,7 +72,7 @@ pub fn renewal(
     document: &Value,
     now: Timestamp,
 ) -> Result<Option<DocumentChange>, ClusterKeyError> {
-    let known = document.get(SECRETS).and_then(|secrets| secrets.get(CLUSTER_KEY));
+    let known = fields::secret(CLUSTER_KEY).json(document);
     let known = known.map(|record| serde_json::from_value::<SecretRecord>(record.clone()));
     // An unknown format comes from a newer version, whose members will handle it.
     let Ok(known) = known.transpose() else { return Ok(None) };
@@ -83,26 +81,24 @@ pub fn renewal(
 
 /// The change to `document` for a new key, even if none is due.
 pub fn generate(document: &Value, now: Timestamp) -> Result<DocumentChange, ClusterKeyError> {
-    let path = format!("{SECRETS}.{CLUSTER_KEY}");
-    let is_known = document.pointer(&format!("/{SECRETS}/{CLUSTER_KEY}/values")).is_some();
+    let secret = fields::secret(CLUSTER_KEY);
     let recovery = recovery_key::recipients(document).unwrap_or_default();
     let (id, value) = draw(full_members(document), &recovery, now)?;
-    Ok(if is_known {
-        DocumentChange::Set { path: format!("{path}.values.{id}"), value: json!(value) }
+    Ok(if secret.values().exists(document) {
+        secret.values().entry(&id).set(&value)
     } else {
-        DocumentChange::Set { path, value: json!(record((id, value))) }
+        secret.set(&record((id, value)))
     })
 }
 
 pub fn full_members(document: &Value) -> Vec<NodeId> {
-    let members = document.get(MEMBERS).and_then(Value::as_object);
-    let is_full = |member: &Value| {
-        let role = member.get("role").cloned().unwrap_or_default();
-        let role = serde_json::from_value::<Role>(role).unwrap_or_default();
-        role == Role::Full && member.get("evicted") != Some(&Value::Bool(true))
-    };
-    let full = members.into_iter().flatten().filter(|(_, member)| is_full(member));
-    full.filter_map(|(node, _)| node.parse().ok()).collect()
+    let mut nodes = fields::members().keys(document);
+    nodes.retain(|node| {
+        let member = fields::member(*node);
+        member.role().get(document).unwrap_or_default() == Role::Full
+            && !member.evicted().is_true(document)
+    });
+    nodes
 }
 
 /// Longest accepted key, in bytes.
@@ -126,6 +122,7 @@ mod tests {
     use raptor_model::SecretExposure;
     use raptor_model::identity::testing::key;
     use raptor_store::secrets::Decryptor;
+    use serde_json::json;
 
     use super::*;
 

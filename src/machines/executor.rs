@@ -29,17 +29,17 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_api::{ApiClient, DocumentChange, WriteRequest, fields};
 use raptor_model::pool::POOL;
 use raptor_model::{
     ClusterId, JumpHosts, Name, NodeId, Progress, RequestId, SecretRecord, SshDestination,
 };
-use raptor_store::document::SECRETS;
+use raptor_store::document::{MEMBERS, RECOVERY, SECRETS};
 use raptor_store::secrets::{AgeIdentity, BackupMacKey, PROOF_SECRET, seal};
 use raptor_sys::clock::{self, wall_clock};
 use raptor_sys::sync::lock;
 use raptor_sys::task::spawn_blocking;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
@@ -386,8 +386,8 @@ impl MachineExecutor {
     async fn publish_proof(&self, cluster: ClusterId, client: &ApiClient) -> Result<()> {
         let key = recovery_key::load(&self.home().recovery_file(cluster));
         let Some(key) = key.context(STEP)? else { return Ok(()) };
-        let document = client.document().await.context(STEP)?;
-        let is_known = document.pointer(&format!("/{SECRETS}/{PROOF_SECRET}")).is_some();
+        let document = client.sections(&[MEMBERS, RECOVERY, SECRETS]).await.context(STEP)?;
+        let is_known = fields::secret(PROOF_SECRET).exists(&document);
         let recipients = recovery_key::recipients(&document).unwrap_or_default();
         if is_known || !recipients.contains(&key.recipient()) {
             return Ok(());
@@ -408,8 +408,7 @@ pub fn proof_of(key: &AgeIdentity, document: &Value) -> Result<DocumentChange> {
     let value = value.context(STEP)?;
     let values = [(id, value)].into();
     let record = SecretRecord { note: NOTE.to_owned(), values, ..SecretRecord::default() };
-    let path = format!("{SECRETS}.{PROOF_SECRET}");
-    Ok(DocumentChange::Set { path, value: json!(record) })
+    Ok(fields::secret(PROOF_SECRET).set(&record))
 }
 
 /// Ctrl-C stopped the work.

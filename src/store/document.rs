@@ -186,6 +186,19 @@ impl Document {
         self.json(&FieldPath::root()).unwrap_or_else(|| Json::from_checked(EMPTY_OBJECT))
     }
 
+    /// Like [`Self::text`], but with only the top-level keys `sections`, if they are given.
+    pub fn text_of(&self, sections: Option<&BTreeSet<String>>) -> Json {
+        let Some(sections) = sections else { return self.text() };
+
+        let mut entries = Vec::new();
+        for section in sections {
+            if let Some(value) = self.json(&FieldPath::root().join(section)) {
+                entries.push(format!("{}:{}", Value::from(section.as_str()), value.as_str()));
+            }
+        }
+        Json::from_checked(&format!("{{{}}}", entries.join(",")))
+    }
+
     /// The value at `path`, also inside lists.
     pub fn get(&self, path: &FieldPath) -> Option<Value> {
         self.json(path).map(|json| json.to_value())

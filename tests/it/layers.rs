@@ -85,6 +85,32 @@ fn client_library_does_not_use_the_terminal() {
     }
 }
 
+#[test]
+fn client_library_does_not_use_the_standard_streams() {
+    let streams = [
+        "io::stdin",
+        "io::stdout",
+        "io::stderr",
+        "stdin()",
+        "stdout()",
+        "stderr()",
+        "Stdio::inherit",
+    ];
+    for (path, code) in shipped_code("src/client") {
+        for stream in streams {
+            assert!(!code.contains(stream), "{} uses {stream}", path.display());
+        }
+    }
+}
+
+/// The page and the commands share operations through the client library.
+#[test]
+fn page_does_not_import_commands() {
+    for (path, code) in shipped_code("src/cli/web") {
+        assert!(!code.contains("commands::"), "{} imports a command", path.display());
+    }
+}
+
 /// A job that is missing there would fail only inside the sandbox of systemd.
 #[test]
 fn child_process_accepts_every_file_job() {

@@ -363,7 +363,8 @@ impl World {
             infrastructure: machine.clone(),
             input: input.to_owned(),
         };
-        let command = embedded::command(words, host).unwrap_or_else(|error| reject(error));
+        let command =
+            embedded::command(words, host).unwrap_or_else(|error| reject(error.render(false)));
         let process = Some(Process::spawn(machine, command));
         self.commands.push(Command {
             machine: index,

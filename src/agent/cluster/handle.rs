@@ -1,5 +1,6 @@
 //! The handle of a running agent: the requests that its API and its own tasks send to the event loop.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -33,7 +34,7 @@ pub enum Command {
     Rejoin(ReplySender<()>),
     Document(ReplySender<Value>),
     /// The whole document with all digits of its numbers. Answered when all of it is on disk.
-    DocumentText(ReplySender<Json>),
+    DocumentText(Option<BTreeSet<String>>, ReplySender<Json>),
     /// Changes the document. Answered when the change is on disk and in the view.
     Write(WriteRequest, ReplySender<()>),
     /// Like [`Command::Write`], but only if the document still has the stamp `expected`.

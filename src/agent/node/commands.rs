@@ -87,9 +87,9 @@ impl Core {
                 }
                 answer(reply, Ok(()));
             }
-            Command::DocumentText(reply) => {
+            Command::DocumentText(sections, reply) => {
                 let done = move |core: &mut Self, outcome: Result<(), AgentError>| {
-                    answer(reply, outcome.map(|()| core.parts.document.text()));
+                    answer(reply, outcome.map(|()| core.parts.document.text_of(sections.as_ref())));
                 };
                 self.when_stored(Box::new(done));
             }

@@ -49,7 +49,7 @@ fn executor(fleet: &FleetSnapshot) -> Result<&MachineExecutor, AgentError> {
 async fn change_key(agent: AgentContext, request: ChangePoolKey) -> Result<String, AgentError> {
     let failed = |error: &dyn std::error::Error| AgentError::Unavailable(chain(error));
     let cluster = agent.fleet().await?.cluster;
-    let document = agent.api().call(agent.me(), &GetDocument).await?;
+    let document = agent.api().call(agent.me(), &GetDocument::default()).await?;
     if request == ChangePoolKey::Create
         && let Some(key) = public_key(&document)
     {

@@ -157,9 +157,10 @@ fn event_loop_routes(routes: Routes) -> Routes {
 
 fn routes(routes: Routes) -> Routes {
     routes
-        .raw(|agent, GetDocument, _| async move {
+        .raw(|agent, GetDocument { sections }, _| async move {
+            let sections = sections.map(|names| names.split(',').map(str::to_owned).collect());
             // As text: a JSON value would round long numbers.
-            let text = agent.handle().ask(Command::DocumentText).await?;
+            let text = agent.handle().ask(|reply| Command::DocumentText(sections, reply)).await?;
             Ok(([(CONTENT_TYPE, "application/json")], text.as_str().to_owned()).into_response())
         })
         .json(|agent, GetFleetPlan| async move { agent.plan().await })

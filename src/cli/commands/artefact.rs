@@ -195,7 +195,7 @@ fn add(
     arguments: ArtefactAddArguments,
 ) -> CommandResult<'_> {
     let ArtefactAddArguments { file, name, target, seal } = arguments;
-    let bytes = files::read_bounded(InputFile::open(&file)?.path(), ARTEFACT_BYTES_MAX)
+    let bytes = files::read_bounded(InputFile::open(globals, &file)?.path(), ARTEFACT_BYTES_MAX)
         .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
     let (bytes, target, version) =
         if target.is_some() || (seal.is_none() && program::is_raptor(&bytes)) {

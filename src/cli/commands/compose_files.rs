@@ -7,6 +7,7 @@ use raptor_client::apps::current;
 use raptor_client::apps::deploy::Project;
 use raptor_client::error::CommandError;
 use raptor_client::input_file::InputFile;
+use raptor_client::session::Session;
 use raptor_compose::{Request, read, to_yaml};
 use serde::Serialize;
 use serde_json::Value;
@@ -96,7 +97,11 @@ fn as_service_name(file: &Path) -> Option<&str> {
 
 impl ComposeArguments {
     /// What to read, with the profiles of these `services`. It can be read as long as the files are kept.
-    pub fn open(&self, services: &[String]) -> Result<(Request, Vec<InputFile>), CommandError> {
+    pub fn open(
+        &self,
+        session: &Session,
+        services: &[String],
+    ) -> Result<(Request, Vec<InputFile>), CommandError> {
         let absolute = |path: &Path| {
             let path = std::path::absolute(path)
                 .map_err(|error| CommandError::file("find", path, &error))?;
@@ -109,7 +114,7 @@ impl ComposeArguments {
             );
         }
 
-        let inputs = self.files.0.iter().map(|file| InputFile::open(file));
+        let inputs = self.files.0.iter().map(|file| InputFile::open(session, file));
         let inputs = inputs.collect::<Result<Vec<_>, CommandError>>()?;
         // Relative paths in the file begin at its folder.
         let folder = match self.files.0.first().and_then(|file| file.parent()) {
@@ -164,7 +169,7 @@ impl Report for Config {
 }
 
 pub fn config<'a>(globals: &GlobalOptions, arguments: &ConfigArguments) -> CommandResult<'a> {
-    let (request, _files) = arguments.compose.open(&[])?;
+    let (request, _files) = arguments.compose.open(globals, &[])?;
     let reading = read(&request, &Project);
     globals.warn_all(&reading.warnings);
     Ok(if !reading.refusals.is_empty() {

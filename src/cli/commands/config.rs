@@ -211,7 +211,7 @@ pub async fn run(globals: &GlobalOptions, command: ConfigCommand) -> CommandResu
                     "--force is only for pending edits; another file always overwrites",
                 ));
             }
-            let patch = configuration::read_patch(InputFile::open(&file)?.path())?;
+            let patch = configuration::read_patch(InputFile::open(globals, &file)?.path())?;
             let note = note.note.unwrap_or_else(|| format!("apply {}", file.display()));
             write::run(globals, edit::patch(&patch), Some(note)).await
         }
@@ -291,7 +291,7 @@ fn check(globals: &GlobalOptions, file: Option<PathBuf>) -> Result<Checked, Comm
     let Some(file) = file else {
         return configuration::load(globals, None).map(|_| Checked { sound: true });
     };
-    let file = InputFile::open(&file)?;
+    let file = InputFile::open(globals, &file)?;
     match configuration::check_file(globals, file.path()) {
         Ok(_) => Ok(Checked { sound: true }),
         Err(error) if file.path().exists() => Err(error),

@@ -63,7 +63,7 @@ pub async fn run(
     arguments: DeployArguments,
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
-    let (request, _files) = arguments.compose.open(&arguments.services)?;
+    let (request, _files) = arguments.compose.open(globals, &arguments.services)?;
     let reading = read(&request, &Project);
     run_reading(globals, reading, &arguments.services, arguments.detach, interrupt).await
 }
@@ -84,7 +84,7 @@ pub(super) async fn run_reading<'a>(
     notes::show_new(globals, &connection).await;
     let only = &mut only.to_vec();
     if !only.is_empty() {
-        let record = records(&connection.client.document().await?).remove(&reading.app.name);
+        let record = records(&connection.client.app_sections().await?).remove(&reading.app.name);
         *only = with_dependencies(record.as_deref(), &reading.app, only);
         reading.builds.retain(|service, _| only.contains(service));
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::Args;
-use raptor_api::{DocumentChange, WriteRequest};
+use raptor_api::{WriteRequest, fields};
 use raptor_client::connect::endpoint::Endpoint;
 use raptor_client::display::printable;
 use raptor_client::doctor::diagnosis::{Diagnosis, Verdict, diagnose};
@@ -12,8 +12,6 @@ use raptor_client::doctor::{bundle, examine, output};
 use raptor_client::error::{CommandError, ExitStatus};
 use raptor_client::machines::machine_shell::{Targets, choose};
 use raptor_machines::ssh::{KnownHosts, SshTarget};
-use raptor_model::FieldPath;
-use raptor_store::document::MACHINES;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::wait::announced;
 use serde::Serialize;
@@ -155,9 +153,7 @@ async fn record<'a>(globals: &'a GlobalOptions, targets: Targets, node: &str) ->
     if failure.is_some() || keys.is_empty() {
         return Err(failed(failure.as_deref().unwrap_or("it has none in /etc/ssh")));
     }
-    let path =
-        FieldPath::root().join(MACHINES).join(id.to_string()).join("access").join("host_keys");
-    let changes = vec![DocumentChange::Set { path: path.to_string(), value: json!(keys) }];
+    let changes = vec![fields::machine(id).host_keys().set(&keys)];
     let request = WriteRequest { note: format!("record the host keys of {name}"), changes };
     Ok(Outcome::change(request.clone(), async move {
         client.write(&request).await?;

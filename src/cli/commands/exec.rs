@@ -121,7 +121,7 @@ async fn resolve(
     words: Vec<String>,
 ) -> Result<(Selector, Vec<String>), CommandError> {
     let client = &connection.client;
-    let (members, apps) = (client.members().await?, records(&client.document().await?));
+    let (members, apps) = (client.members().await?, records(&client.app_sections().await?));
     let mut names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
     // An id counts as a name.
     names.extend(words.first().map(String::as_str).filter(|it| find_member(&members, it).is_ok()));

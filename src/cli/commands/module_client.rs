@@ -5,6 +5,7 @@ use std::io::Cursor;
 use clap::Args;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use raptor_agent::net::tcp_forward;
+use raptor_api::fields::CLUSTER;
 use raptor_api::request::OpenPort;
 use raptor_api::{AgentStatus, ApiClient, EchoRequest};
 use raptor_client::configuration::trust;
@@ -16,6 +17,7 @@ use raptor_client::journal::{AuditedCommand, program_name};
 use raptor_client::remote_program;
 use raptor_machines::config::module::{ModuleClient, ModuleServer};
 use raptor_model::EventKind;
+use raptor_store::document::CONFIG;
 use rustix::process::{Pid, Signal};
 use serde::Serialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
@@ -74,7 +76,7 @@ impl Report for ConnectPlan {
 pub async fn run(globals: &GlobalOptions, arguments: ConnectArguments) -> CommandResult<'_> {
     let ConnectArguments { module, node, mut argv } = arguments;
     let connection = agent::open(globals).await?;
-    let document = connection.client.document().await?;
+    let document = connection.client.sections(&[CLUSTER, CONFIG]).await?;
     // The module sets variables of a program that runs here.
     let loaded = trust::confirmed(globals, Some(&document), |it| {
         it.section() == "modules" && it.name() == Some(module.as_str())

@@ -192,7 +192,7 @@ pub struct ScaleArguments {
 fn parse_scale(text: &str) -> Result<(ServiceSelector, u32), String> {
     let (target, count) = text.rsplit_once('=').ok_or("write APP/SERVICE=N, such as shop/web=3")?;
     let count = count.parse().map_err(|_| format!("{count:?} is not a number"))?;
-    let count = checked_replicas(count)?;
+    let count = checked_replicas(count).map_err(|error| error.to_string())?;
     Ok((target.parse()?, count))
 }
 

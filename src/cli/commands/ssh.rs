@@ -21,6 +21,7 @@ use raptor_machines::ssh::shell::{quote, quote_all};
 use raptor_machines::ssh::{KnownHosts, SecretFile};
 use raptor_model::ssh::is_plain_word;
 use raptor_model::{EventKind, Name, Status};
+use raptor_store::document::SECRETS;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -234,7 +235,7 @@ async fn cluster_key(
     info: &SshInfo,
 ) -> Option<SecretFile> {
     info.request_id?;
-    let document = connection.client.document().await.ok()?;
+    let document = connection.client.sections(&[SECRETS]).await.ok()?;
     let secrets = secrets::open(globals, &document, connection.status.cluster_id).ok()?;
     SecretFile::new(&secrets(CLUSTER_KEY).ok()?).ok()
 }

@@ -17,7 +17,6 @@ use raptor_client::error::ExitStatus;
 use raptor_client::journal::notes;
 use raptor_client::secrets::foreign_recovery_keys;
 use raptor_client::status::{ClusterStatus, plan_lines};
-use raptor_machines::executor::machine_records::machines;
 use raptor_model::{Problem, ProblemKind, Timestamp};
 use raptor_planner::machines::FleetPlan;
 use raptor_sys::clock::wall_clock;
@@ -275,5 +274,5 @@ async fn list_members(globals: &GlobalOptions, connection: Rc<Connection>) -> Co
     if globals.format != OutputFormat::Wide {
         return Ok(members.into());
     }
-    Ok(members.with_logins(&machines(&connection.client.document().await?)).into())
+    Ok(members.with_logins(&connection.client.machines().await?).into())
 }

@@ -1,6 +1,7 @@
 //! The terminal as the client library's [`Ui`].
 
-use std::io::{self, BufRead, IsTerminal as _, Write};
+use std::io::{self, BufRead, IsTerminal as _, Read, Write};
+use std::process::Stdio;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -46,6 +47,15 @@ impl Ui for TerminalUi {
 
     fn progress(&self) -> Arc<dyn Progress> {
         progress(self.style)
+    }
+
+    fn program_output(&self) -> Stdio {
+        // With the terminal itself instead of a pipe, Docker shows its own progress display.
+        if self.shows(MessageKind::Note) { Stdio::inherit() } else { Stdio::null() }
+    }
+
+    fn piped_input(&self) -> Box<dyn Read> {
+        Box::new(io::stdin().lock())
     }
 
     fn can_confirm(&self) -> bool {

@@ -95,7 +95,8 @@ pub async fn perform(
             change(globals, connection, &app, &service, restart).await
         }
         Action::Scale { app, service, replicas } => {
-            let replicas = checked_replicas(replicas).map_err(CommandError::usage)?;
+            let replicas = checked_replicas(replicas)
+                .map_err(|error| CommandError::usage(error.to_string()))?;
             change(globals, connection, &app, &service, |target| Ok(scale(target, replicas))).await
         }
         Action::Rollback { app } => {

@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raptor_api::DocumentChange;
 use raptor_api::deploy::{self, SECRET_ID_SIZE};
 use raptor_api::request::GetAppSecrets;
+use raptor_api::{DocumentChange, fields};
 use raptor_compose::Reading;
 use raptor_gateway::check_certificate;
 use raptor_machines::cluster_key::full_members;
@@ -17,7 +17,6 @@ use raptor_model::sealed::SealedValues;
 use raptor_model::secret::{APP_NOTE, refusal};
 use raptor_model::service::{HttpRoute, Placement};
 use raptor_model::{AppSpec, Name, SecretRecord, SecretRecords, ServiceSpec};
-use raptor_store::document::SECRETS;
 use raptor_store::secrets::AppKey;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
@@ -228,9 +227,7 @@ impl AppSecrets {
             self.kept.iter().chain([spec]).flat_map(AppSpec::secrets).collect();
         let own = self.records.iter().filter(|(_, record)| record.app() == Some(&self.app));
         let unused = own.filter(|(name, _)| !needed.contains(name.as_str()));
-        unused
-            .map(|(name, _)| DocumentChange::Unset { path: format!("{SECRETS}.{name}") })
-            .collect()
+        unused.map(|(name, _)| fields::secret(name.as_str()).unset()).collect()
     }
 
     /// The secrets that exist or will, without those that no person has named.

@@ -114,7 +114,7 @@ impl ServiceWrite {
         loop {
             tokio::time::sleep(MOVE_POLL_INTERVAL).await;
             // `wait` deals with an agent that is away, and with an app that is removed.
-            let Ok(document) = client.document().await else { continue };
+            let Ok(document) = client.app_sections().await else { continue };
             let Some(record) = deploy::records(&document).remove(&self.app) else { continue };
 
             // A deploy clears `moved`, but lets a move in progress continue.
@@ -248,8 +248,17 @@ pub fn start(target @ (app, service): AppService<'_>) -> ServiceWrite {
     ServiceWrite::new(target, words, change, |now| now.replicas > 0 && now.ready >= now.replicas)
 }
 
-pub fn checked_replicas(count: u32) -> Result<u32, String> {
-    if count > REPLICAS_MAX { Err(format!("at most {REPLICAS_MAX} tasks")) } else { Ok(count) }
+#[derive(Debug, thiserror::Error)]
+#[error("at most {REPLICAS_MAX} tasks")]
+pub struct TooManyReplicas;
+
+/// Checks the number of tasks that a user asks for.
+///
+/// # Errors
+///
+/// Fails if `count` is above the limit.
+pub fn checked_replicas(count: u32) -> Result<u32, TooManyReplicas> {
+    if count > REPLICAS_MAX { Err(TooManyReplicas) } else { Ok(count) }
 }
 
 pub fn scale(target @ (app, service): AppService<'_>, count: u32) -> ServiceWrite {
@@ -297,7 +306,7 @@ impl Rollback {
         app: String,
         prefix: Option<String>,
     ) -> Result<Self, CommandError> {
-        let apps = deploy::records(&client.document().await?);
+        let apps = deploy::records(&client.app_sections().await?);
         let record =
             apps.get(&app).ok_or_else(|| CommandError::user(format!("{app} was removed")))?;
         let revision = match prefix {

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use raptor_api::ApiClient;
 use raptor_api::deploy::{records, running_spec};
 use raptor_api::snapshots::{GetComputers, SnapshotReceipt, TakeSnapshot};
+use raptor_api::{ApiClient, ClientError};
 use raptor_model::snapshot::SnapshotKind;
 use raptor_model::{AppRecord, AppSpec, NodeId, Progress, ServiceSpec};
 use raptor_planner::services::copies::{
@@ -98,7 +98,7 @@ pub async fn announce(
     app: &str,
     before: Option<&AppRecord>,
 ) -> Result<Vec<String>, CommandError> {
-    let Some(record) = records(&client.document().await?).remove(app) else {
+    let Some(record) = records(&client.app_sections().await?).remove(app) else {
         return Ok(Vec::new());
     };
     let before = before.filter(|record| record.last_good.is_some());
@@ -165,14 +165,28 @@ pub(crate) fn omissions(group: &VolumeGroup, receipt: &SnapshotReceipt) -> Vec<S
         .collect()
 }
 
+/// Why there is no new snapshot.
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotError {
+    #[error(transparent)]
+    Request(#[from] ClientError),
+    #[error("it takes longer than a minute")]
+    TimedOut,
+    #[error("no other member that stays can store a copy")]
+    NoHolder,
+}
+
 /// Takes a snapshot as one step of a larger command.
 ///
 /// # Errors
-/// Returns the cause as text. Unless the request names a volume, it times out after a minute.
-pub async fn take(client: &ApiClient, request: &TakeSnapshot) -> Result<SnapshotReceipt, String> {
+/// Fails if the owner cannot take it. Unless the request names a volume, it times out after a minute.
+pub async fn take(
+    client: &ApiClient,
+    request: &TakeSnapshot,
+) -> Result<SnapshotReceipt, SnapshotError> {
     let limit = if request.required.is_some() { Duration::MAX } else { SNAPSHOT_TIMEOUT };
     match timeout(limit, announced("a snapshot", client.call(request))).await {
-        Ok(taken) => taken.map_err(|error| error.to_string()),
-        Err(_) => Err("it takes longer than a minute".to_owned()),
+        Ok(taken) => Ok(taken?),
+        Err(_) => Err(SnapshotError::TimedOut),
     }
 }

@@ -1,7 +1,6 @@
 //! The images of an app: builds them here, pins them to their digests, and copies them to the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::Stdio;
 
 use futures_util::future::try_join_all;
 use raptor_api::compression::compressed_body;
@@ -31,7 +30,6 @@ use crate::display::bytes;
 use crate::error::{CommandError, ErrorKind};
 use crate::session::Session;
 use crate::transfer::Transfer;
-use crate::ui::MessageKind;
 
 const DOCKER: &str = "docker";
 
@@ -434,9 +432,9 @@ async fn build_one(
     arguments.extend(["--", &build.context]);
     let dockerfile = build.dockerfile.as_deref().unwrap_or_default();
     let call = DockerCommand::new(&arguments).input(dockerfile.as_bytes());
-    // The progress of the build is no answer of this command.
-    let stderr = if session.ui.shows(MessageKind::Note) { Stdio::inherit() } else { Stdio::null() };
-    let status = DockerClient::new(DOCKER).run_in_foreground(call, stderr).await;
+
+    let status =
+        DockerClient::new(DOCKER).run_in_foreground(call, session.ui.program_output()).await;
     let status = status.map_err(|error| no_docker(&error))?;
     if !status.success() {
         if let Err(cause) = DockerClient::new(DOCKER).engine_version().await {

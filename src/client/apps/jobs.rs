@@ -12,20 +12,31 @@ use crate::apps::deploy::{Waited, wait_until};
 use crate::error::CommandError;
 use crate::interrupt::Interrupt;
 
-/// How the run that was asked for `at` has ended, or a later one; none until then. The error begins with the
-/// job's name.
-pub fn outcome(service: &ServiceReport, at: Timestamp) -> Option<Result<(), String>> {
-    let name = &service.service;
-    let Some(job) = &service.job else {
-        return Some(Err(format!("{name}: it is no job any more")));
+/// Why the run of a job has not succeeded. The message begins with the job's name.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum JobFailure {
+    #[error("{job}: it is no job any more")]
+    NoLongerAJob { job: String },
+    #[error("{job}: {note}")]
+    Failed { job: String, note: String },
+    #[error("{job}: its outcome is `{}`", .state.name())]
+    Ended { job: String, state: JobState },
+}
+
+/// Returns the result of the run that was requested `at`, or of a later run. Returns `None` until that run has ended.
+pub(crate) fn outcome(service: &ServiceReport, at: Timestamp) -> Option<Result<(), JobFailure>> {
+    let job = service.service.clone();
+    let Some(report) = &service.job else {
+        return Some(Err(JobFailure::NoLongerAJob { job }));
     };
-    match job.state.filter(|state| job.at >= Some(at) && !state.is_active())? {
-        JobState::Succeeded => Some(Ok(())),
+
+    Some(match report.state.filter(|state| report.at >= Some(at) && !state.is_active())? {
+        JobState::Succeeded => Ok(()),
         JobState::Failed if !service.note.is_empty() => {
-            Some(Err(format!("{name}: {}", service.note)))
+            Err(JobFailure::Failed { job, note: service.note.clone() })
         }
-        state => Some(Err(format!("{name}: its outcome is `{}`", state.name()))),
-    }
+        state => Err(JobFailure::Ended { job, state }),
+    })
 }
 
 /// Turns the outcome of a deploy into a failure if one of its `jobs` does not succeed.
@@ -45,7 +56,7 @@ pub(crate) async fn wait_for_jobs(
         let asked =
             services.filter(|service| jobs.contains(&service.service) && service.replicas > 0);
         let outcomes: Vec<_> = asked.map(|service| outcome(service, *at)).collect::<Option<_>>()?;
-        let error = outcomes.into_iter().find_map(Result::err);
+        let error = outcomes.into_iter().find_map(Result::err).map(|failure| failure.to_string());
         let result = if error.is_some() { DeployResult::JobFailed } else { DeployResult::Deployed };
         Some(DeployOutcome { result, status: status.cloned(), error })
     });

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use raptor_api::deploy::{records, records_with_removed, removal_changes};
 use raptor_api::request::ListVolumes;
-use raptor_api::{ApiClient, AppStatus, DocumentChange, VolumeReport, WriteRequest};
+use raptor_api::{ApiClient, AppStatus, VolumeReport, WriteRequest, fields};
 use raptor_model::{AppRecords, EventKind};
 use raptor_planner::services::deletions::{deletion_remedy, pending_deletions};
 use raptor_sys::clock::wall_clock;
@@ -103,7 +103,7 @@ pub async fn plan_removal(
         }
     }
     for secret in only_of_app(&document, &app) {
-        changes.push(DocumentChange::Unset { path: secret.to_string() });
+        changes.push(fields::secret(secret.as_str()).unset());
     }
     let request = WriteRequest { note: format!("remove app {app}"), changes };
     let plan = RemovalPlan { request: request.clone(), volumes: volumes.clone() };
@@ -163,7 +163,8 @@ async fn check_owners_unchanged(
     planned: &AppRecords,
 ) -> Result<(), CommandError> {
     let Some(planned) = planned.get(app) else { return Ok(()) };
-    let current = records_with_removed(&client.document().await?).remove(app).unwrap_or_default();
+    let current =
+        records_with_removed(&client.app_sections().await?).remove(app).unwrap_or_default();
 
     for (key, owner) in &current.volumes {
         if planned.volumes.get(key).is_some_and(|former| former != owner) {
@@ -182,7 +183,7 @@ pub async fn check_removable(
     app: &str,
     with_volumes: bool,
 ) -> Result<(), CommandError> {
-    let all_apps = records_with_removed(&client.document().await?);
+    let all_apps = records_with_removed(&client.app_sections().await?);
     if !pending_deletions(&all_apps, app).is_empty() {
         return Ok(());
     }

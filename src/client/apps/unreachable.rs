@@ -62,7 +62,7 @@ async fn poll_tasks(
 ///
 /// Fails if neither the standby nor the witness releases the lease, or if the agent is unreachable.
 pub(crate) async fn suspend_failover(client: &ApiClient, app: &str) -> Result<(), CommandError> {
-    let record = records(&client.document().await?).remove(app).unwrap_or_default();
+    let record = records(&client.app_sections().await?).remove(app).unwrap_or_default();
     if record.possible_grantors().next().is_none() {
         return Ok(());
     }

@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use raptor_api::fields;
 use raptor_machines::config::load::{accept, merge, strip};
 use raptor_machines::config::trust::{self, Setting};
 use raptor_machines::config::{AcceptConfig, Home, LoadedConfig};
@@ -59,7 +60,7 @@ pub(crate) fn is_obeyed(session: &Session, document: &Value) -> bool {
     let own = initialise::load(&home).ok().filter(|(_, machine)| !machine.evicted);
     let Some(genesis) = own.and_then(|(_, machine)| machine.genesis) else { return false };
     let knows_no_other = |known: Contexts| known.contexts.keys().all(|name| *name == genesis.name);
-    document["cluster"]["id"] == genesis.cluster_id().to_string()
+    fields::cluster_id().get(document) == Some(genesis.cluster_id())
         && session.connect.is_none()
         && agent::read_contexts(session).is_ok_and(knows_no_other)
         && accept(&home).and(accept(&sibling_home(&home))) == AcceptConfig::default()

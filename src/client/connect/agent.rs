@@ -197,7 +197,7 @@ pub async fn reopen(session: &Session, lost: &Connection) -> Result<Connection, 
     }
     let is_meant = |found: &Connection| match &found.status {
         status if status.cluster_id == *cluster_id => Ok(()),
-        status => Err(format!("it belongs to another cluster, named {}", status.cluster)),
+        status => Err(WrongAgent::OtherCluster(status.cluster.clone())),
     };
     let wanted = WantedAgent { members: context, is_meant: &is_meant };
     let mut attempts = Vec::new();
@@ -226,8 +226,29 @@ pub async fn reopen(session: &Session, lost: &Connection) -> Result<Connection, 
 struct WantedAgent<'a> {
     /// What this home knows about the members of the cluster.
     members: Option<&'a Context>,
-    /// Rejects an agent that has responded. The error is for people.
-    is_meant: &'a (dyn Fn(&Connection) -> Result<(), String> + Sync),
+    /// Rejects an agent that has responded.
+    is_meant: &'a (dyn Fn(&Connection) -> Result<(), WrongAgent> + Sync),
+}
+
+/// Why a search rejects an agent that has responded.
+#[derive(Debug, thiserror::Error)]
+enum WrongAgent {
+    #[error("it belongs to another cluster, named {0}")]
+    OtherCluster(Name),
+    #[error("it belongs to cluster {found}, not to {wanted}")]
+    OtherName { found: Name, wanted: Name },
+    #[error("it belongs to another cluster that is also named {0}")]
+    Namesake(Name),
+    #[error("it is being removed")]
+    BeingRemoved,
+    #[error("it is a stolen member")]
+    Stolen,
+}
+
+impl From<WrongAgent> for FailureCause {
+    fn from(error: WrongAgent) -> Self {
+        error.to_string().into()
+    }
 }
 
 /// Like [`race`], but asks for a sudo password only if no member is reachable without one.
@@ -282,7 +303,7 @@ async fn race(
         let reached = reached.and_then(|connection: Connection| match is_meant(&connection) {
             // It does not know that it is evicted, and would take new secrets.
             Ok(()) if members.is_some_and(|it| it.stolen.contains(&connection.status.node)) => {
-                Err(FailureCause::from("it is a stolen member".to_owned()))
+                Err(WrongAgent::Stolen.into())
             }
             Ok(()) => Ok(connection),
             Err(why) => Err(FailureCause::from(why)),
@@ -330,13 +351,9 @@ pub async fn open_excluding(
     let context = contexts.contexts.get(cluster);
     let mut known = candidates(session, context);
     known.truncate(SPARED_TRIES_MAX);
-    let stays = |found: &Connection| -> Result<(), String> {
+    let stays = |found: &Connection| -> Result<(), WrongAgent> {
         matches(&found.status, Some(cluster), context)?;
-        if removed.contains(&found.status.node) {
-            Err("it is being removed".to_owned())
-        } else {
-            Ok(())
-        }
+        if removed.contains(&found.status.node) { Err(WrongAgent::BeingRemoved) } else { Ok(()) }
     };
     let wanted = WantedAgent { members: None, is_meant: &stays };
     first_of(session, &known, HEAD_START, wanted, &mut Vec::new()).await
@@ -433,16 +450,19 @@ fn matches(
     status: &AgentStatus,
     wanted: Option<&Name>,
     context: Option<&Context>,
-) -> Result<(), String> {
+) -> Result<(), WrongAgent> {
     if let Some(wanted) = wanted.filter(|wanted| **wanted != status.cluster) {
-        return Err(format!("it belongs to cluster {}, not to {wanted}", status.cluster));
+        return Err(WrongAgent::OtherName {
+            found: status.cluster.clone(),
+            wanted: wanted.clone(),
+        });
     }
     let genesis = context.and_then(|context| context.genesis.as_ref());
     match genesis {
         Some(genesis)
             if genesis.name == status.cluster && genesis.cluster_id() != status.cluster_id =>
         {
-            Err(format!("it belongs to another cluster that is also named {}", status.cluster))
+            Err(WrongAgent::Namesake(status.cluster.clone()))
         }
         _ => Ok(()),
     }

@@ -16,6 +16,7 @@ use crate::configuration;
 use crate::connect::agent::FailureCause;
 use crate::connect::contexts::Context;
 use crate::connect::endpoint_cache;
+use crate::error::CommandError;
 use crate::session::Session;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -159,9 +160,8 @@ impl From<Endpoint> for String {
 pub(crate) async fn open_host(
     session: &Session,
     ssh: &SshEndpoint,
-) -> Result<(Arc<dyn Host>, bool), String> {
-    let logged_in = log_in(session, target(session, ssh), None).await;
-    logged_in.map_err(|cause| cause.why)
+) -> Result<(Arc<dyn Host>, bool), FailureCause> {
+    log_in(session, target(session, ssh), None).await
 }
 
 fn target(session: &Session, ssh: &SshEndpoint) -> SshTarget {
@@ -171,8 +171,8 @@ fn target(session: &Session, ssh: &SshEndpoint) -> SshTarget {
     target
 }
 
-fn with_settings(session: &Session, target: SshTarget) -> Result<SshTarget, String> {
-    let loaded = configuration::loaded(session, None).map_err(|error| error.render(false))?;
+fn with_settings(session: &Session, target: SshTarget) -> Result<SshTarget, CommandError> {
+    let loaded = configuration::loaded(session, None)?;
     Ok(SshTarget { sudo: session.sudo.clone(), ..loaded.config.ssh.apply_to(target) })
 }
 
@@ -181,7 +181,7 @@ async fn log_in(
     target: SshTarget,
     members: Option<&Context>,
 ) -> Result<(Arc<dyn Host>, bool), FailureCause> {
-    let mut target = with_settings(session, target)?;
+    let mut target = with_settings(session, target).map_err(|error| error.render(false))?;
     let sudo = !target.destination.is_root();
     let mut host = OpenSshHost::connect(target.clone()).await;
     // The address may belong to another member in the meantime. Then its key is known, too.
@@ -235,7 +235,10 @@ pub(crate) async fn open_machine(
     endpoint: &Endpoint,
     recorded: Option<(RequestId, &[String])>,
 ) -> Result<(Arc<dyn Host>, bool), FailureCause> {
-    log_in(session, machine_target(session, endpoint, recorded)?, None).await
+    let Some(target) = machine_target(session, endpoint, recorded) else {
+        return Err(format!("{endpoint} has no login").into());
+    };
+    log_in(session, target, None).await
 }
 
 /// The `ssh` command with which a person logs in as [`open_machine`] does.
@@ -243,17 +246,18 @@ pub(crate) fn login_command(
     session: &Session,
     endpoint: &Endpoint,
     recorded: Option<(RequestId, &[String])>,
-) -> Result<Vec<String>, String> {
-    Ok(with_settings(session, machine_target(session, endpoint, recorded)?)?.command_line())
+) -> Option<Vec<String>> {
+    let target = machine_target(session, endpoint, recorded)?;
+    Some(with_settings(session, target).ok()?.command_line())
 }
 
 fn machine_target(
     session: &Session,
     endpoint: &Endpoint,
     recorded: Option<(RequestId, &[String])>,
-) -> Result<SshTarget, String> {
+) -> Option<SshTarget> {
     let mut target = match endpoint {
-        Endpoint::Unix(_) => return Err(format!("{endpoint} has no login")),
+        Endpoint::Unix(_) => return None,
         Endpoint::Ssh(ssh) => target(session, ssh),
         Endpoint::Spawned { request_id, destination } => {
             spawned_target(session, *request_id, destination)
@@ -262,7 +266,7 @@ fn machine_target(
     if let Some((request_id, keys)) = recorded.filter(|(_, keys)| !keys.is_empty()) {
         (target.host_key_alias, target.host_keys) = (Some(request_id.to_string()), keys.to_vec());
     }
-    Ok(target)
+    Some(target)
 }
 
 #[cfg(test)]

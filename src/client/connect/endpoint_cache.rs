@@ -6,12 +6,13 @@
 
 use std::collections::BTreeSet;
 
+use raptor_api::fields;
 use raptor_machines::compute;
 use raptor_machines::config::{Config, Home};
 use raptor_machines::ssh::{KnownHosts, SshTarget};
 use raptor_model::{ClusterId, Machine, MachineAccess, RequestId, Role};
 use raptor_planner::machines::is_existing_host;
-use raptor_store::document::{CONFIG, MEMBERS};
+use raptor_store::document::{CONFIG, MACHINES, MEMBERS};
 use raptor_sys::wait::announced;
 use serde_json::Value;
 
@@ -120,7 +121,9 @@ pub(crate) async fn remember_endpoints(
     if context.endpoints_revision == updates {
         return false;
     }
-    let Ok(document) = connection.client.document().await else { return false };
+    let Ok(document) = connection.client.sections(&[CONFIG, MACHINES, MEMBERS]).await else {
+        return false;
+    };
     // Ids of machine requests are random, so the first machines are a random selection.
     let machines = trust::machine_records(session, &document);
     let (mut accesses, mut ways) = (Vec::new(), Vec::new());
@@ -142,9 +145,9 @@ pub(crate) async fn remember_endpoints(
     context.endpoints = ways.into_iter().take(ENDPOINTS_MAX).collect();
     let sections = [&document[MEMBERS], &document[CONFIG]["rules"]].map(Value::as_object);
     context.has_workers = sections.into_iter().flatten().any(|it| it.values().any(is_worker));
-    let stolen =
-        document[MEMBERS].as_object().into_iter().flatten().filter(|it| it.1["stolen"] == true);
-    context.stolen = stolen.filter_map(|(node, _)| node.parse().ok()).collect();
+    let nodes = fields::members().keys(&document).into_iter();
+    context.stolen =
+        nodes.filter(|node| fields::member(*node).stolen().is_true(&document)).collect();
     context.endpoints_revision = updates;
     true
 }

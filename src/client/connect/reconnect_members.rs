@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use raptor_api::request::DeliverEviction;
-use raptor_api::{AgentStatus, BootstrapInfo, BootstrapPeer};
+use raptor_api::{AgentStatus, BootstrapInfo, BootstrapPeer, fields};
 use raptor_model::{Member, Status};
 use raptor_store::document::MEMBERS;
 use tokio::time::Instant;
@@ -74,7 +74,7 @@ async fn deliver_eviction(isolated: &Connection, others: &[Connection]) -> bool 
     }
 
     for other in others {
-        let Ok(document) = other.client.document().await else { continue };
+        let Ok(document) = other.client.sections(&[MEMBERS]).await else { continue };
         let record = document[MEMBERS][isolated.status.node.to_string()].clone();
         let Ok(proof) = serde_json::from_value::<DeliverEviction>(record) else { continue };
         // The agent verifies the signature, so `other` need not be trusted.
@@ -109,8 +109,7 @@ pub(crate) async fn avoid_evicted(session: &Session, connection: Connection) -> 
     }
 
     for other in others {
-        let document = other.client.document().await;
-        if document.is_ok_and(|document| document[MEMBERS][node.to_string()]["evicted"] == true) {
+        if matches!(other.client.field(&fields::member(*node).evicted()).await, Ok(Some(true))) {
             session.note(&format!("{name} was evicted; using {} instead", other.status.name));
             return other;
         }

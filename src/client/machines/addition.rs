@@ -22,8 +22,6 @@ use raptor_machines::executor::{
 };
 use raptor_machines::provision::NOT_INSTALLED;
 use raptor_machines::provision::repair::{Repair, repair_agent};
-use raptor_machines::provision::service::restart_script;
-use raptor_machines::ssh::{InstallPaths, Script};
 use raptor_model::{
     Genesis, HookEvent, Hooks, Labels, MachineAccess, MachineRecord, MachineRecords, Member, Name,
     NodeId, Plan, Platform, RequestId, Role, SshDestination, Status,
@@ -648,7 +646,7 @@ async fn restart_agents(
                 is_missing = true;
                 session.note(&format!("{}: {NOT_INSTALLED}", ssh.destination));
             }
-            Err(why) => session.note(&format!("{}: {why}", ssh.destination)),
+            Err(error) => session.note(&format!("{}: {error:#}", ssh.destination)),
         }
     }
     let deadline = Instant::now() + RESTART_TIMEOUT;
@@ -707,21 +705,9 @@ fn known_endpoints(
     Ok(endpoints.collect())
 }
 
-async fn repair(session: &Session, ssh: &SshEndpoint) -> Result<Repair, String> {
-    let (host, sudo) = endpoint::open_host(session, ssh).await?;
-    Box::pin(repair_agent(host.as_ref(), sudo)).await.map_err(|error| format!("{error:#}"))
-}
-
-pub async fn start_agent(session: &Session, ssh: &SshEndpoint) -> Result<(), String> {
-    let (host, sudo) = endpoint::open_host(session, ssh).await?;
-    let mut script = Script::new("starting the agent", restart_script(&InstallPaths::default()));
-    script.sudo = sudo;
-    let output = host.script(script).await;
-    let output = output.map_err(|error| chain(&error.cause))?;
-    match output.status {
-        0 => Ok(()),
-        _ => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
-    }
+async fn repair(session: &Session, ssh: &SshEndpoint) -> anyhow::Result<Repair> {
+    let (host, sudo) = endpoint::open_host(session, ssh).await.map_err(anyhow::Error::msg)?;
+    Box::pin(repair_agent(host.as_ref(), sudo)).await
 }
 
 #[cfg(test)]

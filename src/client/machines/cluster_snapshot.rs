@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raptor_api::deploy::records_with_removed;
+use raptor_api::fields;
 use raptor_machines::compute::{self, SecretLookup};
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, LoadedConfig, Modules};
@@ -75,7 +76,7 @@ impl ClusterSnapshot {
     /// Opens the cluster's secrets that a key in this home can decrypt.
     pub fn secrets(&self, session: &Session) -> Result<SecretLookup, CommandError> {
         let Some(document) = &self.document else { return Ok(compute::no_secrets()) };
-        let documented = document.pointer("/cluster/id").and_then(|id| id.as_str()?.parse().ok());
+        let documented = fields::cluster_id().get(document);
         match self.cluster_id.or(documented) {
             Some(cluster) => secrets::open(session, document, cluster),
             None => Ok(compute::no_secrets()),

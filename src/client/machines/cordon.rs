@@ -2,24 +2,23 @@
 
 use std::collections::BTreeSet;
 
+use raptor_api::fields::{self, Drain};
 use raptor_api::{ApiClient, DocumentChange, WriteRequest};
 use raptor_model::{NodeId, Plan};
 use raptor_store::document::DRAINED;
 use raptor_sys::clock::wall_clock;
-use serde_json::json;
 
 use crate::journal::operator;
 use crate::machines::cluster_snapshot::{ClusterSnapshot, evicted};
 
 /// The change that marks `node` as drained.
 pub(crate) fn begin_drain(node: NodeId) -> DocumentChange {
-    let value = json!({"by": operator(), "at": wall_clock()});
-    DocumentChange::Set { path: format!("{DRAINED}.{node}"), value }
+    fields::drain(node).set(&Drain { at: wall_clock(), by: operator() })
 }
 
 /// The change that removes the mark of [`begin_drain`].
 pub(crate) fn end_drain(node: NodeId) -> DocumentChange {
-    DocumentChange::Unset { path: format!("{DRAINED}.{node}") }
+    fields::drain(node).unset()
 }
 
 /// Keeps members drained while they are removed together.

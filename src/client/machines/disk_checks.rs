@@ -14,6 +14,7 @@ use raptor_machines::executor::machine_records::{machines, tombstones};
 use raptor_machines::executor::may_have_data;
 use raptor_model::{Name, Plan, PlanAction, RequestId};
 use raptor_planner::services::evacuation::{DiskCheck, Loss, Originals};
+use raptor_store::document::{MACHINES, RETIRED};
 use tokio::sync::OnceCell;
 
 use crate::configuration;
@@ -26,7 +27,7 @@ use crate::session::Session;
 #[derive(Clone, Default)]
 pub struct DiskChecks {
     /// The driver of each machine, or why this computer cannot use it.
-    drivers: BTreeMap<RequestId, Result<Arc<dyn Driver>, String>>,
+    drivers: BTreeMap<RequestId, Result<Arc<dyn Driver>, Arc<anyhow::Error>>>,
 }
 
 impl fmt::Debug for DiskChecks {
@@ -38,16 +39,15 @@ impl fmt::Debug for DiskChecks {
 impl DiskChecks {
     /// Opens the drivers of the machines that `plan` destroys. This contacts none of them.
     pub fn of_plan(session: &Session, known: &ClusterSnapshot, plan: &Plan) -> Self {
-        let secrets = known.secrets(session).map_err(|error| error.on_one_line());
+        let secrets = known.secrets(session);
         let open = |compute_type: &str| {
             configuration::open_driver(session, &known.config, compute_type, secrets.clone()?)
-                .map_err(|error| format!("{error:#}"))
         };
 
         let mut drivers = BTreeMap::new();
         for step in &plan.steps {
             if let PlanAction::Destroy { request_id, compute_type, .. } = &step.action {
-                drivers.insert(*request_id, open(compute_type));
+                drivers.insert(*request_id, open(compute_type).map_err(Arc::new));
             }
         }
         Self { drivers }
@@ -69,7 +69,7 @@ impl DiskChecks {
         if self.is_empty() {
             return Ok(Vec::new());
         }
-        let document = client.document().await?;
+        let document = client.sections(&[MACHINES, RETIRED]).await?;
         let records = machines(&document);
         let destroyed = tombstones(&document);
         let members = client.members().await?;
@@ -108,14 +108,14 @@ impl DiskChecks {
         let verdict = match self.drivers.get(&request_id)? {
             Ok(driver) => may_have_data(driver.as_ref(), request_id, &check, client, originals)
                 .await
-                .map_err(|error| format!("{error:#}")),
-            Err(why) => Err(why.clone()),
+                .map_err(Arc::new),
+            Err(error) => Err(Arc::clone(error)),
         };
 
         match verdict {
             Ok(false) => return None,
             Ok(true) => {}
-            Err(why) => session.note(&format!("warning: cannot check the disk of {name}: {why}")),
+            Err(why) => session.note(&format!("warning: cannot check the disk of {name}: {why:#}")),
         }
         Some(Loss::of_unknown_data(name))
     }

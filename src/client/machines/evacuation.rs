@@ -288,7 +288,7 @@ fn describe(loss: &Loss) -> String {
 async fn await_record(client: &ApiClient, moved: &SizedMove) -> Result<(), CommandError> {
     let deadline = Instant::now() + SYNC_TIMEOUT;
     while Instant::now() < deadline {
-        let apps = records(&client.document().await?);
+        let apps = records(&client.app_sections().await?);
         if apps
             .get(&moved.plan.app)
             .is_none_or(|record| moved.plan.current_volumes(record).is_none())
@@ -305,7 +305,7 @@ async fn await_record(client: &ApiClient, moved: &SizedMove) -> Result<(), Comma
 /// # Errors
 /// Fails if that member does not respond.
 pub async fn current_orphans(client: &ApiClient) -> Result<Vec<Orphan>, CommandError> {
-    let apps = records(&client.document().await?);
+    let apps = records(&client.app_sections().await?);
     let members = client.members().await?;
     Ok(orphans(&apps, &[], |node| members.iter().all(|member| member.id != node)))
 }

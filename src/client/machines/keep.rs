@@ -5,8 +5,9 @@ mod guest_image;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use raptor_api::fields::{self, settings};
 use raptor_api::request::GetFleetPlan;
-use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::config::Config;
 use raptor_machines::executor::machine_records::tombstones;
 use raptor_machines::needs::modules_of;
@@ -15,6 +16,7 @@ use raptor_model::{NodeId, Plan, PlanAction, ProblemKind};
 use raptor_planner::machines::GuestKind;
 use raptor_planner::machines::keep::{INNER_COMPUTE_TYPE, KeepPlan, Nesting, plan_keep};
 use raptor_planner::machines::spawn::SpawnRequest;
+use raptor_store::document::RETIRED;
 use raptor_sys::clock::wall_clock;
 use serde_json::{Value, json};
 
@@ -222,13 +224,13 @@ async fn add_rule(
     KeepPlan { name, rule, .. }: &KeepPlan,
     show: impl Fn(&str),
 ) -> Result<(), CommandError> {
-    let earlier = tombstones(&client.document().await?);
+    let earlier = tombstones(&client.sections(&[RETIRED]).await?);
     let mut value = json!(rule);
     // In the configuration, null deletes a key.
     if let Value::Object(fields) = &mut value {
         fields.retain(|_, field| !field.is_null());
     }
-    let changes = vec![DocumentChange::Set { path: format!("config.rules.{name}"), value }];
+    let changes = vec![fields::setting(&settings::rule(name)).set(&value)];
     client.write(&WriteRequest { note: format!("add rule {name}"), changes }).await?;
     let startup_timeout = Duration::from_millis(config.fleet.node_startup_timeout_ms);
     let (mut shown, mut since) = (String::new(), Instant::now());
@@ -244,9 +246,10 @@ async fn add_rule(
             show(&progress);
             (shown, since) = (progress, Instant::now());
         }
-        let failure = tombstones(&client.document().await?).into_iter().find(|(id, gone)| {
-            gone.failed && gone.rule.as_ref() == Some(name) && !earlier.contains_key(id)
-        });
+        let failure =
+            tombstones(&client.sections(&[RETIRED]).await?).into_iter().find(|(id, gone)| {
+                gone.failed && gone.rule.as_ref() == Some(name) && !earlier.contains_key(id)
+            });
         let why = if let Some((_, gone)) = failure {
             format!("{}: {}", gone.name, gone.reason)
         } else if since.elapsed() > if coming == 0 { STALL_TIMEOUT } else { startup_timeout } {

@@ -192,7 +192,7 @@ impl Target {
 
     /// The `ssh` command for a person. None if no login is known.
     pub fn login_command(&self, session: &Session) -> Option<Vec<String>> {
-        endpoint::login_command(session, self.endpoint.as_ref()?, self.recorded()).ok()
+        endpoint::login_command(session, self.endpoint.as_ref()?, self.recorded())
     }
 
     /// A shell that needs no agent. None if no login is known.

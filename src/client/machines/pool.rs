@@ -7,8 +7,9 @@ pub mod spawn;
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
+use raptor_api::fields::{self, settings};
 use raptor_api::fleet::{ChangePoolKey, SpareReports, VisitPurpose, VisitSpareHosts};
-use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::pool::keyring::public_key;
 use raptor_machines::compute::pool::{PoolDriver, spare_hosts};
 use raptor_machines::config::Config;
@@ -18,10 +19,10 @@ use raptor_model::pool::{NO_WORKERS, POOL, SpareHosts, SpareState, machine_on, s
 use raptor_model::secret::POOL_KEY;
 use raptor_model::{
     ClusterId, EventKind, FieldChange, FieldPath, MachineAccess, MachineRecord, MachineRecords,
-    NodeId, RequestId, Role,
+    NodeId, Role,
 };
 use raptor_planner::machines::spawn::SlaveTarget;
-use raptor_store::document::{CONFIG, MEMBERS, SECRETS};
+use raptor_store::document::{CONFIG, MACHINES, MEMBERS, SECRETS};
 use raptor_sys::wait::announced;
 use serde_json::{Value, json};
 
@@ -45,15 +46,15 @@ pub struct Pool<'g> {
 
 /// The path of a spare host in the configuration.
 pub fn host_path(name: &str) -> FieldPath {
-    FieldPath::root().join("compute_types").join(POOL).join("hosts").join(name)
+    settings::spare_hosts().join(name)
 }
 
 impl<'g> Pool<'g> {
     pub async fn read(session: &'g Session, client: &ApiClient) -> Result<Self, CommandError> {
-        let document = client.document().await?;
+        let document = client.sections(&[CONFIG, MACHINES, MEMBERS, SECRETS]).await?;
         let mut hosts = spare_hosts(&configuration::as_written(session, Some(&document))?.config);
         // The members do not know the hosts in this computer's own file.
-        hosts.retain(|name, _| host_path(name).find(&document[CONFIG]).is_some());
+        hosts.retain(|name, _| fields::setting(&host_path(name)).exists(&document));
 
         Ok(Self {
             session,
@@ -112,19 +113,16 @@ impl<'g> Pool<'g> {
         }
 
         let mut in_config = Vec::new();
-        let mut changes = Vec::new();
         for (path, value) in values {
-            let full_path = path.under(&FieldPath::root().join(CONFIG)).to_string();
-            if let Some(value) = value {
-                changes.push(DocumentChange::Set { path: full_path, value: value.clone() });
-                in_config.push(FieldChange::Set { path, value });
-            } else {
-                changes.push(DocumentChange::Unset { path: full_path });
-                in_config.push(FieldChange::Unset { path });
-            }
+            in_config.push(match value {
+                Some(value) => FieldChange::Set { path, value },
+                None => FieldChange::Unset { path },
+            });
         }
-        trust::remember_changes(self.session, &self.client.document().await?[CONFIG], &in_config)?;
+        let document = self.client.sections(&[CONFIG]).await?;
+        trust::remember_changes(self.session, &document[CONFIG], &in_config)?;
 
+        let changes = in_config.iter().map(fields::config_change).collect();
         let request = WriteRequest { note: event.to_owned(), changes };
         let event = AuditEvent::new(EventKind::Machine, POOL, event);
         Ok(journal::write_document(self.session, &self.client, &request, Some(event)).await?)
@@ -196,8 +194,7 @@ impl<'g> Pool<'g> {
 
     fn has_run_on(&self, node: NodeId, name: &str) -> bool {
         // The member's own record outlasts that of its machine.
-        let request_id = self.document[MEMBERS][node.to_string()]["request_id"].as_str();
-        let request_id = request_id.and_then(|text| text.parse::<RequestId>().ok());
+        let request_id = fields::member(node).request_id().get(&self.document);
         if request_id.is_some_and(|request_id| request_id.is_bound_to(name))
             || self.machine_on(name).is_some_and(|machine| machine.node == Some(node))
         {
@@ -247,7 +244,8 @@ pub(crate) async fn remove_all_keys(
     cluster: ClusterId,
     document: &Value,
 ) {
-    let listed = document[CONFIG]["compute_types"][POOL]["hosts"].as_object();
+    let listed =
+        fields::setting(&settings::spare_hosts()).json(document).and_then(Value::as_object);
     let removals = listed.into_iter().flatten().map(|(name, _)| async move {
         let finding = driver.visit(name, cluster, VisitPurpose::RemoveKey).await;
         if finding.is_some_and(|finding| finding.state.was_inspected()) {
@@ -264,12 +262,12 @@ pub(crate) async fn remove_all_keys(
 /// Returns `backup` with the pool of the `running` cluster. An older list would lift quarantines, and the hosts
 /// no longer accept an older key.
 pub(crate) fn with_current_pool(backup: &Value, running: &Value) -> Value {
-    let path = FieldPath::root().join(CONFIG).join("compute_types").join(POOL);
+    let path = fields::setting(&settings::compute_type(POOL)).path().clone();
     let hosts = match path.find(running) {
         Some(value) => FieldChange::Set { value: value.clone(), path },
         None => FieldChange::Unset { path },
     };
-    let key = FieldChange::Unset { path: FieldPath::root().join(SECRETS).join(POOL_KEY) };
+    let key = FieldChange::Unset { path: fields::secret(POOL_KEY).path().clone() };
 
     let mut document = backup.clone();
     for change in [hosts, key] {

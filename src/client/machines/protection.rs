@@ -12,7 +12,7 @@ use raptor_planner::services::copies::{MissingCopy, missing_copies, unprotected_
 use raptor_planner::services::volumes::app_volumes;
 use raptor_sys::wait::announced;
 
-use crate::apps::copies::{omissions, take};
+use crate::apps::copies::{SnapshotError, omissions, take};
 use crate::display::printable;
 use crate::error::CommandError;
 use crate::session::Session;
@@ -32,7 +32,7 @@ pub(crate) async fn copy_moved_volumes(
 ) -> Result<(), CommandError> {
     for MissingCopy { group, candidates } in find_missing_copies(client, removal).await? {
         let names = abridged_list(group.volumes.iter().map(|volume| &volume.name), NAMES_MAX);
-        let mut outcome = Err("no other member that stays can store a copy".to_owned());
+        let mut outcome = Err(SnapshotError::NoHolder);
         for holder in candidates {
             session.note(&format!("copy {names} to another member that stays"));
             let request = TakeSnapshot {
@@ -42,9 +42,7 @@ pub(crate) async fn copy_moved_volumes(
             outcome = if force {
                 take(client, &request).await
             } else {
-                announced("the copy", client.call(&request))
-                    .await
-                    .map_err(|error| error.to_string())
+                announced("the copy", client.call(&request)).await.map_err(SnapshotError::Request)
             };
             if outcome.is_ok() {
                 break;
@@ -68,7 +66,7 @@ async fn find_missing_copies(
     client: &ApiClient,
     removal: &PlanEvacuation,
 ) -> Result<Vec<MissingCopy>, CommandError> {
-    let apps = records(&client.document().await?);
+    let apps = records(&client.app_sections().await?);
     let computers = client.call(&GetComputers).await?;
     let mut leaving: BTreeSet<NodeId> = removal.leaving.keys().copied().collect();
     for host in &removal.destroyed {
@@ -108,7 +106,7 @@ pub async fn warn_of_unprotected_snapshots(
     moved_to: Option<NodeId>,
 ) {
     let responses = tokio::try_join!(
-        client.document(),
+        client.app_sections(),
         client.call(&ListSnapshots),
         client.call(&GetComputers)
     );

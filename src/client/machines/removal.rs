@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use raptor_api::error::chain;
+use raptor_api::fields::{self, settings};
 use raptor_api::snapshots::PlanEvacuation;
-use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_api::{ApiClient, WriteRequest};
 use raptor_machines::compute::{SecretLookup, no_secrets};
 use raptor_machines::config::Home;
 use raptor_machines::executor::destroy::uninstall_on;
@@ -17,13 +18,15 @@ use raptor_machines::needs::BASIC_MODULE;
 use raptor_machines::ssh::{Command, InstallPaths, SshTarget};
 use raptor_model::pool::POOL;
 use raptor_model::{
-    ClusterId, Genesis, MachineRecord, Name, NodeId, Plan, PlanAction, RequestId, Status, Timestamp,
+    ClusterId, FieldPath, Genesis, MachineRecord, Name, NodeId, Plan, PlanAction, RequestId,
+    Status, Timestamp,
 };
 use raptor_planner::machines::Checked;
 use raptor_planner::machines::remove::{self, DestroyRequest};
 use raptor_planner::services::evacuation::EvacuationPlan;
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
+use serde_json::Value;
 
 use crate::change::PlannedChange;
 use crate::configuration::{self, trust};
@@ -390,16 +393,16 @@ impl MachineResult {
 /// Removes the rules, so that no member replaces what `destroy --all` removes. The fleet is paused, too: a
 /// member that returns later may have changed a rule meanwhile.
 async fn end_rules(client: &ApiClient) -> Result<(), CommandError> {
-    let unset = |path: &str| DocumentChange::Unset { path: path.to_owned() };
-    let pause = DocumentChange::Set { path: "config.fleet.paused".to_owned(), value: true.into() };
+    let unset = |path: FieldPath| fields::setting(&path).unset();
+    let pause = fields::setting(&settings::fleet_paused()).set(&Value::Bool(true));
     let write = |changes| async move {
         let note = "destroy --all: remove the rules".to_owned();
         client.write(&WriteRequest { note, changes }).await
     };
-    let mut written = write(vec![unset("config.rules"), pause.clone()]).await;
+    let mut written = write(vec![unset(settings::rules()), pause.clone()]).await;
     if written.as_ref().is_err_and(|error| !error.is_agent_gone()) {
         // A value that is not an object would be in the way, and has no meaning.
-        written = write(vec![unset("config.rules"), unset("config.fleet"), pause]).await;
+        written = write(vec![unset(settings::rules()), unset(settings::fleet()), pause]).await;
     }
     match written {
         Err(error) if !error.is_agent_gone() => Err(user(&error)),

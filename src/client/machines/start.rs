@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use raptor_api::ApiClient;
-use raptor_machines::compute::{self, Driver, SecretLookup, local};
+use raptor_api::error::chain;
+use raptor_api::{ApiClient, ClientError};
+use raptor_machines::compute::{self, ComputeError, Driver, SecretLookup, local};
 use raptor_machines::config::{Home, LoadedConfig};
 use raptor_machines::executor::create;
 use raptor_machines::executor::machine_records::machines;
 use raptor_machines::initialise;
 use raptor_machines::provision::service::restart_script;
-use raptor_machines::ssh::InstallPaths;
+use raptor_machines::ssh::{HostError, InstallPaths, Script};
 use raptor_model::{ClusterId, Genesis, Machine, MachineRecords, Member, Name, Status};
 use raptor_sys::files::subdirectories;
 use raptor_sys::wait::announced;
@@ -22,11 +23,10 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::configuration::{self, trust};
-use crate::connect::agent::{self, Connection};
+use crate::connect::agent::{self, Connection, FailureCause};
 use crate::connect::contexts::Context;
-use crate::connect::endpoint::{Endpoint, SshEndpoint};
+use crate::connect::endpoint::{self, Endpoint, SshEndpoint};
 use crate::error::{CommandError, with_causes};
-use crate::machines::addition;
 use crate::secrets;
 use crate::session::Session;
 
@@ -48,6 +48,33 @@ enum StoppedAgent {
     Machine(StoppedMachine),
 }
 
+/// Why an agent or a machine has not started.
+#[derive(Debug, thiserror::Error)]
+enum StartError {
+    #[error("sh: {0}")]
+    Shell(std::io::Error),
+    #[error("{stderr}")]
+    Script { stderr: String },
+    #[error("{stderr} (try `sudo raptor agent start`)")]
+    UnprivilegedScript { stderr: String },
+    #[error("{0:#}")]
+    Supervisor(anyhow::Error),
+    #[error("{0}")]
+    Login(FailureCause),
+    #[error("{}", chain(&.0.cause))]
+    Ssh(HostError),
+    #[error(transparent)]
+    Socket(ClientError),
+    #[error("{log_line}")]
+    Exited { log_line: String },
+    #[error("it does not answer after {} s; see its log: {}", START_TIMEOUT.as_secs(), .log_file.display())]
+    TimedOut { log_file: PathBuf },
+    #[error("raptor cannot start machines on {driver}: start {machine} there")]
+    CannotPowerOn { driver: String, machine: String },
+    #[error("{}", with_causes(.0))]
+    Driver(ComputeError),
+}
+
 #[derive(Debug, Serialize)]
 pub struct StartResult {
     agent: String,
@@ -63,7 +90,7 @@ impl StoppedAgent {
         }
     }
 
-    async fn start(&self, session: &Session) -> Result<(), String> {
+    async fn start(&self, session: &Session) -> Result<(), StartError> {
         match self {
             Self::Service(home) => {
                 start_service().await?;
@@ -71,11 +98,10 @@ impl StoppedAgent {
             }
             Self::Supervised(home) => {
                 let home = Home::new(home);
-                let log_start = create::start_local(&home);
-                let log_start = log_start.map_err(|error| format!("{error:#}"))?;
+                let log_start = create::start_local(&home).map_err(StartError::Supervisor)?;
                 wait_until_ready(&home, Some(log_start)).await
             }
-            Self::Remote(ssh) => addition::start_agent(session, ssh).await,
+            Self::Remote(ssh) => start_remote(session, ssh).await,
             Self::Machine(off) => off.start().await,
         }
     }
@@ -162,6 +188,7 @@ async fn start_all(session: &Session, stopped: &[StoppedAgent]) -> Vec<StartResu
         let what = if matches!(one, StoppedAgent::Machine(_)) { "it" } else { "its agent" };
         session.note(&format!("{agent}: starting {what}"));
         let error = announced(&format!("{agent} to start"), one.start(session)).await.err();
+        let error = error.map(|error| error.to_string());
         if let Some(error) = &error {
             session.note(&format!("{agent}: cannot start {what}: {error}"));
         }
@@ -234,23 +261,37 @@ fn remote(context: Option<&Context>) -> Vec<StoppedAgent> {
     endpoints.collect()
 }
 
-async fn start_service() -> Result<(), String> {
+async fn start_service() -> Result<(), StartError> {
     let mut shell = tokio::process::Command::new("sh");
     shell.args(["-c", &restart_script(&InstallPaths::default())]).stdin(Stdio::null());
-    let output = shell.output().await.map_err(|error| format!("sh: {error}"))?;
+    let output = shell.output().await.map_err(StartError::Shell)?;
     if output.status.success() {
         return Ok(());
     }
-    let words = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-    let hint =
-        if rustix::process::geteuid().is_root() { "" } else { " (try `sudo raptor agent start`)" };
-    Err(format!("{words}{hint}"))
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
+    if rustix::process::geteuid().is_root() {
+        Err(StartError::Script { stderr })
+    } else {
+        Err(StartError::UnprivilegedScript { stderr })
+    }
+}
+
+async fn start_remote(session: &Session, ssh: &SshEndpoint) -> Result<(), StartError> {
+    let (host, sudo) = endpoint::open_host(session, ssh).await.map_err(StartError::Login)?;
+    let mut script = Script::new("starting the agent", restart_script(&InstallPaths::default()));
+    script.sudo = sudo;
+
+    let output = host.script(script).await.map_err(StartError::Ssh)?;
+    if output.status == 0 {
+        return Ok(());
+    }
+    Err(StartError::Script { stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned() })
 }
 
 /// Waits until the agent of `home` answers. If it ends, the error is the reason in its log, read from
 /// `log_start` on.
-async fn wait_until_ready(home: &Home, log_start: Option<u64>) -> Result<(), String> {
-    let client = ApiClient::new(&home.socket_file()).map_err(|error| error.to_string())?;
+async fn wait_until_ready(home: &Home, log_start: Option<u64>) -> Result<(), StartError> {
+    let client = ApiClient::new(&home.socket_file()).map_err(StartError::Socket)?;
     let deadline = Instant::now() + START_TIMEOUT;
     while Instant::now() < deadline {
         if client.status().await.is_ok() {
@@ -258,12 +299,11 @@ async fn wait_until_ready(home: &Home, log_start: Option<u64>) -> Result<(), Str
         }
         let fault = log_start.and_then(|start| create::startup_error_in(&home.log_file(), start));
         if let Some(fault) = fault {
-            return Err(fault);
+            return Err(StartError::Exited { log_line: fault });
         }
         tokio::time::sleep(START_INTERVAL).await;
     }
-    let seconds = START_TIMEOUT.as_secs();
-    Err(format!("it does not answer after {seconds} s; see its log: {}", home.log_file().display()))
+    Err(StartError::TimedOut { log_file: home.log_file() })
 }
 
 /// How long a compute type may take to list its machines.
@@ -288,14 +328,14 @@ impl StoppedMachine {
         format!("{} on {}", self.machine.name, self.driver.name())
     }
 
-    async fn start(&self) -> Result<(), String> {
+    async fn start(&self) -> Result<(), StartError> {
         match self.driver.power_on(&self.machine).await {
             Ok(true) => Ok(()),
-            Ok(false) => {
-                let (name, id) = (self.driver.name(), &self.machine.id);
-                Err(format!("raptor cannot start machines on {name}: start {id} there"))
-            }
-            Err(error) => Err(with_causes(&error)),
+            Ok(false) => Err(StartError::CannotPowerOn {
+                driver: self.driver.name().to_owned(),
+                machine: self.machine.id.clone(),
+            }),
+            Err(error) => Err(StartError::Driver(error)),
         }
     }
 }

@@ -3,11 +3,11 @@
 //!
 //! The mark is in the document, so that a backup on any member removes it. Without the mark the key stays.
 
-use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::config::Home;
 use raptor_model::{ClusterId, MachineRecord};
 use raptor_planner::machines::ClusterState;
-use raptor_store::document::{BACKUPS, THROWAWAY};
+use raptor_store::document::BACKUPS;
 use serde_json::Value;
 
 use crate::error::CommandError;
@@ -19,7 +19,7 @@ pub(crate) fn is_throwaway(document: &Value, world: &ClusterState) -> bool {
     let has_any = |pointer: &str| {
         document.pointer(pointer).and_then(Value::as_object).is_some_and(|all| !all.is_empty())
     };
-    document.get(THROWAWAY).is_some()
+    fields::throwaway().exists(document)
         && !has_any(&format!("/{BACKUPS}"))
         && !has_any("/config/backup/targets")
         && world.machines.values().all(expires)
@@ -33,8 +33,8 @@ pub(crate) async fn keep_key(
     document: &Value,
     cluster: ClusterId,
 ) -> Result<(), CommandError> {
-    if document.get(THROWAWAY).is_some() {
-        let changes = vec![DocumentChange::Unset { path: THROWAWAY.to_owned() }];
+    if fields::throwaway().exists(document) {
+        let changes = vec![fields::throwaway().unset()];
         client.write(&WriteRequest { note: "keep the recovery key".to_owned(), changes }).await?;
         print_key(session, cluster);
     }

@@ -5,14 +5,12 @@ use std::path::PathBuf;
 use futures_util::StreamExt;
 use raptor_agent::backups;
 use raptor_api::error::chain;
-use raptor_api::{AgentStatus, ApiClient, DocumentChange, WriteRequest};
+use raptor_api::{AgentStatus, ApiClient, WriteRequest, fields};
 use raptor_machines::compute::SecretLookup;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home, identity_file};
 use raptor_machines::recovery_key;
-use raptor_model::FieldPath;
 use raptor_store::backup::{BackupLocation, Credentials, StoreAccess, catalog, store};
-use raptor_store::document::BACKUPS;
 use raptor_store::secrets::{BackupMacKey, PROOF_SECRET};
 use raptor_sys::clock::wall_clock;
 use serde::Serialize;
@@ -117,8 +115,7 @@ impl Serialize for Backups {
 
 /// For `raptor doctor`. The backup is good without it.
 async fn record(session: &Session, client: &ApiClient) {
-    let path = FieldPath::root().join(BACKUPS).join(MANUAL_BACKUP).to_string();
-    let changes = vec![DocumentChange::Set { path, value: json!({ "at": wall_clock() }) }];
+    let changes = vec![fields::backup(MANUAL_BACKUP).set(&json!({ "at": wall_clock() }))];
     if let Err(error) = client.write(&WriteRequest { note: "backup".to_owned(), changes }).await {
         session.note(&format!("the cluster could not record the time of this backup: {error}"));
     }

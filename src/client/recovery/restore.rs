@@ -7,7 +7,7 @@ use data_encoding::BASE64;
 use futures_util::StreamExt;
 use raptor_agent::backups::{self, UnfinishedRestore, install_modules};
 use raptor_api::deploy::records;
-use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::compute::Driver;
 use raptor_machines::config::trust::Setting;
 use raptor_machines::config::{Config, Home};
@@ -18,7 +18,7 @@ use raptor_model::pool::POOL;
 use raptor_model::shell::hint_argument;
 use raptor_model::{ClusterId, Machine, Member, Name, Status, Timestamp};
 use raptor_store::backup::{Archive, ArchiveError, ArchiveHeader, FoundArchive, catalog, store};
-use raptor_store::document::{CONFIG, RESTORING};
+use raptor_store::document::CONFIG;
 use raptor_store::secrets::AgeIdentity;
 use raptor_sys::clock::wall_clock;
 use raptor_sys::file_lock::FileLock;
@@ -212,7 +212,7 @@ async fn perform(
 
 async fn mark_finished(client: &ApiClient) -> Result<(), CommandError> {
     if UnfinishedRestore::of(&client.document().await?).is_some() {
-        let changes = vec![DocumentChange::Unset { path: RESTORING.to_owned() }];
+        let changes = vec![fields::restoring().unset()];
         client.write(&WriteRequest { note: "finish the restore".to_owned(), changes }).await?;
     }
     Ok(())
@@ -550,8 +550,10 @@ async fn find_destination(
             let count = survivors.found.len();
             let error =
                 CommandError::user(format!("cluster {cluster} still exists: {count} found"));
-            let found = shortened(&survivors.found);
-            let is_stopped = survivors.found.iter().any(|machine| machine.contains(" is stopped "));
+            let found: Vec<String> =
+                survivors.found.iter().map(|machine| machine.description.clone()).collect();
+            let found = shortened(&found);
+            let is_stopped = survivors.found.iter().any(|machine| machine.is_stopped);
             let start = if is_stopped { "`raptor agent start` may start it; " } else { "" };
             return Err(found.into_iter().fold(error, CommandError::with_detail).with_hint(format!(
                 "{start}--drill tries the backup and leaves the cluster alone; --force creates a new \
@@ -571,12 +573,13 @@ async fn find_destination(
     if known.is_err() || !survivors.found.is_empty() || !survivors.unchecked.is_empty() {
         session.note(&format!("lost: what cluster {cluster} wrote after {made_at}"));
     }
-    let fate = |machine: &String| {
-        let is_listed = survivors.machines.iter().any(|(_, it)| machine.contains(&it.id));
-        if options.destroy_old && is_listed { "to be destroyed" } else { "left as it is" }
-    };
     for machine in &survivors.found {
-        session.note(&format!("old machine, {}: {machine}", fate(machine)));
+        let fate = if options.destroy_old && machine.is_listed {
+            "to be destroyed"
+        } else {
+            "left as it is"
+        };
+        session.note(&format!("old machine, {fate}: {}", machine.description));
     }
     for why in shortened(&survivors.unchecked) {
         session.note(&format!("ignored, because it could not be checked: {why}"));

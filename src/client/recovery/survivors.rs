@@ -12,6 +12,7 @@ use anyhow::anyhow;
 use futures_util::StreamExt;
 use raptor_agent::secrets::Vault;
 use raptor_api::error::chain;
+use raptor_api::fields::{self, settings};
 use raptor_machines::compute::{Driver, SecretLookup, local};
 use raptor_machines::config::{Config, Home, Modules};
 use raptor_machines::executor::{
@@ -24,7 +25,7 @@ use raptor_model::{
 };
 use raptor_planner::machines::is_existing_host;
 use raptor_store::backup::Archive;
-use raptor_store::document::{CONFIG, MEMBERS, MemberRecord};
+use raptor_store::document::MemberRecord;
 use raptor_store::secrets::{AgeIdentity, Decryptor};
 use raptor_sys::process::runs_with_argument;
 use serde_json::Value;
@@ -34,6 +35,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::configuration::{self, trust};
+use crate::error::CommandError;
 use crate::session::Session;
 use crate::{input_file, secrets};
 
@@ -46,15 +48,24 @@ const ASKED_MAX: usize = 256;
 /// What is left of a cluster.
 #[derive(Default)]
 pub struct Survivors {
-    /// What was found, one sentence each.
-    pub found: Vec<String>,
+    pub found: Vec<Survivor>,
     pub unchecked: Vec<String>,
     /// The machines that a driver still lists, with that driver.
     pub machines: Vec<(Arc<dyn Driver>, Machine)>,
 }
 
+/// A machine of the old cluster that still exists.
+pub struct Survivor {
+    pub description: String,
+    /// Whether the machine is known to be switched off.
+    pub is_stopped: bool,
+    /// Whether a driver lists the machine, and so can destroy it.
+    pub is_listed: bool,
+}
+
 enum SurvivorCheck {
     Found(String),
+    Stopped(String),
     Gone,
     Unchecked(String),
 }
@@ -94,7 +105,7 @@ pub async fn find(session: &Session, archive: &Archive, key: &AgeIdentity) -> Su
     let left_out = open.len().saturating_sub(ASKED_MAX) + strangers.len().saturating_sub(ASKED_MAX);
     // Ignore errors of compute types that the backup does not mention.
     let is_named = |compute_type: &str| {
-        document.pointer(&format!("/{CONFIG}/compute_types/{compute_type}")).is_some()
+        fields::setting(&settings::compute_type(compute_type)).exists(document)
             || records.values().any(|record| record.compute_type == compute_type)
     };
     for DriverAnswer { compute_type, answer } in asked {
@@ -118,7 +129,11 @@ impl Survivors {
         for machine in answer.machines {
             let state = if machine.running { "is running" } else { "is stopped" };
             let (name, id) = (&machine.name, &machine.id);
-            self.found.push(format!("{name} {state} ({compute_type}, {id})"));
+            self.found.push(Survivor {
+                description: format!("{name} {state} ({compute_type}, {id})"),
+                is_stopped: !machine.running,
+                is_listed: true,
+            });
             self.machines.push((Arc::clone(&answer.driver), machine));
         }
     }
@@ -126,7 +141,12 @@ impl Survivors {
     fn take(&mut self, traces: impl Iterator<Item = SurvivorCheck>) {
         for trace in traces {
             match trace {
-                SurvivorCheck::Found(what) => self.found.push(what),
+                SurvivorCheck::Found(description) => {
+                    self.found.push(Survivor { description, is_stopped: false, is_listed: false });
+                }
+                SurvivorCheck::Stopped(description) => {
+                    self.found.push(Survivor { description, is_stopped: true, is_listed: false });
+                }
                 SurvivorCheck::Unchecked(why) => self.unchecked.push(why),
                 SurvivorCheck::Gone => {}
             }
@@ -135,7 +155,7 @@ impl Survivors {
 }
 
 async fn ask(
-    login: Result<&BackupLogin, &String>,
+    login: Result<&BackupLogin, &CommandError>,
     request_id: RequestId,
     record: &MachineRecord,
 ) -> SurvivorCheck {
@@ -167,7 +187,7 @@ fn ask_local(name: &str, home: &Path, host: Option<&str>) -> SurvivorCheck {
         return SurvivorCheck::Found(format!("{name} is running (local, {place})"));
     }
     match home.try_exists() {
-        Ok(true) => SurvivorCheck::Found(format!("{name} is stopped (local, {place})")),
+        Ok(true) => SurvivorCheck::Stopped(format!("{name} is stopped (local, {place})")),
         Ok(false) => SurvivorCheck::Gone,
         Err(error) => SurvivorCheck::Unchecked(format!("{name}: {place}: {error}")),
     }
@@ -177,13 +197,9 @@ fn ask_local(name: &str, home: &Path, host: Option<&str>) -> SurvivorCheck {
 fn strangers(document: &Value, records: &MachineRecords) -> Vec<MemberRecord> {
     let reached = records.values().filter(|record| record.access.is_some());
     let reached: BTreeSet<NodeId> = reached.filter_map(|machine| machine.node).collect();
-    let members = document.get(MEMBERS).and_then(Value::as_object);
-    let admission = |(node, value): (&String, &Value)| -> Option<MemberRecord> {
-        let node: NodeId = node.parse().ok()?;
-        let admission: MemberRecord = serde_json::from_value(value.clone()).ok()?;
-        (!admission.evicted && !reached.contains(&node)).then_some(admission)
-    };
-    members.into_iter().flatten().filter_map(admission).collect()
+    let mut members = fields::members().entries(document);
+    members.retain(|node, member| !member.evicted && !reached.contains(node));
+    members.into_values().collect()
 }
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -261,10 +277,10 @@ impl BackupLogin {
         config: &Config,
         secrets: SecretLookup,
         cluster: ClusterId,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, CommandError> {
         let parent = std::env::temp_dir();
         let folder = input_file::private_folder(&parent)
-            .map_err(|error| format!("cannot create a folder in {}: {error}", parent.display()))?;
+            .map_err(|error| CommandError::file("create a folder in", &parent, &error))?;
         let settings = ExecutorSettings {
             concurrent: 1,
             identity_file: None,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raptor_api::deploy::records_with_removed;
 use raptor_api::request::GetAuthorship;
-use raptor_api::{DocumentChange, WriteRequest};
+use raptor_api::{DocumentChange, WriteRequest, fields};
 use raptor_machines::cluster_key;
 use raptor_machines::config::Home;
 use raptor_machines::executor::login_keys::{USER, revocation};
@@ -74,8 +74,7 @@ pub struct LockedOut {
 
 /// Also those whose record is damaged or gone: a thief can do that to hide a key, which then counts as full.
 fn admissions(document: &Value, authorship: &Authorship) -> BTreeMap<NodeId, MemberRecord> {
-    let recorded =
-        document[MEMBERS].as_object().into_iter().flatten().filter_map(|it| it.0.parse().ok());
+    let recorded = fields::members().keys(document).into_iter();
     let nodes: BTreeSet<NodeId> =
         recorded.chain(authorship.changes.iter().map(|it| it.author)).collect();
     let read = |node: NodeId| {
@@ -363,8 +362,7 @@ impl<'g> Lockout<'g> {
         let entries = |section| self.document[section].as_object().cloned().unwrap_or_default();
         let (tickets, keys) = (entries(TICKETS), entries(SSH_KEYS));
         let tickets = tickets.keys().filter(|id| is_taken(&[TICKETS, id]));
-        let mut changes: Vec<_> =
-            tickets.map(|id| DocumentChange::Unset { path: path(&[TICKETS, id]) }).collect();
+        let mut changes: Vec<_> = tickets.map(|id| fields::ticket(id).unset()).collect();
         done.replaced.extend((!changes.is_empty()).then(|| "all tickets".to_owned()));
         let home = Home::new(&self.session.home);
         let own = std::fs::read_to_string(spawned_key_file(&home).with_extension("pub"))
@@ -398,12 +396,12 @@ impl<'g> Lockout<'g> {
         let stolen =
             secrets.iter().filter(|(_, record)| record.is_managed() && record.stolen_by.is_some());
         done.replaced.extend(stolen.map(|(name, _)| name.to_string()));
-        if self.document[SECRETS].get(CLUSTER_KEY).is_some()
+        if fields::secret(CLUSTER_KEY).exists(&self.document)
             && (is_taken(&[SECRETS, CLUSTER_KEY])
                 || done.replaced.iter().any(|it| it == CLUSTER_KEY))
         {
             // A value that is dated ahead would stay the current one.
-            let removal = DocumentChange::Unset { path: path(&[SECRETS, CLUSTER_KEY]) };
+            let removal = fields::secret(CLUSTER_KEY).unset();
             if let Some(secrets) = self.document[SECRETS].as_object_mut() {
                 secrets.remove(CLUSTER_KEY);
             }
@@ -426,7 +424,7 @@ impl<'g> Lockout<'g> {
         mut pool: Pool<'_>,
         written: &[Vec<String>],
     ) -> Result<BTreeSet<String>, CommandError> {
-        if pool.hosts.is_empty() && self.document[SECRETS].get(POOL_KEY).is_none() {
+        if pool.hosts.is_empty() && !fields::secret(POOL_KEY).exists(&self.document) {
             return Ok(BTreeSet::new());
         }
 
@@ -469,7 +467,7 @@ impl<'g> Lockout<'g> {
             let Some((id, value)) = record.current() else { continue };
             let (name, reason) = (name.as_str(), STOLEN_REASON.to_owned());
             changes.push(if record.is_managed() && value.set_at > now.after(CLOCK_SKEW_MAX) {
-                DocumentChange::Unset { path: path(&[SECRETS, name]) }
+                fields::secret(name).unset()
             } else {
                 let exposure = SecretExposure {
                     name: self.member.name.clone(),
@@ -477,10 +475,7 @@ impl<'g> Lockout<'g> {
                     reason,
                     at: now,
                 };
-                set(
-                    &[SECRETS, name, "values", id, "exposed", &self.node.to_string()],
-                    json!(exposure),
-                )
+                fields::secret(name).values().entry(id).exposed().entry(&self.node).set(&exposure)
             });
         }
         changes

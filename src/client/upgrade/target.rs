@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use raptor_api::ApiClient;
 use raptor_api::request::GetArtefact;
+use raptor_api::{ApiClient, ClientError};
 use raptor_machines::config::artefact_store::digest_of;
 use raptor_machines::config::{ARTEFACT_BYTES_MAX, Config};
 use raptor_machines::program::{Program, own_architecture};
@@ -18,6 +18,7 @@ use raptor_sys::files::{OWN_PROGRAM, read_bounded};
 
 use crate::error::{CommandError, ErrorKind};
 use crate::input_file::InputFile;
+use crate::session::Session;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Source {
@@ -83,6 +84,7 @@ pub struct Target {
 }
 
 pub struct Search<'a> {
+    pub session: &'a Session,
     pub client: &'a ApiClient,
     pub config: &'a Config,
     pub view: &'a UpgradeView,
@@ -93,14 +95,14 @@ impl Search<'_> {
     /// Fails unless there is a program for every full member that will follow, even if it is away.
     pub async fn find(&self, source: &Source) -> Result<Target, CommandError> {
         let mut target = match (source, &self.view.upgrade) {
-            (Source::Files(files), _) => read_files(files)?,
+            (Source::Files(files), _) => read_files(self.session, files)?,
             (Source::Release(version), _) => {
                 Target { version: version.clone(), ..Target::default() }
             }
             (Source::LastUpgrade, Some(Upgrade { version, programs, .. })) => {
                 Target { version: version.clone(), programs: programs.clone(), ..Target::default() }
             }
-            _ if own_architecture().is_some() => read_files(&[OWN_PROGRAM.into()])?,
+            _ if own_architecture().is_some() => read_files(self.session, &[OWN_PROGRAM.into()])?,
             _ => Target { version: BUILD.to_owned(), ..Target::default() },
         };
         let mut needed = BTreeMap::<&str, Vec<&UpgradeMember>>::new();
@@ -130,10 +132,10 @@ impl Search<'_> {
         source: &Source,
         version: &str,
         architecture: &str,
-    ) -> Result<Program, String> {
+    ) -> Result<Program, MissingProgram> {
         // The architecture becomes a part of a URL.
         if !is_valid_name(architecture) {
-            return Err("that is not the name of an architecture".to_owned());
+            return Err(MissingProgram::InvalidArchitecture);
         }
 
         let mut artefacts = self.config.artefacts.values();
@@ -143,25 +145,43 @@ impl Search<'_> {
         let stored = match source {
             Source::ThisProgram => artefact.map(|artefact| &artefact.sha256),
             Source::Release(_) | Source::LastUpgrade => None,
-            Source::Files(_) => return Err("no file is for it".to_owned()),
+            Source::Files(_) => return Err(MissingProgram::NoFile),
         };
         if let Some(sha256) = stored {
-            let bytes = self.client.download(&GetArtefact { digest: sha256.clone() }).await;
-            let bytes = bytes.map_err(|error| error.to_string())?;
+            let bytes = self.client.download(&GetArtefact { digest: sha256.clone() }).await?;
             if digest_of(&bytes) != *sha256 {
-                return Err("the member's copy has another SHA-256".to_owned());
+                return Err(MissingProgram::DamagedCopy);
             }
-            return Program::read(bytes, Some(architecture)).map_err(|error| format!("{error:#}"));
+            return Program::read(bytes, Some(architecture)).map_err(MissingProgram::Unusable);
         }
-        let release = Release::of(version, &self.config.release)
-            .ok_or("there is no release to download it from (the settings release.url and release.public_key)")?;
+        let release =
+            Release::of(version, &self.config.release).ok_or(MissingProgram::NoRelease)?;
         let fetched = release.fetch(architecture, self.progress, architecture).await;
         match &fetched {
             Ok(_) => self.progress.done(architecture, "downloaded; its signature is valid"),
             Err(_) => self.progress.failed(architecture, "not downloaded"),
         }
-        fetched.map_err(|error| format!("{error:#}"))
+        fetched.map_err(MissingProgram::Unusable)
     }
+}
+
+/// Why there is no binary for an architecture.
+#[derive(Debug, thiserror::Error)]
+enum MissingProgram {
+    #[error("that is not the name of an architecture")]
+    InvalidArchitecture,
+    #[error("no file is for it")]
+    NoFile,
+    #[error(transparent)]
+    Download(#[from] ClientError),
+    #[error("the member's copy has another SHA-256")]
+    DamagedCopy,
+    #[error(
+        "there is no release to download it from (the settings release.url and release.public_key)"
+    )]
+    NoRelease,
+    #[error("{0:#}")]
+    Unusable(anyhow::Error),
 }
 
 impl Target {
@@ -177,17 +197,17 @@ fn missing(
     version: &str,
     architecture: &str,
     members: &[&UpgradeMember],
-    why: &str,
+    why: &MissingProgram,
 ) -> CommandError {
     let of = names(members);
     CommandError::user(format!("raptor {version} for {architecture} ({of}) is missing, so nothing was changed: {why}"))
         .with_hint("`raptor upgrade --to FILE --to FILE` takes a program or a release's archive for each architecture")
 }
 
-fn read_files(files: &[PathBuf]) -> Result<Target, CommandError> {
+fn read_files(session: &Session, files: &[PathBuf]) -> Result<Target, CommandError> {
     let mut target = Target::default();
     for file in files {
-        let bytes = read_bounded(InputFile::open(file)?.path(), ARTEFACT_BYTES_MAX)
+        let bytes = read_bounded(InputFile::open(session, file)?.path(), ARTEFACT_BYTES_MAX)
             .map_err(|error| CommandError::caused(ErrorKind::User, &error))?;
         let refused = |why: String| {
             CommandError::user(format!("cannot upgrade to {}: {why}", file.display()))

@@ -109,7 +109,7 @@ pub(crate) async fn read_history(
         session.note(&format!("warning: {member} does not answer, and may have more snapshots"));
     }
     if rows.is_empty() {
-        let used = app_volumes(&records(&client.document().await?));
+        let used = app_volumes(&records(&client.app_sections().await?));
         let stored =
             list.stores.iter().flat_map(|it| &it.snapshots).flat_map(|it| it.volumes.keys());
         let known: BTreeSet<&str> =

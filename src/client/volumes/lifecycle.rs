@@ -4,7 +4,6 @@ use raptor_api::deploy::{records, records_with_removed};
 use raptor_api::request::{CreateVolume, ListVolumes};
 use raptor_api::volume_history::{HistoryWriter, KeptVolume};
 use raptor_api::{VolumeDriver, VolumeReport, VolumeRequest, WriteRequest};
-use raptor_machines::executor::machine_records::machines;
 use raptor_model::volume_history::DataOrigin;
 use raptor_model::{Name, Status};
 use raptor_planner::services::volumes::{AppVolume, UnusedData, is_working_volume};
@@ -83,7 +82,7 @@ pub async fn remove(
     }
 
     let volume = find(&volumes, &name, node.as_ref())?.clone();
-    let apps = records_with_removed(&client.document().await?);
+    let apps = records_with_removed(&client.app_sections().await?);
     let members = client.members().await?;
     if is_unchecked(&apps, &members, &volume) {
         session.note(&format!("warning: {name}{place} may have writes that exist nowhere else"));
@@ -112,7 +111,7 @@ pub async fn forget(
     path: String,
     node: Option<Name>,
 ) -> Result<PlannedChange<'_, VolumePlan, VolumeChanged>, CommandError> {
-    let known = machines(&connection.client.document().await?);
+    let known = connection.client.machines().await?;
     let (node, change) = forget_path(&known, &path, node.as_ref())?;
     Ok(PlannedChange::new(VolumePlan { plan: "forget path", volume: path.clone() }, async move {
         let action = format!("forget {path} on {node}");

@@ -27,7 +27,7 @@ pub struct VolumeRow {
 pub async fn list(connection: &Connection) -> Result<Vec<VolumeRow>, CommandError> {
     let (volumes, apps) =
         tokio::try_join!(connection.client.call(&ListVolumes), connection.client.apps())?;
-    let all_apps = records_with_removed(&connection.client.document().await?);
+    let all_apps = records_with_removed(&connection.client.app_sections().await?);
     let members = connection.client.members().await?;
 
     let row = |mut volume: VolumeReport| {

@@ -53,7 +53,7 @@ impl RestoreOptions {
             check_new_name(new_name)?;
         }
 
-        let apps = records_with_removed(&connection.client.document().await?);
+        let apps = records_with_removed(&connection.client.app_sections().await?);
         let members = connection.client.members().await?;
         let rows = history(session, &connection, &self.volume, self.from.as_ref()).await?;
 

@@ -106,7 +106,7 @@ pub async fn forget(
     check_unique_name(&rows, &volume, &name)?;
 
     // An id stands for one snapshot on one member. A name may also be on any other holder.
-    let apps = records_with_removed(&connection.client.document().await?);
+    let apps = records_with_removed(&connection.client.app_sections().await?);
     let mut holders = BTreeSet::<NodeId>::new();
     for row in rows.iter().filter(|row| row.name == name) {
         if let Some(record) = apps.get(&row.store.app) {

@@ -10,19 +10,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_api::{ApiClient, DocumentChange, WriteRequest, fields};
 use raptor_model::{
     ClusterId, Genesis, JumpHosts, Labels, MachineAccess, MachineRecord, MachineRecords, Member,
     Name, NodeId, Plan, PlanAction, RequestId, Role, SshDestination, Timestamp, Tombstone,
 };
 use raptor_planner::machines::ADOPTED;
-use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
 use crate::compute::Driver;
 use crate::executor::batching_client::batching;
-use crate::executor::machine_records::{joined_changes, machines};
+use crate::executor::machine_records::joined_changes;
 use crate::executor::pending_cluster::PendingCluster;
 use crate::executor::programs::Programs;
 use crate::executor::{self, MachineExecutor, WithHint, failed_requests};
@@ -246,12 +245,8 @@ async fn run_all(
 }
 
 async fn cluster_of(client: &ApiClient) -> Result<ClusterId> {
-    let document = client.document().await.context("ask the cluster")?;
-    document
-        .pointer("/cluster/id")
-        .and_then(|id| id.as_str()?.parse().ok())
-        .context("its document has no cluster id")
-        .context("ask the cluster")
+    let id = client.field(&fields::cluster_id()).await.context("ask the cluster")?;
+    id.context("its document has no cluster id").context("ask the cluster")
 }
 
 /// Jobs whose machine request must be recorded before the driver is called. An existing machine cannot be
@@ -261,7 +256,7 @@ fn requested(jobs: &[MachineToAdd]) -> impl Iterator<Item = &MachineToAdd> {
 }
 
 pub(super) fn request_changes(request_id: RequestId, record: &MachineRecord) -> DocumentChange {
-    DocumentChange::Set { path: format!("machines.{request_id}"), value: json!(record) }
+    fields::machine(request_id).set(record)
 }
 
 pub(super) fn tombstone_changes(
@@ -269,8 +264,8 @@ pub(super) fn tombstone_changes(
     tombstone: &Tombstone,
 ) -> Vec<DocumentChange> {
     vec![
-        DocumentChange::Set { path: format!("retired.{request_id}"), value: json!(tombstone) },
-        DocumentChange::Unset { path: format!("machines.{request_id}") },
+        fields::tombstones().entry(&request_id).set(tombstone),
+        fields::machine(request_id).unset(),
     ]
 }
 
@@ -293,8 +288,7 @@ pub(super) async fn write_joined(
 ) -> Result<()> {
     let mut known = MachineRecords::new();
     if job.origin != MachineSource::Created {
-        let document = client.document().await;
-        known = machines(&document.context("look for its record")?);
+        known = client.machines().await.context("look for its record")?;
     }
     write(client, note, joined_changes(job, record, &known)).await
 }

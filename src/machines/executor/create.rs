@@ -14,12 +14,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::{AdmitRequest, ApiClient, BootstrapInfo, DocumentChange};
+use raptor_api::{AdmitRequest, ApiClient, BootstrapInfo, fields};
 use raptor_model::data_note::DataNote;
 use raptor_model::pool::POOL;
 use raptor_model::{Machine, MachineAccess, MachineSpec, Name, NodeId};
 use raptor_planner::computers::Site;
-use raptor_store::document::THROWAWAY;
 use raptor_sys::files::{OWN_PROGRAM, rotate_log};
 use raptor_sys::task::spawn_blocking;
 use tokio::sync::OwnedMutexGuard;
@@ -349,10 +348,7 @@ impl BatchContext {
                     .collect();
                 let mut all = founding.machines.values().chain([&job.record]);
                 if all.all(|it| it.lifecycle.expires_at.is_some()) {
-                    changes.push(DocumentChange::Set {
-                        path: THROWAWAY.to_owned(),
-                        value: true.into(),
-                    });
+                    changes.push(fields::throwaway().set(&true));
                 }
                 if !changes.is_empty() {
                     write(&founder, "request the first machines", changes).await?;

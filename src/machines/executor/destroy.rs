@@ -15,6 +15,7 @@ use raptor_api::request::ListVolumes;
 use raptor_api::snapshots::RefuseData;
 use raptor_api::{
     AgentError, AgentStatus, ApiClient, ClientError, DocumentChange, VolumeReport, WriteRequest,
+    fields,
 };
 use raptor_gateway::client::GatewayClient;
 use raptor_model::data_note::DataNote;
@@ -27,7 +28,6 @@ use raptor_model::{
 };
 use raptor_planner::machines::GuestKind;
 use raptor_planner::services::evacuation::{DiskCheck, Originals};
-use raptor_store::document::MEMBERS;
 use raptor_sys::clock::wall_clock;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::JoinSet;
@@ -132,7 +132,7 @@ async fn find_originals(client: &ApiClient) -> Result<Originals, ClientError> {
         let own = reports.iter().filter(|report| report.node.as_ref() == Some(&member.name));
         volumes.insert(member.id, VolumeReport::listing(own));
     }
-    Ok(Originals { apps: records_with_removed(&client.document().await?), volumes })
+    Ok(Originals { apps: records_with_removed(&client.app_sections().await?), volumes })
 }
 
 /// Evicts a member. It may be gone already.
@@ -404,10 +404,7 @@ impl MachineExecutor {
         // A login would give the thief a sudo password.
         if let (Some(node), Some(client)) =
             (job.record.as_ref().and_then(|record| record.node), client)
-            && client
-                .document()
-                .await
-                .is_ok_and(|it| it[MEMBERS][node.to_string()]["stolen"] == true)
+            && matches!(client.field(&fields::member(node).stolen()).await, Ok(Some(true)))
         {
             self.forget(job, Some(client)).await?;
             return Ok("forgotten; raptor does not log in to a stolen machine".to_owned());
@@ -483,7 +480,7 @@ impl MachineExecutor {
 
     async fn forget(&self, job: &DestroyJob, client: Option<&ApiClient>) -> Result<()> {
         let Some(client) = client.filter(|_| !job.forget.is_empty()) else { return Ok(()) };
-        let unset = |id: &RequestId| DocumentChange::Unset { path: format!("machines.{id}") };
+        let unset = |id: &RequestId| fields::machine(*id).unset();
         let changes = job.forget.iter().map(unset).collect();
         forget_machine(client, job.name.as_str(), changes).await
     }

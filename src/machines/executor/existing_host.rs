@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use data_encoding::HEXLOWER;
 use raptor_api::request::OpenRelay;
-use raptor_api::{ApiClient, BootstrapInfo, DocumentChange, member_overview};
+use raptor_api::{ApiClient, BootstrapInfo, fields, member_overview};
 use raptor_model::pool::{LEAVE_POOL, NO_WORKERS};
 use raptor_model::{
     Challenge, Genesis, MachineAccess, MachineRecords, Member, Name, NodeId, RequestId, Status,
@@ -24,7 +24,7 @@ use crate::compute::pool::has_pool_key;
 use crate::executor::batch::{BatchContext, JoinMode, MachineSource, MachineToAdd, write};
 use crate::executor::create::{RollbackState, admission, admit};
 use crate::executor::failed_requests::log_end_on;
-use crate::executor::machine_records::{check_member, check_proof, copied, machines};
+use crate::executor::machine_records::{check_member, check_proof, copied};
 use crate::executor::ssh_ready::{log_in, settled};
 use crate::executor::wait_until_alive::{open_agent, out_of_reach, wait_until_alive};
 use crate::executor::{self, AgentLocation, WithHint as _, evict_member};
@@ -331,9 +331,8 @@ impl Newcomer<'_> {
         let Some(member) = members.iter().find(|member| member.id == node) else {
             return Ok(false);
         };
-        let document = client.document().await.context("join the cluster")?;
-        let recorded = document.pointer(&format!("/machines/{}/node", self.job.request_id));
-        let recorded = recorded.and_then(|node| node.as_str()?.parse().ok());
+        let recorded = client.field(&fields::machine(self.job.request_id).node()).await;
+        let recorded = recorded.context("join the cluster")?.flatten();
         let is_alive = matches!(member.status, Status::Alive | Status::Suspect);
         match if is_alive {
             is_here(self.host.as_ref(), self.needs_sudo, client, node).await
@@ -345,8 +344,7 @@ impl Newcomer<'_> {
             None => check_member(member, name, recorded, self.batch.executor.settings().force)?,
         }
         if self.job.is_named && member.name != *name {
-            let path = format!("members.{node}.name");
-            let changes = vec![DocumentChange::Set { path, value: json!(name) }];
+            let changes = vec![fields::member(node).name().set(name)];
             write(client, &format!("rename {} to {name}", member.name), changes).await?;
         }
         Ok(true)
@@ -477,7 +475,7 @@ impl NewKey<'_> {
             return Ok(self.name.clone());
         }
         let members = client.members().await.context("join the cluster")?;
-        let known = machines(&client.document().await.context("join the cluster")?);
+        let known = client.machines().await.context("join the cluster")?;
         let former = former_member(&members, &known, self);
         if let Some(former) = former {
             client.force_evict(&former.id.to_string()).await.context("join the cluster")?;

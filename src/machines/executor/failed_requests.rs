@@ -5,16 +5,14 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use raptor_api::{ApiClient, DocumentChange};
+use raptor_api::{ApiClient, DocumentChange, fields};
 use raptor_model::{MachineRecord, MachineRecords, RemovalMark, RequestId};
 use raptor_sys::clock::wall_clock;
-use serde_json::json;
 
 use crate::compute::LOCAL_DRIVER;
 use crate::executor::batch::{
     BootstrapGate, MachineOutcome, MachineToAdd, tombstone_changes, write,
 };
-use crate::executor::machine_records::machines;
 use crate::executor::{MachineExecutor, PendingCluster};
 use crate::provision::Rollback;
 use crate::ssh::{Command, Host, InstallPaths};
@@ -85,15 +83,12 @@ pub(super) async fn renewing<T>(
 }
 
 async fn renew(client: &ApiClient, requests: &MachineRecords) -> Result<()> {
-    let mut open = machines(&client.document().await?);
+    let mut open = client.machines().await?;
     open.retain(|id, record| requests.contains_key(id) && record.node.is_none());
     if open.is_empty() {
         return Ok(());
     }
-    let renewed = |id: &RequestId| DocumentChange::Set {
-        path: format!("machines.{id}.renewed_at"),
-        value: json!(wall_clock()),
-    };
+    let renewed = |id: &RequestId| fields::machine(*id).renewed_at().set(&wall_clock());
     let changes: Vec<_> = open.keys().map(renewed).collect();
     write(client, "machines are still being created", changes).await
 }
@@ -125,10 +120,7 @@ fn changes(request_id: RequestId, record: &MachineRecord, is_gone: bool) -> Vec<
     if is_gone {
         return tombstone_changes(request_id, &record.tombstone(wall_clock(), REASON, true));
     }
-    vec![DocumentChange::Set {
-        path: format!("machines.{request_id}.removal"),
-        value: json!(mark()),
-    }]
+    vec![fields::machine(request_id).removal().set(&mark())]
 }
 
 fn mark() -> RemovalMark {
@@ -157,6 +149,7 @@ pub(super) async fn log_end_on(host: &dyn Host, needs_sudo: bool) -> Vec<String>
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn request_is_withdrawn_only_if_its_machine_is_certainly_gone() {

@@ -11,11 +11,11 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use raptor_api::{ApiClient, DocumentChange, WriteRequest};
-use raptor_model::{FieldPath, MachineAccess};
-use raptor_store::document::{REVOKED_SSH_KEYS, SSH_KEYS};
+use raptor_api::{ApiClient, DocumentChange, WriteRequest, fields};
+use raptor_model::MachineAccess;
+use raptor_store::document::SSH_KEYS;
 use raptor_sys::clock::wall_clock;
-use serde_json::{Value, json};
+use serde_json::Value;
 use sha2::Digest;
 
 use crate::cluster_key::{self, is_key};
@@ -60,11 +60,9 @@ impl MachineExecutor {
             cluster.context("create the cluster's SSH key")?.into_iter().collect();
         if keys_of(&document).all(|key| key != own) {
             let holder = self.settings().member.map_or_else(|| user(&own), |node| node.to_string());
-            let path = format!("{SSH_KEYS}.{holder}");
-            changes.push(DocumentChange::Set { path, value: json!(own) });
+            changes.push(fields::ssh_key(&holder).set(&own));
             // Who can write this is trusted again.
-            changes
-                .push(DocumentChange::Unset { path: format!("{REVOKED_SSH_KEYS}.{}", user(&own)) });
+            changes.push(fields::revoked_ssh_key(&user(&own)).unset());
         }
         if changes.is_empty() {
             return Ok(());
@@ -76,13 +74,7 @@ impl MachineExecutor {
 
 /// The changes that keep the key `line` of `owner` from new machines, and remove it from the others.
 pub fn revocation(owner: &str, line: &str) -> [DocumentChange; 2] {
-    [
-        DocumentChange::Unset { path: FieldPath::root().join(SSH_KEYS).join(owner).to_string() },
-        DocumentChange::Set {
-            path: format!("{REVOKED_SSH_KEYS}.{}", user(line)),
-            value: json!(line),
-        },
-    ]
+    [fields::ssh_key(owner).unset(), fields::revoked_ssh_key(&user(line)).set(line)]
 }
 
 fn user(key: &str) -> String {
@@ -171,8 +163,7 @@ impl BatchContext {
         else {
             return Ok(());
         };
-        let path = format!("machines.{}.access.host_keys", job.request_id);
-        let changes = vec![DocumentChange::Set { path, value: serde_json::json!(keys) }];
+        let changes = vec![fields::machine(job.request_id).host_keys().set(&keys)];
         let note = format!("host key of {}", job.record.name);
         write(&client, &note, changes).await?;
         *host_keys = keys;
@@ -195,6 +186,7 @@ async fn run(host: &dyn Host, text: &str, sudo: bool) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use raptor_model::identity::testing::key;
+    use serde_json::json;
 
     use super::*;
 

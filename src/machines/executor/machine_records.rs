@@ -1,17 +1,14 @@
 //! Identifies a machine that is added: checks the key that it claims, and finds its record. Under another
 //! address it is still one machine, with one record. No I/O.
 
-use std::collections::BTreeMap;
-
 use anyhow::{Result, anyhow};
-use raptor_api::{DocumentChange, member_overview};
+use raptor_api::{DocumentChange, fields, member_overview};
 use raptor_model::shell::hint_argument;
 use raptor_model::{
     Challenge, MachineRecord, MachineRecords, Member, Name, NodeId, RequestId, Tombstones,
 };
 use raptor_planner::machines::ADOPTED;
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::executor::WithHint;
 use crate::executor::batch::{MachineSource, MachineToAdd, request_changes};
@@ -19,24 +16,12 @@ use crate::provision::InitResponse;
 
 /// The machines in the document. Leaves out records that cannot be read.
 pub fn machines(document: &Value) -> MachineRecords {
-    records_at(document, "machines")
+    fields::machines().entries(document)
 }
 
 /// The destroyed machines in the document. Leaves out records that cannot be read.
 pub fn tombstones(document: &Value) -> Tombstones {
-    records_at(document, "retired")
-}
-
-fn records_at<T: DeserializeOwned>(document: &Value, key: &str) -> BTreeMap<RequestId, T> {
-    let entries = document.get(key).and_then(Value::as_object);
-    entries
-        .into_iter()
-        .flatten()
-        .filter_map(|(request_id, record)| {
-            let record = serde_json::from_value(record.clone()).ok()?;
-            Some((request_id.parse().ok()?, record))
-        })
-        .collect()
+    fields::tombstones().entries(document)
 }
 
 /// The changes that record a machine that has joined. If it was requested before, only the new fields are
@@ -47,16 +32,13 @@ pub(super) fn joined_changes(
     record: &MachineRecord,
     known: &MachineRecords,
 ) -> Vec<DocumentChange> {
-    let set = |request_id: RequestId, key: &str, value| DocumentChange::Set {
-        path: format!("machines.{request_id}.{key}"),
-        value,
-    };
     if job.origin == MachineSource::Created {
+        let machine = fields::machine(job.request_id);
         return vec![
-            set(job.request_id, "name", json!(record.name)),
-            set(job.request_id, "node", json!(record.node)),
-            set(job.request_id, "machine", json!(record.machine)),
-            set(job.request_id, "access", json!(record.access)),
+            machine.name().set(&record.name),
+            machine.node().set(&record.node),
+            machine.machine().set(&record.machine),
+            machine.access().set(&record.access),
         ];
     }
     let is_same = |id: RequestId, other: &MachineRecord| {
@@ -67,13 +49,14 @@ pub(super) fn joined_changes(
     let created = same().find(|(_, other)| other.compute_type != ADOPTED);
     let kept = created.or_else(|| same().min_by_key(|(id, other)| (other.created_at, **id)));
     let kept_id = kept.map_or(job.request_id, |(id, _)| *id);
+    let machine = fields::machine(kept_id);
     let mut changes = match (created, kept) {
         (Some(_), _) => vec![
-            set(kept_id, "name", json!(record.name)),
-            set(kept_id, "node", json!(record.node)),
-            set(kept_id, "server_type", json!(record.server_type)),
-            set(kept_id, "labels", json!(record.labels)),
-            set(kept_id, "role", json!(record.role)),
+            machine.name().set(&record.name),
+            machine.node().set(&record.node),
+            machine.server_type().set(&record.server_type),
+            machine.labels().set(&record.labels),
+            machine.role().set(&record.role),
         ],
         (None, Some((_, earlier))) => {
             let created_at = earlier.created_at;
@@ -82,7 +65,7 @@ pub(super) fn joined_changes(
         (None, None) => vec![request_changes(kept_id, record)],
     };
     let surplus = same().filter(|(id, other)| **id != kept_id && other.compute_type == ADOPTED);
-    changes.extend(surplus.map(|(id, _)| DocumentChange::Unset { path: format!("machines.{id}") }));
+    changes.extend(surplus.map(|(id, _)| fields::machine(*id).unset()));
     changes
 }
 
@@ -134,6 +117,7 @@ pub(super) fn copied(member: &Member, machine: &str, needs_sudo: bool) -> anyhow
 mod tests {
     use raptor_model::identity::testing::key;
     use raptor_model::{ClusterId, NodeId, Plan, PlanAction, Role, Status, Timestamp};
+    use serde_json::json;
 
     use super::*;
     use crate::executor::batch::machine_jobs;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::future::BoxFuture;
 use raptor_api::request::{GetArtefact, PutArtefact};
-use raptor_api::{ApiClient, DocumentChange};
+use raptor_api::{ApiClient, fields};
 use raptor_model::BUILD;
 use raptor_planner::upgrade::Upgrade;
-use raptor_store::document::UPGRADES;
+use raptor_store::document::{CONFIG, UPGRADES};
 use raptor_sys::files::{create_folder, read_bounded, write_atomic};
 use raptor_sys::task::spawn_blocking;
 use serde_json::{Value, json};
@@ -94,10 +94,7 @@ impl Programs {
             let name = program::artefact_name(architecture);
             let setting = Setting::new(&["artefacts", name.as_str()], json!(artefact));
             trust::remember(home, [setting.digest()])?;
-            let change = DocumentChange::Set {
-                path: format!("config.artefacts.{name}"),
-                value: setting.value,
-            };
+            let change = fields::setting(&setting.path).set(&setting.value);
             write(client, &format!("add artefact {name}"), vec![change]).await?;
         }
         Ok(())
@@ -116,7 +113,7 @@ impl MachineExecutor {
                 && artefact.version.as_deref() == Some(BUILD)
         };
         let document = match client {
-            Some(client) => client.document().await.ok()?,
+            Some(client) => client.sections(&[CONFIG, UPGRADES]).await.ok()?,
             None => Value::Null,
         };
         let (sha256, is_shared) = match self.config().artefacts.values().find(fits) {

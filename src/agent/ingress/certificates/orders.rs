@@ -6,19 +6,17 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use raptor_api::error::chain;
-use raptor_api::{DocumentChange, WriteRequest};
+use raptor_api::{DocumentChange, WriteRequest, fields};
 use raptor_machines::config::{CertificateIssuer, CertificatesConfig, Home};
 use raptor_model::certificate::secret_name;
 use raptor_model::secret::{MANAGED_NOTE, PROOF_SECRET, is_stolen};
-use raptor_model::{CertificateRecord, FieldPath, Member, Role, SecretRecords, Status, Timestamp};
+use raptor_model::{CertificateRecord, Member, Role, SecretRecords, Status, Timestamp};
 use raptor_planner::certificates::{
     HostAnswer, INTERNAL, MemberAddresses, due_at, is_private_host, reachability_problem,
     unsupported_by_acme,
 };
 use raptor_planner::machines::fleet::assign::choose;
-use raptor_store::document::{CERTIFICATES, SECRETS};
 use raptor_sys::clock::wall_clock;
-use serde_json::json;
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
@@ -151,7 +149,7 @@ impl Orders {
         {
             acme::deactivate(settings, &credentials).await?;
         }
-        self.write(name, vec![DocumentChange::Unset { path: format!("{SECRETS}.{name}") }]).await
+        self.write(name, vec![fields::secret(name).unset()]).await
     }
 
     /// Whether this member orders; none while it does not know the cluster.
@@ -368,6 +366,5 @@ impl Orders {
 }
 
 fn change(host: &str, record: &CertificateRecord) -> DocumentChange {
-    let path = FieldPath::root().join(CERTIFICATES).join(host).to_string();
-    DocumentChange::Set { path, value: json!(record) }
+    fields::certificate(host).set(record)
 }

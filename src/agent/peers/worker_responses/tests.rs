@@ -61,7 +61,7 @@ fn request_that_is_not_listed_is_never_sent_to_a_worker() {
         RawRequest::new(&ListOwnSnapshots),
         RawRequest::new(&OpenStore { store, may_create: true }),
         RawRequest::new(&GetAppReports::default()),
-        RawRequest::new(&GetDocument),
+        RawRequest::new(&GetDocument::default()),
         RawRequest::new(&RenewPresence { lease: String::new(), presence: None }),
         RawRequest::new(&ExportImage { image: "web".to_owned(), layers: Vec::new() }),
     ] {

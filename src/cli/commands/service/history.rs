@@ -28,7 +28,7 @@ pub(super) async fn run<'a>(
     target: &ServiceSelector,
 ) -> CommandResult<'a> {
     let (app, _) = target.find(apps)?;
-    let record = records(&client.document().await?).remove(&app.app).unwrap_or_default();
+    let record = records(&client.app_sections().await?).remove(&app.app).unwrap_or_default();
     Ok(rows(&record).into())
 }
 

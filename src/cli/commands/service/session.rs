@@ -133,11 +133,14 @@ pub(super) async fn run(
     interrupt: Interrupt,
 ) -> CommandResult<'_> {
     let client = agent::open(globals).await?.client;
-    let (mut request, _files) = compose.open(&[])?;
+    let (mut request, _files) = compose.open(globals, &[])?;
     let app = find_app(&request, &Project);
     let mut meant = app.and_then(|app| Some((session.target.service_of(&app)?, app)));
     if let Some((service, app)) = meant.clone() {
-        if is_deployed(records(&client.document().await?).get(&app).map(AsRef::as_ref), &service) {
+        if is_deployed(
+            records(&client.app_sections().await?).get(&app).map(AsRef::as_ref),
+            &service,
+        ) {
             globals.note(&format!("{app}/{service} runs as it was deployed last"));
         } else {
             request.services.push(service.clone());

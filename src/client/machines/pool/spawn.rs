@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raptor_api::fleet::VisitPurpose;
-use raptor_api::{ApiClient, DocumentChange, WriteRequest};
+use raptor_api::{ApiClient, WriteRequest, fields};
 use raptor_machines::executor::batch::machine_jobs;
 use raptor_machines::executor::machine_records::{self, tombstones};
 use raptor_model::pool::{NO_WORKERS, POOL};
 use raptor_model::{CreationLease, MachineRecords, Name, NodeId, Plan, RequestId};
 use raptor_planner::machines::spawn::{SpawnRequest, plan_spawn};
-use raptor_store::document::MACHINES;
+use raptor_store::document::{MACHINES, RETIRED};
 use raptor_sys::clock::wall_clock;
-use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{CommandError, check_known, user};
@@ -121,8 +120,7 @@ async fn write_requests(
             Some(CreationLease { holder: creators[&job.request_id], at: now, attempt: 0 });
         lifecycle.driver_scope = Some(POOL.to_owned());
 
-        let path = format!("{MACHINES}.{}", job.request_id);
-        changes.push(DocumentChange::Set { path, value: json!(job.record) });
+        changes.push(fields::machine(job.request_id).set(&job.record));
         requested.insert(job.request_id, job.record.name);
     }
 
@@ -171,7 +169,7 @@ async fn failure_of(
     deadline: Instant,
 ) -> Result<Option<String>, CommandError> {
     loop {
-        let document = client.document().await?;
+        let document = client.sections(&[MACHINES, RETIRED]).await?;
         if let Some(tombstone) = tombstones(&document).remove(&request_id) {
             return Ok(Some(tombstone.reason));
         }

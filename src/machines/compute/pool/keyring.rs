@@ -1,13 +1,12 @@
 //! The pool's SSH keys. One secret holds the current key, and the older keys that some hosts may still have.
 
 use data_encoding::HEXLOWER;
-use raptor_api::DocumentChange;
+use raptor_api::{DocumentChange, fields};
 use raptor_model::secret::POOL_KEY;
 use raptor_model::{ClusterId, SecretRecord, SshKey};
-use raptor_store::document::SECRETS;
 use raptor_store::secrets::seal;
 use raptor_sys::clock::{self, RandomError, wall_clock};
-use serde_json::{Value, json};
+use serde_json::Value;
 use zeroize::Zeroizing;
 
 use crate::cluster_key::{self, ClusterKeyError, full_members};
@@ -99,17 +98,14 @@ impl Keyring {
         let record = SecretRecord { note: NOTE.to_owned(), values, ..SecretRecord::default() };
 
         // The old values are removed, because one that a thief has dated ahead would stay the current one.
-        let path = format!("{SECRETS}.{POOL_KEY}");
-        Ok(vec![
-            DocumentChange::Unset { path: path.clone() },
-            DocumentChange::Set { path, value: json!(record) },
-        ])
+        let secret = fields::secret(POOL_KEY);
+        Ok(vec![secret.unset(), secret.set(&record)])
     }
 }
 
 /// The pool's current key in `document`, as a line of `authorized_keys`.
 pub fn public_key(document: &Value) -> Option<String> {
-    let record: SecretRecord = serde_json::from_value(document[SECRETS][POOL_KEY].clone()).ok()?;
+    let record = fields::secret(POOL_KEY).get(document)?;
     cluster_key::public(&record).map(str::to_owned)
 }
 
